@@ -42,27 +42,29 @@ use latest::{Latest, MAX_AGE, Reuse};
 pub use scrape::{ScrapeError, Scraper};
 use wire::{Dialer, REPORTS_SINCE, SessionKind};
 
-/// Time for all agents to report.
+/// Time limit for a survey, which collects a report from every agent.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(4500);
-/// A survey is reused for this time per member, which limits the load that callers can cause.
+/// The collected reports are cached for this time multiplied by the number of members, which limits
+/// the load that callers can cause.
 const REUSE_PER_MEMBER: Duration = Duration::from_millis(20);
 const MAX_REUSE: Duration = Duration::from_secs(20);
-/// Other agents get the same report for at least this time.
+/// Minimum time for which this agent's own report is cached when other agents ask for it.
 const MIN_REPORT_REUSE: Duration = Duration::from_secs(1);
-/// How long [`Doctor::quick_survey`] waits.
+/// Time that [`Doctor::quick_survey`] waits for fresh reports before it answers without them.
 const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time for an election, and for gossip to judge a member that does not answer.
+/// Longest time that a survey waits for an election to end, and for gossip to decide whether an
+/// unresponsive member has failed.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of agents that are asked at the same time.
+/// Maximum number of concurrent requests for other agents' reports.
 const MAX_ASKED: usize = 2048;
-/// Agents that are asked before other tasks, such as gossip, get their turn.
+/// Number of report requests that are started before yielding to other tasks, such as gossip.
 const ASKED_IN_A_ROW: usize = 32;
-/// Authenticated connections that are answered at the same time.
+/// Maximum number of authenticated doctor connections from other agents that are served at once.
 const MAX_ANSWERED: usize = 256;
-/// Most notices, and most services, in a report that is sent.
+/// Maximum number of notices, and of services, in a report that is sent to another agent.
 const MAX_SENT_ITEMS: usize = 48;
 
-/// Asks other agents for their reports, and answers them.
+/// Collects the diagnostic reports of other agents, and serves this agent's report to them.
 #[derive(Debug)]
 pub struct Doctor {
     dialer: Dialer,
@@ -105,7 +107,7 @@ impl Doctor {
         (doctor, Box::pin(serve))
     }
 
-    /// Fetches metrics.
+    /// The scraper, which fetches other agents' metrics and serves this agent's metrics to them.
     pub const fn scraper(&self) -> &Scraper {
         &self.scraper
     }

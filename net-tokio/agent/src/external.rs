@@ -41,19 +41,21 @@ use crate::{
     servers::{StoreError, followed_session},
 };
 
-/// The kinds of records that the log owns, in the order in which they depend on each other.
-/// Coordinates are measurements, and only gossiped.
+/// The kinds of external records that the Raft log stores, each depending on those before it.
+/// Network coordinates are not among them, because they are only gossiped.
 const KINDS: [RecordKind; 3] = [RecordKind::NODE, RecordKind::SERVICE, RecordKind::CHECK];
 /// Time between the leader's checks of whether the log or the gossiped copy has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a reconciliation, per record. It limits that work to about 5% of a core.
+/// The leader pauses this long per record after comparing the Raft log with the gossiped copy,
+/// which limits that work to about 5% of a core.
 const PAUSE_PER_RECORD: Duration = Duration::from_micros(50);
-/// Time to wait for the leader to check that a refusal was not based on an outdated copy.
+/// Before this agent rejects a write, it waits this long for the leader to confirm that the records
+/// behind the decision are current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of tombstones in the log. An agent that was away during more removals than this
 /// brings the oldest removed records back.
 const MAX_TOMBSTONES: usize = 65_536;
-/// Number of tombstones that one entry of the log drops.
+/// Maximum number of old tombstones that one Raft entry deletes.
 const MAX_FORGOTTEN: usize = 4096;
 
 /// Why a write to the catalog has failed.
@@ -98,7 +100,7 @@ impl Draft {
 /// The results of the operations on KV keys, or why they have failed.
 pub type KeyResults = Result<Vec<Found>, Vec<(u32, Refused)>>;
 
-/// Whether the cluster has servers, and all of them can keep external nodes.
+/// Whether the cluster has servers, and all are new enough to store external nodes in the Raft log.
 fn has_log(view: &View) -> bool {
     let mut servers = view.servers().filter(|m| m.status != Status::Left).peekable();
     (servers.peek().is_some() || !view.voters().is_empty())
@@ -112,7 +114,8 @@ async fn on_node<T: Send + 'static>(
     handle.changes().jobs().run(job).await.ok_or(RequestError::Stopped)
 }
 
-/// This agent's copies of some records. Fails if it could not write `wanted`.
+/// Reads this agent's gossiped copies of the records with `keys`. Fails if the gossip node would
+/// refuse the writes in `wanted`, for example because the catalog is full.
 async fn copies(
     handle: &AgentHandle,
     keys: Vec<RecordKey>,
@@ -233,14 +236,15 @@ pub async fn write<T>(
     Err(WriteError::Contended)
 }
 
-/// What has become of one attempt.
+/// The outcome of one attempt to commit a write.
 enum Committed {
     Done(KeyResults),
-    /// The agent had missed changes of these records, and has them now.
+    /// Nothing was written, because this agent's copies of these records were stale. They are now
+    /// up to date, so the write can be planned again.
     Outdated(Vec<RecordKey>),
 }
 
-/// Carries out operations on KV keys alone.
+/// Runs a transaction that has only KV operations, and no catalog changes.
 pub async fn write_keys(
     handle: &AgentHandle,
     caller: &Caller,
@@ -436,7 +440,8 @@ async fn last_change(handle: &AgentHandle) -> Option<u64> {
     Some(guards.iter().map(|(_, guard)| guard.modify_index).max().unwrap_or(0))
 }
 
-/// What to write if a check of the type `session` disagrees with the sessions on its node.
+/// The updated record for a check of the type `session` whose status no longer reflects whether its
+/// session exists. `None` if there is nothing to correct.
 fn correction(view: &View, key: &RecordKey, sessions: &[Session]) -> Option<Entry> {
     let (node, id) = key.id().split_once('\0')?;
     let check = view.services.of_node(view.hosts.by_name(node)?.record.id)?.checks.get(id)?;
@@ -472,7 +477,8 @@ async fn follow_sessions(
     Ok(PAUSE_PER_RECORD * u32::try_from(sessions.len() + checks.len()).unwrap_or(u32::MAX))
 }
 
-/// While this server leads, reconciles after each change of the log or of the copy.
+/// While this server leads, keeps the external nodes in the Raft log and in the gossiped copy
+/// equal, by reconciling them whenever either changes.
 pub async fn follow(handle: AgentHandle) {
     let mut reconciled = None;
     let mut session_checks = BTreeSet::new();

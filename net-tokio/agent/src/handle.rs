@@ -41,10 +41,10 @@ pub struct AgentHandle {
     proxies: Arc<Proxies>,
 }
 
-/// What the proxies of an agent share.
+/// State shared by the configuration streams of all mesh proxies on this agent.
 #[derive(Debug, Default)]
 pub(crate) struct Proxies {
-    /// How many processes do the work of a registered proxy, by its ID.
+    /// For each sidecar's service ID, how many proxy processes currently follow its configuration.
     pub(crate) claims: watch::Sender<BTreeMap<String, usize>>,
     /// When other datacenters were last asked for their CAs, and the CAs in PEM by datacenter.
     pub authorities: watch::Sender<(Option<Instant>, BTreeMap<String, String>)>,
@@ -52,14 +52,14 @@ pub(crate) struct Proxies {
     pub found: Mutex<BTreeMap<String, Weak<CachedEndpoints>>>,
 }
 
-/// The instances of a service at an index.
+/// The cached addresses at which proxies can reach the instances of one service.
 #[derive(Debug)]
 pub(crate) struct CachedEndpoints {
-    /// The combined index of the topics from which the instances were computed.
+    /// The combined index of the catalog data behind this entry. A different index makes it stale.
     pub index: u64,
-    /// The instances.
+    /// The addresses and weights of the instances, as sent to proxies.
     pub reach: Arc<Endpoints>,
-    /// The node of each target.
+    /// The node behind each address in `reach`.
     pub nodes: BTreeMap<String, NodeId>,
 }
 
@@ -74,15 +74,15 @@ impl Deref for AgentHandle {
 /// The counterparts of an [`AgentHandle`], for the tasks that serve it.
 #[derive(Debug)]
 pub struct HandleParts {
-    /// What the handle reads.
+    /// The cluster state that the handle reads, and that the serving tasks must update.
     pub published: Published,
-    /// Receives commands.
+    /// Receives the commands that the handle sends to the gossip node.
     pub requests: mpsc::Receiver<Request>,
-    /// For [`crate::services::start`].
+    /// The channels that [`crate::services::start`] needs to run the local services and checks.
     pub local: LocalParts,
 }
 
-/// What a handle has besides the node. The default is for a client without certificates.
+/// The settings for building an `AgentHandle`. The default is for a client without certificates.
 #[derive(Default)]
 pub struct HandleConfig {
     /// The ACL settings.
@@ -91,9 +91,9 @@ pub struct HandleConfig {
     pub data_dir: Option<PathBuf>,
     /// The gossip keys and certificates for RPC connections.
     pub keys: Keys,
-    /// Certificates for checks, if they may use any.
+    /// The agent's TLS certificates, if health checks are configured to use them.
     pub check_tls: Option<CheckTls>,
-    /// Whether a server of the store starts in this process.
+    /// Whether this agent runs a Raft server.
     pub runs_store: bool,
     /// The WAN pool, if this agent is a server in it.
     pub datacenters: Option<Arc<Datacenters>>,
@@ -148,7 +148,7 @@ impl AgentHandle {
         &self.local
     }
 
-    /// Keys and values, sessions and locks.
+    /// The client of the replicated store, which holds KV entries, sessions and locks.
     pub const fn store(&self) -> &Arc<Store> {
         &self.store
     }

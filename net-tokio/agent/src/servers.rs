@@ -95,7 +95,7 @@ pub use store::client::ReadOptions;
 
 /// Time that a leaving server waits for its removal from the Raft configuration.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for a server to answer where its log ends.
+/// Time to wait for a server to report the last entry of its Raft log.
 pub(crate) const LOG_END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a request to the store failed.
@@ -104,7 +104,7 @@ pub enum StoreError {
     /// There is no leader, and the text says why.
     #[error("No cluster leader: {0}")]
     NoLeader(String),
-    /// A write may have been carried out.
+    /// The outcome of a write is unknown: it may or may not have been committed.
     #[error(
         "the leader did not confirm this write: it may have been carried out or not; read the key \
          before you repeat it"
@@ -113,13 +113,13 @@ pub enum StoreError {
     /// The caller lacks an ACL permission, which the text names.
     #[error("{0}")]
     Denied(String),
-    /// Too many writes wait.
+    /// The server has too many pending writes to accept another.
     #[error("too many writes are waiting for the servers' disks; try again")]
     Busy,
     /// The leader cannot write to its disk. Holds the leader's name and the reason.
     #[error("the leader {0} cannot write to its disk: {1}")]
     Disk(String, String),
-    /// Nobody knows the datacenter.
+    /// The requested datacenter is unknown.
     #[error("No path to datacenter")]
     NoDatacenter,
     /// The named datacenter is known, but none of its servers answers.
@@ -136,7 +136,7 @@ pub enum StoreError {
 /// A request to the server in this process.
 pub type LocalRequest = (Call, oneshot::Sender<Response>);
 
-/// What a snapshot of the server in this process contains.
+/// A copy of the local Raft server's state, from which a snapshot is saved.
 pub(crate) struct ReplicaCopy {
     pub(crate) cluster: ClusterId,
     /// The last index of the log. After a restart, the state can be behind it.
@@ -144,7 +144,8 @@ pub(crate) struct ReplicaCopy {
     pub(crate) state: Box<State>,
 }
 
-/// The store as every agent sees it.
+/// The client of the replicated store. Every agent has one, which sends its requests to the
+/// servers.
 pub struct Store {
     view: Arc<ArcSwap<View>>,
     /// Sends requests to the Raft server in this process. `None` on a client agent.
@@ -218,7 +219,7 @@ impl Store {
         }
     }
 
-    /// The server in this process, once it has read its file.
+    /// The channel to the local Raft server. `None` on a client, and while the database is loading.
     fn server(&self) -> Option<&mpsc::Sender<LocalRequest>> {
         if self.is_reading.load(Ordering::Relaxed) {
             return None;
@@ -316,7 +317,8 @@ impl Store {
         self.manage_self(asked, caller, attempt).await
     }
 
-    /// The internal entries with a prefix, from the server in this process.
+    /// Reads the cluster's internal entries under `prefix`, such as CAs, from the local Raft
+    /// server.
     pub(crate) async fn own_entries(
         &self,
         prefix: &str,
@@ -347,8 +349,8 @@ impl Store {
                 return Some(self.forward_change(&caller, &primary, &asked).await);
             }
             let mut proof = None;
-            // The server asks for another proof if the auth method has changed during verification,
-            // so allow a few rounds.
+            // The server asks to verify a login again if its auth method has changed meanwhile, so
+            // allow a few rounds.
             for _ in 0..3 {
                 let request = Manage { proof: proof.take(), ..(*asked).clone() };
                 let request = Request::Manage(Box::new(request));

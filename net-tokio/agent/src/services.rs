@@ -57,7 +57,7 @@ pub use registry::{
     Check, CheckSettings, Found, HostRuntime, Outcome, Registry, Scripts, Service, Source,
 };
 
-/// Time at shutdown to save the last results.
+/// Time limit at shutdown for saving the latest check results.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the configuration says about services and checks.
@@ -89,10 +89,11 @@ pub struct CheckTls {
     pub name: String,
 }
 
-/// How far a task has come: the number of the last change, and the error if it failed.
+/// The progress of the publishing or the saving task: the sequence number of the last change that
+/// it has handled, and the error if that failed.
 type Progress = (u64, Option<String>);
 
-/// The sending side of [`Local`], for the tasks.
+/// The channels through which the publishing and saving tasks report their progress to [`Local`].
 #[derive(Debug)]
 pub struct LocalParts {
     published: watch::Sender<Progress>,
@@ -118,7 +119,7 @@ pub struct Local {
     /// The cluster's catalog, for alias checks of other nodes.
     view: Arc<ArcSwap<View>>,
     view_changes: Arc<Changes>,
-    /// Certificates for checks, if they may use any.
+    /// The agent's TLS certificates, if health checks are configured to use them.
     tls: Option<CheckTls>,
 }
 
@@ -154,19 +155,21 @@ impl Local {
         self.registry.locked()
     }
 
-    /// Signals each change.
+    /// Subscribes to changes of the local services and checks. The value is a sequence number.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Changes the registry and starts runners of new checks. Returns the number of the change.
+    /// Changes the registry, and starts the tasks of new checks. Also returns the change's sequence
+    /// number, with which a caller can wait until it is published or saved.
     fn edit<T>(self: &Arc<Self>, change: impl FnOnce(&mut Registry) -> T) -> (T, u64) {
         let mut registry = self.registry();
         let result = change(&mut registry);
         (result, self.signal(&mut registry))
     }
 
-    /// Starts and ends tasks of checks, and counts the change.
+    /// After a registry change, starts or stops the affected checks and wakes the subscribers.
+    /// Returns the change's sequence number.
     fn signal(self: &Arc<Self>, registry: &mut Registry) -> u64 {
         for id in registry.take_unsettled() {
             runner::settle(self, registry, &id);
@@ -176,8 +179,7 @@ impl Local {
         *self.changes.borrow()
     }
 
-    /// As [`Local::edit`], for definitions. Waits until the node knows the change, and until it is
-    /// on disk.
+    /// Like [`Local::edit`], but waits until the change is published to gossip and saved to disk.
     async fn define<T>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut Registry) -> Result<T, LocalError>,
@@ -255,7 +257,7 @@ impl Local {
         // Create the guard first, so that it removes the service if this future is cancelled.
         let held = Held { local: Arc::clone(self), id, source };
         match self.define(|r| r.put_service(service, source, true)).await {
-            // A held service is never saved, so a full disk is no obstacle.
+            // A service from `hold` is never saved to disk, so a failed save does not concern it.
             Err(LocalError::NotSaved(_)) => {}
             done => done?,
         }
@@ -309,8 +311,8 @@ impl Local {
         self.define(|r| Ok(r.remove_check(id))).await.map(drop)
     }
 
-    /// Stores what an application says about its TTL check. Waits until the node knows it. A
-    /// failure ends sessions, so it also waits for the disk: a crash must not undo it.
+    /// Records an application's update of its TTL check, and waits until it is published to gossip.
+    /// A critical status ends sessions, so it also waits for the disk: a crash must not undo it.
     ///
     /// # Errors
     /// Fails if no TTL check has this ID, the result cannot be published, or the agent has stopped.
@@ -353,7 +355,8 @@ impl Local {
         }
     }
 
-    /// Looks at a check, and stores a new result if there is one. `None` if the check is gone.
+    /// Calls `look` with a check, and records the new check result if `look` returns one. Returns
+    /// `None` if the check no longer exists.
     fn report_if<T>(
         self: &Arc<Self>,
         id: &str,
@@ -469,8 +472,8 @@ pub async fn run_once(check: &CheckDefinition, output_bytes: usize) -> Outcome {
     probe::run(check, ProbeContext::new(check.timeout, output_bytes)).await
 }
 
-/// A service that is registered by a connection. Dropping it removes the service, unless another
-/// registration has replaced it.
+/// Keeps a service registered while a client's connection is open. Dropping it removes the service,
+/// unless another registration has replaced it.
 #[derive(Debug)]
 pub struct Held {
     local: Arc<Local>,
@@ -499,7 +502,8 @@ impl Drop for Held {
     }
 }
 
-/// Waits until a task has dealt with a change. Returns its error, if there was one.
+/// Waits until the publishing or saving task has handled a change. Returns the task's error, if
+/// any.
 async fn reached(
     progress: &watch::Receiver<Progress>,
     number: u64,
@@ -564,7 +568,7 @@ fn load(dir: &Path) -> Result<Stored, LocalError> {
     }
 }
 
-/// Tells the node of all changes.
+/// Passes each change of the local services and checks to the gossip node, which spreads it.
 async fn publish(local: Arc<Local>, node: NodeHandle, done: watch::Sender<Progress>) {
     let mut changes = local.changes();
     // The first update replaces all records, because the node may have some from an earlier run.

@@ -36,7 +36,7 @@ pub use directory::SnapshotName;
 /// What stands for the path of the snapshot in [`SnapshotConfig::command`].
 pub const FILE_PLACEHOLDER: &str = "{}";
 const DEFAULT_RETAIN: NonZeroUsize = NonZeroUsize::new(24).unwrap();
-/// Longest time between two attempts.
+/// Time before a failed snapshot is retried, unless the snapshot interval is shorter.
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// Time for a server to find a leader and to catch up, before that counts as a failure.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -149,8 +149,8 @@ pub async fn note_if_local(handle: AgentHandle, config: SnapshotConfig, data_dir
     }
     let Some(dir) = config.directory(Some(&data_dir)) else { return };
     let look = spawn_blocking(move || {
-        // File systems are told apart by their size. A different one may be remote, so it is
-        // accepted.
+        // Treat file systems of equal size as the same disk. Any other file system may be remote,
+        // so it gets no notice.
         let size =
             |dir: &Path| dir.ancestors().find_map(|dir| Some(fs::disk_space(dir).ok()?.total));
         let created = fs::metadata(data_dir.join("node-id")).ok().and_then(|file| file.modified);
@@ -173,18 +173,20 @@ struct Schedule<'a> {
     handle: &'a AgentHandle,
     config: SnapshotConfig,
     dir: PathBuf,
-    /// From the last snapshot: the cluster ID, the number `CLUSTER` in its name, and the servers.
+    /// The cluster ID, the `CLUSTER` part of the file name, and the Raft servers at the last
+    /// snapshot. They tell whether the next snapshot comes from the same Raft log.
     cluster: Option<(ClusterId, u32, Servers)>,
     /// When to save the next snapshot. `None` until the directory has been read.
     due: Option<Instant>,
     /// The Raft index of the newest snapshot.
     index: u64,
-    /// The newest snapshot and its time since 1970, until the command has succeeded for it.
+    /// The newest snapshot and its time since 1970, until `snapshots.command` has succeeded for it.
     pending: Option<(PathBuf, Duration)>,
 }
 
 impl Schedule<'_> {
-    /// Saves a snapshot if one is due, and runs a pending command. Returns when the next is due.
+    /// Saves a snapshot if one is due, and runs `snapshots.command` if it has not yet succeeded for
+    /// the newest one. Returns the time at which the next snapshot is due.
     async fn advance(&mut self) -> Result<Instant, SnapshotError> {
         let mut due = match self.due {
             Some(due) => due,

@@ -162,7 +162,7 @@ impl File {
     }
 }
 
-/// Moves the position of a simulated file behind what was read or written.
+/// Runs a read or write on a simulated file, and advances `position` by the bytes transferred.
 fn advance(
     position: &AtomicU64,
     transfer: impl FnOnce(u64) -> io::Result<usize>,
@@ -300,7 +300,7 @@ pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     }
 }
 
-/// The size and use of the file system that has a path.
+/// The size and free space of the file system that contains `path`.
 pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     require_os().and_then(|()| sys::disk_space(path))
 }
@@ -327,8 +327,8 @@ pub fn remove_dir(path: &Path) -> io::Result<()> {
     std::fs::remove_dir(path)
 }
 
-/// Lets the user of a service read a private file or directory. Does nothing unless that user
-/// exists, and this process is root.
+/// Makes a private file or directory readable for the primary group of `user`. Does nothing unless
+/// that user exists, and this process is root.
 pub fn share_with(path: &Path, user: &str) -> io::Result<()> {
     let Some((user, (dir, name))) = crate::user::find(user).zip(guarded_parent(path)?) else {
         return Ok(());
@@ -369,7 +369,7 @@ pub fn remove_guarded(path: &Path) -> io::Result<()> {
     guarded_parent(path)?.map_or_else(|| remove_file(path), |(dir, name)| dir.remove_file(name))
 }
 
-/// The available and the total bytes of the file system that has a path.
+/// The available and the total bytes of the file system that contains `path`.
 pub fn space(path: &Path) -> io::Result<(u64, u64)> {
     if let Some(host) = current() {
         return Ok(host.space());

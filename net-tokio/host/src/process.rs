@@ -108,8 +108,8 @@ pub fn survive_stray_signals() -> io::Result<()> {
     if current().is_some() { Ok(()) } else { sys::survive_stray_signals() }
 }
 
-/// The arrivals of one signal. On Windows, Ctrl-C and a stop of the service are an interrupt,
-/// closing the console terminates, and the control `paramchange` is a hangup.
+/// A stream of one kind of signal. On Windows, Ctrl-C and stopping the service count as SIGINT,
+/// closing the console as SIGTERM, and the service control `paramchange` as SIGHUP.
 #[derive(Debug)]
 pub struct Signals(Source);
 

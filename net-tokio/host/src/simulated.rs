@@ -17,7 +17,7 @@ use std::{
 
 use tokio::{io::ReadBuf, sync::Notify};
 
-/// Returns the host whose process is running right now.
+/// A function that returns the simulated host whose code the simulator is currently running.
 pub type Finder = fn() -> Arc<dyn Host>;
 
 thread_local! {
@@ -34,7 +34,8 @@ pub(crate) fn current() -> Option<Arc<dyn Host>> {
     FINDER.get().map(|find| find())
 }
 
-/// Guards what only an operating system has, such as netlink or Unix sockets.
+/// Checks that this is no simulation. Call it before using a feature that the simulator lacks, such
+/// as netlink or Unix sockets.
 ///
 /// # Errors
 /// Fails with [`io::ErrorKind::Unsupported`] in a simulation.
@@ -54,7 +55,7 @@ pub trait Host: Disk + Network + Send + Sync {
     fn now(&self) -> SystemTime;
     /// Fills a buffer with random bytes.
     fn fill_random(&self, bytes: &mut [u8]);
-    /// How long the next piece of blocking work takes.
+    /// The virtual time that the next blocking operation, such as a disk access, should take.
     fn blocking_time(&self) -> Duration;
     /// The host name.
     fn name(&self) -> String;
@@ -189,11 +190,11 @@ pub trait Stream: Debug + Send + Sync {
     fn shutdown(&self);
     /// Lets the other end get a reset when this one is dropped.
     fn set_zero_linger(&self);
-    /// Sets a timeout.
+    /// Sets when the connection is closed if the peer stops answering.
     fn set_timeout(&self, timeout: Timeout);
 }
 
-/// A datagram in the caller's buffer.
+/// Describes a received datagram, whose bytes are in the caller's buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received {
     /// Number of bytes. If the datagram is longer than the buffer, the rest is lost.

@@ -113,8 +113,8 @@ pub fn send<T>(to: &mpsc::Sender<T>, item: T) -> bool {
     }
 }
 
-/// Runs a future that blocks on a thread of its own. It may await only channels, [`sleep`] and
-/// [`before_blocking`].
+/// Runs a future on a dedicated thread, where it may make blocking calls. It may await only
+/// channels, [`sleep`] and [`before_blocking`].
 ///
 /// # Errors
 /// Fails if the operating system cannot start a thread.
@@ -143,7 +143,7 @@ fn block_on(work: Work) {
     }
 }
 
-/// Pauses a thread of [`spawn`].
+/// Sleeps inside a future that was started with [`spawn`].
 pub async fn sleep(time: Duration) {
     match current() {
         Some(_) => tokio::time::sleep(time).await,

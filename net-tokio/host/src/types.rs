@@ -144,11 +144,11 @@ pub enum Delivery {
     Unanswered,
 }
 
-/// The first byte of all virtual addresses.
+/// The first byte of the virtual IPs of mesh services, which lie in 240.0.0.0/8.
 pub const NETWORK: u8 = 240;
 /// The index of the loopback interface, which is the same in all namespaces.
 pub const LOOPBACK: u32 = 1;
-/// The first 96 bits of the source addresses for services on `::1`.
+/// The /96 prefix of the source addresses from which the proxy connects to services on `::1`.
 pub const SOURCES_V6: Ipv6Addr = Ipv6Addr::new(0xfd71, 0x756f, 0x7261, 0x7465, 0, 0, 0, 0);
 
 /// Who has opened a socket.
@@ -156,6 +156,6 @@ pub const SOURCES_V6: Ipv6Addr = Ipv6Addr::new(0xfd71, 0x756f, 0x7261, 0x7465, 0
 pub struct Owner {
     /// The user ID, or `None` for a closed socket, which some kernels wrongly attribute to root.
     pub user: Option<u32>,
-    /// The inode of the control group, or 0.
+    /// The ID (inode number) of the socket's cgroup, or 0 if it is unknown.
     pub group: u64,
 }

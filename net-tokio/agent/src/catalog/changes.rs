@@ -30,14 +30,15 @@ use tokio::{sync::Notify, time::timeout};
 
 use super::jobs::Jobs;
 
-/// Longest time for which [`Changes::wait`] waits with an index of another agent.
+/// Longest time for which [`Changes::wait`] blocks if the client's index came from another agent.
 pub const FOREIGN_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 struct Table {
-    /// The index at the start.
+    /// The index at which this agent started. No topic has a lower one.
     first: u64,
     latest: u64,
-    /// The index at which a name was last forgotten.
+    /// The index at which a topic was last dropped from `changed`, because its name no longer
+    /// exists.
     forgotten: u64,
     /// The index of the last change of each topic, by [`Table::key`].
     changed: HashMap<u64, u64>,
@@ -75,8 +76,9 @@ impl Changes {
         &self.1
     }
 
-    /// The index of the last change of a topic. A name that does not exist has the index at which
-    /// a name was last forgotten, because it may have been this one.
+    /// The index of the last change of a topic. For a node or service that does not exist, this is
+    /// the index of the latest removal of any name, because the removed name may have been this
+    /// one.
     pub fn index(&self, topic: &Topic) -> u64 {
         let table = self.0.locked();
         let unknown = if topic.is_named() { table.forgotten } else { table.first };
@@ -192,7 +194,7 @@ mod tests {
         t
     }
 
-    /// Starts to wait, and returns when the wait has begun.
+    /// Spawns a blocking query on the topic, and returns once that query is waiting.
     async fn waiting(
         changes: &Arc<Changes>,
         topic: Topic,

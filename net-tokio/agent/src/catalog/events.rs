@@ -26,7 +26,7 @@ const MAX_EVENTS: usize = 256;
 #[derive(Debug, Default)]
 pub struct EventLog {
     events: Mutex<VecDeque<Arc<FiredEvent>>>,
-    /// The number of old events that are no longer listed. It changes under the lock of `events`.
+    /// How many of the oldest events `hide_all` has hidden. It changes under the lock of `events`.
     hidden: AtomicUsize,
     changes: Arc<Changes>,
 }

@@ -46,11 +46,12 @@ pub(crate) use quorate_catalog::history::{STEP, Span};
 /// Seconds after finding its cluster in which an agent is still learning the existing state. In
 /// that time it records only the changes of its own services and checks.
 const WARMUP_SECONDS: u64 = 3;
-/// Seconds before a silent datacenter is reported, because connecting takes a moment.
+/// Seconds that another datacenter must fail to answer before that is reported as a problem. The
+/// delay allows for the time that connecting takes.
 const WAN_SILENCE_SECONDS: u64 = 5;
 /// A user event is considered a possible cause of changes for this many seconds after it.
 const EVENT_CAUSE_SECONDS: u64 = 1800;
-/// Bytes of an event's payload that are kept.
+/// Maximum bytes of a user event's payload that the history keeps.
 const MAX_PAYLOAD_BYTES: usize = 256;
 
 /// The time in seconds since 1970.
@@ -83,7 +84,7 @@ impl Wake for SaveWaker {
 pub struct History {
     log: Mutex<Log>,
     file: Mutex<Option<File>>,
-    /// See [`History::news`].
+    /// Wakes the task that saves the log when there are unsaved changes.
     unsaved: Arc<Notify>,
     /// The node ID of this agent.
     own: NodeId,
@@ -91,18 +92,18 @@ pub struct History {
     knows_own: AtomicBool,
     /// Whether there is a cluster to join that this agent knows nothing of.
     expects_cluster: AtomicBool,
-    /// See [`History::lessons`].
+    /// Grows when missed changes arrive from another agent, or the recorded problems change.
     lessons: AtomicU64,
-    /// See [`History::trouble`].
+    /// Since which second this agent has failed to find its cluster, and why.
     cut_off: Mutex<Option<(u64, String)>>,
     /// Since which second connections to the leader fail, why, and whether that has lasted long
     /// enough to be reported.
     unreachable: Mutex<Option<(u64, String, bool)>>,
     /// For each silent datacenter: since which second, and whether that is long enough to report.
     silent: Mutex<BTreeMap<String, (u64, bool)>>,
-    /// See [`History::expiring`].
+    /// The service certificates that this agent cannot renew, by service name.
     expiring: Mutex<BTreeMap<String, Expiring>>,
-    /// What else `quorate doctor` should know.
+    /// Other problems that this agent has noticed, which `quorate doctor` reports.
     pub notices: Notices,
 }
 
@@ -175,7 +176,7 @@ impl History {
         self.log.locked()
     }
 
-    /// Reads what an earlier run has saved, and saves later changes there.
+    /// Loads the history that an earlier run saved in `dir`, where later changes are saved too.
     pub fn open(&self, dir: PathBuf) {
         let (file, mut log) = File::open(dir);
         log.saver = Some(Arc::new(SaveWaker(self.news())).into());
@@ -193,7 +194,7 @@ impl History {
         file.as_mut().is_none_or(|file| file.save(&self.log))
     }
 
-    /// Wakes one task when there is something to save.
+    /// The signal that wakes the saving task when the history has unsaved changes.
     pub fn news(&self) -> Arc<Notify> {
         Arc::clone(&self.unsaved)
     }
@@ -214,9 +215,10 @@ impl History {
         is_synced || !self.expects_cluster.load(Ordering::Relaxed)
     }
 
-    /// Starts recording changes seen at `time` (since 1970). Returns `None` while this agent is
-    /// still learning the existing state, which is no change. `is_synced` says whether it has heard
-    /// from its cluster.
+    /// Returns a recorder for changes seen at `time` (since 1970). A starting agent first learns
+    /// the existing state, which must not count as changes. In that phase the recorder takes only
+    /// this agent's own services and checks, and is `None` until those have been published.
+    /// `is_synced` says whether the agent has heard from its cluster.
     pub fn at(&self, time: Duration, is_synced: bool) -> Option<ChangeRecorder<'_>> {
         let mut log = self.log();
         let at = time.as_secs();
@@ -270,7 +272,7 @@ impl History {
         known.as_ref().filter(|(.., counts)| *counts).map(|(since, why, _)| (*since, why.clone()))
     }
 
-    /// The other datacenters that do not answer, as servers notice, and since which second.
+    /// The other datacenters that do not answer this server, each with the second since when.
     pub fn silent(&self) -> BTreeMap<String, u64> {
         let known = self.silent.locked();
         let counting = known.iter().filter(|(_, (_, counts))| *counts);
@@ -374,7 +376,8 @@ impl ChangeRecorder<'_> {
                 RecordKind::CHECK => {
                     let [old, record] = [&before, body].map(|b| CheckRecord::decode(b.as_ref()?));
                     let record = record.filter(|r| old.is_some_and(|old| old.status != r.status));
-                    // Use the time from the check's own agent, unless its clock is clearly wrong.
+                    // Prefer the time reported by the agent that runs the check, unless its clock
+                    // is clearly wrong.
                     let is_plausible = |since: &u64| *since > 0 && self.at.abs_diff(*since) < 60;
                     record.map(|r| r.since).filter(is_plausible).unwrap_or(self.at)
                 }

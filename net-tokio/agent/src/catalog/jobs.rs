@@ -1,4 +1,5 @@
-//! Work on shared records, which the driver does for other tasks.
+//! A queue through which other tasks run closures on the gossip node, which only the driver may
+//! access. It mainly serves shared records: catalog entries that belong to no agent.
 
 use std::{
     panic::RefUnwindSafe,
@@ -12,10 +13,11 @@ use quorate_core::{Instant, Node};
 use quorate_host::sync::Lock as _;
 use tokio::sync::{mpsc, oneshot};
 
-/// Number of jobs that wait for the driver.
+/// Maximum number of jobs queued for the gossip driver.
 const QUEUE_CAPACITY: usize = 256;
 
-/// Work on the node. It returns a callback, which the driver calls after publishing the view.
+/// A closure that the driver runs on the gossip node. It returns a callback, which the driver calls
+/// after publishing the view.
 pub(crate) type Job = Box<dyn FnOnce(&mut Node, Instant) -> Box<dyn FnOnce()> + Send>;
 
 #[derive(Debug)]
@@ -23,7 +25,8 @@ pub(crate) struct Jobs {
     sender: mpsc::Sender<Job>,
     receiver: Mutex<Option<mpsc::Receiver<Job>>>,
     revision: AtomicU64,
-    /// Makes the check and the write of shared records atomic when they do not go through Raft.
+    /// Held from validating a write of shared records until it is applied, so that writes that
+    /// bypass Raft cannot interleave.
     pub(crate) turn: tokio::sync::Mutex<()>,
 }
 

@@ -1,4 +1,4 @@
-//! What the parts of an agent have run into, for `quorate doctor`.
+//! Collects the problems that an agent notices, so that `quorate doctor` can report them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,9 +11,10 @@ use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use quorate_host::sync::Lock as _;
 use tokio::time::Instant;
 
-/// Time for which an event is reported. It exceeds a minute, the interval at which some recur.
+/// Time for which `quorate doctor` reports a one-off problem. It exceeds a minute, so that a
+/// problem that recurs every minute is reported without gaps.
 const EVENT_TTL: Duration = Duration::from_secs(100);
-/// Maximum number of remembered events of one kind.
+/// Maximum number of remembered one-off problems of the same kind.
 const MAX_EVENTS: usize = 16;
 
 /// The problems that the parts of this agent have noticed, for `quorate doctor`.
@@ -27,7 +28,7 @@ struct CurrentNotices {
     inspection: Option<Inspection>,
 }
 
-/// Looks at something outside of the agent when `doctor` asks.
+/// A callback that checks the configuration whenever `quorate doctor` asks for a report.
 #[derive(Clone)]
 pub(crate) struct Inspection(Arc<Mutex<dyn Fn() -> Option<Notice> + Send>>);
 
@@ -53,7 +54,7 @@ impl Notices {
         all
     }
 
-    /// Notes a state, which lasts until the result is dropped.
+    /// Reports an ongoing problem for as long as the caller keeps the returned `Arc`.
     #[must_use]
     pub fn hold(&self, notice: Notice) -> Arc<Notice> {
         let notice = Arc::new(notice);
@@ -71,7 +72,7 @@ impl Notices {
         self.0.locked().inspection.clone()
     }
 
-    /// Notes an event, which expires.
+    /// Reports a one-off problem, which is forgotten after `EVENT_TTL`.
     #[doc(hidden)]
     pub fn add(&self, notice: Notice) {
         let events = &mut self.current().events;

@@ -19,7 +19,7 @@ pub struct Published {
 }
 
 impl From<View> for Published {
-    /// Begins with this view. Nothing has changed before it.
+    /// Creates the shared state with `first` as its view, and with no recorded changes.
     fn from(first: View) -> Self {
         Self {
             changes: Arc::new(Changes::new(first.index)),

@@ -10,10 +10,11 @@ use hickory_proto::{
 use hickory_server::zone_handler::Queries;
 use quorate_catalog::dns::answer::Answer;
 
-/// Refers to the name of the question, which stands behind the header (RFC 1035 §4.1.4).
+/// A compression pointer to the question's name, which follows the 12-byte header (RFC 1035
+/// §4.1.4).
 const QNAME_POINTER: u16 = 0xc000 | 12;
 
-/// The question as the client wrote it.
+/// The raw bytes of the query's question section, which the reply repeats.
 struct Question<'a>(&'a [u8]);
 
 impl BinEncodable for Question<'_> {

@@ -1,4 +1,4 @@
-//! Questions that other datacenters answer.
+//! Forwards DNS queries to other datacenters, and caches their answers for outages.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -33,7 +33,7 @@ const CAPACITY: Capacity = Capacity {
     consequence: "further names fail while their datacenter is unreachable",
 };
 
-/// A datacenter, the name in a question in lower case, and its type.
+/// The cache key: the datacenter, the queried name in lower case, and the record type.
 type Key = (String, String, RecordType);
 
 /// Time for which the list of datacenters is cached.
@@ -41,7 +41,7 @@ const DATACENTERS_TTL: Duration = Duration::from_secs(10);
 /// Time limit for fetching the list of datacenters.
 const DATACENTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The JSON field, next to those of a prepared query, with the forwarding agent's DNS settings.
+/// The JSON field in which a forwarded query carries the DNS settings of the forwarding agent.
 const SETTINGS: &str = "AgentSettings";
 
 /// The JSON that accompanies a forwarded query. Version 0.5 ignores the settings. Without a

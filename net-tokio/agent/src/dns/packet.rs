@@ -18,7 +18,7 @@ pub(super) const MAX_QUERY_BYTES: usize = 4096;
 /// Pause after a socket error.
 pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
-/// The root name, the type OPT, a UDP size of 1232 bytes, version 0, and no options.
+/// An encoded EDNS record: root name, type OPT, a UDP size of 1232 bytes, version 0, no options.
 const EMPTY_OPT: [u8; 11] = [0, 0, 41, 4, 208, 0, 0, 0, 0, 0, 0];
 
 /// Checks a query before it is decoded:
@@ -65,7 +65,8 @@ fn form_error(head: &[u8; 12], packet: &[u8], out: &mut Vec<u8>) {
 /// A reply that waits for another server. An empty result means that no reply is sent.
 pub(super) type PendingReply = BoxFuture<'static, Vec<u8>>;
 
-/// Writes the reply to a packet into the empty `out`, unless it is pending or there is none.
+/// Writes the reply to a packet into the empty `out`, or returns a future if the reply has to wait
+/// for another server. `out` stays empty if the packet gets no reply.
 pub(super) fn reply_to(
     state: &ResponderState<'_>,
     relay: Option<&Arc<Relay>>,
@@ -138,7 +139,8 @@ pub async fn reply_to_other(
     is_tcp: bool,
     other: &Other,
 ) -> Vec<u8> {
-    // Use a loopback client, which gets large replies: the forwarding agent limits the size itself.
+    // Pretend that the client is on loopback, which permits large replies. The forwarding agent
+    // truncates the reply for the real client.
     let from = SocketAddr::from(([127, 0, 0, 1], 53));
     let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
     match Request::from_bytes(packet.to_vec(), from, protocol) {

@@ -1,5 +1,5 @@
 //! Handles a decoded DNS request: answers it from the view or forwards it, and limits the size of
-//! the reply. It waits only for recursors.
+//! the reply.
 
 use std::{
     cell::Cell,
@@ -51,7 +51,7 @@ use crate::{
 const EXTENDED_ERROR: EdnsCode = EdnsCode::Unknown(15);
 /// Maximum length of a chain of CNAME records that is followed.
 const MAX_CNAME_DEPTH: usize = 4;
-/// Time for the leader to give a service its virtual address.
+/// Time that a DNS query waits for the leader to assign a virtual IP to a service.
 const LEADER_TIME: Duration = Duration::from_secs(2);
 
 /// The context of a query that another datacenter has forwarded.
@@ -89,7 +89,7 @@ pub struct Responder {
     pub counters: Arc<DnsCounters>,
 }
 
-/// What the hot path answers from. Queries that were received together share it.
+/// The view and permissions for answering queries, loaded once for each batch of received queries.
 pub(super) struct ResponderState<'a> {
     pub responder: &'a Arc<Responder>,
     view: Arc<View>,
@@ -218,8 +218,8 @@ impl Responder {
         }
     }
 
-    /// The answer to a prepared query: from here, or from the first datacenter that has one.
-    /// `None`: there is no such query, or nothing that it finds.
+    /// Answers a lookup of a prepared query from this datacenter, or else from its failover
+    /// datacenters. Returns `None` if the query does not exist or finds no instance.
     async fn prepared(
         &self,
         zone: &Zone,
@@ -271,7 +271,8 @@ impl Responder {
         self.first_of(zone, request, others, Some(&query)).await.or(last_resort)
     }
 
-    /// The virtual address of a service. It stays when the service has no instance any more.
+    /// Answers with a service's virtual IP, which stays assigned even after its last instance is
+    /// gone. `unknown` is the answer if the service has neither an instance nor a virtual IP.
     async fn virtual_address(&self, q: Question<'_>, service: &str, unknown: Answer) -> Answer {
         let view = self.handle.view();
         let exists = view.services.is_offered(service);
@@ -347,7 +348,7 @@ fn followed(request: &Request, reply: &Answer) -> Option<Request> {
     Request::from_bytes(packet, request.src(), request.protocol()).ok()
 }
 
-/// The client for whom a resolver asks (RFC 7871).
+/// The EDNS Client Subnet option, in which a forwarding resolver names its client (RFC 7871).
 fn subnet(edns: &Edns) -> Option<ClientSubnet> {
     let EdnsOption::Subnet(subnet) = edns.option(EdnsCode::Subnet)? else { return None };
     Some(*subnet)

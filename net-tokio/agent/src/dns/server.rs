@@ -39,7 +39,8 @@ use crate::handle::AgentHandle;
 pub const MAX_CONNECTIONS: usize = 10_240;
 /// Time after which an idle TCP connection is closed.
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of queries of a TCP connection that can wait for recursors. Further ones are not read.
+/// Maximum number of queries per TCP connection that wait for other servers. At the limit, the
+/// connection is not read until one of them is answered.
 const MAX_WAITING: usize = 64;
 
 type WaitingReplies = JoinSet<io::Result<()>>;
@@ -122,7 +123,7 @@ impl DnsServer {
         Ok(Self { tasks, responder, limit })
     }
 
-    /// Also listens on an address that another program uses, as soon as it is free.
+    /// Adds a listen address that another program occupies now. It is bound once it becomes free.
     ///
     /// # Errors
     /// Fails if `addr` is also a recursor, which would forward queries in a loop.
@@ -156,7 +157,7 @@ impl DnsServer {
     }
 }
 
-/// Fails if a recursor is the server on this socket.
+/// Fails if one of the `recursors` is this server's own address, which would cause a loop.
 fn check_recursors(listen: SocketAddr, recursors: &[SocketAddr]) -> Result<(), DnsError> {
     let is_own = |r: &&SocketAddr| {
         r.port() == listen.port()
@@ -210,7 +211,7 @@ async fn serve_connection(
     responder: &Arc<Responder>,
     relay: Option<&Arc<Relay>>,
 ) -> io::Result<()> {
-    // The reply to a second query must not wait for the ACK of the first.
+    // Disable Nagle's algorithm, so that a second reply does not wait for the ACK of the first.
     stream.set_nodelay()?;
     let (mut stream, writer) = stream.into_split();
     let writer = Arc::new(Mutex::new(writer));

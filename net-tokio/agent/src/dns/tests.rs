@@ -405,7 +405,8 @@ fn reverse_lookups() {
             (ResponseCode::NoError, vec![SOA.replacen("consul.", own, 1)])
         );
     }
-    // Unknown address, member that has left, and invalid names.
+    // Reverse lookups are refused for an unknown address, a member that has left, and invalid
+    // names.
     let refused = [
         ("99.20.20.172.in-addr.arpa.", PTR),
         ("14.20.20.172.in-addr.arpa.", PTR),

@@ -30,8 +30,9 @@ use super::{
 
 /// Maximum number of threads per socket. More would only contend for the socket's queue.
 const MAX_THREADS: usize = 4;
-/// Maximum number of replies that wait for other servers. As many again can be queued. The threads
-/// can outrun the event loop, so further forwarded queries are dropped, as by a full socket buffer.
+/// Maximum number of queries that wait for other DNS servers, and the length of the queue before
+/// them. The receiving threads can outrun the event loop, so they drop queries when that queue is
+/// full.
 const MAX_PENDING: usize = 1024;
 
 pub(super) async fn serve_udp(
@@ -77,7 +78,7 @@ pub(super) async fn serve_udp(
     }
 }
 
-/// The threads of a socket. Dropping this ends them, and closes the socket.
+/// The worker threads that serve one UDP socket. Dropping this ends them, and closes the socket.
 struct Threads {
     shared: Arc<Shared>,
     _first: Worker,

@@ -35,7 +35,8 @@ use crate::{
     rpc::keys::ServerTls,
 };
 
-/// Time for an enrolled agent to get its certificate.
+/// Time after its start in which an enrolled agent reports that it is starting, because it may not
+/// have its certificate yet.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
 
 /// What the doctor needs of an agent's configuration.
@@ -53,7 +54,8 @@ pub struct DoctorConfig {
     pub settings: Report,
 }
 
-/// The settings, and the parts of the report that take time, except for tests of ports.
+/// Builds the slow parts of this agent's report, such as disk space and Raft lag, on top of the
+/// configured settings. Ports are tested separately.
 pub(super) async fn measure(handle: &AgentHandle, config: &DoctorConfig) -> Report {
     let disk = disk(config.data_dir.clone());
     let (disk, lag, unresolved_domain, invalid, mut notices) = tokio::join!(
@@ -125,14 +127,16 @@ pub(super) fn read(
         allows_by_default: anonymous.as_ref().is_some_and(Who::by_default),
         certificate: config.certificates.iter().filter_map(expiry).min(),
         acl_age: resolver.age().map_or(0, |age| age.min(started.elapsed()).as_secs()),
-        // Skip this without a copy of the ACLs, when the DNS token is not what hides services.
+        // Without a copy of the ACLs no token works, so do not blame the DNS token for hidden
+        // services.
         hidden_from_dns: anonymous.map(|_| hidden_from_dns(handle)).unwrap_or_default(),
         ..measured
     }
 }
 
-/// Asks the host's resolver for a name that needs no ACL permission. An agent without port 53 is
-/// not set up for that, and the query would only leak to other DNS servers.
+/// Returns the agent's DNS domain if the system resolver fails to resolve a test name in it. The
+/// name needs no ACL permission. The test is skipped unless the agent listens on port 53, because
+/// the query would only leak to other DNS servers.
 async fn unresolved_domain(handle: &AgentHandle) -> Option<String> {
     let info = &handle.info;
     let ip = Ipv4Addr::new(192, 0, 2, 1);
@@ -207,7 +211,8 @@ fn hidden_from_dns(handle: &AgentHandle) -> Vec<String> {
     let who = resolver.somebody(&resolver.dns_caller()).map(Who::unobserved);
     let may = |kind, name: &str| who.as_ref().is_some_and(|who| who.may(kind, name, Access::Read));
     let is_hidden = |service: &ServiceListing<'_>| {
-        // A saved catalog can have services of hosts that are no members any more.
+        // Ignore nodes that are no longer members, whose services a catalog from disk may still
+        // list.
         let mut nodes = service.nodes().filter_map(|id| view.by_id(id)).peekable();
         !may(Kind::Service, service.name())
             || nodes.peek().is_some() && !nodes.any(|m| may(Kind::Node, m.record.name.as_str()))

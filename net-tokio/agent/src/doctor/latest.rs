@@ -1,4 +1,4 @@
-//! Shares work, and its result, between callers.
+//! Caches the result of expensive work, such as a survey, so that concurrent callers share one run.
 
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -15,15 +15,15 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// A result is dropped after this time.
+/// Longest time for which a result stays cached.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// How old a result may be.
+/// How old a cached result may be to be reused.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Reuse {
-    /// The maximum age as long as the leader is the same.
+    /// Up to this age, a cached result is reused unless the leader has changed.
     pub(super) always: Duration,
-    /// The maximum age if members, leader and voters are all as they were when the work began.
+    /// Up to this age, a cached result is reused if members, leader and voters are all unchanged.
     pub(super) if_unchanged: Duration,
 }
 
@@ -35,7 +35,7 @@ struct Finished<T> {
     result: Arc<T>,
 }
 
-/// The last result of some work.
+/// Caches the latest result of an expensive computation.
 #[derive(Debug)]
 pub(super) struct Latest<T> {
     running: Arc<Mutex<()>>,
@@ -47,7 +47,7 @@ impl<T: Send + Sync + 'static> Latest<T> {
         Self { running: Arc::default(), finished: Arc::default() }
     }
 
-    /// The result, if it is recent enough.
+    /// The cached result, if `reuse` allows its age and the leader has not changed.
     pub(super) fn get(&self, view: &View, reuse: Reuse) -> Option<Arc<T>> {
         let last = self.finished.load_full().filter(|last| last.leader == leader(view))?;
         let age = last.at.elapsed();

@@ -17,15 +17,18 @@ use tokio::{
 use super::wire::{Dialer, MAX_MESSAGE_BYTES, OpenError, REPORTS_SINCE, Session, SessionKind};
 use crate::pool::gossip::DatagramCounter;
 
-/// Number of live neighbours that are tested, and the limit for failed and degraded members.
+/// How many of the next members in node ID order have their ports tested. The limit applies
+/// separately to members in any state, to live ones, to degraded ones, and to those with a proxy.
 const NEIGHBOURS: usize = 3;
-/// A degraded member is tested by at most this many others.
+/// How many of the next members in node ID order are searched for degraded ones (without direct UDP
+/// contact). This limits how many agents test the same degraded member.
 const MAX_TESTERS: usize = 32;
-/// Most servers that are tested in each gossip pool.
+/// Maximum number of servers per gossip pool whose ports this agent tests.
 const MAX_SERVERS: usize = 16;
 const TEST_TIMEOUT: Duration = Duration::from_millis(2400);
-/// A UDP test has this many rounds, each with this many small datagrams and one large datagram. At
-/// 5% packet loss, fewer than one test in a million loses the quarter that counts as lossy.
+/// A UDP test has this many rounds, each with this many small datagrams and one large datagram. A
+/// path counts as lossy if it drops a quarter of the small ones. At 5% packet loss, that happens in
+/// fewer than one test in a million.
 const ROUNDS: u8 = 8;
 const SMALL_DATAGRAMS: u8 = ROUNDS * ROUNDS;
 const ROUND_INTERVAL: Duration = Duration::from_millis(5);
@@ -59,7 +62,8 @@ fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAdd
         Some((m.record.id, Port::Proxy, addr))
     };
     if view.local().and_then(proxy).is_some() {
-        // Use the listing, because looking for the proxy on each node would unpack a large catalog.
+        // Find the hosts with a proxy through the service's listing. Looking on each node instead
+        // would decode all of a large catalog.
         let hosts = view.services.listing(HOST_PROXY).into_iter().flat_map(|s| s.nodes());
         let hosts: BTreeSet<_> = hosts.collect();
         let hosts = others.iter().filter(|m| hosts.contains(&m.record.id));
@@ -75,7 +79,7 @@ fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAdd
     all
 }
 
-/// Runs all tests of this agent at once.
+/// Tests concurrently whether this agent can reach the ports of the servers and its neighbours.
 pub(super) async fn test(lan: &Dialer, wan: Option<&Dialer>) -> Vec<PortTest> {
     let pool = lan.handle.datacenters().map(|all| all.node().view());
     let mut tests = JoinSet::new();

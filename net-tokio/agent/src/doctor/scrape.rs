@@ -22,7 +22,7 @@ use crate::metrics::{
 
 /// The first protocol version whose agents answer requests for metrics.
 const SCRAPES_SINCE: u8 = 6;
-/// Less than the 10 seconds after which Prometheus gives up.
+/// Time limit for fetching an agent's metrics. It is below Prometheus's own timeout of 10 seconds.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(9);
 /// The size limit for metrics. It fits the maximum number of service pairs with the longest names.
 const MAX_METRICS_BYTES: usize = 32 << 20;
@@ -53,7 +53,7 @@ pub enum ScrapeError {
     Refused(String, String),
 }
 
-/// Asks other agents for their metrics, and answers them.
+/// Fetches the metrics of other agents, and serves this agent's metrics to them.
 #[derive(Debug)]
 pub struct Scraper {
     dialer: Dialer,

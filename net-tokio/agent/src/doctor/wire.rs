@@ -28,10 +28,10 @@ pub(super) const MAX_REPORT_BYTES: usize = 256 << 10;
 pub(super) const MAX_MESSAGE_BYTES: usize = 1024;
 /// Time to connect, with all handshakes.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of connection attempts within [`OPEN_TIMEOUT`], in which TCP repeats a lost SYN only
-/// once.
+/// Number of connection attempts started within [`OPEN_TIMEOUT`]. One is not enough on a lossy
+/// network, because TCP retransmits a lost SYN only once in that time.
 const ATTEMPTS: u32 = 5;
-/// The round in which a second connection is opened if the first handshake still hangs.
+/// The iteration of `Dialer::dial` that opens a second connection if the first handshake hangs.
 const SECOND_HANDSHAKE_ROUND: u32 = 3;
 
 /// What a connection to another agent's doctor is for.
@@ -42,13 +42,14 @@ pub(super) enum SessionKind {
     Metrics,
 }
 
-/// The first message on a connection. The recorded examples of releases call it `Question`.
+/// The first message on a connection. The compatibility fixtures list this type as `Question`.
 #[derive(Serialize, Deserialize)]
 struct SessionRequest {
     to: NodeId,
     /// The nonce of the test datagrams that follow. `None` asks for the report.
     nonce: Option<u64>,
-    /// Asks for the metrics instead. The token follows after the greeting.
+    /// Whether metrics are requested instead of the report. The ACL token follows after the
+    /// greeting.
     #[serde(default)]
     is_scrape: bool,
 }
@@ -72,7 +73,7 @@ impl From<Reach> for OpenError {
     }
 }
 
-/// An error after TCP's handshake.
+/// Converts an IO error that occurred after the TCP connection was established.
 impl From<io::Error> for OpenError {
     fn from(e: io::Error) -> Self {
         Self { reach: Reach::Rejected, text: shortened(&words(&e)) }
@@ -97,7 +98,7 @@ impl Session {
     }
 }
 
-/// Opens and accepts connections in a gossip pool.
+/// Opens and accepts the doctor's connections with the members of one gossip pool.
 #[derive(Clone, Debug)]
 pub(super) struct Dialer {
     pub(super) handle: AgentHandle,
@@ -120,8 +121,9 @@ impl Dialer {
         Some(Self { handle, sockets, label, keys })
     }
 
-    /// Begins attempts until one has a result, so that lost packets do not look like a firewall.
-    /// Rounds beyond [`ATTEMPTS`] only wait for a handshake.
+    /// Connects to `addr`, and runs the handshake `begin`. Each round without a connection starts
+    /// another attempt, so that lost packets do not look like a firewall. Rounds beyond
+    /// [`ATTEMPTS`] only wait for a handshake in progress.
     async fn dial<T: Send + 'static>(
         &self,
         addr: SocketAddr,

@@ -1,4 +1,4 @@
-//! Where writes of external nodes go, and how the leader makes the log and the copy equal.
+//! Tests how external nodes are written, and how the leader reconciles Raft with the gossiped copy.
 
 use std::cell::Cell;
 
@@ -56,7 +56,7 @@ fn change(call: &Call) -> Option<Change> {
     WriteExternal::ROUTE.is_for(request).then(|| postcard::from_bytes(&request.body).unwrap())
 }
 
-/// What the agent has sent to the log since the last call.
+/// The changes of external nodes that the agent has submitted to Raft since the last call.
 fn changes(agent: &Agent) -> Vec<Change> {
     agent.calls().iter().filter_map(change).collect()
 }
@@ -66,7 +66,7 @@ fn is_first_page(call: &Call) -> bool {
     ListExternal::ROUTE.is_for(request) && request.body == [0]
 }
 
-/// A leader whose log changes all the time, and always has these records.
+/// Starts a leader whose scripted Raft log holds `records`, and appears changed at every poll.
 fn leader_with(rig: &Rig, records: Vec<SharedRecord>) -> Agent {
     let agent = rig.start(server(1));
     let page = managed(&Binary(records));

@@ -20,7 +20,7 @@ use crate::{
 /// The first part of every metric's name.
 pub(super) const PREFIX: &str = "quorate";
 
-/// What the parts of an agent count, and its certificates.
+/// The counters and certificates from which the agent's metrics are read.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// The counters of the HTTP server.
@@ -41,11 +41,11 @@ pub struct Snapshot {
     pub(super) counters: Vec<(&'static str, u64)>,
     /// Metrics whose names get no prefix: those with Consul's names, and those of the store.
     pub(super) named: Vec<Metric>,
-    /// What proxies have counted for each pair of services.
+    /// The mesh traffic that local proxies have counted, per source and destination service.
     pub pairs: Vec<Count>,
 }
 
-/// A counter that each pair of services has: its name, its help, and its value.
+/// A mesh traffic counter per pair of services: its name, its help text, and how to read its value.
 type OfPair = (&'static str, &'static str, fn(&Count) -> u64);
 
 /// The counters that are reported for each pair of services.
@@ -71,7 +71,7 @@ fn is_proxy_up(view: &View) -> Option<bool> {
 }
 
 impl Snapshot {
-    /// Reads all metrics. `stats` are those of the node.
+    /// Reads all metrics. `stats` are the counters of the gossip node.
     pub fn new(handle: &AgentHandle, stats: &Stats, sources: &Sources) -> Self {
         let view = handle.view();
         let mut counters: Vec<_> =

@@ -40,10 +40,11 @@ impl Telemetry {
     }
 }
 
-/// What was reported before: the number of each counter, and the sum of its times in milliseconds.
+/// The totals at the previous report, by metric name: the count and, for a timer, the sum in
+/// milliseconds. statsd expects only the difference.
 type Reported = HashMap<String, (u64, f64)>;
 
-/// Sends all metrics again and again.
+/// Sends the metrics to statsd and DogStatsD in each `INTERVAL`.
 pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
     let mut ticks = interval(INTERVAL);
     let mut before = Reported::new();

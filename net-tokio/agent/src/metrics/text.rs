@@ -91,7 +91,7 @@ impl Collector for Snapshot {
     }
 }
 
-/// Formats the metrics whose names get no prefix.
+/// Formats the metrics that already have full names, and so get no `quorate` prefix added.
 fn named(metrics: &[Metric], format: Format) -> String {
     let mut out = String::new();
     for (name, help, value) in metrics {

@@ -12,7 +12,7 @@ use quorate_host::net::lookup_host;
 
 /// The default gossip port.
 pub const DEFAULT_GOSSIP_PORT: u16 = 8301;
-/// Number of addresses tried for one name. Further ones are ignored.
+/// Maximum number of resolved addresses that a join tries for one DNS name.
 pub const MAX_CANDIDATES: usize = 16;
 
 /// The address of an agent to join.
@@ -54,7 +54,7 @@ pub enum AddressError {
     /// `provider=aws` lacks a tag, or asks for ECS containers.
     #[error("provider=aws needs tag_key and tag_value, and cannot find containers (service=ecs)")]
     Aws,
-    /// A query of Google's cloud without a valid tag or label.
+    /// `provider=gce` lacks a valid tag or label.
     #[error("provider=gce needs a valid tag_value, or label_key and label_value")]
     Gce,
     /// There is no program after `exec:`.

@@ -18,7 +18,7 @@ use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
 pub(crate) use error::{DiscoverError, without_output};
 pub use rendezvous::{DEFAULT_PORT as DEFAULT_RENDEZVOUS_PORT, MeetingPoint};
 
-/// What this agent announces about itself in mDNS and at a meeting point.
+/// What this agent announces about itself in mDNS and to a rendezvous server (`-rendezvous`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Own {
     /// The agent's gossip address.
@@ -91,7 +91,7 @@ impl Source {
         }
     }
 
-    /// Whether a program finds the addresses.
+    /// Whether this source runs an external program, such as a cloud's CLI, to find addresses.
     pub(crate) const fn is_program(&self) -> bool {
         matches!(self, Self::Exec { .. })
     }

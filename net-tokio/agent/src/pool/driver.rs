@@ -1,4 +1,5 @@
-//! The task that owns the node. No other task accesses the node.
+//! The task that owns the gossip node, which is the protocol's state machine. No other task
+//! accesses the node.
 //!
 //! In each round it:
 //! 1. reads all waiting packets, stream data and commands, in limited batches;
@@ -52,9 +53,10 @@ pub use meta::entry as meta_entry;
 pub use publish::{Publisher, SERVER_TAG};
 pub use restarts::stopping;
 
-/// Number of datagrams, stream inputs and commands in one batch.
+/// Maximum number of inputs read from one source (datagrams, streams, commands) before the next.
 const BATCH: usize = 64;
-/// Number of batches read before the timers run.
+/// Maximum number of input batches read before the node's timers run, so that a flood of input
+/// cannot starve the timers.
 const BATCHES: usize = 8;
 /// While a long member list arrives, the view is published after each part of this size, because
 /// unpublished changes take ten times as much memory.
@@ -70,7 +72,7 @@ const RECEIVE_ERRORS_MAX: u32 = 1000;
 /// Storage for the node's state.
 #[derive(Debug)]
 pub enum Disk {
-    /// None. A save succeeds at once.
+    /// Nothing is persisted, and every save succeeds at once.
     None,
     /// Memory that outlives the driver, for simulated hosts. A save succeeds at once.
     Memory(Arc<Mutex<Durable>>),
@@ -81,11 +83,11 @@ pub enum Disk {
 /// Everything that a driver needs.
 #[derive(Debug)]
 pub struct Parts<N: Net, C> {
-    /// The node.
+    /// The gossip protocol's state machine.
     pub node: Node,
     /// The clock with which the node was created.
     pub clock: C,
-    /// Opens streams.
+    /// The network on which outgoing TCP streams are opened.
     pub net: N,
     /// The gossip socket for datagrams.
     pub udp: N::Udp,
@@ -95,13 +97,13 @@ pub struct Parts<N: Net, C> {
     pub accepted_max: usize,
     /// Storage for the node's state.
     pub disk: Disk,
-    /// Publishes views.
+    /// Publishes the node's state as the view that DNS and HTTP read.
     pub publisher: Publisher,
-    /// Receives commands.
+    /// Receives the commands that other tasks send through a `NodeHandle`.
     pub requests: mpsc::Receiver<Request>,
     /// The driver's counters.
     pub io: Arc<IoCounters>,
-    /// Receives user events.
+    /// The list to which received user events are added.
     pub events: Arc<EventLog>,
 }
 
@@ -133,13 +135,13 @@ pub struct Driver<N: Net, C> {
     limit_warnings: full::LimitWarnings,
     logged_state: LocalState,
     logged_cluster: Option<u64>,
-    /// When the driver stops, and the reason.
+    /// Once the driver is due to stop: the time at which it will, and the reason.
     ending: Option<(Instant, Stopped)>,
     incoming: Vec<u8>,
     /// Number of consecutive receive errors.
     receive_errors: u32,
     outgoing: Vec<u8>,
-    /// Receiver and length of a datagram in `outgoing` that waits for space in the send buffer.
+    /// Destination and length of a datagram in `outgoing` that waits for space in the send buffer.
     unsent: Option<(SocketAddr, usize)>,
 }
 

@@ -35,7 +35,7 @@ pub(crate) use diagnosis::{DatagramCounter, DivertedStream};
 const UDP_BUFFER_BYTES: usize = 2 << 20;
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two lines in the log about hosts that are not allowed.
+/// Minimum time between two warnings about addresses outside the allowed networks.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The gossip sockets of an agent. Clones share them. The last one that is dropped closes them.
@@ -45,13 +45,13 @@ pub struct Gossip(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     bound: ArcSwap<Bound>,
-    /// Wakes the task that accepts connections after a move.
+    /// Wakes the accepting task when the sockets have been rebound to a new address.
     moved: Notify,
     allowed: Allowed,
     diversion: Diversion,
 }
 
-/// The hosts with which an agent talks. The default is all of them.
+/// The networks with which an agent may exchange gossip. The default allows every address.
 #[derive(Debug, Default)]
 pub struct Allowed {
     /// The name of the setting that lists `networks`, for log lines.
@@ -98,7 +98,7 @@ impl Bound {
         let mut attempt = 1;
         loop {
             let udp = DatagramSocket::bind(addr).map_err(|e| (true, e))?;
-            // Optional: with the default size, bursts of packets are lost earlier.
+            // Ignore a failure: the default buffer works too, but overflows sooner in a burst.
             let _ = udp.set_recv_buffer_size(UDP_BUFFER_BYTES);
             let port = udp.local_addr().map_err(|e| (true, e))?.port();
             match TcpListener::bind(SocketAddr::new(addr.ip(), port)) {
@@ -159,7 +159,8 @@ impl Gossip {
         TestSockets(Arc::downgrade(&self.0))
     }
 
-    /// A way to move the sockets later. It does not keep them open.
+    /// A handle for rebinding the sockets when the host's address changes. It does not keep them
+    /// open.
     pub fn relocation(&self) -> Relocation {
         Relocation(Arc::downgrade(&self.0))
     }
@@ -187,8 +188,9 @@ impl Relocation {
         Ok(())
     }
 
-    /// Sends nothing until the next move. Other members cannot reach an agent whose address is
-    /// gone. If it could still reach them, they would list it as failed and alive in turns.
+    /// Stops all sending until the next `move_to`, for a host that has lost its address. Other
+    /// members cannot reach it, so if it still reached them, it would flap between failed and
+    /// alive.
     pub fn silence(&self) {
         if let Some(shared) = self.0.upgrade() {
             let bound = Bound { source: None, ..Bound::clone(&shared.bound.load()) };
@@ -234,7 +236,7 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// The connections of [`Gossip`], also on a simulated host.
+/// Adapts [`Gossip`] to the driver's interface for TCP streams, real or simulated.
 #[derive(Clone, Debug)]
 pub struct GossipStreams(pub Gossip);
 
@@ -407,7 +409,8 @@ mod tests {
         let denied = io::ErrorKind::PermissionDenied;
         assert_eq!(gossip.try_send_to(b"x", addr(&other)).unwrap_err().kind(), denied);
         assert_eq!(gossip.connect(addr(&other)).await.unwrap_err().kind(), denied);
-        // The first connection is closed, and the second one accepted.
+        // A connection from outside the allowed networks is closed, and one from inside is
+        // accepted.
         let mut outsider = TcpStream::connect(addr(&gossip)).await.unwrap();
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(inside).unwrap();

@@ -1,4 +1,4 @@
-//! How far members are apart, and views that are sorted by that.
+//! Caches network coordinates, and sorts members by estimated round-trip time for `near`.
 
 use std::{cmp::Ordering, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ pub(crate) const AGENT: &str = "_agent";
 /// The value of `near` that means the client's node.
 pub(crate) const CLIENT: &str = "_ip";
 
-/// Time for which coordinates are cached, because the node has to copy all of them.
+/// Time for which coordinates are cached, because each read makes the gossip driver copy them all.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Timeout for reading the coordinates from the node.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,14 +23,14 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Unknown {
     /// The agent has stopped.
     Stopped,
-    /// The node does not answer in time.
+    /// The gossip driver has not answered in time.
     Busy,
 }
 
 /// Network coordinates, and when they were read from the node.
 type Measured = (Instant, Coordinates);
 
-/// The latest coordinates from the node.
+/// A cache of all members' network coordinates, as last read from the gossip node.
 #[derive(Debug, Default)]
 pub(crate) struct Distances(ArcSwapOption<Measured>);
 
@@ -76,7 +76,8 @@ pub fn sorted(known: &Coordinates, view: Arc<View>, near: &str) -> Arc<View> {
     let Some((from, at)) = from.and_then(|from| Some((from, known.of(from)?))) else {
         return view;
     };
-    // A node's distance to itself is 0, although the formula adds its height twice.
+    // Force a node's distance to itself to 0, because the Vivaldi formula would add its height
+    // twice.
     let far = |m: &Member| match m.record.id {
         id if id == from => Some(Duration::ZERO),
         id => known.of(id).map(|c| at.distance(c)),

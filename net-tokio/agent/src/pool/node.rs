@@ -1,4 +1,5 @@
-//! The handle of the node: reads come from the view, commands go to the driver by message.
+//! The handle through which other tasks use the gossip node. Reads come from the published view,
+//! and commands are sent to the driver.
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ use crate::catalog::{
     published::Published,
 };
 
-/// Time for a living member to object to its removal.
+/// Time that a force-leave waits for the member to prove that it is still alive.
 const OBJECTION_TIME: Duration = Duration::from_secs(1);
 /// Time between checks of whether a suspected member has refuted the suspicion.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,13 +35,13 @@ pub enum Request {
     Join {
         /// The agent's gossip address.
         addr: SocketAddr,
-        /// Number of members learned.
+        /// Receives the number of members that the join has learned of.
         reply: oneshot::Sender<Result<usize, RequestError>>,
     },
     /// Leave the cluster. The reply comes when the driver has stopped and released its sockets and
     /// files.
     Leave {
-        /// Number of members that confirmed.
+        /// Receives the number of members that have acknowledged the leave.
         reply: oneshot::Sender<Result<usize, RequestError>>,
     },
     /// Mark a failed member as left.
@@ -52,7 +53,7 @@ pub enum Request {
         /// The result.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
-    /// Suspect a member that counts as alive.
+    /// Start a SWIM suspicion of a member that is listed as alive, which a live member will refute.
     Suspect {
         /// The member.
         id: NodeId,
@@ -108,7 +109,7 @@ pub enum Request {
         /// The result.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
-    /// Change records that belong to no agent.
+    /// Change shared catalog records, which belong to no agent, such as external nodes.
     SetShared {
         /// The key of each record, with its new content or `None` to remove it.
         entries: Vec<Entry>,
@@ -124,9 +125,9 @@ pub enum Request {
     AutoJoin {
         /// The agent's gossip address.
         addr: SocketAddr,
-        /// Whether most join addresses belong to another cluster.
+        /// Whether another cluster may be joined after all, because most join addresses lead to it.
         is_fallback: bool,
-        /// Number of members learned.
+        /// Receives the number of members that the join has learned of.
         reply: oneshot::Sender<Result<usize, RequestError>>,
     },
     /// Join an agent that is known from another pool, unless another cluster has its address.
@@ -135,7 +136,7 @@ pub enum Request {
         addr: SocketAddr,
         /// The agent's node ID.
         id: NodeId,
-        /// Number of members learned.
+        /// Receives the number of members that the join has learned of.
         reply: oneshot::Sender<Result<usize, RequestError>>,
     },
     /// Change the keyring of this agent alone. A key is removed even if others still use it.
@@ -290,7 +291,7 @@ impl NodeHandle {
         self.published.view.load_full()
     }
 
-    /// What has changed in the cluster.
+    /// The history of changes that this agent has seen in the cluster.
     pub const fn history(&self) -> &Arc<History> {
         &self.published.history
     }

@@ -44,10 +44,10 @@ const LONGEST_PAUSE: u32 = 8;
 /// Time between two attempts of an agent that reaches none of its join addresses.
 const QUICK_RETRY: Duration = Duration::from_secs(1);
 
-/// Shortest and longest time between two requests to a meeting point.
+/// Shortest and longest time between two requests to a rendezvous server (`-rendezvous`).
 const MEETING_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
 
-/// Agents to join, with their text in the configuration.
+/// One entry of `start_join` or `retry_join`: its configured text, and its source of addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinTarget {
     text: String,
@@ -95,7 +95,7 @@ pub fn mdns_services<'a>(targets: impl Iterator<Item = &'a JoinTarget>) -> Vec<O
     targets.filter_map(service).collect()
 }
 
-/// The rounds of `retry_join`.
+/// How often, and how many times, the addresses in `retry_join` are tried.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
     /// Time between two rounds.
@@ -104,7 +104,7 @@ pub struct RetryPolicy {
     pub max: u32,
 }
 
-/// Joins an address. Tests replace the agent with a fake.
+/// What the join loop needs from an agent. Tests implement it with a fake.
 pub trait Join: Clone + Send + Sync + 'static {
     /// Joins the agent at `addr`. Returns the number of members learned.
     fn join(&self, addr: SocketAddr) -> impl Future<Output = Result<usize, RequestError>> + Send;
@@ -121,7 +121,7 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// The addresses of the servers, if none of them is alive.
     fn lost_servers(&self) -> BTreeSet<SocketAddr>;
 
-    /// Whether a member in any state is a server.
+    /// Whether the member list contains a server, alive or not.
     fn lists_server(&self) -> bool;
 
     /// What the agent announces about itself in mDNS and at a meeting point.
@@ -133,7 +133,8 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// Whether the agent knows no other live member.
     fn is_alone(&self) -> bool;
 
-    /// Whether the agent lacks its cluster, and should not wait for the next round to find it.
+    /// Whether the agent still has to find its cluster, and so should retry joins before the next
+    /// `retry_interval` is over.
     fn is_searching(&self) -> bool {
         false
     }
@@ -159,10 +160,10 @@ pub const fn is_whole(role: Role) -> bool {
 /// The result for each address of a target. An address that needs no join has no result.
 type JoinResults = Vec<(SocketAddr, Option<Result<usize, RequestError>>)>;
 
-/// What earlier rounds have found out.
+/// The state that one round of join attempts passes to the next.
 #[derive(Clone, Debug, Default)]
 struct JoinProgress {
-    /// Addresses that have answered.
+    /// Addresses that have answered a join, and that later rounds skip.
     answered: BTreeSet<SocketAddr>,
     /// The addresses that discovery programs have printed, by target. Cloud APIs have rate limits,
     /// so the programs run again only if this agent is alone or has lost its servers.
@@ -215,9 +216,9 @@ impl Round {
         self.failures.len() > self.refused.len() && !self.stopping
     }
 
-    /// The addresses at which to follow another cluster. These are all foreign addresses if they
-    /// are a majority of the join addresses, not counting `own`. Otherwise they are the foreign
-    /// ones among `lost_servers`, if they are a majority there.
+    /// The addresses through which this agent should switch to another cluster, if any. These are
+    /// all of `foreign` if they are a majority of the join addresses, not counting `own`. Otherwise
+    /// they are the foreign ones among `lost_servers`, if they are a majority there.
     fn fallbacks(&self, own: SocketAddr, lost_servers: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
         let answered = self.known.answered.iter().filter(|addr| **addr != own).count();
         if self.foreign.len() * 2 > answered + self.failures.len() {
@@ -323,8 +324,9 @@ async fn retry_rounds(
     }
 }
 
-/// Repeats a round until the agent has its cluster. These attempts do not count for `retry_max`,
-/// and their failures are not logged. An agent that has `refused` the join is left alone.
+/// Retries the joins between regular rounds, until the agent has found its cluster. These attempts
+/// do not count for `retry_max`, and their failures are not logged. Addresses that have `refused` a
+/// join are skipped.
 async fn retry_quickly(
     agent: &impl Join,
     targets: &[JoinTarget],
@@ -488,7 +490,7 @@ async fn addresses(
     if is_excused { Ok(found.unwrap_or_default()) } else { found }
 }
 
-/// Joins the addresses, except for those that have answered.
+/// Joins each of the addresses, except for those that have answered an earlier join.
 async fn contact(
     agent: &impl Join,
     mut addrs: Vec<SocketAddr>,
@@ -537,7 +539,8 @@ fn add_results(out: &mut Round, text: &str, results: JoinResults) {
                 if e == RequestError::Join(JoinError::OtherCluster) {
                     out.foreign.push(addr);
                 }
-                // `Closed` is no refusal: a proxy closes connections while its agent is not up yet.
+                // `Closed` is no refusal: a TCP proxy closes connections until the agent behind it
+                // is up.
                 use JoinError::{Closed, Stream, TimedOut};
                 if !matches!(e, RequestError::Join(Stream(_) | TimedOut | Closed)) {
                     out.refused.push(addr);

@@ -32,11 +32,11 @@ use crate::{
     servers::leaves::LEAF_POLL_INTERVAL,
 };
 
-/// Maximum number of a host's instances that a client proxy names. Each takes 27 bytes in the TLS
-/// handshake.
+/// Maximum number of instances that a connecting proxy lists as acceptable to the destination
+/// host's proxy. Each takes 27 bytes in the TLS handshake.
 const MAX_SELECTORS: usize = 256;
 
-/// Follows the instances of a destination.
+/// Streams the addresses of an upstream's instances to a proxy, with an update after each change.
 pub fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Endpoints> {
     let handle = handle.clone();
     let caller = caller.clone();
@@ -118,7 +118,7 @@ impl WatchedState for EndpointsWatch {
 }
 
 impl EndpointsWatch {
-    /// The name of the service, in lower case.
+    /// The destination's service name in lower case. A virtual IP is resolved to its service.
     async fn service(&self) -> Result<String, ProxyConfigError> {
         let Ok(address) = self.to.name.parse() else {
             return Ok(store::names::key(&self.to.name));
@@ -154,7 +154,7 @@ impl EndpointsWatch {
         Ok(best)
     }
 
-    /// Asks another datacenter. Also returns the index of its answer.
+    /// Fetches the endpoints from another datacenter. Also returns the index for a blocking query.
     async fn ask(
         &self,
         there: &str,
@@ -170,7 +170,7 @@ impl EndpointsWatch {
     }
 }
 
-/// What the instances of a service depend on.
+/// The blocking-query topics whose changes can affect the endpoints of a service.
 fn topics(service: &str) -> [Topic; 4] {
     let hosts = Topic::instances(HOST_PROXY);
     [Topic::connect(service), Topic::service(service), hosts, Topic::Intentions]
@@ -251,8 +251,8 @@ fn shared(
     Ok(found)
 }
 
-/// The instances in this datacenter that a prepared query wants. `is_outside`: with the addresses
-/// for other datacenters.
+/// The endpoints in this datacenter that match a prepared query. With `is_outside`, they have the
+/// WAN addresses that other datacenters need.
 ///
 /// # Errors
 /// Fails if the caller may not read the service, or the agent's catalog is not complete yet.
@@ -300,7 +300,8 @@ fn targets(
     });
     let mut all = candidates(last_resort.as_ref().unwrap_or(view), wanted, is_outside);
     let rank = |one: &Candidate| (one.is_healthy, one.weight > 0);
-    // Most proxies do not connect to plain-text instances, so those displace only failed ones.
+    // Rank the TLS instances among themselves. Most proxies do not connect to plain-text instances,
+    // so such an instance may push only unhealthy TLS instances off the list.
     let best = all.iter().filter(|one| one.way != Transport::Plain).map(rank).max();
     let any = all.iter().map(rank).max();
     let is_healthy = any.is_some_and(|(is_healthy, _)| is_healthy);
@@ -384,7 +385,7 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
     all
 }
 
-/// The instance behind a sidecar that has no weights of its own.
+/// The instance whose weights a sidecar inherits. `None` if the sidecar has weights of its own.
 fn behind<'a>(view: &'a View, proxy: &Instance) -> Option<&'a Arc<Instance>> {
     let record = proxy.record();
     if record.weights != Weights::default() {

@@ -40,13 +40,13 @@ pub enum ProxyConfigError {
     /// The sidecar with this ID is not registered.
     #[error("{phrase}{0:?} here", phrase = Problem::UNKNOWN_ID)]
     Unregistered(String),
-    /// This ID belongs to an ordinary service.
+    /// The service with this ID was requested as a sidecar, but is not a proxy.
     #[error("the service {0:?}{phrase}", phrase = Problem::NO_PROXY)]
     NotProxy(String),
     /// This virtual IP is not assigned.
     #[error("no service has the virtual address {0}")]
     UnknownAddress(Ipv4Addr),
-    /// The agent is still joining.
+    /// The agent has not received the whole catalog yet, so instances could be missing.
     #[error("the agent does not know the services of its cluster yet")]
     CatalogIncomplete,
     /// The service for the host's proxy is invalid.

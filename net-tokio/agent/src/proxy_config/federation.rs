@@ -20,7 +20,7 @@ const CA_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Longest time that the first proxy waits for the CAs of other datacenters.
 const FIRST_CA_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads a path in another datacenter. Also returns the index of the answer.
+/// Sends a GET request to another datacenter's HTTP API. Returns the index and the parsed body.
 pub(super) async fn get<T: DeserializeOwned>(
     handle: &AgentHandle,
     caller: &Caller,

@@ -1,4 +1,4 @@
-//! The services of a proxy, with their certificates, rules and ports.
+//! Computes a mesh proxy's configuration: its services, with certificates, intentions and ports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +35,7 @@ use crate::{
     },
 };
 
-/// Time after which the proxy of a host leaves the catalog if it does not listen.
+/// Time for which the TCP check of the host's proxy may be critical before it is deregistered.
 const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
 
 /// The ID of the check that warns if the host's proxy leaves out services. Its TTL never ends,
@@ -43,7 +43,7 @@ const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
 const COMPLETE: &str = "quorate-proxy:services";
 const ENDLESS_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// What a proxy is for.
+/// Which services a proxy requests configuration for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
     /// All services of this host. Other hosts reach the proxy on this port.
@@ -110,7 +110,7 @@ struct SetupWatch {
     /// The last registration that described a proxy. A deregistered sidecar keeps using it, with
     /// current intentions, because its service may need a while to shut down.
     as_proxy: Option<ServiceRecord>,
-    /// Whether the agent knows that this proxy runs.
+    /// Whether `begin` has recorded this proxy as running.
     has_begun: bool,
     /// The last output that was reported to the check [`COMPLETE`].
     told: Option<String>,
@@ -186,7 +186,8 @@ impl WatchedState for SetupWatch {
 }
 
 impl SetupWatch {
-    /// Returns the configuration without certificates, and the optional services from [`add_host`].
+    /// Builds the configuration, without certificates yet. Also returns the services that
+    /// [`add_host`] calls optional, because they have sidecars of their own.
     fn services(&self, acls: &AclState) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
         let info = &self.handle.info;
         let registry = self.handle.local().registry();
@@ -224,7 +225,7 @@ impl SetupWatch {
         Ok((setup, optional))
     }
 
-    /// Adds the certificates. Services that get none move to the problems.
+    /// Adds each service's certificate. A service that gets none is moved to `setup.problems`.
     async fn certify(&self, setup: &mut Setup, who: &Who, roots: &[Root]) {
         let store = self.handle.store();
         let resolver = self.handle.access();
@@ -277,7 +278,7 @@ impl SetupWatch {
         }
     }
 
-    /// Notes that this proxy runs.
+    /// Records that this proxy runs: a sidecar claims its ID, and the host's proxy is registered.
     async fn begin(&self) -> Result<(), ProxyConfigError> {
         match &self.wanted {
             Wanted::Service(_) => Ok(()),
@@ -331,7 +332,7 @@ fn add<'a>(setup: &'a mut Setup, acls: &AclState, name: &str, settings: &Value) 
     })
 }
 
-/// An instance with only the unit and the user that its definition names.
+/// An `Instance` with only the systemd unit and Unix user from the service's `Connect` settings.
 fn owned(record: &ServiceRecord) -> Instance {
     let connect = record.extra("Connect").unwrap_or_default();
     let text = |name: &str| connect[name].as_str().unwrap_or_default().to_owned();

@@ -37,7 +37,8 @@ fn number<T: TryFrom<u64>>(value: &Value) -> Option<T> {
     T::try_from(number).ok()
 }
 
-/// A host and a port, or a Unix socket. Without a host, it is the loopback address.
+/// Reads an address from the JSON fields whose names begin with `start`: a Unix socket path, or
+/// else a host and a port. The host defaults to 127.0.0.1.
 fn address(of: &Value, start: &str) -> Option<Address> {
     let part = |end: &str| &of[format!("{start}{end}")];
     let host = || text(part("Address")).unwrap_or_else(|| "127.0.0.1".into());
@@ -45,7 +46,7 @@ fn address(of: &Value, start: &str) -> Option<Address> {
     socket.or_else(|| Some((host(), number(part("Port"))?)))
 }
 
-/// What config entries say about a service.
+/// The `service-defaults` and `proxy-defaults` config entries that apply to a service.
 pub(super) struct Defaults<'a> {
     service: &'a Value,
     proxy: &'a Value,
@@ -83,7 +84,8 @@ impl<'a> Defaults<'a> {
             .unwrap_or(PATIENCE_MS)
     }
 
-    /// Adds each key of [`UPSTREAM_CONFIG`] that an upstream leaves to `service-defaults`.
+    /// Fills in from `service-defaults` each key of [`UPSTREAM_CONFIG`] that an upstream does not
+    /// set.
     fn complete_upstream(&self, upstream: &mut Value) {
         let config = &upstream["Config"];
         if !upstream.is_object() || !(config.is_null() || config.is_object()) {
@@ -155,7 +157,7 @@ pub fn merge_central_config(acls: &AclState, settings: &mut Value) {
     }
 }
 
-/// What a registered proxy has to do. `None`: the service is no proxy.
+/// Reads a sidecar's settings from its registration. `None` if the service is not a proxy.
 pub(super) fn read(acls: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
     record.extra("Kind").filter(|kind| kind == PROXY)?;
     let mut settings = record.extra("Proxy").filter(Value::is_object)?;

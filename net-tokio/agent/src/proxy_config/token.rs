@@ -1,4 +1,5 @@
-//! The token of a proxy. A proxy ends its connections if it hears that its token is unknown.
+//! Resolves a proxy's ACL token. A proxy closes all connections when told that its token is
+//! unknown, so that verdict must be certain.
 
 use store::{
     access::{Caller, Who, is_uuid},
@@ -11,7 +12,7 @@ use crate::{
     servers::{StoreError, access::AccessError},
 };
 
-/// What the token of a proxy may do.
+/// Resolves a proxy's ACL token to its permissions.
 ///
 /// # Errors
 /// Fails if the token does not exist, or if the agent cannot check it now.

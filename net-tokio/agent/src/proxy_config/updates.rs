@@ -1,4 +1,4 @@
-//! Sends a state whenever it has changed.
+//! Watches a piece of proxy configuration, and sends its full state whenever it changes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,11 +22,11 @@ pub(super) trait WatchedState: Send + 'static {
     /// The state now, or why there is none.
     fn look(&mut self) -> impl Future<Output = Result<Arc<Self::State>, ProxyConfigError>> + Send;
 
-    /// Waits until the state may have changed since the last look.
+    /// Waits until the state may have changed since the last call of `look`.
     fn wait(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// Follows a source in a task of its own.
+/// Spawns a task that sends the state of `source` to the returned channel after each change.
 pub(super) fn follow<S: WatchedState>(mut source: S) -> News<S::State> {
     let (to, news) = mpsc::channel(1);
     task::spawn(async move {
@@ -56,7 +56,7 @@ pub(super) fn follow<S: WatchedState>(mut source: S) -> News<S::State> {
     news
 }
 
-/// Who may connect to a service.
+/// The intentions for connections to `service`, in the form that proxies enforce.
 pub(super) fn rules(acls: &AclState, service: &str) -> Rules {
     let default = acls.may_connect(ALL, service);
     let named = [service, ALL].into_iter().flat_map(|name| acls.intentions().to(name));

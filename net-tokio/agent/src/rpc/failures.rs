@@ -17,9 +17,10 @@ use tokio_rustls::rustls::Error;
 
 /// Time for which a failure is remembered. If it recurs afterwards, it is logged again.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
-/// Time in which an agent that starts gets its certificate.
+/// Time before a missing certificate is warned about, because a starting agent has none yet.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
-/// Time in which gossip notices that a host is down.
+/// Time before an unreachable server port is warned about. If the whole host is down, gossip
+/// notices that sooner, and the warning would mislead.
 const DETECTION_GRACE: Duration = Duration::from_secs(10);
 /// Number of failures that are remembered.
 const MAX_FAILURES: usize = 256;
@@ -122,7 +123,8 @@ impl Failures {
         self.recent().contains_key(&(ip.to_canonical(), Some(LinkError::UnknownCa)))
     }
 
-    /// Whether the agent at this address has closed connections for longer than it takes to start.
+    /// Whether the agent at this address has kept closing connections for longer than its startup
+    /// could explain.
     pub(crate) fn keeps_closing(&self, ip: IpAddr) -> bool {
         let key = (ip.to_canonical(), Some(LinkError::Closed));
         let recent = self.recent();

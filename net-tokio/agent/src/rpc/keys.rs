@@ -7,12 +7,12 @@ use quorate_core::wire::Keyring;
 
 use crate::rpc::failures::Failures;
 
-/// What protects traffic between agents.
+/// The gossip keys and TLS certificates that protect RPC connections between agents.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
     /// The gossip keyring. `None` if gossip is not encrypted.
     ring: Arc<RwLock<Option<Keyring>>>,
-    /// The ID of the key in `encrypt`.
+    /// The ID of the gossip key in the `encrypt` setting.
     configured: Arc<RwLock<Option<[u8; 4]>>>,
     tls: Option<Arc<ServerTls>>,
     /// Recent failures of the connections that use these keys.
@@ -24,7 +24,7 @@ pub struct Keys {
 pub struct ServerTls {
     /// The certificates of this agent.
     pub certificates: Arc<Certificates>,
-    /// The domain in the names for which servers need a certificate.
+    /// The domain in `server.DATACENTER.DOMAIN`, the name that a server's certificate must have.
     pub domain: String,
     /// The issuer of agent certificates. Set only on servers that issue them.
     pub issuer: Option<Issuer>,
@@ -57,7 +57,7 @@ impl Keys {
         self.ring.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Notes what the configuration has in `encrypt`.
+    /// Remembers the key in the `encrypt` setting, to notice later if it leaves the keyring.
     pub fn set_configured(&self, keys: Option<&Keyring>) {
         let id = keys.and_then(|keys| keys.keys().next()).map(|key| key.id().0);
         *self.configured.write().unwrap_or_else(PoisonError::into_inner) = id;

@@ -32,7 +32,7 @@ const FLAG_STREAM: u8 = 4;
 const FLAG_NODE_ID: u8 = 8;
 /// The protocol version from which servers know [`FLAG_NODE_ID`].
 pub(crate) const NODE_ID_SINCE: u8 = 5;
-/// Size of the content of a frame.
+/// Maximum payload of a frame. Longer messages are split into several frames.
 pub(crate) const FRAME_BYTES: usize = 1 << 20;
 /// Bit in the length of a frame: the message goes on in the next one.
 const CONTINUATION_BIT: u32 = 1 << 31;
@@ -40,9 +40,11 @@ const CONTINUATION_BIT: u32 = 1 << 31;
 pub(crate) const MAX_BYTES: usize = 1 << 30;
 /// Time until a connection to a host that does not answer at all is closed.
 pub(crate) const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(8);
-/// A shorter [`DEAD_PEER_TIMEOUT`] within a datacenter, where another server can forward requests.
+/// A shorter [`DEAD_PEER_TIMEOUT`] within a datacenter. Giving up early pays there, because the
+/// request can be retried through another server.
 const LAN_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
-/// A shorter [`DEAD_PEER_TIMEOUT`] for Raft, so that the election ends before a session is overdue.
+/// A shorter [`DEAD_PEER_TIMEOUT`] for Raft, so that a dead connection does not delay an election
+/// until sessions miss their renewal.
 const RAFT_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A longer [`DEAD_PEER_TIMEOUT`] for streams, whose receiver may write to a slow disk or client.
 pub(crate) const STREAM_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(660);
@@ -86,7 +88,7 @@ fn head(
         Purpose::Everything | Purpose::Raft => 0,
     };
     let mark = mark | node.map_or(0, |_| FLAG_NODE_ID);
-    // A label has at most 64 bytes.
+    // The length always fits into one byte, because a pool's label has at most 64 bytes.
     out.extend([u8::from(key.is_some()) | mark, u8::try_from(text.len()).unwrap_or(0)]);
     out.extend(text);
     if let Some((id, salt)) = key {
@@ -159,11 +161,11 @@ pub(crate) enum Connection {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Requests and packets.
+    /// RPC requests of any kind, and Raft packets.
     Everything,
     /// Only Raft packets. The accepting side sees this as [`Purpose::Everything`].
     Raft,
-    /// This agent wants a certificate. The one that it has may have expired.
+    /// Only a certificate request, from an agent whose own certificate may be missing or expired.
     Certificate,
     /// The messages are parts of a stream, over which a server answers HTTP requests for snapshots.
     /// Members know it from protocol version 4 on.
@@ -329,7 +331,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(())
     }
 
-    /// Sends `next`, and then a queue until it is closed. Items that wait share one flush.
+    /// Sends `next`, and then each item from the queue until it is closed. Items that are already
+    /// queued share one flush.
     pub(crate) async fn send_all<T>(
         &mut self,
         mut next: Option<T>,

@@ -49,7 +49,7 @@ pub(crate) enum Request {
     Store(Call),
     /// The sending agent wants a certificate.
     Sign(Application),
-    /// A request to forward to a datacenter, and its caller.
+    /// A request to forward to a datacenter, with the client's ACL identity.
     Pass(Caller, Box<Passed>),
     /// A step in comparing histories with the leader. `servers/history.rs` defines the payload.
     History(Bytes),
@@ -69,7 +69,7 @@ pub(crate) enum Response {
     Aged(server::Response, Duration),
     /// A certificate, and those of all CAs of the cluster, in PEM.
     Signed(String),
-    /// The answer of a datacenter.
+    /// The response to a request that was forwarded to a datacenter.
     Passed(Replied),
     /// Forwarding has failed. After [`Request::Pass`], the flag says whether the datacenter is
     /// known. After [`Request::Forward`], it says whether the leader may have received the request.
@@ -142,7 +142,7 @@ impl Asked {
         Self::Http { method, target, headers: vec![("x-consul-token".into(), token.into())], body }
     }
 
-    /// Whether it does no harm to ask again if the answer is lost.
+    /// Whether this request is safe to retry if its response is lost.
     pub(crate) fn can_repeat(&self) -> bool {
         match self {
             Self::Http { method, .. } => method == "GET" || method == "HEAD",
@@ -174,14 +174,14 @@ impl From<server::Response> for Response {
     }
 }
 
-/// What has arrived from the side that has opened a connection.
+/// A decoded message that a server has received on its RPC port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Received {
-    /// A packet from another server. It has no answer.
+    /// A Raft packet from another server. It gets no response.
     Packet(Box<Packet>),
     /// A request with a number, which the answer repeats.
     Request(u64, Request),
-    /// A request with this number that only newer versions know.
+    /// A request of a kind that only newer versions know. Holds its number, for the response.
     UnknownRequest(u64),
     /// A message of a newer version that is not a request, and so needs no answer.
     Unknown,
@@ -218,7 +218,7 @@ pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
             return encode(&(REQUEST, number, FORWARD_HISTORY, leader, question));
         }
     };
-    // The default caller is omitted unless an attempt follows, because decoding assumes it.
+    // A missing caller decodes as the default, so omit it, unless the `attempt` field follows it.
     if *caller != Caller::default() || attempt.is_some() {
         bytes.extend(encode(caller));
     }

@@ -35,14 +35,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests within this time share one connection attempt. Later requests start their own, because
 /// the older attempt may have lost its SYN, which TCP repeats only after a second.
 const SHARED_ATTEMPT_TIME: Duration = Duration::from_millis(100);
-/// About twice the CPU time that a server needs for a new connection.
+/// Time per member that a new leader is given to accept everybody's connections. It is about twice
+/// the CPU time of one handshake.
 const HANDSHAKE_TIME_PER_MEMBER: Duration = Duration::from_micros(500);
 /// Time between checks of whether either end of a connection has changed its address.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of requests that wait to be sent on one connection.
+/// Maximum number of requests queued for sending on one connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;
-/// Number of packets that wait to be sent on one connection.
+/// Maximum number of Raft packets queued for sending on one connection.
 const MAX_QUEUED_PACKETS: usize = 4096;
 
 /// The two ends of a connection to a server.
@@ -55,7 +56,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// The current route. `None` if no such server is known.
+    /// The current addresses of this agent and `server`. `None` if no such server is known.
     pub(crate) fn of(view: &View, server: NodeId) -> Option<Self> {
         let to = view.by_id(server).and_then(View::server_addr)?;
         Some(Self { server, own: view.local().map(|m| m.record.addr.ip()), to })
@@ -298,7 +299,7 @@ async fn run(
     }
 }
 
-/// The connections for packets to other servers.
+/// The connections on which Raft packets are sent to other servers.
 pub(crate) struct Peers {
     links: Links,
     queues: BTreeMap<NodeId, mpsc::Sender<Box<Packet>>>,

@@ -54,7 +54,7 @@ pub use config::{AccessConfig, AgentTokens};
 
 /// Time that a request waits for the first copy of the ACLs, or for a new token to be replicated.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which a slow disk can delay the deletion of a token.
+/// Longest wait for a token's deletion to reach the disk. After that, it takes effect anyway.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between reports to the leader of requests that no ACL rule covers, and of mesh traffic.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -104,7 +104,7 @@ pub struct AclResolver {
     seen: Arc<Seen>,
     traffic: Mutex<Traffic>,
     tokens: RwLock<AgentTokens>,
-    /// Where tokens are kept that were set over HTTP.
+    /// The directory in which agent tokens that were set over HTTP are saved.
     dir: Option<PathBuf>,
     /// The agent tokens that were set over HTTP. The lock is held while they are written to disk.
     kept: Mutex<AgentTokens>,
@@ -300,12 +300,12 @@ impl AclResolver {
         }
     }
 
-    /// Finds the owner of a token that the copy lacks.
+    /// Resolves a token that this agent's copy of the ACLs lacks, by asking the leader.
     async fn look_up(&self, caller: &Caller) -> Result<Who, AccessError> {
         // Check this before asking the leader: the primary datacenter's tokens may arrive just
         // after the leader's refusal, and a valid token would then be reported as unknown.
         let awaited = self.awaited_primary().await;
-        // Without a leader, nothing is newer than the copy.
+        // Ask only if there is a leader, because no other server is trusted to have newer tokens.
         if self.store.known_leader().is_some()
             && let Ok(who) = self.ask(caller).await
         {
@@ -364,7 +364,7 @@ impl AclResolver {
         kept.save(dir).inspect_err(|_| self.unsaved.notify_one())
     }
 
-    /// Writes the tokens again after a failure.
+    /// Retries saving the agent tokens to disk whenever a save has failed.
     async fn keep_tokens(self: &Arc<Self>) {
         let Some(dir) = &self.dir else { return };
         loop {
@@ -426,7 +426,8 @@ impl AclResolver {
         self.copy().book.queries().has_below(name)
     }
 
-    /// For whom a prepared query acts: the owner of its token, or the client.
+    /// The permissions with which a prepared query runs: those of its stored token, else the
+    /// client's.
     ///
     /// # Errors
     /// Fails if the query's token no longer exists, or the copy of the ACLs is not usable yet.
@@ -444,7 +445,8 @@ impl AclResolver {
         owner.ok_or(AccessError::Unknown)
     }
 
-    /// Waits until the copy contains what the leader knows now. Without a leader, nothing is newer.
+    /// Waits until this agent's copy of the ACLs has caught up with the leader, if there is a
+    /// leader.
     pub async fn catch_up(&self) {
         let start = Instant::now();
         while self.store.known_leader().is_none() {
@@ -572,11 +574,13 @@ impl AclResolver {
         let dir = dir.to_owned();
         let index = self.copy().index;
         let write = spawn_blocking(move || resolver.deletions.add(&dir, index, keys));
-        // A failure empties the saved copy. `keep` writes it again, and reports the error.
+        // The result can be ignored: a failed write truncates the saved ACLs, so the token cannot
+        // come back. `keep` then saves them again, and reports errors.
         let _ = timeout(DELETION_TIMEOUT, write).await;
     }
 
-    /// Saves the copy of the ACLs after each change. The longer a save takes, the longer the pause.
+    /// Saves the copy of the ACLs after each change. To limit the disk load, a slow save is
+    /// followed by a longer pause.
     async fn keep(self: &Arc<Self>, dir: Option<&Path>) {
         let Some(dir) = dir else { return };
         let mut saved = self.copy().index;

@@ -36,7 +36,7 @@ use crate::{
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Time between a datacenter's reply to a ping and the next ping.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for the first answer, because a new connection takes several round trips.
+/// Timeout for the first ping to a remote server, whose new connection takes several round trips.
 const FIRST_PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between checks of which server, if any, answers for a datacenter.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -50,8 +50,8 @@ pub trait Answers: fmt::Debug + Send + Sync {
     /// Answers a forwarded request with the permissions of `caller`.
     fn answer<'a>(&'a self, caller: &'a Caller, asked: Asked) -> Answer<'a>;
 
-    /// Answers HTTP requests for snapshots. `is_near`: the agent that passes them on is in this
-    /// datacenter.
+    /// Serves HTTP requests for snapshots on `stream`. `is_near` says whether the forwarding agent
+    /// is in this datacenter.
     fn serve(&self, stream: DuplexStream, is_near: bool) -> BoxFuture<'_, ()>;
 }
 
@@ -173,7 +173,7 @@ impl Datacenters {
     /// Requests use only a server that has answered recently, so that they fail quickly when the
     /// datacenter is cut off, instead of waiting for a TCP timeout.
     async fn keep_way(self: Arc<Self>, datacenter: String) {
-        // Connections fail until both sides accept the certificates of each other.
+        // Fetch the datacenter's CAs first, because TLS fails until both sides trust each other.
         let _ = timeout(FIRST_PING_TIMEOUT, self.begin_trust(&datacenter)).await;
         // Start at a random server, so that the local servers do not all ping the same one.
         let mut turn = random::u32().unwrap_or_default() as usize;
@@ -205,7 +205,7 @@ impl Datacenters {
         self.all().contains_key(datacenter)
     }
 
-    /// The server that answers for a datacenter.
+    /// The server to which a datacenter's requests are sent, if one has recently answered a ping.
     pub(super) fn way(&self, datacenter: &str) -> Option<NodeId> {
         let (server, last) = *self.ways.locked().get(datacenter)?;
         (last.elapsed() < UNREACHABLE_TIMEOUT).then_some(server)
@@ -252,7 +252,8 @@ impl Datacenters {
                 match answered {
                     Some(response) => return response,
                     None if !repeats => return server::Response::Unknown.into(),
-                    // A blocking query has used up its time by waiting, so restart the retry timer.
+                    // A blocking query may wait long before its connection fails, so give the retry
+                    // a fresh timeout.
                     None if start.elapsed() > 2 * UNREACHABLE_TIMEOUT => start = Instant::now(),
                     None => {}
                 }
@@ -312,7 +313,8 @@ impl Store {
         }
     }
 
-    /// The datacenters that answer a prepared query if there is no instance here.
+    /// The other datacenters that a prepared query fails over to, in the order in which to try
+    /// them.
     pub async fn datacenters_for(&self, failover: &Failover) -> Vec<String> {
         let own = self.view.load().label.to_string();
         let nearest = match failover.nearest_n {
@@ -331,7 +333,8 @@ impl Store {
         all
     }
 
-    /// Sorts datacenters by their distance, if a server knows that.
+    /// Sorts datacenters by round-trip time from this one. Those with an unknown distance come
+    /// last.
     pub async fn nearest_first(&self, names: &[String]) -> Vec<String> {
         let known = self.datacenter_names().await;
         let mut sorted = names.to_vec();
@@ -341,13 +344,14 @@ impl Store {
         sorted
     }
 
-    /// Asks the servers of this datacenter, one after the other.
+    /// Asks the other servers of this datacenter in turn to forward a request to its datacenter.
     async fn pass_to_server(&self, caller: &Caller, passed: Passed) -> Response {
         let view = self.view.load_full();
         let start = Instant::now();
         let repeats = passed.asked.can_repeat();
         let request = Request::Pass(caller.clone(), Box::new(passed));
-        // A server that is alone knows no other datacenter. A client may have lost its servers.
+        // Choose the result in case no other server answers. On a server, it is "unknown
+        // datacenter". A client reports instead that it has reached no server.
         let is_alone = view.local().is_some_and(|m| m.record.role.is_server());
         let mut last = if is_alone { Response::NoPath(false) } else { refused() };
         for server in other_servers(&view) {

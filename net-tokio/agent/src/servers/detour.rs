@@ -1,4 +1,4 @@
-//! The way to a leader that this agent cannot reach: another server forwards its requests.
+//! Detours: if this agent cannot reach the leader, another server forwards its requests.
 //!
 //! After a failure, an agent tries the servers in turn, and then the leader again. It returns to
 //! the direct connection as soon as that opens. A request is forwarded only once.
@@ -17,7 +17,7 @@ use tokio::time::{Duration, Instant};
 use super::{REQUEST_TIMEOUT, Store, leader_client::of_store};
 use crate::rpc::message::{Request, Response};
 
-/// Shortest time between two attempts to open the direct connection.
+/// Minimum time between attempts to reach the leader directly while another server forwards to it.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Upper bound on the wait for a forwarded request, longer than any blocking query.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
@@ -58,7 +58,8 @@ impl Store {
         delivery
     }
 
-    /// The server that forwards to this leader now.
+    /// The server through which requests to `leader` are routed, or `None` if they are sent
+    /// directly.
     pub(super) fn via(&self, leader: NodeId) -> Option<NodeId> {
         let mut detour = self.detour.locked();
         let ended = detour.take_if(|d| d.leader != leader || self.links.is_open(leader));
@@ -91,7 +92,7 @@ impl Store {
             next.map(|via| Detour { leader, via, next_probe: Instant::now() + PROBE_INTERVAL });
     }
 
-    /// Forwards the request of another agent. The leader checks it as if it came directly.
+    /// Forwards another agent's request to the leader, which checks it as if it had come directly.
     pub(super) async fn forward(&self, leader: NodeId, call: Call) -> Response {
         // Never forward to the local server, which would trust the request like one of this agent.
         if leader == self.view.load().local_id {

@@ -1,4 +1,4 @@
-//! Writes the log in the background. All changes that wait are written together.
+//! Writes the Raft log on a background thread, which batches all pending writes.
 
 use std::{
     io,
@@ -27,7 +27,7 @@ use super::stats::StoreStats;
 
 /// Time for the last writes when the agent stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two attempts, after an error.
+/// Time before a failed disk write is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Number of encoded parts of a snapshot that wait to be written.
 const MAX_QUEUED_PARTS: usize = 2;
@@ -38,15 +38,16 @@ enum Job {
     Snapshot(Box<Snapshot>),
 }
 
-/// What is on disk when the agent starts.
+/// The result of loading the Raft database at startup, with `None` if it holds no data yet.
 pub(super) type Found = Result<Option<Image>, DiskError>;
 
 #[derive(Debug)]
 pub(super) struct Writer {
     jobs: mpsc::UnboundedSender<Job>,
-    /// Receives the token of the last write of each batch that has reached the disk.
+    /// Reports finished batches of writes, each by the identifying number (`token`) of its last
+    /// write.
     pub(super) done: mpsc::UnboundedReceiver<u64>,
-    /// Why the last attempt failed. Closed when the thread has ended.
+    /// The current disk write error, if any. The channel closes when the disk thread has ended.
     problem: watch::Receiver<Option<String>>,
 }
 
@@ -105,14 +106,14 @@ impl Writer {
         let _ = self.jobs.send(Job::Snapshot(snapshot));
     }
 
-    /// Writes what waits, and closes the file. Gives up if the disk is full.
+    /// Finishes the pending writes, and closes the database. Gives up if the disk is full.
     pub(super) async fn finish(self) {
         let Self { jobs, done: _done, mut problem } = self;
         drop(jobs);
         let _ = timeout(CLOSE_TIMEOUT, problem.wait_for(Option::is_some)).await;
     }
 
-    /// Why nothing can be written now.
+    /// The error that currently prevents writes to the database, if any.
     pub(super) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
@@ -122,9 +123,9 @@ struct WriterState {
     disk: Option<Disk>,
     file: PathBuf,
     stats: Arc<StoreStats>,
-    /// Whether the file has entries of the log.
+    /// Whether the database has Raft log entries, and so is worth a backup before it is wiped.
     has_data: bool,
-    /// A snapshot that waits until the one before it is finished.
+    /// The next snapshot to write, once the snapshot in progress is finished.
     next: Option<Box<Snapshot>>,
     is_copying: bool,
     written: mpsc::UnboundedSender<u64>,

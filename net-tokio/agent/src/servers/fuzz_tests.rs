@@ -42,9 +42,9 @@ pub const RPC: [Parser; 4] = [
     Parser { check: response, seeds: || examples("Response", &[7]) },
 ];
 
-/// The head of a connection in `dc1`, which is not encrypted.
+/// The handshake bytes of an unencrypted connection in `dc1`.
 const HEAD: &[u8] = b"Qs\x01\x00\x03dc1";
-/// Holds any input, so that writes never wait.
+/// The capacity of the in-memory connection. Any fuzz input fits, so that writes never block.
 const PIPE_BYTES: usize = 1 << 20;
 
 static LABELS: LazyLock<[Label; 2]> =
@@ -57,7 +57,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(future)
 }
 
-/// Answers a connection as a server does whose WAN pool is encrypted.
+/// Runs the accepting side of the handshake, as a server with an encrypted WAN pool.
 async fn answer(
     stream: DuplexStream,
     allowed: Purpose,
@@ -69,7 +69,7 @@ async fn answer(
     link::answer(Connection::Tls(Box::new(stream)), &pools, allowed, |_, _| async { Ok(()) }).await
 }
 
-/// The label of a connection with these bytes, and the messages up to the first error.
+/// Feeds `bytes` to a server. Returns the pool that they name, and the messages up to any error.
 fn receive(bytes: &[u8], allowed: Purpose) -> Option<(&'static Label, Vec<Vec<u8>>)> {
     block_on(async {
         let (mut client, server) = duplex(PIPE_BYTES);
@@ -126,7 +126,7 @@ fn frames(mut data: &[u8]) -> bool {
     !expected.is_empty()
 }
 
-/// The examples of one type that releases have written, each behind `head`.
+/// Fuzzing seeds: the recorded messages of type `kind` from all releases, each prefixed by `head`.
 fn examples(kind: &str, head: &[u8]) -> Vec<Vec<u8>> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../store/src/formats");
     let read = |name| {
@@ -216,13 +216,14 @@ pub fn snapshot_stream(answers: Arc<dyn Answers>, data: &[u8]) -> bool {
             writer.send(part.to_vec()).await?;
         }
         writer.flush().await?;
-        // The server gets some turns before the connection ends.
+        // Yield, so that the server can process the input before the connection closes.
         for _ in 0..16 {
             yield_now().await;
         }
         writer.finish().await?;
         let reply = reader.receive().await.unwrap_or_default();
-        // The clock does not advance by itself while a thread waits for the rest of an upload.
+        // Advance the paused clock by hand, because it stands still while a thread awaits an
+        // upload.
         for _ in 0..16 {
             advance(Duration::from_secs(60)).await;
         }

@@ -19,17 +19,18 @@ use crate::{
     rpc::message::{Request, Response},
 };
 
-/// Time between two comparisons with the leader. Random jitter can double it.
+/// Time between two syncs of this agent's history with the leader's. Jitter can double it.
 const SYNC_INTERVAL: Duration = Duration::from_secs(15);
-/// Time between two attempts until the first comparison.
+/// Initial time between attempts to sync the history, until one has covered the agent's startup.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// Time between attempts while the cause of the failure is known, and an operator may repair it.
+/// Time between sync attempts while they fail for a known cause, which an operator may fix soon.
 const KNOWN_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
-/// Upper bound on the time between attempts, which doubles after each unexplained failure.
+/// Longest time between sync attempts. The pause doubles after each unexplained failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of time spans in one request.
 const SPANS_PER_REQUEST: usize = 32;
-/// A span with more changes is not sent whole, but split into [`PARTS_PER_SPAN`] parts.
+/// If the leader has more changes than this in a time span, it does not send them. The agent then
+/// splits the span into [`PARTS_PER_SPAN`] parts, and asks again.
 const MAX_CHANGES_PER_SPAN: usize = 200;
 const PARTS_PER_SPAN: u64 = 12;
 
@@ -41,7 +42,7 @@ enum SyncRequest {
     Offer(NodeId, Vec<(Key, Change)>),
 }
 
-/// What the leader has in a span.
+/// The leader's answer for one time span whose checksum an agent has sent.
 #[derive(Debug, Serialize, Deserialize)]
 enum Found {
     Same,
@@ -127,7 +128,7 @@ impl Store {
         }
     }
 
-    /// Asks the leader for an agent that cannot reach it.
+    /// Forwards a history request to the leader, on behalf of an agent that cannot reach it.
     pub(super) async fn forward_history(&self, leader: NodeId, question: Bytes) -> Response {
         match self.attempt_there(leader, Request::History(question), REQUEST_TIMEOUT, true).await {
             Delivery::Answered(response) => response,
@@ -135,7 +136,7 @@ impl Store {
         }
     }
 
-    /// Answers another agent, if this server leads.
+    /// Answers another agent's request to sync its history, if this server leads.
     pub(super) fn answer_about_history(&self, question: &[u8]) -> Response {
         let view = self.view.load();
         if view.lead().is_none_or(|(leader, _)| leader != view.local_id) {
@@ -158,7 +159,7 @@ struct Comparison<'a> {
     own: NodeId,
     /// The time from which the leader's history is complete.
     since: u64,
-    /// The end of the compared time. Later changes may still be spreading by gossip.
+    /// The time up to which histories are compared. Later changes may still be spreading by gossip.
     until: u64,
     /// The spans that are not compared yet, the latest at the end.
     todo: Vec<Span>,
@@ -272,7 +273,7 @@ mod tests {
         history.log().within((0, u64::MAX)).map(|(key, _)| key.at - 1000).collect()
     }
 
-    /// Compares with the leader. Returns the number of requests.
+    /// Syncs `history` with the leader's. Returns the number of requests that this took.
     fn compare(history: &History, own: u8, since: &mut u64, leader: &History) -> usize {
         let mut comparison = Comparison::new(history, node(own), *since);
         let mut count = 0;

@@ -180,7 +180,8 @@ impl Store {
         Some(format!("{} leads, but the connection to {at} fails: {why}", member.record.name))
     }
 
-    /// Sends a request once to a server's store. With `leads`, stops waiting if it is deposed.
+    /// Sends a request to a server's store, without retries. If it is addressed as the leader
+    /// (`leads`), the wait ends when another server takes over.
     pub(super) async fn attempt(
         &self,
         server: NodeId,
@@ -201,7 +202,8 @@ impl Store {
         of_store(Box::pin(self.attempt_there(server, call.into(), time, leads)).await)
     }
 
-    /// Sends a request once to a remote server. With `leads`, stops waiting if it is deposed.
+    /// Sends a request to a remote server, without retries. If it is addressed as the leader
+    /// (`leads`), the wait ends when another server takes over.
     pub(super) async fn attempt_there(
         &self,
         server: NodeId,

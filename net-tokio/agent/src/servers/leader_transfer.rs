@@ -20,14 +20,14 @@ use tokio::time::{Instant, sleep};
 
 use super::{LEADER_POLL_INTERVAL, Store};
 
-/// Time for a server to answer everybody before it stops.
+/// Time that a stopping server gets to transfer its leadership and answer pending requests.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for the last answers to leave this host.
+/// Pause before a server stops, so that its last responses are still sent.
 const FLUSH_TIME: Duration = Duration::from_millis(20);
 /// Time for which all servers must have been alive before a transfer. An older leader could
 /// otherwise pick a server that has just started and cannot lead, which stalls writes for a second.
 const STABILIZATION_TIME: Duration = Duration::from_secs(5);
-/// Ticks within which a follower hears from a leader that works.
+/// A leader counts as working if this follower has heard from it within this many Raft ticks.
 const MAX_SILENT_TICKS: u64 = 3;
 /// The first protocol version whose leaders offer a leadership transfer to each server in turn.
 const ROUND_ROBIN_SINCE: u8 = 3;
@@ -55,7 +55,8 @@ impl Store {
     }
 }
 
-/// The leader, if it is older than the server in this process, which can take its place.
+/// The leader, if it runs an older protocol version than this server, and can safely be asked to
+/// transfer its leadership now.
 pub(super) fn older_leader(view: &View, replica: &Replica) -> Option<NodeId> {
     let version = |m: &Member| m.record.protocol.1;
     let leader = replica.leader().filter(|id| *id != view.local_id && replica.is_ready())?;
@@ -63,15 +64,15 @@ pub(super) fn older_leader(view: &View, replica: &Replica) -> Option<NodeId> {
     let own = view.local().map(version)?;
     let now = Duration::from_millis(now_ms());
     let is_settled = |m: &Member| changed_at(m.status_index) + STABILIZATION_TIME <= now;
-    // A leader without round robin could keep passing leadership among old servers, so all other
-    // servers must be newer first.
+    // A leader from before `ROUND_ROBIN_SINCE` could keep passing leadership among old servers, so
+    // wait until all other servers are upgraded.
     let is_sure = |m: &Member| is_settled(m) && (old >= ROUND_ROBIN_SINCE || version(m) > old);
     let mut others = view.live_servers().filter(|m| m.record.id != leader);
     (old < own && others.all(is_sure)).then_some(leader)
 }
 
-/// The leader, if it sends heartbeats although it has failed in the gossip of a quorum. Agents
-/// send it no requests.
+/// The leader, if it still sends Raft heartbeats but gossip lists it as failed, while enough other
+/// servers are alive to replace it. It should step down, because agents send it no requests.
 pub(super) fn unseen_leader(view: &View, replica: &Replica) -> Option<NodeId> {
     let leader = replica.leader()?;
     let is_unseen = view.by_id(leader)?.status == Status::Failed

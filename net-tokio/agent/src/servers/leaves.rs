@@ -28,22 +28,22 @@ use super::{Store, StoreError};
 use crate::catalog::history::Expiring;
 use active::{ActiveServices, MAX_CERTIFICATES};
 
-/// The file in the data directory.
+/// The file in the data directory that holds the service certificates and their private keys.
 const FILE: &str = "service-certificates";
 /// The first format version of [`FILE`].
 const VERSION: u32 = 3;
-/// Limits disk traffic: after a save, the next one waits a second for each this many bytes.
+/// Limits the average rate of disk writes: the larger the saved file, the later the next save.
 const SAVED_BYTES_PER_SECOND: usize = 40_000;
 
 /// Minimum seconds between renewals for a service, in case clock skew makes each new certificate
 /// due at once. A short-lived certificate waits only a third of its lifetime.
 const MIN_RENEWAL_SECONDS: u64 = 60;
-/// Time until the leader is asked again, if it has given no certificate.
+/// Time before a failed signing request to the leader is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
 /// Seconds for which a failed renewal is reported. Without a new attempt in that time, the
 /// certificate is presumably no longer needed.
 const FAILURE_TTL_SECONDS: u64 = 600;
-/// Seconds for which an expired certificate is remembered.
+/// Seconds for which an expired certificate stays cached, so that its failed renewal is reported.
 const KEEP_EXPIRED_SECONDS: u64 = 3600;
 
 /// A certificate in the file: the service, the key, the certificate, the ID of the CA that
@@ -123,7 +123,7 @@ struct LeafCache {
     active: ActiveServices,
 }
 
-/// The certificates of services.
+/// Caches and renews the leaf certificates of mesh services.
 #[derive(Debug, Default)]
 pub struct Leaves {
     known: Mutex<LeafCache>,
@@ -172,15 +172,16 @@ impl Leaves {
         }
     }
 
-    /// The certificates that cannot be renewed in time, by service. Forgets those that have
-    /// expired.
+    /// The certificates past half of their lifetime whose renewal has failed, by service. Also
+    /// drops those that expired more than `KEEP_EXPIRED_SECONDS` ago.
     fn expiring(&self) -> BTreeMap<String, Expiring> {
         let now = now_ms() / 1000;
         let mut known = self.known.locked();
         let LeafCache { leaves, failures, .. } = &mut *known;
         leaves.retain(|_, leaf| leaf.content.end + KEEP_EXPIRED_SECONDS > now);
         failures.retain(|service, (at, why)| {
-            // A denial does not expire, because a denied caller might never ask again.
+            // Keep reporting an ACL denial without time limit, because the caller might never ask
+            // again.
             let counts = matches!(why, StoreError::Denied(_)) || *at + FAILURE_TTL_SECONDS > now;
             counts && leaves.contains_key(service)
         });

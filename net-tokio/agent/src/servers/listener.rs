@@ -48,29 +48,30 @@ use crate::{
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a connection from an unknown agent waits for gossip to make that agent a member.
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of connections that are accepted before other tasks run. Raft and gossip share the
-/// thread, and each of their messages waits for the TLS handshakes that have begun.
+/// Number of connections accepted before yielding. It is small because Raft and gossip share this
+/// thread, and would be delayed by a long run of TLS handshakes.
 const ACCEPT_BATCH: u64 = 4;
 
 /// The state that all connections on the server port share.
 pub(super) struct ServerPort {
     pub(super) node: NodeHandle,
     pub(super) store: Arc<Store>,
-    /// Takes packets of other servers.
+    /// Passes Raft packets from other servers to the local Raft server.
     pub(super) packets: mpsc::Sender<Packet>,
     /// Answers HTTP and DNS requests that other agents forward.
     pub(super) answers: Weak<dyn Answers>,
 }
 
-/// Accepts up to `most` connections at a time. If the agent moves to another address, so does a
-/// port that listens only on its address.
+/// Serves the server port, with up to `most` open connections. A listener that is bound to the
+/// advertised address is rebound when that address changes.
 pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: usize) {
     let port = Arc::new(port);
     let limit = ConnectionLimit::new(most);
     let bound = listener.local_addr().map(|addr| addr.ip());
     let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
     let follows = bound.is_ok_and(is_own);
-    // Connections end with this task: the process may start another agent.
+    // Dropping this sender closes all connections when this task ends. The process may live on, and
+    // start another agent.
     let running = tokio::sync::watch::Sender::new(());
     let mut log = LogLimit::default();
     for round in 1_u64.. {
@@ -343,7 +344,7 @@ async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near:
     }
 }
 
-/// Lets the store answer another agent.
+/// Passes another agent's request to the local Raft server, and waits for the response.
 pub(super) async fn ask_store(store: &Store, call: Call) -> server::Response {
     let time = match &call.request {
         request if request.stays_here() => return server::Response::NotLeader,

@@ -67,7 +67,7 @@ impl Logins {
         Ok(Proof { method, identity })
     }
 
-    /// The owner of a JSON Web Token.
+    /// Verifies a JSON Web Token, and returns the identity in its claims.
     async fn owner(&self, jwt: &Jwt, token: &str) -> Result<Identity, LoginError> {
         let signed = Signed::parse(token).map_err(LoginError::MalformedToken)?;
         if !jwt.algorithms.is_empty() && !jwt.algorithms.contains(&signed.algorithm) {

@@ -26,7 +26,8 @@ pub(super) const fn can_wait(request: &Request) -> bool {
 }
 
 impl Store {
-    /// Returns when a request that [`can_wait`] may be sent.
+    /// Delays a request that [`can_wait`] by a random time, if it needs a new connection to the
+    /// leader.
     pub(super) async fn await_turn(&self) {
         let mut turn: Option<(NodeId, Instant)> = None;
         while let Some(leader) = self.unconnected_leader() {

@@ -22,11 +22,11 @@ use tokio::time::{Instant, timeout};
 use super::Store;
 use crate::rpc::message::{Asked, Replied};
 
-/// Time after which another datacenter is asked again about a token that it does not know.
+/// Time before the primary datacenter is asked again about a token that it did not know.
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of secrets that are cached as unknown to the primary datacenter.
 const MAX_UNKNOWN_TOKENS: usize = 1024;
-/// Time to wait for the primary datacenter before a read is answered from the partial copy alone.
+/// Time to wait for the primary datacenter before an ACL read returns only the local records.
 const PRIMARY_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The parameters that select what a read of tokens, policies or roles returns.
 const READ_PARAMETERS: [&str; 5] = ["policy", "role", "authmethod", "servicename", "expanded"];
@@ -49,7 +49,7 @@ pub(super) enum ReplicationError {
 }
 
 impl ReplicationError {
-    /// Whether replication waits for an upgrade. Until then, this datacenter is on its own.
+    /// Whether replication is impossible until the local or the primary's servers are upgraded.
     pub(super) fn needs_upgrade(&self) -> bool {
         matches!(self, Self::OldServers | Self::OldPrimary(..))
     }
@@ -100,7 +100,7 @@ impl Store {
         }
     }
 
-    /// Says which datacenter takes the changes of intentions and config entries.
+    /// Sets the datacenter to which writes of intentions and config entries are forwarded.
     pub(crate) fn set_intention_source(&self, primary: Option<&str>) {
         self.replication.locked().intention_source = primary.map(str::to_owned);
     }
@@ -167,9 +167,8 @@ impl Store {
         }
     }
 
-    /// Answers the replication request of a secondary datacenter with a partial copy. Returns
-    /// `None` to leave the request to the HTTP API, if it is of another kind or the leader is too
-    /// old.
+    /// Answers a secondary datacenter that replicates only the tokens in use there. Returns `None`
+    /// to leave the request to the HTTP API, if it is of another kind or the leader is too old.
     pub(super) async fn answer_replica(&self, asked: &Asked) -> Option<Replied> {
         let Asked::Http { headers, body, .. } = asked else { return None };
         if headers.iter().all(|(name, _)| name != REPLICA_HEADER) {
@@ -274,8 +273,9 @@ impl Store {
         Ok(is_new)
     }
 
-    /// Gives `news` to the local store, or without `news` asks what the store has. Returns `None`
-    /// if another server leads now, or if the disk is full, which is logged elsewhere.
+    /// Applies the primary's records (`news`) to the local store, or without `news` asks which
+    /// records the store has. Returns `None` if another server leads now, or if the disk is full,
+    /// which is logged elsewhere.
     async fn tell_self(
         &self,
         what: ReplicationScope<'_>,

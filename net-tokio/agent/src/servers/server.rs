@@ -47,15 +47,15 @@ use crate::{
     rpc::remote::Peers,
 };
 
-/// The file in the data directory.
+/// The name of the Raft database in the data directory.
 const FILE: &str = "store.redb";
-/// The file with which an operator lets the first token be created again, as in Consul.
+/// The file with which an operator allows another ACL bootstrap, as in Consul.
 const RESET_FILE: &str = "acl-bootstrap-reset";
-/// The file with which Consul recovers from the loss of a quorum.
+/// The file with which Consul recovers from a lost quorum. quorate only warns if it exists.
 const PEERS_FILE: &str = "raft/peers.json";
-/// Number of packets and of requests that wait for the server.
+/// Capacity of each of the Raft server's input queues, for packets and for requests.
 const QUEUE_CAPACITY: usize = 4096;
-/// Number of inputs before the server's output is carried out.
+/// Maximum number of queued inputs fed to the Raft server before its outputs are processed.
 const MAX_BATCH_INPUTS: usize = 256;
 /// Ticks between cleanups of abandoned queries and of servers that were replaced.
 const CLEANUP_TICKS: u64 = 200;
@@ -63,14 +63,14 @@ const CLEANUP_TICKS: u64 = 200;
 const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
 /// Ticks between checks of whether the leader runs an older version than this server.
 const LEADER_VERSION_TICKS: u64 = 60;
-/// Ticks between requests for a leadership transfer to a leader that has failed in gossip.
+/// Minimum ticks between two requests that a leader step down because gossip lists it as failed.
 const UNSEEN_LEADER_TICKS: u64 = 10;
 /// Time that a server without data waits to hear from the members of its previous run.
 const FORMER_SERVERS_TIMEOUT: Duration = Duration::from_secs(15);
-/// A server that has failed for this long may be removed.
+/// Time after which a failed server that is not in the Raft configuration is marked as left.
 const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a server needs.
+/// Everything that `start` needs to run this agent's Raft server.
 pub struct StoreParts {
     /// This agent in its gossip pool.
     pub node: NodeHandle,
@@ -93,7 +93,7 @@ pub struct StoreParts {
 /// A running server. Dropping it stops it.
 #[derive(Debug)]
 pub struct StoreServer {
-    /// Says whether the file could be read.
+    /// Receives the result of loading the Raft database.
     opened: Option<oneshot::Receiver<Result<(), DiskError>>>,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
@@ -102,7 +102,7 @@ pub struct StoreServer {
 }
 
 impl StoreServer {
-    /// Waits until the file was read. That takes seconds if it is large. Cancel safe.
+    /// Waits until the Raft database is loaded, which takes seconds if it is large. Cancel safe.
     pub async fn opened(&mut self) -> Result<(), DiskError> {
         let Some(opened) = &mut self.opened else { return Ok(()) };
         let opened = opened.await.unwrap_or_else(|_| Err(stopped()));
@@ -110,7 +110,7 @@ impl StoreServer {
         opened
     }
 
-    /// Stops the server. Its file is closed when this returns.
+    /// Stops the server. The Raft database is closed when this returns.
     pub async fn finish(self) {
         drop(self.stop);
         // This fails only if the task has panicked, which is in the log.
@@ -123,7 +123,7 @@ fn stopped() -> DiskError {
     DiskError::Io("reading it has failed; see the log".into())
 }
 
-/// Waits for the content of the file. Packets that come in the meantime are lost.
+/// Waits until the Raft database is loaded, and discards the Raft packets that arrive meanwhile.
 async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<Packet>) -> Found {
     loop {
         tokio::select! {
@@ -148,7 +148,7 @@ pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
     mpsc::channel(QUEUE_CAPACITY)
 }
 
-/// Starts a server. It reads its file in the background, see [`StoreServer::opened`].
+/// Starts the Raft server. It loads its database in the background, see [`StoreServer::opened`].
 pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let StoreParts { node, store, requests, listener, data_dir, control, answers, .. } = parts;
     let reset = data_dir.as_ref().map(|dir| dir.join(RESET_FILE));
@@ -209,7 +209,7 @@ struct Client {
 
 struct Driver {
     node: NodeHandle,
-    /// The file with which an operator lets the first token be created again.
+    /// The path of the file with which an operator allows another ACL bootstrap.
     reset: Option<PathBuf>,
     store: Arc<Store>,
     server: Server<Client>,
@@ -219,7 +219,7 @@ struct Driver {
     members: MembersVersion,
     is_announcing: Arc<AtomicBool>,
     has_skipped_rebase: bool,
-    /// The earliest tick for the next transfer request to a leader that has failed in gossip.
+    /// The earliest tick at which a leader that gossip lists as failed is asked again to step down.
     relieves_from: u64,
     ticks: u64,
     started: Instant,
@@ -260,7 +260,8 @@ impl Driver {
         mut stop: oneshot::Receiver<()>,
     ) {
         let mut ticks = interval(TICK);
-        // With `Delay`, small delays would add up, and each lock delay would take longer.
+        // The server counts time in ticks. With `MissedTickBehavior::Delay`, late ticks would add
+        // up, and stretch each session's lock-delay.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.drain();
         loop {
@@ -314,8 +315,8 @@ impl Driver {
         let view = self.look();
         self.store.stats.look(self.server.replica());
         let is_full = self.store.history.notices.has_event(NoticeKind::LimitReached);
-        // A catalog loaded from disk may be older than a session, so sessions are anchored to their
-        // node and checks only once the catalog is complete.
+        // Record which node ID and check states a session starts from (its anchor) only once the
+        // catalog is complete, because a catalog loaded from disk may be older than the session.
         let is_complete = self.node.is_complete(&view);
         self.server.tick_with(Some(&|session, anchor| {
             let (health, now) = judge(&view, session, anchor, is_full);

@@ -1,4 +1,4 @@
-//! Whether a session may go on, as membership and health checks say.
+//! Decides from membership and health checks whether a session must be invalidated.
 
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus},
@@ -35,7 +35,8 @@ pub fn rules_out(check: &Check, node: &Member, session: &Session) -> bool {
     check.status == CheckStatus::Critical && !(node.external.is_some() && follows())
 }
 
-/// The current anchor of a session: the ID of its node, and the newest stamp of its checks.
+/// The current anchor of a session: the ID of its node, and the highest stamp of its checks. A
+/// stamp rises when a check fails, so comparing anchors reveals even a brief failure.
 #[doc(hidden)]
 pub fn anchor(view: &View, node: &Member, session: &Session) -> Anchor {
     let checks = check_ids(session).filter(|id| *id != NODE_CHECK);
@@ -44,8 +45,8 @@ pub fn anchor(view: &View, node: &Member, session: &Session) -> Anchor {
     Anchor::new(node.external.is_none().then_some(node.record.id), stamp)
 }
 
-/// Judges a session whose anchor at creation was `began`. Also returns the current anchor, if the
-/// node and all checks are known and healthy.
+/// Decides whether a session is still valid. `began` is the result of `anchor` at its creation.
+/// Also returns the current anchor, if the node and all checks are known and healthy.
 ///
 /// The leader learns of checks by gossip, so it can miss a short failure, or hear of one that ended
 /// before the session began. Comparing the anchors' stamps tells these cases apart. If the local

@@ -34,7 +34,7 @@ pub enum CertifyError {
     /// This server cannot create the CA or the certificate.
     #[error(transparent)]
     Sign(#[from] rcgen::Error),
-    /// These servers cannot store a CA.
+    /// The named servers run a version that cannot store a CA.
     #[error("these servers are too old: {}; upgrade them", .0.join(", "))]
     ServersTooOld(Vec<String>),
     /// No other server is alive.
@@ -190,8 +190,8 @@ impl Store {
     }
 
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it in PEM
-    /// together with all CA certificates. An application without a public key gets only the CAs
-    /// that this agent knows as a server.
+    /// together with all CA certificates. If `application` has no public key, returns only the CA
+    /// certificates that the local server has.
     pub async fn certify(&self, application: &Application) -> Result<String, CertifyError> {
         store::limits::check_certificate_names(&application.names)?;
         let issuer = self.keys().issuer();

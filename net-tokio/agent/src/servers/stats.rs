@@ -15,16 +15,16 @@ use quorate_host::{fs, sync::Lock as _};
 use store::replica::{Progress, Replica, Role, TICK};
 use tokio::{sync::watch, time::Instant};
 
-/// Time after which a value no longer counts for the quantiles.
+/// Age at which a timing sample no longer counts for a summary's quantiles.
 const SAMPLE_TTL: Duration = Duration::from_secs(60);
-/// Number of values that count for the quantiles.
+/// Maximum number of recent timing samples from which a summary's quantiles are computed.
 const MAX_SAMPLES: usize = 1024;
 
 /// Collects the durations of an operation for a summary metric.
 #[derive(Debug, Default)]
 pub(crate) struct Times(Mutex<Summary>);
 
-/// All values since the agent started, in milliseconds.
+/// Statistics of an operation's durations since the agent started, in milliseconds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) count: u64,
@@ -81,7 +81,7 @@ pub(crate) enum Value {
 /// A metric's name, help text and value.
 pub(crate) type Metric = (&'static str, &'static str, Value);
 
-/// Counts and times of the server in this process.
+/// The counters and timings of the local Raft server, for the metrics.
 #[derive(Debug, Default)]
 pub struct StoreStats {
     /// The database file. Its size is read when metrics are requested, so as not to slow writes.

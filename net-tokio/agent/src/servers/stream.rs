@@ -21,17 +21,17 @@ use crate::rpc::{
     remote::{Links, Route},
 };
 
-/// Members know streams from this protocol version on.
+/// The first protocol version that supports snapshot streams.
 const STREAMS_SINCE: u8 = 4;
 /// Maximum size of one message of a stream, and the size of its send buffer.
 const PART_BYTES: usize = 64 << 10;
-/// Time for the other side to read the last answer. If its own data were still unread when the
-/// connection is closed, it would get an error instead.
+/// Time for which the connection is still read after all data was sent. Closing it with unread
+/// input would reset it, and the peer could lose the response.
 const LINGER: Duration = Duration::from_secs(2);
-/// Time for a connection to another datacenter.
+/// Time limit for connecting to a server of another datacenter.
 const WAN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Sends a stream in messages, until it ends.
+/// Reads `from` to its end, and sends the bytes as RPC messages.
 async fn send(mut from: ReadHalf<DuplexStream>, wr: &mut Writer) -> io::Result<()> {
     loop {
         let mut part = Vec::with_capacity(PART_BYTES);
@@ -43,7 +43,7 @@ async fn send(mut from: ReadHalf<DuplexStream>, wr: &mut Writer) -> io::Result<(
     }
 }
 
-/// Passes messages on to a stream, until the connection ends.
+/// Writes the bytes of each received RPC message to `to`, until the connection ends.
 async fn receive(rd: &mut Reader, mut to: WriteHalf<DuplexStream>) -> io::Result<()> {
     loop {
         let part = rd.receive().await?;
@@ -52,7 +52,7 @@ async fn receive(rd: &mut Reader, mut to: WriteHalf<DuplexStream>) -> io::Result
     }
 }
 
-/// Connects a stream with a connection, in both directions, until one side ends.
+/// Copies bytes both ways between an in-memory stream and an RPC connection, until one ends.
 async fn pump(mut rd: Reader, mut wr: Writer, stream: DuplexStream) {
     let (from, to) = split(stream);
     let mut received = std::pin::pin!(receive(&mut rd, to));
@@ -99,7 +99,8 @@ impl Store {
                 if server == view.local_id || !self.links.knows(server, STREAMS_SINCE) {
                     return None;
                 }
-                // On a detour, the intermediate server asks the leader and adds the agent CAs.
+                // If the leader is reached only through another server, stream from that server. It
+                // fetches the leader's state, and adds the agent CAs.
                 let via = if is_stale { None } else { self.via(server) };
                 if let Some(stream) = self.links.stream(via.unwrap_or(server)).await {
                     return Some(stream);

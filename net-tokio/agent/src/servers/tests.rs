@@ -222,7 +222,7 @@ async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() 
             began.elapsed().as_millis() / 101
         });
     }
-    // The turns are spread evenly: about 100 agents in each tenth of a second.
+    // The waits are spread evenly: about 100 of the 1,000 end in each tenth of a second.
     let mut counts = [0; 10];
     turns.join_all().await.into_iter().for_each(|tenth| counts[tenth as usize] += 1);
     assert!(counts.iter().all(|count| (1..300).contains(count)), "{counts:?}");
@@ -235,7 +235,7 @@ async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() 
     assert!(!can_wait(Query::Access(1), None) && !can_wait(Query::Key("a".into()), blocking));
 }
 
-/// Internal entries include the private keys of CAs.
+/// Other agents must not read the store's internal entries, which include the private keys of CAs.
 #[tokio::test]
 async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     let history = Arc::new(crate::catalog::history::History::new(NodeId::from_bytes([1; 16])));

@@ -39,7 +39,8 @@ impl Datacenters {
         servers.any(|server| self.keys().failures.has_unknown_ca(server.record.addr.ip()))
     }
 
-    /// Asks a datacenter for its CAs until it answers, or issues no certificates.
+    /// Fetches the CAs of another datacenter, and trusts them. Retries until a server there sends
+    /// them, or answers that it issues no certificates.
     pub(super) async fn begin_trust(&self, datacenter: &str) {
         let is_issuer = self.keys().issuer().is_some_and(|issuer| issuer.serves_servers);
         if !is_issuer {

@@ -10,8 +10,9 @@ use super::{
     Source, reached,
 };
 
-/// Whether a service is as it was registered, apart from tags that it got through the catalog.
-/// Consul does not write those to its files. `before`: the last registration, if that is known.
+/// Whether the service `known` still matches Consul's definition `new`. Tags overridden through the
+/// catalog API may differ, because Consul does not write them to its files. `before` is Consul's
+/// previous definition, if known.
 fn is_current(known: &Service, new: &ServiceRecord, before: Option<&ServiceRecord>) -> bool {
     let has_newer_tags = new.enable_tag_override
         && (before.is_none_or(|before| before.tags == new.tags)

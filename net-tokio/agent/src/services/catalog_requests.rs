@@ -1,4 +1,5 @@
-//! Does what others have asked of this agent through the catalog, see `catalog/view/shared.rs`.
+//! Applies the catalog API writes that concern this agent's node, such as deregistrations. They
+//! arrive by gossip as requests, see `catalog/view/shared.rs`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,8 +22,8 @@ use tokio::time::Instant;
 use super::{Local, Service, Source};
 use crate::pool::node::NodeHandle;
 
-/// Time between two searches for removals whose agent is gone for good. Temporary services and
-/// checks exist at least for this time.
+/// Time between cleanups of requests whose target agent is gone for good. It is also the time for
+/// which a service or check survives that the catalog API has registered on this agent's node.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A request for new tags stays in the catalog for this long after this agent has applied it, so
 /// that gossip has spread the new tags before the request disappears.
@@ -93,9 +94,9 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
     }
 }
 
-/// The temporary services and checks that this agent has to remove. A record on its own node ends
-/// after [`CLEANUP_INTERVAL`], or when the agent has one with the same ID. A record on another node
-/// ends when that agent is gone for good. `known` tracks when each record was first seen. `agent`
+/// The services and checks from the catalog API that this agent should now remove. One on its own
+/// node ends after [`CLEANUP_INTERVAL`], or when the agent has one with the same ID. One on another
+/// node ends when that agent is gone for good. `known` tracks when each was first seen. `agent`
 /// limits the search to one node.
 fn ended(
     all: &Temporary,
@@ -150,7 +151,7 @@ async fn change_tags(
     false
 }
 
-/// Forgets what was registered under this agent's name while the host had no agent.
+/// Removes the external node that has this agent's name, with its services, checks and coordinate.
 async fn replace_node(node: &NodeHandle, view: &View) {
     let name = node.info.name.as_str();
     let Ok(external) = node_key(name) else { return };

@@ -20,7 +20,8 @@ pub const NOMAD: &str = "_nomad-task-";
 /// Stands for all addresses of this host.
 pub const THIS_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Where a service is reached, or where its proxy connects under its name.
+/// An address and port that belongs to a service: its own listener, or an upstream listener of its
+/// proxy, through which connections get the service's identity.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// The name of the service.
@@ -114,9 +115,9 @@ pub fn host(address: &str, node: Option<IpAddr>) -> Option<IpAddr> {
 }
 
 impl Local {
-    /// Protects the services that a discovery source is not allowed to register. Removes from `all`
-    /// the instances that claim their ports, and the tags that would hide them in DNS. Returns log
-    /// lines.
+    /// Keeps discovered instances, such as containers, from interfering with services outside their
+    /// `allowed_services`. Removes from `all` the instances that claim such a service's port, and
+    /// the tags that would hide it in DNS. Returns a log line for each removal.
     pub fn protect_others(
         &self,
         all: &mut Vec<Found>,

@@ -29,7 +29,7 @@ type ProbeResult = Result<(CheckStatus, String), ProbeError>;
 #[derive(Clone, Copy)]
 pub(super) struct ProbeContext<'a> {
     pub(super) limit: Limit,
-    /// Size of the output to keep.
+    /// Maximum number of bytes of the check's output to keep.
     pub(super) output_bytes: usize,
     /// The agent's certificates, if checks may use them.
     pub(super) tls: Option<&'a CheckTls>,
@@ -45,12 +45,13 @@ impl ProbeContext<'_> {
     }
 }
 
-/// TLS for other requests than checks. With `own`, it has the agent's CA and certificate.
+/// The TLS client of health checks, for use by other requests. With `own`, it trusts the agent's CA
+/// and presents the agent's certificate.
 pub fn client_tls<'a>(tls: &'a super::Tls, own: Option<&'a CheckTls>) -> impl Secure + 'a {
     tls::Trust { tls, own, is_anonymous: false }
 }
 
-/// Runs a check once. Checks that do not run by themselves are critical.
+/// Runs a check once. Kinds with nothing to execute, such as TTL and alias checks, yield critical.
 pub(super) async fn run(check: &CheckDefinition, context: ProbeContext<'_>) -> Outcome {
     outcome(match &check.probe {
         Probe::Http { .. } => http::get(&check.probe, context).await.map(|got| got.1),
@@ -100,7 +101,7 @@ fn outcome(done: ProbeResult) -> Outcome {
     Outcome { status, output }
 }
 
-/// The last bytes of an output.
+/// A buffer that keeps only the last bytes of a check's output.
 #[derive(Default)]
 struct Tail {
     max: usize,

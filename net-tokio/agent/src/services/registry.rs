@@ -20,7 +20,7 @@ pub type Registry = registry::Registry<HostRuntime>;
 /// A check of this agent.
 pub type Check = registry::Check<HostRuntime>;
 
-/// The clocks of this host, and tokio's tasks.
+/// Gives the registry access to the system's clocks and to tokio's tasks.
 #[derive(Debug, Default)]
 pub struct HostRuntime;
 

@@ -20,11 +20,12 @@ use super::{
     registry::log_status,
 };
 
-/// Lower bound on `deregister_critical_service_after`, as in Consul. A program that only hangs for
-/// a moment would not register its service again.
+/// Lower bound on `deregister_critical_service_after`, as in Consul. A shorter time could remove
+/// the service of a program that only hangs briefly, and would never register again.
 const REMOVAL_MIN: Duration = Duration::from_secs(60);
 
-/// Longest time between evaluations of an alias of another node. Changes there trigger one at once.
+/// Longest time between two evaluations of an alias check that follows another node. A change on
+/// that node triggers one at once.
 const ALIAS_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the tasks that a check needs, and ends those that it no longer needs.
@@ -62,7 +63,7 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
     };
 }
 
-/// What a TTL check has left of its TTL.
+/// The time until a TTL check expires. `None` for other kinds of checks.
 pub(super) fn time_left(check: &Check) -> Option<Duration> {
     let Probe::Ttl(ttl) = check.definition.probe else { return None };
     Some(ttl.saturating_sub(check.reported.elapsed()))
@@ -149,7 +150,8 @@ async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
     }
 }
 
-/// Numbers of consecutive results of a check.
+/// Counts a check's consecutive successes and failures, for thresholds such as
+/// `failures_before_critical`.
 #[derive(Debug, Default)]
 struct Streak {
     good: u32,
@@ -157,7 +159,8 @@ struct Streak {
 }
 
 impl Streak {
-    /// As in Consul, the first result of a check counts at once, whether it is good or bad.
+    /// A streak that already meets both thresholds, so that a new check's first result takes effect
+    /// at once, as in Consul.
     const fn complete(check: &CheckDefinition) -> Self {
         Self { good: check.success_before_passing, bad: check.failures_before_critical }
     }
@@ -188,7 +191,7 @@ impl Streak {
     }
 }
 
-/// Gives an alias check the status of its service.
+/// Keeps an alias check's status equal to that of the service or node that it follows.
 async fn follow(local: Weak<Local>, check: CheckDefinition) {
     let Probe::Alias { node, service } = &check.probe else { return };
     let Some(mut changes) = local.upgrade().map(|l| l.changes()) else { return };

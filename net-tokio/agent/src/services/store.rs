@@ -38,7 +38,8 @@ const VERSION: u32 = 1;
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stored {
     version: u32,
-    /// The number of the journal that continues this file. Versions without a journal leave it out.
+    /// A random ID that the journal's header must repeat to belong to this file. Versions without a
+    /// journal leave it out.
     #[serde(default)]
     journal: u64,
     /// Services by ID.
@@ -46,15 +47,15 @@ pub(super) struct Stored {
     checks: Vec<CheckDefinition>,
     /// Results by the IDs of their checks, also of those in configuration files.
     results: BTreeMap<String, SavedResult>,
-    /// The tags that services in configuration files got through the catalog.
+    /// Tag overrides from the catalog API, for services that are defined in configuration files.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     tags: BTreeMap<String, Tags>,
 }
 
-/// Tags that a service got through the catalog.
+/// An override of a service's tags through the catalog API (`enable_tag_override`).
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Tags {
-    /// The tags in the configuration file at the time. If the file changes them, `to` is dropped.
+    /// The configured tags when the override was made. If they change, the override is dropped.
     from: Vec<String>,
     to: Vec<String>,
 }
@@ -80,7 +81,7 @@ pub(super) struct JournalEntry {
 }
 
 impl JournalEntry {
-    /// What has to be kept of these services and checks.
+    /// Builds the journal entry for the changed services and checks in `keys`.
     fn of(registry: &Registry, keys: &BTreeSet<RecordKey>) -> Self {
         let mut changed = Self::default();
         for key in keys {
@@ -148,7 +149,7 @@ pub(super) enum StoreError {
 }
 
 impl Stored {
-    /// What has to be kept of a registry.
+    /// The part of a registry that is saved to disk. `stops` says that the agent is shutting down.
     pub(super) fn of(registry: &Registry, stops: bool) -> Self {
         let services = registry.services().iter().filter(|(_, s)| s.source == Source::Api);
         let tags =
@@ -228,7 +229,8 @@ impl Stored {
         }
         let errors = registry.set_files(services, checks);
         if !errors.is_empty() {
-            // The start fails anyway. Going on would only warn about checks without a service.
+            // Stop here, because these errors abort the agent's start. Restoring the rest would
+            // only add warnings about checks without a service.
             return errors;
         }
         for (id, Tags { from, to }) in self.tags {
@@ -258,7 +260,8 @@ impl Stored {
             registry.restore_stamp(&id, last.stamp.unwrap_or(0));
             ends.extend(last.expires.map(|end| (id, end)));
         }
-        // Resume TTLs last, because a check that expires now needs a stamp above all restored ones.
+        // Resume TTLs last. A check that expires now must get a higher stamp than all restored
+        // checks, because that is how sessions notice its failure.
         for (id, end) in ends {
             runner::resume(registry, &id, Duration::from_millis(end.saturating_sub(now_ms())));
         }

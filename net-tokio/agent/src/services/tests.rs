@@ -22,7 +22,7 @@ fn passing() -> Outcome {
     Outcome { status: quorate_catalog::record::CheckStatus::Passing, output: "fine".into() }
 }
 
-/// Starts the tasks without an agent, and answers the node's requests.
+/// Starts the tasks for local services without an agent, with a stub in place of the gossip node.
 fn alone(dir: Option<PathBuf>, config: LocalConfig) -> (Arc<Local>, LocalTasks) {
     let info = quorate_catalog::testing::info();
     let view = quorate_catalog::testing::view(20);
@@ -57,7 +57,7 @@ async fn a_new_service_that_cannot_be_saved_is_not_registered() {
     let replaced = local.register(service("old", vec![]), false).await;
     assert!(matches!(replaced, Err(LocalError::NotSaved(_))), "{replaced:?}");
     assert_eq!(local.registry().services().keys().collect::<Vec<_>>(), ["old"]);
-    // A held service is never saved, so it can be registered despite the disk error.
+    // A service from `hold` is never saved, so it can be registered despite the disk error.
     drop(local.hold(service("held", vec![])).await.unwrap());
     std::fs::create_dir(&missing).unwrap();
     assert_eq!(local.register(service("new", checks()), false).await, Ok(()));
@@ -159,7 +159,8 @@ async fn a_status_waits_a_second_for_others_to_share_its_write() {
         let checks = vec![ttl(name, 3600 * second, None)];
         local.register(service(name, checks), false).await.unwrap();
     }
-    // Send a spurious urgent signal, as when a failure is reported again while it is being saved.
+    // Request an immediate save although nothing has changed, as happens when a check's failure is
+    // reported again while it is being saved.
     local.urgent.send_modify(|_| {});
     sleep(5 * second).await;
     local.report_ttl("web", passing()).await.unwrap();

@@ -24,9 +24,10 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// A snapshot must leave this much space free, plus twice the size of the data, because Raft may
 /// use the same disk.
 const RESERVED_BYTES: u64 = 64 << 20;
-/// Maximum number of series under one cluster ID. Each loss of data starts a new series.
+/// Maximum number of snapshot series under one cluster ID. A server starts a new `Series` each time
+/// it loses its data, so that the earlier snapshots are not rotated out.
 const MAX_LOSSES: u32 = 64;
-/// Number of parts that wait to be verified.
+/// Maximum number of chunks that are read ahead while a snapshot file is verified.
 const MAX_QUEUED_PARTS: usize = 4;
 
 /// The snapshots of one server in one cluster. Other files are never touched, because servers may
@@ -128,7 +129,8 @@ impl Series {
         is_own.then_some((name.index, name.time))
     }
 
-    /// The files with their times, the oldest first. The index decides, because clocks can step.
+    /// The snapshots with their times, oldest first. They are sorted by Raft index, as clocks can
+    /// step.
     fn list(&self) -> Result<Vec<(PathBuf, Duration)>, SnapshotError> {
         let paths = fs::create_dir_all(&self.dir).and_then(|()| fs::read_dir(&self.dir));
         let paths = paths.map_err(failed(&self.dir))?.into_iter();
@@ -137,8 +139,8 @@ impl Series {
         Ok(all.into_iter().map(|((_, time), path)| (path, time)).collect())
     }
 
-    /// The newest file, unless it is damaged: the command could overwrite a good remote copy with
-    /// it.
+    /// The newest snapshot. `None` if it is damaged, because `snapshots.command` could overwrite a
+    /// good remote copy with it.
     pub(super) fn newest(&self) -> Result<Option<(PathBuf, Duration)>, SnapshotError> {
         let warn = |error: &SnapshotError| tracing::warn!(%error, "last snapshot ignored: {error}");
         Ok(self.list()?.pop().filter(|(path, _)| verify(path).inspect_err(warn).is_ok()))
@@ -205,8 +207,8 @@ fn remove(file: &Path) {
     }
 }
 
-/// Reads a file as a restore does, without keeping its content in memory. Returns the servers of
-/// its log.
+/// Verifies a snapshot by reading it as a restore does, without keeping its content in memory.
+/// Returns the Raft servers that it lists.
 fn verify(path: &Path) -> Result<Servers, SnapshotError> {
     let file = BufReader::new(File::open(path).map_err(failed(path))?);
     let parts = thread::produce("snapshot", MAX_QUEUED_PARTS, |send| {

@@ -167,8 +167,8 @@ impl TcpStream {
                 let interval = (silence / 8).max(Duration::from_secs(1));
                 let keepalive = TcpKeepalive::new().with_time(silence / 2).with_interval(interval);
                 let set = |keepalive| SockRef::from(stream).set_tcp_keepalive(&keepalive);
-                // Limit the number of probes, because only on Linux does the user timeout end them.
-                // Windows Server 2016 rejects that limit, so retry without it.
+                // Limit the number of keepalive probes, because only Linux stops them at
+                // `TCP_USER_TIMEOUT`. Windows Server 2016 rejects that limit, so retry without it.
                 set(keepalive.clone().with_retries(4)).or_else(|_| set(keepalive))?;
             }
             Self::Simulated(stream) => stream.set_timeout(Timeout::Keepalive(silence)),

@@ -165,7 +165,7 @@ enum Connected {
 }
 
 impl UdpClient {
-    /// Binds a free port. Nothing is sent.
+    /// Binds a free local port, and connects the socket to `to`. No packet is sent.
     pub async fn connect(to: SocketAddr) -> io::Result<Self> {
         if let Some(socket) = current().map(|host| host.bind_udp(any_for(to))) {
             return Ok(Self(Connected::Simulated(socket?, to)));
@@ -202,7 +202,7 @@ struct OsSocket {
     /// Whether this is an IPv6 socket, which needs IPv4 addresses in their mapped form.
     is_v6: bool,
     /// Whether the socket is bound to all addresses. Only then do sends name a source address,
-    /// because on macOS that would rebind any other socket to all addresses.
+    /// because on macOS doing so would rebind a single-address socket to all addresses.
     is_wildcard: bool,
 }
 

@@ -68,8 +68,8 @@ pub(crate) fn set_user_timeout(socket: &Socket, time: Duration) -> io::Result<()
     socket.set_tcp_user_timeout(Some(time))
 }
 
-/// Lets `connect` choose the port instead of `bind`. Otherwise ports are not used again for a
-/// minute, and run out.
+/// Lets `connect` choose the source port instead of `bind`. A port that `bind` chooses stays
+/// reserved during `TIME_WAIT`, so many short connections would exhaust the ports.
 pub fn defer_port_choice(socket: &TcpSocket) -> io::Result<()> {
     match setsockopt(socket, sockopt::IpBindAddressNoPort, &true) {
         // Carry on without the option, which emulators lack.

@@ -46,7 +46,7 @@ pub(crate) fn set_user_timeout(socket: &Socket, time: Duration) -> io::Result<()
     let seconds = i32::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
     let socket = socket.as_raw_fd();
     let value = (&raw const seconds).cast();
-    // SAFETY: the value has four bytes.
+    // SAFETY: `value` points to four bytes, which is the length passed to the call.
     match unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, TCP_RXT_CONNDROPTIME, value, 4) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),

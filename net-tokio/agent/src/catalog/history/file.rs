@@ -19,7 +19,7 @@ use siphasher::sip::SipHasher13;
 
 use super::{Change, Key, Log};
 
-/// The file in the data directory.
+/// The name of the history file in the data directory.
 const NAME: &str = "history";
 /// The file's header, whose last byte is the format version. Appending fields to entries needs no
 /// new version.
@@ -93,8 +93,8 @@ impl File {
         log.news.clear();
         let first = log.all().next().map(|(key, _)| key.at);
         log.since = first.unwrap_or(0);
-        // Assume a gap from the last write on. The agent may have run longer without seeing a
-        // change.
+        // The time at which the previous run stopped is unknown, so assume that all changes since
+        // the file's last write were missed.
         let written = fs::metadata(&path).ok().and_then(|m| m.modified);
         let written = written.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
         log.gap = written.map(|t| t.as_secs());

@@ -14,7 +14,7 @@ fn change(node: u8, key: RecordKey, body: Body) -> RecordChange {
     RecordChange { owner: NodeId::from_random([node; 16]), key, body: Some(body) }
 }
 
-/// An instance of the service that is named like the beginning of `id`, up to a dash.
+/// A service instance with the ID `id`. The service's name is the part of `id` before a dash.
 pub(super) fn instance(
     node: u8,
     id: &str,
@@ -125,7 +125,7 @@ fn services_are_found_by_name_and_tag() {
     }
 }
 
-/// The names that Consul has had since version 1.11.
+/// Covers the forms of DNS names that Consul has supported since version 1.11.
 #[test]
 fn services_are_found_by_the_names_of_today() {
     let view = with(vec![instance(2, "web", "10.1.1.2", 1, &["canary"])]);
@@ -190,7 +190,7 @@ fn unhealthy_instances_are_left_out() {
     );
 }
 
-/// How often each of the weights of `instances` is the first one in 4,000 answers.
+/// Runs 4,000 SRV lookups, and counts for each weight how often an instance with it comes first.
 fn first_weights(instances: Vec<RecordChange>) -> BTreeMap<String, u32> {
     let view = with(instances);
     let mut first = BTreeMap::new();

@@ -103,7 +103,8 @@ async fn a_malformed_edns_option_gets_formerr_with_edns() {
     assert_eq!((reply.metadata.response_code, reply.edns.is_some()), (ResponseCode::FormErr, true));
 }
 
-/// Found by fuzzing: the reply repeated the question, where the pointer had another meaning.
+/// Found by fuzzing: a compression pointer in the question was copied into the reply, where it
+/// pointed to different bytes.
 #[tokio::test]
 async fn a_compressed_question_is_malformed() {
     let b = serve(DnsConfig::default(), view(members())).await;
@@ -390,7 +391,7 @@ async fn a_recursor_that_refuses_costs_no_time() {
     assert_eq!(udp(b.udp, &q).await.0.metadata.response_code, ResponseCode::NotImp);
 }
 
-/// The subnet of a reply, with its scope.
+/// The EDNS Client Subnet of a reply, with its scope prefix length.
 fn subnet_of(m: &Message) -> Option<(String, u8)> {
     match m.edns.as_ref()?.option(EdnsCode::Subnet)? {
         EdnsOption::Subnet(s) => {

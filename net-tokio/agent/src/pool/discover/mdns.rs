@@ -31,22 +31,23 @@ use super::{DiscoverError, Own};
 const GROUP: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 /// Time to wait for answers after each query. There are two queries, because packets can be lost.
 const WAITS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(700)];
-/// Minimum time between answers. It is shorter than the first wait, so a repeated query is
-/// answered.
+/// Minimum time between two mDNS answers that this agent sends. It is shorter than the first of
+/// `WAITS`, so that a repeated query is answered too.
 const MIN_ANSWER_INTERVAL: Duration = Duration::from_millis(200);
-/// Time after which the agent listens again, in case the host's network has changed.
+/// Time after which the mDNS socket is bound anew, in case the host's network has changed.
 const REBIND_INTERVAL: Duration = Duration::from_secs(30);
-/// Number of agents to join. Every agent picks the lowest addresses, so that all form one cluster.
+/// Maximum number of discovered agents to join. Every agent picks the lowest addresses, so that all
+/// form one cluster.
 const MAX_JOIN_TARGETS: usize = 5;
 /// Largest accepted packet.
 const PACKET_BYTES: usize = 9000;
 /// The DNS TTL of the answers, in seconds.
 const TTL: u32 = 10;
 
-/// What to ask for: the name of a service, or `None` for that of the cluster.
+/// The mDNS service name to query, or `None` to derive it from the datacenter and gossip key.
 pub(super) type Service = Option<Name>;
 
-/// The service of a cluster. `cluster` has only letters and digits.
+/// The mDNS service name of a cluster, from its hashed name, which has only letters and digits.
 fn service(cluster: &str) -> Option<Name> {
     Name::from_ascii(format!("_{cluster}._sub._quorate._tcp.local.")).ok()
 }

@@ -38,7 +38,7 @@ const MAGIC: &str = "quorate-rendezvous-1";
 const REQUEST_BYTES: usize = 512;
 /// Time to wait for a meeting point's answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which an address is remembered. Agents repeat their request more often.
+/// Time for which a meeting point remembers an agent's address. Live agents renew it sooner.
 const EXPIRY: Duration = Duration::from_secs(60);
 /// Maximum number of groups (pairs of name and token) that a meeting point remembers.
 const MAX_GROUPS: usize = 1000;
@@ -47,7 +47,7 @@ const MAX_AGENTS: usize = 32;
 /// An answer has this many of a group's oldest addresses, and as many of its newest.
 const ADDRESSES_PER_END: usize = 3;
 
-/// A hash of name and token.
+/// Identifies the agents that should find each other: a hash of their shared name and token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Group([u8; 32]);
 
@@ -162,12 +162,13 @@ async fn serve(socket: DatagramSocket) {
 struct Meetings {
     /// The addresses of each group in order of arrival, with the time when each was last seen.
     groups: HashMap<Group, Vec<(SocketAddr, Instant)>>,
-    /// Whether there is no space for another name.
+    /// Whether new groups are being refused because `MAX_GROUPS` is reached.
     is_full: bool,
 }
 
 impl Meetings {
-    /// Returns `None` if the bytes are not a request.
+    /// Handles an agent's request, and returns the answer. `None` if the bytes are no valid
+    /// request.
     fn answer(&mut self, request: &[u8], now: Instant) -> Option<String> {
         if request.len() != REQUEST_BYTES {
             return None;
@@ -186,7 +187,7 @@ impl Meetings {
         Some(met.iter().fold(nonce.to_owned(), |answer, addr| format!("{answer} {addr}")))
     }
 
-    /// Remembers an address, and returns those to join.
+    /// Registers `addr` in its group, and returns the addresses that this agent should join.
     fn meet(&mut self, group: Group, addr: SocketAddr, now: Instant) -> Vec<SocketAddr> {
         let is_fresh = |(_, seen): &(_, Instant)| now.duration_since(*seen) < EXPIRY;
         if !self.groups.contains_key(&group) && self.groups.len() >= MAX_GROUPS {

@@ -216,7 +216,7 @@ fn describe(event: &Event, local: NodeId, words: Words) -> Option<(Level, String
     }
 }
 
-/// What the lines of the LAN and the WAN pool say differently.
+/// The wording that differs between the log lines of the LAN pool and the WAN pool.
 #[derive(Clone, Copy)]
 struct Words {
     /// "member", or "server" in the WAN pool, so that tools that parse `member` lines see only one
@@ -234,22 +234,22 @@ impl Words {
     }
 }
 
-/// What to do about two agents with different keys.
+/// Advice for the log when two agents use different gossip keys.
 const OTHER_KEY: &str = "that agent and this one encrypt with different keys; on the host without \
                          the cluster's current key, stop the agent, remove serf/local.keyring from \
                          its data directory, and start it with the current key in encrypt";
 
-/// What to do about two datacenters with different gossip keys.
+/// Advice for the log when two datacenters use different gossip keys.
 const OTHER_POOL_KEY: &str = "that datacenter and this one encrypt with different keys; run \
                               'keyring -install' and 'keyring -use' with the current key on an \
                               agent of the one that lacks it";
 
-/// What to do about an agent of another cluster.
+/// Advice for the log when an address turns out to belong to an agent of another cluster.
 const REUSED: &str = "if an address was reused, remove its former member with 'quorate force-leave \
                       -prune' and correct retry_join; 'quorate join' would merge the two clusters. \
                       In a cluster from init, use -evict in place of -prune";
 
-/// What to do with a copied host.
+/// Advice for the log when a host may have been cloned together with its data directory.
 const COPY: &str = "if one host is a copy of the other, start it with an empty data directory";
 
 /// The log line for an agent that may not join, because a live member has its name or its ID.

@@ -14,7 +14,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits the rate of warnings about one limit.
 #[derive(Debug, Default)]
 struct Throttle {
-    /// The number of drops at the last warning.
+    /// How many members or records had been dropped when the last warning was logged.
     drops: u64,
     next_warning: Instant,
 }

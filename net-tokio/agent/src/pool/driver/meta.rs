@@ -55,7 +55,7 @@ impl Meta {
         owners
     }
 
-    /// Gives a member all of its metadata.
+    /// Replaces a member's truncated metadata with the full set from the catalog, if there is one.
     pub(super) fn complete(&self, member: &mut Member) {
         if let Some(meta) = self.0.get(&member.record.id) {
             let full = Record { meta: meta.clone(), ..Record::clone(&member.record) };

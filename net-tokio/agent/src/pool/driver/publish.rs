@@ -35,12 +35,12 @@ use crate::{
 /// with almost every probe.
 const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Number of records that are taken at a time. Taking all of a large catalog would need twice as
-/// much memory.
+/// Maximum number of catalog records moved from the gossip node into the view in one step. Moving
+/// all of a large catalog at once would double its memory use.
 const RECORD_BATCH: usize = 16_384;
 
-/// In a large catalog, an unpacked service or node is released after one to two such periods
-/// without a read.
+/// A large catalog decodes its services and nodes on demand. The decoded form is freed after one to
+/// two such periods without a read.
 const UNPACKED_IDLE_TIME: Duration = Duration::from_secs(300);
 
 /// The tag with a server's role in the WAN pool: its port, `bootstrap_expect` and `bootstrap`.
@@ -59,7 +59,8 @@ fn show_server(m: &mut Member) {
     }
 }
 
-/// Members that have changed, with their standings. `None` stands for a removed member.
+/// The changed members (`None` if removed), each with this agent's judgement of its failure, if
+/// any.
 type Changed = BTreeMap<NodeId, (Option<Member>, Standing)>;
 
 /// Creates and publishes views.
@@ -81,13 +82,13 @@ pub struct Publisher {
     restarts: Restarts,
     /// Whether the warning that this agent is cut off has been logged for the current outage.
     was_cut_off: bool,
-    /// The version of the member list from which the node was last told the voters.
+    /// The version of the member list when the Raft voters were last passed to the gossip node.
     voters_from: Option<MembersVersion>,
     published: Published,
     /// Shares the node's current gossip keys with the RPC connections.
     keys: Keys,
     replaced: Replaced,
-    /// When idle services were last released.
+    /// When the decoded form of unused services was last freed, see `UNPACKED_IDLE_TIME`.
     released: Instant,
 }
 
@@ -152,14 +153,14 @@ impl Publisher {
         self.view.local().map(|m| self.view.datacenter(m))
     }
 
-    /// Whether records that belong to no agent have changed since the last call.
+    /// Whether shared catalog records, such as external nodes, have changed since the last call.
     pub(crate) fn take_shared_news(&mut self) -> bool {
         let has_news = std::mem::take(&mut self.shared.has_news);
         self.published.changes.jobs().note(has_news);
         has_news
     }
 
-    /// Publishes what has changed at the node.
+    /// Brings the view up to date with the gossip node, and wakes the affected blocking queries.
     pub fn publish(&mut self, node: &mut Node, now: Instant) {
         self.unix_time = self.origin + now.since(Instant::ZERO);
         self.keys.set(node.keyring());
@@ -193,8 +194,9 @@ impl Publisher {
         }
     }
 
-    /// Tells the node who votes, and copies into the view whether the node doubts its picture of
-    /// the cluster. Returns the topics that have changed, or `None` if the view is up to date.
+    /// Passes the Raft voters to the gossip node, and copies into the view whether the node
+    /// suspects that its knowledge is stale, as when it is cut off. Returns the topics that have
+    /// changed, or `None` if the view is up to date.
     fn follow_trust(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
         if self.voters_from != Some(self.view.members_version()) {
             self.voters_from = Some(self.view.members_version());
@@ -268,8 +270,8 @@ impl Publisher {
         }
     }
 
-    /// Takes changes from the node, up to [`RECORD_BATCH`] of the catalog. Returns the topics that
-    /// have changed, or `None` if the view is up to date.
+    /// Applies the gossip node's member changes, and up to [`RECORD_BATCH`] catalog changes, to the
+    /// view. Returns the topics that have changed, or `None` if the view is up to date.
     fn update(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
         let records: Vec<RecordChange> =
             std::iter::from_fn(|| node.poll_record()).take(RECORD_BATCH).collect();
@@ -333,7 +335,7 @@ impl Publisher {
         members
     }
 
-    /// A member as readers see it.
+    /// Builds a member's entry for the view from the gossip node's state.
     fn member(&self, node: &Node, id: NodeId) -> Option<Member> {
         let local = node.local();
         let mut member = if id == local.record.id {
@@ -364,7 +366,8 @@ impl Publisher {
         Some(member)
     }
 
-    /// Takes changed members and records. Returns the topics that have changed.
+    /// Applies changed members and catalog records to the view. Returns the topics that have
+    /// changed.
     fn merge<'a>(
         &mut self,
         members: Changed,
@@ -494,8 +497,8 @@ impl Publisher {
         self.view.hosts.set(id, now);
     }
 
-    /// Gives a node the indexes of its last changes. Returns whether readers see a difference to
-    /// its state before.
+    /// Compares a node's new state with `before`, and sets the indexes of the changed parts to
+    /// `next`. Also returns whether API clients can see a difference.
     fn compare(
         &self,
         before: Option<&Member>,

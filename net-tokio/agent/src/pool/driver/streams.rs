@@ -31,11 +31,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Number of chunks that can wait for the driver.
+/// Maximum number of received chunks, from all streams, that are queued for the driver.
 const MAX_QUEUED_CHUNKS: usize = 64;
-/// Size of the first chunk of a stream. Idle streams need no more memory.
+/// Size of a stream's read buffer until data first arrives. It is small to keep idle streams cheap.
 const FIRST_CHUNK_BYTES: usize = 512;
-/// Size of the following chunks.
+/// Size of a stream's read buffer once data has arrived.
 const CHUNK_BYTES: usize = 16 << 10;
 /// Maximum bytes queued on one stream, on top of the size of the member list and the catalog.
 const STREAM_BYTES: usize = 16 << 20;
@@ -44,11 +44,11 @@ const STREAM_BYTES: usize = 16 << 20;
 const TOTAL_BYTES: usize = 64 << 20;
 /// Number of member lists that may be queued at once, as needed when many agents join together.
 const CONCURRENT_LISTS: usize = 8;
-/// Time after `Close` to send the queued data, and again for each [`FLUSH_BYTES`] of it.
+/// Time that a closing stream gets to send its queued data, per started [`FLUSH_BYTES`] of data.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_BYTES: usize = 2 << 20;
-/// Time to wait afterwards for the remote end to close. An earlier close could reset the connection
-/// and lose data.
+/// Time that a closing stream, after sending its data, waits for the remote end to close. Closing
+/// earlier could reset the connection and lose data.
 const LINGER: Duration = Duration::from_secs(1);
 /// Pause after a failed accept, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -92,8 +92,8 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Adds `n` bytes. Returns `false` if a limit is exceeded. `catalog`: the size of all services
-    /// and checks. `list`: that of the member list.
+    /// Counts `n` more queued bytes, and returns `false` if a limit is exceeded. The limits grow
+    /// with `catalog` and `list`, the sizes of the catalog and the member list in bytes.
     fn add(&self, n: usize, catalog: usize, list: usize) -> bool {
         let here = self.here.fetch_add(n, Ordering::Relaxed) + n;
         let all = self.all.fetch_add(n, Ordering::Relaxed) + n;
@@ -138,9 +138,10 @@ pub(super) struct Streams<N: Net> {
     shared: Shared,
     inputs: mpsc::Receiver<Message>,
     tasks: JoinSet<()>,
-    /// Size of all services and checks in bytes. A member that knows none gets them at once.
+    /// Size of the catalog in bytes. It raises the send limits, because a new member is sent all of
+    /// it.
     pub(super) catalog_bytes: usize,
-    /// Size of the member list in bytes, which a joining member gets at once.
+    /// Size of the member list in bytes. It raises the send limits, because a join sends all of it.
     pub(super) list_bytes: usize,
 }
 
@@ -372,7 +373,8 @@ impl<N: Net> Pump<N> {
     /// Copies data in both directions until the driver ends the stream or it fails.
     async fn exchange(&mut self) -> End {
         let mut buf = vec![0; FIRST_CHUNK_BYTES];
-        // How many bytes of the buffer wait for the driver. 0 stands for the end of the stream.
+        // The number of bytes read into `buf` but not yet passed to the driver. `Some(0)` means
+        // EOF.
         let mut received = None;
         let mut is_finished = false;
         // A clone, because a permit must not borrow from `self`.

@@ -46,7 +46,7 @@ impl UserEvents {
         }));
     }
 
-    /// Handles the node's events about user events. Ignores all others.
+    /// Handles an output of the gossip node if it concerns user events, and ignores it otherwise.
     pub(crate) fn on_event(&self, node: &Node, event: &Event) {
         match event {
             Event::User { event } => self.log_event(node, event),
@@ -55,7 +55,8 @@ impl UserEvents {
         }
     }
 
-    /// Recovers after the node has dropped events. Adds the user events that the node still has.
+    /// After the gossip node's event queue has overflowed, adds the missed user events that the
+    /// node still remembers.
     fn recover(&self, node: &Node) {
         for (event, told) in node.recent_events() {
             if told && self.log.is_missing(event) {

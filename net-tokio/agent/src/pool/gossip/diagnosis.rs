@@ -100,7 +100,8 @@ impl TestSockets {
         }
     }
 
-    /// Counts the datagrams with a nonce, until the result is dropped.
+    /// Counts the arriving test datagrams that carry `nonce`, until the returned counter is
+    /// dropped.
     pub(crate) fn expect(&self, nonce: u64) -> DatagramCounter {
         if let Some(shared) = self.0.upgrade() {
             shared.diversion.expected.locked().insert(nonce, [0; 2]);
@@ -109,7 +110,7 @@ impl TestSockets {
     }
 }
 
-/// See [`TestSockets::expect`].
+/// Counts the received datagrams of one UDP test. [`TestSockets::expect`] creates it.
 pub(crate) struct DatagramCounter(Weak<Shared>, u64);
 
 impl DatagramCounter {

@@ -6,9 +6,9 @@ use quorate_core::StreamError;
 
 use super::*;
 
-/// Port 1 is the agent itself. Port 2 answers from the third call on, and port 3 always. Ports from
-/// 4000 on belong to another cluster. All others refuse. At the call number `last`, the agent has
-/// stopped.
+/// A fake agent whose join results depend on the port. Port 1 is the agent itself. Port 2 answers
+/// from the third call on, and port 3 always. Ports from 4000 on belong to another cluster. All
+/// others refuse. From call number `last` on, the agent counts as stopped.
 #[derive(Clone)]
 struct Fake {
     calls: Arc<Mutex<Vec<u16>>>,
@@ -20,7 +20,7 @@ struct Fake {
     lost_servers: &'static [u16],
     /// The time until which a live server is in the member list.
     pruned_at: Option<Instant>,
-    /// The time from which that server is in the member list.
+    /// The time from which a live server is in the member list.
     listed_at: Option<Instant>,
     /// The calls of `found_only_itself` and `looked` that the fake has received.
     told: Arc<Mutex<Vec<String>>>,
@@ -131,7 +131,8 @@ async fn start_join_needs_one_success() {
 async fn retry_join_is_tried_until_a_join_succeeds_and_again_when_alone() {
     let fake = Fake::until(6);
     assert_eq!(run(fake.clone(), vec![], targets(&[2]), policy(3)).await, None);
-    // Two failures, three successes, then the fake stops. `retry_max` ends with the first success.
+    // Two failures, three successes, then the fake stops. After the first success, `retry_max` no
+    // longer applies.
     assert_eq!(fake.calls(), [2; 6]);
 }
 

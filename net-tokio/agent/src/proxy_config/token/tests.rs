@@ -1,4 +1,4 @@
-//! When a proxy hears that its token is unknown.
+//! Tests in which cases a proxy is told that its token is unknown.
 
 use quorate_fixtures::TestHost;
 

@@ -16,7 +16,7 @@ use store::{
 use super::*;
 use crate::rpc::enroll::{EnrollRequest, EnrollResponse};
 
-/// What each release has written, and the protocol version of its members.
+/// The encoded example messages of each release, with that release's protocol version.
 const KEPT: [(&str, u8); 6] = [
     (include_str!("../../../../../store/src/formats/0.2.0.txt"), store::versions::RELEASED),
     (include_str!("../../../../../store/src/formats/0.3.0.txt"), 3),
@@ -25,7 +25,7 @@ const KEPT: [(&str, u8); 6] = [
     (include_str!("../../../../../store/src/formats/0.6.0.txt"), 6),
     (include_str!("../../../../../store/src/formats/next.txt"), 7),
 ];
-/// Each line has a type, and a value in JSON.
+/// The JSON examples that releases have written. Each line has a type name and a value.
 const KEPT_JSON: [&str; 2] = [
     include_str!("../../../../../store/src/formats/0.5.0-json.txt"),
     include_str!("../../../../../store/src/formats/0.6.0-json.txt"),

@@ -25,7 +25,7 @@ pub struct AccessConfig {
     pub connections: Option<bool>,
     /// The datacenter that owns the global tokens (`primary_datacenter`). `None`: this datacenter.
     pub primary: Option<String>,
-    /// The secret of a token that may do everything. Servers create it.
+    /// The secret of the initial management token, which the servers create.
     pub management: Option<String>,
     /// The tokens of this agent.
     pub tokens: AgentTokens,
@@ -43,7 +43,7 @@ pub struct AgentTokens {
     /// The token for DNS queries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns: Option<String>,
-    /// Controls this agent while no server can be reached.
+    /// The recovery token, which gives access to this agent even while no server can be reached.
     #[serde(rename = "agent_recovery", skip_serializing_if = "Option::is_none")]
     pub recovery: Option<String>,
     /// The token with which a secondary datacenter replicates ACLs from the primary.

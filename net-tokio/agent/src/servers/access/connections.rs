@@ -1,5 +1,4 @@
-//! What the leader makes when somebody first needs it: a CA for services, and their virtual
-//! addresses.
+//! Looks up the mesh CAs and the virtual IPs of services, which the leader creates on first use.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +12,8 @@ use super::AclResolver;
 use crate::servers::StoreError;
 
 impl AclResolver {
-    /// Runs an operation at the leader, and waits until this agent's copy has its result.
+    /// Runs an operation at the leader, and waits until its result has been replicated to this
+    /// agent.
     async fn have_made(&self, operation: impl Operation) -> Result<(), StoreError> {
         let made = self.store.run(&Caller::Anybody, operation).await?.map(drop);
         made.map_err(|e| StoreError::NoLeader(e.to_string()))?;

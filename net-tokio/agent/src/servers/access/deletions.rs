@@ -16,7 +16,8 @@ const FILE: &str = "deleted-tokens.json";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Content {
-    /// The key of each token, and the index of the last copy that has it.
+    /// The record key of each deleted token, with the index of the last copy of the ACLs that had
+    /// it.
     tokens: BTreeMap<String, u64>,
 }
 
@@ -26,7 +27,8 @@ struct Content {
 pub(super) struct Deletions(Mutex<Content>);
 
 impl Deletions {
-    /// Reads the copy of an earlier run, without the tokens that were deleted after it was saved.
+    /// Loads the ACLs that an earlier run saved, without the tokens that were deleted after that
+    /// save.
     pub(super) fn load_copy(&self, dir: &Path) -> Option<AclReplica> {
         let mut copy = file::load(dir)?;
         let path = dir.join(FILE);
@@ -43,7 +45,8 @@ impl Deletions {
         Some(copy)
     }
 
-    /// Saves the keys of tokens that are about to be deleted from the copy with this index.
+    /// Records on disk which tokens are about to be deleted. `index` is that of the copy of the
+    /// ACLs that still has them.
     pub(super) fn add(
         &self,
         dir: &Path,

@@ -124,7 +124,7 @@ pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
 /// space. The empty file tells the next run that the cluster has servers.
 pub(super) fn save(dir: &Path, name: &str, saved: &impl Serialize) -> Result<(), PersistError> {
     replace_file_with(dir, name, true, |file| write_json(file, saved)).inspect_err(|_| {
-        // If this fails as well, the disk takes no change at all.
+        // If even truncating fails, the disk accepts no change at all, so nothing can be done.
         let path = dir.join(FILE);
         let _ = File::open_with(&path, WriteOptions::NEW)
             .and_then(|empty| empty.sync_all())

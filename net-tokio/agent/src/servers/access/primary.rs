@@ -43,7 +43,7 @@ impl ReplicationLogger {
 }
 
 impl AclResolver {
-    /// Whether another datacenter owns the tokens.
+    /// Whether this is a secondary datacenter, which replicates its global tokens from the primary.
     #[doc(hidden)]
     pub const fn is_secondary(&self) -> bool {
         self.config.primary.is_some()
@@ -54,7 +54,8 @@ impl AclResolver {
     /// clients do not retry.
     pub(super) async fn awaited_primary(&self) -> Option<&str> {
         let primary = self.config.primary.as_deref()?;
-        // Even a local token ends the wait, because creating it required a token of the primary.
+        // Any token shows that replication has run, because even creating a local token requires a
+        // token from the primary.
         if self.copy().book.has_tokens() {
             return None;
         }
@@ -62,7 +63,8 @@ impl AclResolver {
         if self.tokens().replication.is_some() || self.store.known_leader().is_none() {
             return Some(primary);
         }
-        // A partial copy stays empty until somebody uses a valid token, so ask for its status.
+        // Without a replication token, tokens are copied only on first use, so having none proves
+        // nothing. Ask the leader whether replication has run.
         match self.store.run(&Caller::Anybody, ReadReplication {}).await {
             Ok(Ok(status)) if status["Enabled"] == false || status["ReplicatedIndex"] != 0 => None,
             _ => Some(primary),

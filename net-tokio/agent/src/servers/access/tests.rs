@@ -1,4 +1,4 @@
-//! How the copy of the ACLs is used and updated. Other modules use `agent`, too.
+//! Tests how an agent uses and updates its copy of the ACLs. Other tests share the `agent` harness.
 
 pub(crate) mod agent;
 mod files;

@@ -1,5 +1,5 @@
-//! What the proxies of this host report: counters for the metrics, and pairs of services for the
-//! leader, which keeps those of the whole datacenter.
+//! Collects the traffic reports of this host's proxies. The counters feed the metrics. Which
+//! service has connected to which (a "pair") is passed on to the leader, for the whole datacenter.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,18 +24,19 @@ const MAX_COUNTED_PAIRS: usize = 5000;
 /// Seconds without a report after which a pair's counters may be evicted. This is twice the
 /// interval at which proxies report open connections.
 const IDLE_SECONDS: u64 = 2 * 3600;
-/// Most pairs in one request to the leader.
+/// Maximum number of service pairs (source and destination) in one report to the leader.
 const MAX_PAIRS_PER_REQUEST: usize = 500;
 /// Time before a failed report to the leader is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
-    /// The sums and the second of the last report, by source, destination and side.
+    /// Traffic totals and the time of the last report in seconds, by source, destination and
+    /// direction.
     counts: BTreeMap<(String, String, bool), (Count, u64)>,
     /// Number of counts that were dropped because [`MAX_COUNTED_PAIRS`] was reached.
     dropped: u64,
-    /// Sightings that have not yet been compared with the pairs that the leader knows.
+    /// Recently seen service pairs that may still have to be reported to the leader.
     new: BTreeSet<Sighting>,
 }
 
@@ -75,7 +76,7 @@ impl Traffic {
     }
 }
 
-/// Turns a count into an allowed sighting of its pair, a refused one, or both.
+/// What to tell the leader about a service pair: that connections were allowed, refused, or both.
 fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
     let is_refused = count.refused > 0;
     // A count of all zeros reports connections that are still open. A failed connection counts as
@@ -136,7 +137,7 @@ impl AclResolver {
         }
     }
 
-    /// Reports sightings unless the leader already has them. Returns `false` if the report fails.
+    /// Reports the service pairs in `seen`, unless the leader has them. Returns `false` on failure.
     async fn tell(&self, seen: &[Sighting]) -> bool {
         if self.with_book(|acls| acls.pairs().changes(seen, since_epoch().as_secs()).is_empty()) {
             return true;

@@ -120,7 +120,7 @@ fn half_of_its_life_is_enough_for_a_certificate() {
     }
 }
 
-/// An agent whose certificates for `web` and `db` are due.
+/// An agent whose certificates for `web` and `db` are due for renewal.
 fn with_old_leaves() -> Agent {
     let agent = Agent::start(Setup::default());
     for service in ["web", "db"] {

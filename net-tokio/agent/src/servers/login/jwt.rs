@@ -21,7 +21,7 @@ const MAX_TOKEN_BYTES: usize = 64 << 10;
 /// Why a token or a public key cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
-    /// The token exceeds the limit.
+    /// The token is longer than `MAX_TOKEN_BYTES`.
     #[error("it has more than {MAX_TOKEN_BYTES} bytes")]
     TooLong,
     /// The token does not consist of header, claims and signature.
@@ -33,7 +33,7 @@ pub enum JwtError {
     /// The header is no JSON.
     #[error(transparent)]
     Header(serde_json::Error),
-    /// The header has `crit`.
+    /// The header lists mandatory extensions in `crit`, and none is supported.
     #[error("it uses extensions that are unknown here")]
     CriticalExtension,
     /// The header lacks `alg`.
@@ -47,7 +47,7 @@ pub enum JwtError {
     NoPublicKey,
 }
 
-/// A signed token, as it arrives.
+/// A parsed JWT whose signature has not been verified yet.
 #[derive(Debug)]
 pub struct Signed<'a> {
     pub(super) algorithm: String,
@@ -108,7 +108,7 @@ fn is_by_point(algorithm: &str, point: &[u8], message: &[u8], signature: &[u8]) 
 }
 
 impl<'a> Signed<'a> {
-    /// Takes a token apart.
+    /// Splits a JWT into header, claims and signature, without verifying it.
     ///
     /// # Errors
     /// Fails if the token is too long, is not a compact JWS, or has an unsupported header.

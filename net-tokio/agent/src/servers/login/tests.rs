@@ -60,7 +60,7 @@ impl Signer {
         json!({ "kty": "EC", "crv": "P-256", "kid": self.name, "x": encode(x), "y": encode(y) })
     }
 
-    /// A token of somebody with this name.
+    /// Signs a JWT for the user `name`.
     fn sign(&self, name: &str) -> String {
         let head = json!({ "alg": "ES256", "kid": self.name }).to_string();
         let now = now_ms() / 1000;
@@ -71,7 +71,7 @@ impl Signer {
     }
 }
 
-/// Answers each request with what is at its path. Returns the address.
+/// Starts an HTTP server that looks up each request's path in `answers`. Returns its address.
 async fn serve(answers: Arc<Mutex<BTreeMap<String, Value>>>) -> String {
     serve_with(move |request| {
         let path = request.split(' ').nth(1).unwrap_or_default();
@@ -80,7 +80,7 @@ async fn serve(answers: Arc<Mutex<BTreeMap<String, Value>>>) -> String {
     .await
 }
 
-/// Answers each request. Returns the address.
+/// Starts an HTTP server that responds with the result of `answer`. Returns its address.
 async fn serve_with(answer: impl Fn(&str) -> Option<Value> + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
@@ -219,7 +219,7 @@ fn a_provider_with_https_has_no_keys_over_plain_http() {
     }
 }
 
-/// The API of Kubernetes, for one service account.
+/// A fake Kubernetes API that knows one service account.
 fn kubernetes(request: &str) -> Option<Value> {
     let (head, body) = request.split_once("\r\n\r\n")?;
     assert!(head.contains(&format!("Authorization: Bearer {SIGNED}")), "{head}");
@@ -299,7 +299,7 @@ async fn an_answer_may_be_at_another_address() {
     assert!(fetch(wanted).await.unwrap_err().to_string().contains("not safe"));
 }
 
-/// A key that `openssl` has made for this test, and a token that it has signed.
+/// Verifies an ES512 token. Its signing key was generated with `openssl` for this test.
 #[test]
 fn es512_counts() {
     const X: &str = "\

@@ -14,7 +14,7 @@ use crate::servers::tests::rig;
 
 const NODE: NodeId = NodeId::from_bytes([20; 16]);
 
-/// The node `web`, and the status and the stamp of its check `ready`.
+/// A view in which the node `web` has `status`, and its check `ready` the given status and stamp.
 fn cluster(status: Status, check: Option<(CheckStatus, u64)>) -> View {
     let mut view = view(20);
     view.set_member(NODE, Some(member("web", 20, Role::Client, status)));
@@ -68,7 +68,8 @@ fn a_failure_from_before_the_session_does_not_end_it_at_once() {
         (Status::Alive, 4, Health::CheckMissing),
         (Status::Alive, 5, Health::Bad),
         (Status::Alive, 6, Health::Bad),
-        // An older agent sends no stamps, so its failure always counts.
+        // An older agent sends no stamp (0) to date a check's failure, so that always ends the
+        // session.
         (Status::Alive, 0, Health::Bad),
         (Status::Left, 4, Health::Bad),
     ] {

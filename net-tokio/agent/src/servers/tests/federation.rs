@@ -33,7 +33,7 @@ fn named(name: &str, member: Member) -> Member {
     Member { record: Arc::new(record), ..member }
 }
 
-/// Server 1 of dc1, in the pool of all datacenters.
+/// Server 1 of dc1, as a member of the WAN pool.
 struct Federated {
     agent: Agent,
     all: Arc<Datacenters>,
@@ -42,7 +42,7 @@ struct Federated {
 }
 
 impl Federated {
-    /// The number of each of the `others` is also its distance in milliseconds.
+    /// Starts the server with `others` in its WAN pool. Server `n` is placed `n` milliseconds away.
     fn start(rig: &Rig, keys: Keys, mut others: Vec<Member>) -> Self {
         let place = |m: &Member| {
             let height_ns = i64::from(m.record.id.as_bytes()[0]) * 1_000_000;

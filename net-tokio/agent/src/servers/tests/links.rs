@@ -158,7 +158,7 @@ fn connections_for_packets_stay_only_to_servers() {
     });
 }
 
-/// If the server closed the connection, the client would see a reset instead of the answer.
+/// Closing right after the response, with unread input, would send the client a reset instead.
 #[test]
 fn a_server_reads_a_stream_for_a_moment_after_its_answer() {
     simulate(async |rig| {

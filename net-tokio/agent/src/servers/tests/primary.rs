@@ -60,7 +60,7 @@ fn targets(primary: &Peer) -> Vec<String> {
     primary.requests().into_iter().filter_map(target).collect()
 }
 
-/// The names of the groups that were written to the log, in their order.
+/// The names of the groups of replicated records that the agent has submitted to Raft, in order.
 fn applied(agent: &Agent) -> Vec<String> {
     let groups = |call: Call| {
         let server::Request::Manage(request) = call.request else { return None };
@@ -140,7 +140,8 @@ fn the_primary_is_asked_again_about_an_unknown_token_only_after_a_while() {
     });
 }
 
-/// The overtaken answer may contain a token that has since been deleted.
+/// A slow response of the primary must not be applied after a newer one, because it may contain a
+/// token that has since been deleted.
 #[test]
 fn an_answer_that_another_one_has_overtaken_is_fetched_again() {
     simulate(async |rig| {

@@ -24,7 +24,7 @@ use crate::servers::{ReadOptions, StoreError, StoreServer, disk::Writer};
 
 type Running = (Agent, StoreServer);
 
-/// Three voters. The leader comes first.
+/// Starts a cluster of three voters, and returns them with the leader first.
 async fn three(rig: &Rig) -> [Running; 3] {
     rig.set_voters(&[1, 2, 3]);
     let mut all = [1, 2, 3].map(|n| rig.start_server(n));

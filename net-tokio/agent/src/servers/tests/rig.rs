@@ -82,12 +82,12 @@ pub(crate) fn old_server(n: u8, version: u8) -> Member {
     member(n, SERVER, version)
 }
 
-/// The member, whose status has just changed.
+/// Returns `member` with a `status` that it has got just now.
 pub(crate) fn just(status: Status, member: Member) -> Member {
     Member { status, status_index: index_of(0, now()), ..member }
 }
 
-/// A session of node 1 that depends on nothing else.
+/// A session on node 1 that is tied to no health check.
 pub(crate) fn session() -> Session {
     Session {
         id: SessionId::from_random([1; 16]),
@@ -177,7 +177,7 @@ impl Rig {
         });
     }
 
-    /// Says that server `n` leads, and that all servers vote.
+    /// Makes all views show server `n` as the leader, and all servers as voters.
     pub(crate) fn lead(&self, n: u8, term: u64) {
         self.edit(|view| {
             let voters = view.servers().map(|m| m.record.id).collect();
@@ -185,7 +185,7 @@ impl Rig {
         });
     }
 
-    /// Adds servers that have agreed to begin a log.
+    /// Adds these servers as the voters that bootstrap the Raft cluster.
     pub(crate) fn set_voters(&self, voters: &[u8]) {
         self.set(voters.iter().map(|n| server(*n)));
         let voters = voters.iter().map(|n| QuorumVoter { id: id(*n), addr: port(*n) }).collect();

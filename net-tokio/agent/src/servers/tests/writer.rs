@@ -1,4 +1,4 @@
-//! What reaches the file of a server, and when.
+//! Tests what the disk thread writes to the Raft database, and when.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ async fn write(writer: &mut Writer, writes: impl IntoIterator<Item = Write>) {
     }
 }
 
-/// Replaces everything by an empty log.
+/// A write that wipes the database, and starts an empty Raft log.
 fn wipe() -> Write {
     let log_id = LogId { cluster: ClusterId::from_random([5; 16]), recovery: (0, 0) };
     Image::empty(id(1), log_id, 1).to_write()
@@ -46,7 +46,7 @@ fn entry(index: u64) -> Write {
     Write { token: index, entries: vec![entry], ..Write::default() }
 }
 
-/// A snapshot of the first entry, which has written this key.
+/// A snapshot of the state after one log entry, which has set `key`.
 fn snapshot(key: &Key) -> Box<Snapshot> {
     let mut state = State::default();
     let at = Position { term: 1, index: 1 };

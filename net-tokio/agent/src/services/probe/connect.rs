@@ -1,4 +1,4 @@
-//! Connections of checks, and why they fail. The errors are in Consul's words.
+//! TCP, UDP and listening-port checks. Their error messages follow Consul's wording.
 
 use std::{error::Error, fmt::Display, io, net::SocketAddr};
 

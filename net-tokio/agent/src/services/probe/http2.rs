@@ -102,7 +102,7 @@ pub(super) async fn health(
     }
 }
 
-/// What an error of the health service means.
+/// Explains a gRPC error status from the health service, for the check's output.
 fn refusal(service: &str, code: &str, message: &str) -> String {
     let name = code.parse().ok().and_then(|code: usize| CODES.get(code)).unwrap_or(&"not known");
     let error = format!("gRPC error {code}: {name}");
@@ -132,7 +132,7 @@ fn reason(e: &(dyn std::error::Error + 'static)) -> String {
 
 /// A `HealthCheckRequest`, whose only field is the name of the service, in a frame of gRPC.
 fn health_request(service: &str) -> Result<Vec<u8>, ProbeError> {
-    // Longer names would need a longer encoding of the length.
+    // Accept only names under 128 bytes, whose length fits into a one-byte protobuf varint.
     let length = u8::try_from(service.len()).ok().filter(|n| *n < 128);
     let length = length.ok_or(ProbeError::GrpcServiceName)?;
     if service.is_empty() {

@@ -61,7 +61,7 @@ pub(super) async fn run(args: &[String], context: ProbeContext<'_>) -> ProbeResu
     Ok((status, with_reason(tail.text_with_note(), exit)))
 }
 
-/// Adds the reason of a failure that the output does not have.
+/// Adds to a script's output the signal that killed it, or its exit code if it failed silently.
 fn with_reason(output: String, exit: ExitStatus) -> String {
     let is_silent = output.trim().is_empty();
     match (process::killed_by(exit), exit.code()) {
@@ -106,7 +106,7 @@ fn obstacle(program: &str, e: &io::Error) -> String {
         (io::ErrorKind::PermissionDenied, Some(path)) => {
             format!("it is not executable for this agent; try chmod +x {}", path.display())
         }
-        // ENOEXEC
+        // Error 8 is ENOEXEC: the file has no format that the kernel can execute.
         _ if e.raw_os_error() == Some(8) => {
             "it is neither a program for this machine nor a script with a first line such as \
              #!/bin/sh"
@@ -116,7 +116,7 @@ fn obstacle(program: &str, e: &io::Error) -> String {
     }
 }
 
-/// The file that is started for the name of a program.
+/// The path of `program`, which is looked up in `PATH` unless it contains a slash.
 fn find(program: &str) -> Option<PathBuf> {
     if program.contains('/') {
         return Some(PathBuf::from(program)).filter(|path| fs::is_file(path));
@@ -133,7 +133,7 @@ fn interpreter(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(line).into_owned())
 }
 
-/// Runs a program in a Docker container. `docker`: Docker's command.
+/// Runs a program in a Docker container. `docker` is the name or path of the Docker CLI.
 pub(super) async fn run_in_container(
     docker: &str,
     container: &str,

@@ -154,7 +154,7 @@ async fn a_script_that_is_too_slow_is_killed_with_its_children() {
     assert_eq!(status_of(slow).await, ("critical", "Timed out (1ms) running check".into()));
 }
 
-/// Serves one kind of answer on a free port, until the task is dropped.
+/// Runs an HTTP server for the checks on a free port, until the returned task is dropped.
 async fn serve_http() -> (String, Task) {
     async fn answer(
         request: Request<hyper::body::Incoming>,
@@ -371,7 +371,7 @@ async fn http_answers_of_simple_servers() {
 async fn an_http_answer_without_an_end_counts() {
     let (address, _server) = serve_bytes(b"HTTP/1.1 200 OK\r\n\r\nevent", true).await;
     let http = Some(format!("http://{address}"));
-    // A busy host may need more than the shortest timeout.
+    // Retry with longer timeouts, because a busy machine may miss the short ones.
     for ms in [100, 1000, 10_000, 60_000] {
         let timeout = Some(Duration::from_millis(ms));
         let got = status_of(CheckFields { http: http.clone(), timeout, ..CheckFields::default() });
@@ -450,7 +450,8 @@ async fn an_answer_to_a_datagram_passes() {
 #[tokio::test]
 async fn grpc_health() {
     use http_body_util::BodyExt;
-    /// Serves the service `up`, knows the service `down`, and refuses all others.
+    /// A gRPC health handler for which `up` is healthy, `down` is not, and other services are
+    /// unknown.
     async fn answer(
         request: Request<hyper::body::Incoming>,
     ) -> Result<Response<impl hyper::body::Body<Data = Bytes, Error = hyper::Error>>, hyper::Error>
@@ -499,7 +500,7 @@ async fn grpc_health() {
         status_of(CheckFields { h2ping, h2ping_use_tls, ..CheckFields::default() })
     };
     assert_eq!(ping(Some(false)).await, ("passing", "HTTP2 ping was successful".into()));
-    // TLS is the default.
+    // An HTTP/2 ping check uses TLS by default, so it fails against this plain-text server.
     let (status, output) = ping(None).await;
     assert!(status == "critical" && output.starts_with("TLS: "), "{output}");
     let (closed, _server) = serve_bytes(b"", false).await;

@@ -99,7 +99,7 @@ async fn config(Trust { tls, own, is_anonymous }: Trust<'_>) -> io::Result<Clien
     })
 }
 
-/// What is wrong with a connection or a certificate.
+/// Explains a TLS error in plain words, for the check's output.
 pub(super) fn words(e: &Error) -> String {
     match e {
         Error::InvalidCertificate(certificate) => about_certificate(certificate),

@@ -69,7 +69,7 @@ fn by_id(values: &Value) -> BTreeMap<&str, &Value> {
     }
 }
 
-/// Whether an older version has only dropped fields of a value.
+/// Whether `older` equals `newer` except for missing fields.
 fn is_part(older: &Value, newer: &Value) -> bool {
     match (older, newer) {
         (Value::Object(older), Value::Object(newer)) => {
@@ -106,7 +106,7 @@ mod tests {
         })
     }
 
-    /// What an older version writes that does not know these fields.
+    /// Removes `fields` from `value`, as an older version that does not know them would.
     fn without(fields: &[&str], value: Value) -> Value {
         match value {
             Value::Object(all) => {

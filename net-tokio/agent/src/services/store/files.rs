@@ -39,15 +39,15 @@ use crate::services::{Local, Progress, Registry, runner::time_left, store::downg
 
 /// The journal in the data directory.
 pub(in crate::services) const JOURNAL: &str = "services.journal";
-/// Longest time until the status of a check is on disk.
+/// Longest time for which saving a check's new status is put off.
 const STATUS_DELAY: Duration = Duration::from_secs(1);
-/// Shortest time between two writes of the whole content.
+/// Minimum time between two routine rewrites of `services.json`.
 const MIN_REWRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time until another attempt after an error.
+/// Time before a failed save is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The whole content is written at most this fast on average, in bytes per second.
+/// Limits the average disk traffic of rewrites: the larger `services.json`, the rarer they are.
 const MAX_BYTES_PER_SECOND: usize = 20_000;
-/// The journal may have this many bytes more than the file.
+/// A journal that outgrows `services.json` by this many bytes forces a rewrite of that file.
 const JOURNAL_BYTES: usize = 1 << 20;
 
 /// The first line of a journal.
@@ -56,7 +56,7 @@ struct Header {
     journal: u64,
 }
 
-/// Reads the changes that belong to the file with this number, the oldest first.
+/// Reads the journal's entries, oldest first, if its header has the `number` from `services.json`.
 pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<JournalEntry> {
     let file = dir.join(JOURNAL);
     let path = file.display();
@@ -105,7 +105,7 @@ pub(super) struct Files {
     file_bytes: usize,
     /// The size of the journal without its header.
     journal_bytes: usize,
-    /// When the whole content may be written next.
+    /// The earliest time for the next routine rewrite of `services.json`.
     due: Instant,
 }
 
@@ -141,7 +141,7 @@ impl Files {
         }
     }
 
-    /// When this returns, everything is on stable storage.
+    /// Appends to the journal or rewrites both files. On success, the data is on stable storage.
     fn write(&mut self, work: Work) -> Result<(), PersistError> {
         let done = match work {
             Work::Nothing => Ok(()),

@@ -50,7 +50,8 @@ impl BatchSocket {
     /// Sends one reply, without waiting.
     pub fn try_reply(&self, bytes: &[u8], request: Received) -> io::Result<()> {
         let send = |source| send_now(&self.0, bytes, request.from, source);
-        // Retry without a source address, because the host may have lost the one that was asked.
+        // Retry without a source address, because the host may have lost the request's destination
+        // IP.
         send(request.to).or_else(|_| send(None))
     }
 
@@ -174,7 +175,7 @@ impl Batch {
         })
     }
 
-    /// Sends the replies that are not empty, each from the address that was asked.
+    /// Sends the replies that are not empty, each from the local address that received its request.
     pub fn send(&mut self, socket: &BatchSocket, on_error: impl Fn(io::Error, Received)) {
         let mut next = 0;
         while next < self.received.len() {
@@ -189,7 +190,8 @@ impl Batch {
         }
     }
 
-    /// Sends replies until one is empty or fails, and returns their number.
+    /// Sends the replies from index `first` on, until one is empty or fails. Returns how many were
+    /// sent.
     fn send_from(&mut self, socket: &BatchSocket, first: usize) -> usize {
         let all = self.replies.iter_mut().zip(&self.received).zip(&mut self.addresses).skip(first);
         let all = all.take_while(|((reply, _), _)| !reply.is_empty());

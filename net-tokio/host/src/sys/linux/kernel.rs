@@ -1,4 +1,4 @@
-//! Virtual addresses, and the owners of sockets.
+//! Kernel support for the mesh proxy: routes virtual IPs to it, and finds who owns a socket.
 //!
 //! - `extras` sets up the parts without which virtual addresses still work.
 //! - `nftables` keeps published ports and other users away from virtual addresses.

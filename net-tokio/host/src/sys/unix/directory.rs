@@ -1,4 +1,4 @@
-//! A directory in which root writes although another user may own it, or one above it.
+//! File operations that are safe for root even if another user owns the directory or a parent.
 //!
 //! That user can replace any name at any moment. So every call is relative to an open directory,
 //! and follows no symbolic link.
@@ -104,7 +104,8 @@ impl Directory {
         Ok(made)
     }
 
-    /// Removes a directory, unless it has anything but these files.
+    /// Removes the subdirectory `name` with its content, unless it contains anything besides
+    /// `files`.
     pub fn remove_subdirectory(&self, name: &str, files: &[&str]) -> io::Result<()> {
         let inner = Self(openat(&self.0, name, READ, Mode::empty())?);
         let found = inner.names(files.len() + 1)?;

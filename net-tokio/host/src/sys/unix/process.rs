@@ -65,7 +65,8 @@ pub fn killed_by(status: ExitStatus) -> Option<i32> {
 
 /// Whether this process ignores SIGHUP, as it does when started by `nohup`.
 pub fn ignores_hangup() -> bool {
-    // SAFETY: zeros are a valid action, and without a new one the call only reads.
+    // SAFETY: a zeroed `sigaction` is valid, and with a null new action the call only reads the
+    // current one.
     unsafe {
         let mut action: libc::sigaction = mem::zeroed();
         libc::sigaction(libc::SIGHUP, ptr::null(), &mut action);

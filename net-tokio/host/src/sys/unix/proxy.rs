@@ -77,7 +77,8 @@ pub fn drive(line: UnixStream) -> io::Result<tokio::net::UnixStream> {
     tokio::net::UnixStream::from_std(line)
 }
 
-/// Runs a program to its end, with a socket as its input. Returns the other end.
+/// Runs a program until it exits, with one end of a socket pair as its standard input. Returns the
+/// other end.
 pub fn run_with_stream(mut command: Command) -> io::Result<UnixStream> {
     let (own, other) = UnixStream::pair()?;
     command.stdin(OwnedFd::from(other)).status().map(|_| own)

@@ -1,4 +1,4 @@
-//! Datagrams with their local address.
+//! UDP with packet info: learns a datagram's destination address, and sends from a chosen address.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},

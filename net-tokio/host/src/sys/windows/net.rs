@@ -125,7 +125,7 @@ pub(super) fn check_socket(result: i32) -> io::Result<()> {
 }
 
 pub(super) fn set_option(socket: SOCKET, level: i32, name: i32, value: u32) -> io::Result<()> {
-    // SAFETY: the value has four bytes.
+    // SAFETY: `value` has four bytes, which is the length passed to the call.
     check_socket(unsafe { setsockopt(socket, level, name, from_ref(&value).cast(), 4) })
 }
 
@@ -141,7 +141,8 @@ pub(super) unsafe fn control<I, O>(
     let wanted = size_of::<O>() as u32;
     let from = from_ref(input).cast();
     let to = if wanted == 0 { null_mut() } else { from_mut(output).cast() };
-    // SAFETY: the buffers have these sizes, and the call is over when it returns.
+    // SAFETY: `given` and `wanted` are the buffers' sizes, and the call is synchronous, so it does
+    // not use them after it returns.
     check_socket(unsafe {
         WSAIoctl(socket, code, from, given, to, wanted, &mut 0, null_mut(), None)
     })

@@ -127,7 +127,7 @@ pub struct Supervisor {
 
 impl Supervisor {
     pub(crate) fn spawn(command: &mut Command, is_group: bool) -> io::Result<(Child, Self)> {
-        // SAFETY: both arguments are optional, and nobody else has the handle.
+        // SAFETY: both arguments may be null, and nothing else owns the new handle.
         let job = unsafe {
             let job = CreateJobObjectW(null(), null());
             check((!job.is_null()).into())?;
@@ -162,7 +162,7 @@ impl Supervisor {
         let job = self.job.as_raw_handle();
         let class = JobObjectBasicAccountingInformation;
         let size = size_of_val(&info) as u32;
-        // SAFETY: the handle is open, and the structure has this size.
+        // SAFETY: the job handle is open, and `size` is the size of `info`.
         unsafe { QueryInformationJobObject(job, class, (&raw mut info).cast(), size, null_mut()) };
         !matches!(child.try_wait(), Ok(Some(_))) || info.ActiveProcesses > 0
     }
@@ -197,7 +197,7 @@ impl OutputPipe {
     pub fn try_read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let pipe = self.0.as_raw_handle();
         let mut bytes = 0;
-        // SAFETY: the handle is open, and all other results are optional.
+        // SAFETY: the pipe handle is open, and the unused output pointers may be null.
         let peeked =
             unsafe { PeekNamedPipe(pipe, null_mut(), 0, null_mut(), &mut bytes, null_mut()) };
         match check(peeked) {

@@ -35,13 +35,13 @@ use crate::types::{NotifyState, ServiceState};
 
 /// The source name in the event log. The service may be installed under any other name.
 const NAME: &str = "quorate";
-/// Time that the manager is asked to wait for the next report.
+/// Time that the service control manager is asked to wait for the next status report.
 const WAIT_HINT: Duration = Duration::from_secs(30);
 
 type Work = Box<dyn FnOnce() -> ExitCode + Send>;
 
 static WORK: Mutex<Option<Work>> = Mutex::new(None);
-/// Set if this process is a service.
+/// The handle for status reports. It is set only if this process runs as a Windows service.
 static STATUS: OnceLock<ServiceStatusHandle> = OnceLock::new();
 pub(super) static STOP: Notify = Notify::const_new();
 pub(super) static RELOAD: Notify = Notify::const_new();
@@ -82,7 +82,7 @@ fn service_main(_: Vec<OsString>) {
     };
     let Ok(handle) = register(NAME, handler) else { std::process::exit(1) };
     STATUS.get_or_init(|| handle);
-    // If a report fails, there is nobody else to tell.
+    // Ignore a failed status report, because only the service manager could be told about it.
     let _ = report(State::StartPending, false);
     let code = catch_unwind(AssertUnwindSafe(run_work)).ok();
     // Never report a requested stop as a failure, or the manager might restart the service.

@@ -26,7 +26,7 @@ const EPOCH_OFFSET: f64 = 11_644_473_600.0;
 pub(crate) fn host_name() -> String {
     let mut name = [0; 256];
     let mut length = 256;
-    // SAFETY: the buffer has this length.
+    // SAFETY: `length` does not exceed the size of the buffer `name`.
     let found = check(unsafe {
         GetComputerNameExW(ComputerNamePhysicalDnsHostname, name.as_mut_ptr(), &mut length)
     });
@@ -71,7 +71,7 @@ pub(crate) const fn raise_file_limit() -> Option<u64> {
 pub(crate) fn resident_bytes() -> Option<u64> {
     let mut counters = PROCESS_MEMORY_COUNTERS::default();
     let size = size_of_val(&counters) as u32;
-    // SAFETY: the structure has this size.
+    // SAFETY: `size` is the size of `counters`.
     check(unsafe { K32GetProcessMemoryInfo(GetCurrentProcess(), &mut counters, size) }).ok()?;
     Some(counters.WorkingSetSize as u64)
 }

@@ -1,4 +1,5 @@
-//! Datagrams with their local address. As on Unix, one that is too long is cut off.
+//! UDP with packet info: learns a datagram's destination address, and sends from a chosen address.
+//! As on Unix, a datagram that exceeds the buffer is truncated.
 
 use std::{
     io::{self, ErrorKind},

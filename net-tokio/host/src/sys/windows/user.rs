@@ -93,7 +93,8 @@ fn own_sid() -> io::Result<String> {
     let mut buffer = [0_u64; 32];
     let size = size_of_val(&buffer) as u32;
     let to = buffer.as_mut_ptr();
-    // SAFETY: the buffer is aligned, and gets the structure and the SID to which that points.
+    // SAFETY: the buffer is aligned for `TOKEN_USER`. The SID that it points to lies in the same
+    // buffer.
     unsafe {
         check(GetTokenInformation(OWN_TOKEN, TokenUser, to.cast(), size, &mut 0))?;
         sid_text((*to.cast::<TOKEN_USER>()).User.Sid)

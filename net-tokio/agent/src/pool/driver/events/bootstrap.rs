@@ -3,7 +3,7 @@
 use quorate_core::{BootstrapConflict, BootstrapState, BootstrapStatus, Name, Record};
 use tracing::Level;
 
-/// The line for a new status. `None` for a client that does not know a quorum yet.
+/// The log line for a new bootstrap status. `None` for a client that does not know a quorum yet.
 pub(super) fn line(s: &BootstrapStatus) -> Option<(Level, String)> {
     let text = match s.state {
         BootstrapState::Client => return None,

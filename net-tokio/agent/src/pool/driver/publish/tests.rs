@@ -1,4 +1,4 @@
-//! What a change touches, and what it costs.
+//! Tests which blocking queries a change wakes, and how much work publishing it takes.
 
 use quorate_catalog::{
     record::{NodeRecord, ServiceRecord},
@@ -85,7 +85,7 @@ fn each_change_touches_only_the_answers_that_differ() {
     assert_eq!(merge(&mut p, [me(), two(0, Status::Alive, false)]), all);
     assert_eq!((indexes(&p, 1), indexes(&p, 2)), ((2, [1, 1, 1]), (2, [2, 2, 2])));
 
-    // A suspicion and a refutation change the view, but no answer.
+    // A suspicion and its refutation change the view, but wake no blocking query.
     assert!(merge(&mut p, [me(), two(0, Status::Alive, true)]).is_empty());
     assert!(p.view.by_name("n2").unwrap().suspect);
     assert!(merge(&mut p, [me(), two(1, Status::Alive, false)]).is_empty());
@@ -95,7 +95,7 @@ fn each_change_touches_only_the_answers_that_differ() {
     assert_eq!(merge(&mut p, [me(), two(1, Status::Failed, false)]), health);
     assert_eq!(indexes(&p, 2), (3, [2, 2, 3]));
 
-    // A member that leaves is no longer in the catalog. Its removal changes no further answer.
+    // A member that leaves drops out of the catalog, so reaping it changes only the member list.
     assert_eq!(merge(&mut p, [me(), two(1, Status::Left, false)]), all);
     assert_eq!(merge(&mut p, [me()]), touched(&[Members], &[node, checks]));
     assert_eq!((indexes(&p, 1), p.view.nodes().count()), ((5, [1, 1, 1]), 1));

@@ -26,7 +26,7 @@ async fn next(s: &mut Streams<Gossip>) -> (StreamId, Input) {
     timeout(TIMEOUT, s.next()).await.expect("an input in time")
 }
 
-/// Connects to the streams from outside.
+/// Opens a TCP connection to `s`. Returns the ID of the accepted stream, and the client's end.
 async fn accepted(s: &mut Streams<Gossip>, addr: SocketAddr) -> (StreamId, TcpStream) {
     let remote = TcpStream::connect(addr).await.unwrap();
     let (id, input) = next(s).await;
@@ -138,7 +138,7 @@ async fn the_number_of_accepted_streams_is_limited() {
     assert!(matches!(refused, Ok(0) | Err(_)));
     assert_eq!(io.io_streams_refused.load(Ordering::Relaxed), 1);
     s.abort(first);
-    // The place becomes free when the task has ended, which takes a moment.
+    // Retry, because the connection slot is freed only once the stream's task has ended.
     let started = tokio::time::Instant::now();
     loop {
         let mut again = TcpStream::connect(addr).await.unwrap();
@@ -166,7 +166,7 @@ async fn a_stream_is_aborted_if_the_remote_end_does_not_read() {
 async fn a_slow_driver_makes_the_remote_end_wait() {
     let (mut s, addr, _) = start(2);
     let (_, mut remote) = accepted(&mut s, addr).await;
-    // More than fits into all buffers together.
+    // Send more than all buffers can hold, so that backpressure must block the write.
     let flood = vec![1; 64 << 20];
     assert!(timeout(Duration::from_millis(500), remote.write_all(&flood)).await.is_err());
     assert!(s.inputs.len() <= MAX_QUEUED_CHUNKS);

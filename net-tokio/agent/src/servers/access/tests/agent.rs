@@ -1,5 +1,5 @@
-//! An agent whose leader and gossip pool are models. It needs a `TestHost`. For real servers and
-//! their connections, there is [`rig`].
+//! A test agent with a fake leader and a fake gossip pool. It needs a `TestHost`. Tests with real
+//! servers and connections use [`rig`] instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +41,7 @@ use crate::{
     services::LocalParts,
 };
 
-/// The server in [`view`].
+/// The node ID of the server in the test's [`view`], which acts as the leader.
 pub(crate) const LEADER: NodeId = NodeId::from_bytes([10; 16]);
 /// A secret in UUID form, which counts as generated and not as chosen by a user.
 pub(crate) const SECRET: &str = "11111111-1111-4111-8111-111111111111";
@@ -197,7 +197,7 @@ async fn lead(leader: watch::Sender<Leader>, log: Requests, mut all: mpsc::Recei
     }
 }
 
-/// What the node of a gossip pool was told, and how it responds.
+/// A fake gossip node: the commands that it has received, and how it responds.
 #[derive(Default)]
 pub(crate) struct Pool {
     pub(crate) joins: Vec<SocketAddr>,
@@ -240,7 +240,7 @@ impl Pool {
             }
             node::Request::OwnKeyring { op, reply } => {
                 let mut ring = keys.get().unwrap();
-                // The agent looks at the keyring, and not at the result.
+                // Errors can be ignored, because the agent checks the keyring itself afterwards.
                 let _ = match op {
                     KeyOp::Install(key) => ring.install(key),
                     KeyOp::Use(key) => ring.use_key(&key),
@@ -255,7 +255,7 @@ impl Pool {
     }
 }
 
-/// The pool of all datacenters, with these other servers.
+/// A WAN pool whose other servers are `others`.
 pub(crate) fn datacenters(others: Vec<Member>, keys: Keys) -> Arc<Datacenters> {
     let label = Label::new(ALL_DATACENTERS).unwrap();
     let own = member("agent-one.dc1", 10, SERVER, Status::Alive);
@@ -269,7 +269,7 @@ pub(crate) fn datacenters(others: Vec<Member>, keys: Keys) -> Arc<Datacenters> {
 pub(crate) struct Setup {
     pub(crate) access: AccessConfig,
     pub(crate) keys: Keys,
-    /// The agent is `agent-two` of [`view`], and not the leader.
+    /// Whether to run as the client `agent-two` of [`view`], instead of as the leader.
     pub(crate) is_client: bool,
     pub(crate) datacenters: Option<Arc<Datacenters>>,
 }
@@ -362,7 +362,7 @@ impl Agent {
         self.copy_acls();
     }
 
-    /// Lets the agent fetch and save its copy by itself.
+    /// Starts the task that replicates the leader's ACLs to the agent and saves them.
     pub(crate) fn follow(&self) -> tokio::task::JoinHandle<()> {
         tokio::spawn(Arc::clone(self.handle.access()).follow(Some(DIR.into())))
     }
@@ -401,7 +401,7 @@ impl Agent {
         self.take_requests().into_iter().filter_map(of_route).collect()
     }
 
-    /// How often the leader gets an operation in the next milliseconds.
+    /// Waits `ms` milliseconds, and returns how many requests for `route` the leader got meanwhile.
     pub(crate) async fn count(&self, route: &Route, ms: u64) -> usize {
         self.take_requests();
         pass(ms).await;

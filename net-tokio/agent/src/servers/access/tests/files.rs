@@ -1,4 +1,4 @@
-//! The copy and the agent's tokens in the data directory.
+//! Tests how the copy of the ACLs and the agent tokens are saved in the data directory.
 
 use quorate_base::persist::checksum::to_json;
 use quorate_fixtures::DIR;
@@ -6,7 +6,7 @@ use quorate_host::fs;
 
 use super::*;
 
-/// An agent that has saved a copy with the tokens `a` and `b`.
+/// Starts an agent that has saved ACLs with the tokens `a` and `b` to disk.
 async fn running(config: AccessConfig) -> Agent {
     let agent = Agent::with_access(config);
     agent.set_acls(&[switch(true), token("a", SECRET), token("b", OTHER_SECRET)]);

@@ -1,4 +1,4 @@
-//! What the recovery token may do, with and without a copy.
+//! Tests the recovery token's permissions, before and after the agent has a copy of the ACLs.
 
 use quorate_core::BootstrapStatus;
 use store::access::Whole;
@@ -41,7 +41,8 @@ async fn the_recovery_token_has_only_its_rules_unless_default_allow_is_known() {
         (true, Some(acls_off()), false),
         (true, Some(switch(true)), false),
         (true, Some(switch(false)), true),
-        // Without a copy, default allow does not apply, because the servers may have deny rules.
+        // Without a copy of the ACLs, default allow does not apply, because there may be deny
+        // rules.
         (false, None, false),
         (false, Some(switch(true)), false),
         (false, Some(switch(false)), true),

@@ -17,7 +17,7 @@ use crate::{
     servers::tests::rig::Peer,
 };
 
-/// A leader that finds nothing to copy.
+/// The leader of a secondary datacenter, whose replication finds nothing new at the primary.
 fn secondary(has_token: bool) -> Agent {
     let tokens =
         AgentTokens { replication: has_token.then(|| SECRET.into()), ..Default::default() };

@@ -1,4 +1,4 @@
-//! An agent without gossip. The server in its process is a real one, or a script.
+//! A test agent without gossip. Its local Raft server is either real or scripted.
 
 use std::{
     ops::Deref,
@@ -40,7 +40,7 @@ use crate::{
     servers::{self, Answers, Datacenters, LocalRequest, StoreParts, StoreServer},
 };
 
-/// The size of an agent's catalog.
+/// The size limit of a test agent's catalog.
 pub(crate) const CATALOG_BYTES: usize = 2 << 20;
 
 /// Options for an agent under test.
@@ -163,7 +163,7 @@ async fn listen_in(
     }
 }
 
-/// Answers a stream without reading it.
+/// A fake handler that responds on a snapshot stream without reading the request.
 #[derive(Debug)]
 struct Refuses;
 

@@ -1,4 +1,4 @@
-//! A server port that answers by a script.
+//! A fake remote server (`Peer`) whose RPC responses a test scripts.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -39,7 +39,7 @@ impl Reaction {
     }
 }
 
-/// What has reached a peer.
+/// The connections and requests that a fake server has received.
 #[derive(Default)]
 pub(crate) struct Seen {
     /// The node ID in the handshake of each connection.

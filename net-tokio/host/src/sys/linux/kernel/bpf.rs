@@ -88,7 +88,7 @@ pub(super) fn pin(fd: &OwnedFd, path: &str) -> io::Result<()> {
     unsafe { call(OBJ_PIN, &[address_of(path.as_ptr()), fd_number(fd).into()]) }.map(drop)
 }
 
-/// Whether the network namespace of a link still exists.
+/// Whether the network namespace to which an eBPF link was attached still exists.
 fn is_attached(link: &OwnedFd) -> io::Result<bool> {
     let mut info = [0_u32; 6];
     let attributes =
@@ -173,7 +173,7 @@ pub(super) fn load_program(kind: u32, hook: u32, all: &[Instruction]) -> io::Res
     unsafe { create(PROG_LOAD, &attributes) }
 }
 
-/// Loads the program for this network namespace. Returns its link, and the map.
+/// Loads and attaches the `sk_lookup` program. Returns its eBPF link and its socket map.
 fn load() -> io::Result<(OwnedFd, OwnedFd)> {
     let map = create_map(MAP_TYPE_SOCKMAP, 4, 8, 1)?;
     let namespace = File::open(NAMESPACE)?;
@@ -199,7 +199,7 @@ pub(super) fn pins() -> io::Result<Pins> {
     Ok(Pins { link: path("link"), map: path("map"), openers: path("openers") })
 }
 
-/// The user for whom this network namespace is prepared.
+/// The ID of the user whom `prepare` has allowed to run the proxy, who owns the pinned socket map.
 pub(super) fn proxy_user() -> io::Result<u32> {
     Ok(fs::metadata(pins()?.map)?.uid())
 }
@@ -274,8 +274,8 @@ pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
     unsafe { call(MAP_UPDATE_ELEM, &attributes) }.map(drop)
 }
 
-/// Takes back what [`prepare`] has done. The directory stays: without it, other mount namespaces
-/// would lose what they have mounted there.
+/// Undoes [`prepare`]. `PIN_DIR` itself stays, because deleting it would also detach what other
+/// mount namespaces have mounted there.
 ///
 /// # Errors
 /// Fails if this process is not root.

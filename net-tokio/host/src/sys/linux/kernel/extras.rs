@@ -7,8 +7,8 @@ use std::{
 
 use super::{bpf, nftables, openers, routes};
 
-/// Completes [`prepare`](bpf::prepare), and repairs what was removed since. Returns a warning for
-/// each part that the kernel refuses.
+/// Adds the optional firewall rules, filter and routes after [`prepare`](bpf::prepare), or restores
+/// them if they were removed. Returns a warning for each part that the kernel refuses.
 pub fn prepare_extras() -> Vec<String> {
     let user = bpf::proxy_user().unwrap_or(0);
     let has_ipv6 = UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();

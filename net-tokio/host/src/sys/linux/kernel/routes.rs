@@ -1,4 +1,4 @@
-//! The routes and addresses that virtual addresses need, and those that are in their way.
+//! Sets up the routes and addresses that virtual IPs need, and detects conflicting ones.
 
 use std::{
     cell::RefCell,
@@ -16,7 +16,7 @@ use crate::types::NETWORK;
 
 /// Bytes of a route before its attributes (`struct rtmsg`).
 const ROUTE: usize = 12;
-/// Asks for the entry of the routing table, which has the interface of a local address.
+/// Makes a route lookup return the matching table entry, which names a local address's interface.
 const RTM_F_FIB_MATCH: u32 = 0x2000;
 /// The extra loopback address 127.0.0.240, which [`second_loopback`] explains.
 const SECOND_LOOPBACK: [u8; 4] = [127, 0, 0, NETWORK];
