@@ -25,7 +25,7 @@ pub fn usual(name: &str) -> Ipv4Addr {
     candidates(name).next().unwrap_or(Ipv4Addr::UNSPECIFIED)
 }
 
-/// The addresses that the servers have given. Names are in lower case.
+/// The virtual IPs that the leader has assigned to services. Service names are in lower case.
 #[derive(Clone, Debug, Default)]
 pub struct Addresses {
     by_name: BTreeMap<String, Ipv4Addr>,
@@ -85,7 +85,8 @@ mod tests {
             all.set(&name, all.free(&name));
         }
         assert_eq!((all.by_name.len(), all.names.len()), (20_000, 20_000));
-        // Among so many names, some want the same address.
+        // Among so many names, some hash to the same address. The later service then gets another
+        // one.
         let (late, address) = all.moved().first_key_value().unwrap();
         assert_eq!(all.name(*address), Some(late.as_str()));
         assert!(all.name(usual(late)).is_some_and(|first| first != late));

@@ -24,7 +24,7 @@ use crate::{
     state::{Key, State},
 };
 
-/// The beginning of the state. The last character is the version of the format.
+/// The first bytes of `state.bin`. The last character is the version of the format.
 const MAGIC: &[u8; 8] = b"quorate1";
 /// Replaces [`MAGIC`] for a state that version 0.4.0 cannot read. It makes agents of that version
 /// refuse the snapshot, instead of writing it to the log, where only the newer servers could apply
@@ -55,7 +55,8 @@ pub const FIRST_META_BYTES: u64 = 2 * EXTRAS_PART_BYTES as u64;
 /// encoded in postcard, and grows with fields at its end.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extras {
-    /// The CAs of agents with their private keys in PEM, by their names in the log.
+    /// The CAs of agents with their private keys in PEM, each with the key of its record in the
+    /// store.
     pub agent_cas: Vec<(Key, String)>,
     /// The catalog records of external nodes: kind, ID and body.
     pub external: Vec<(u8, String, Bytes)>,
@@ -162,7 +163,7 @@ fn head(name: &str, size: u64) -> io::Result<Header> {
     Ok(header)
 }
 
-/// Fills the last block of a file.
+/// Pads a file of `size` bytes to a whole number of tar blocks.
 fn fill(out: &mut impl Write, size: u64) -> io::Result<()> {
     let rest = usize::try_from(size % BLOCK as u64).unwrap_or(0);
     out.write_all(&[0; BLOCK][..(BLOCK - rest) % BLOCK])
@@ -212,7 +213,8 @@ pub fn unpack_with(
 
 /// Receives each part of a restore except the last one.
 pub(crate) type PartSink<'a> = dyn FnMut(Bytes) -> io::Result<()> + 'a;
-/// Turns Consul's state into parts, and returns the last one.
+/// Converts Consul's `state.bin` into the parts of a restore. It passes all parts to the sink
+/// except the last, which it returns.
 type Converter<'a> = dyn FnMut(&mut dyn Read, &mut PartSink<'_>) -> io::Result<Option<Bytes>> + 'a;
 
 /// Like [`unpack_with`], but passes the state through `convert` if the snapshot is from Consul.
@@ -337,7 +339,8 @@ impl<R: Read> Read for HashingReader<R> {
     }
 }
 
-/// Reads the state. Returns its hash and the last part, or none if its format is unknown.
+/// Reads `state.bin`, and passes all its parts but the last to `take`. Returns the file's hash and
+/// the last part, which is `None` if the format is unknown.
 fn read_state(
     file: &mut impl Read,
     take: &mut impl FnMut(Bytes, bool) -> bool,

@@ -1,5 +1,5 @@
-//! The CAs that sign certificates for services. They are not those of agents: a certificate
-//! of a service opens no port of an agent.
+//! The CAs that sign certificates for services. They are separate from the CAs for agents, so a
+//! service's certificate cannot authenticate to an agent's ports.
 //!
 //! Making keys and signatures needs random numbers and a clock, so the driver of the leader does
 //! it: it gets an [`Order`], and sends the request again with what it has [`Made`].
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// A CA as the log has it, in JSON. Newer versions may add fields.
+/// A CA of the service mesh, as it is stored in the Raft log in JSON. Newer versions may add
+/// fields.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Root {
@@ -42,7 +43,8 @@ impl fmt::Debug for Root {
     }
 }
 
-/// A text without its private keys. Operators may give one file for both a CA and its key.
+/// Removes the private keys from a PEM text, because operators may supply a CA's certificate and
+/// its key in one file.
 pub(crate) fn without_private_keys(pem: &str) -> String {
     let mut blocks = pem.split("-----BEGIN ");
     let start = blocks.next().unwrap_or_default().to_owned();
@@ -96,7 +98,7 @@ pub struct Made {
     pub order: Order,
     /// The new CA, if one was needed.
     pub root: Option<Root>,
-    /// The certificate, in PEM. Empty: none was wanted.
+    /// The signed leaf certificate in PEM. Empty if the order had no leaf.
     pub certificate: String,
 }
 
@@ -108,7 +110,7 @@ pub struct Account {
     pub key: Value,
     /// The accessor of the token whose permissions the account has. Empty if ACLs are disabled.
     pub accessor: String,
-    /// When it was written, in milliseconds since 1970.
+    /// When this record was last written, in milliseconds since 1970.
     pub created: u64,
 }
 

@@ -3,7 +3,8 @@
 //! KV keys and sessions pass through one by one, with their IDs and indexes. The other records
 //! refer to each other, so they stay in memory until the end.
 //!
-//! What cannot be taken over is named in the [`Report`], and never grants more than it did.
+//! The [`Report`] lists whatever cannot be imported. Leaving something out never grants more access
+//! than Consul did.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -47,7 +48,7 @@ pub use proxies::{ignored_settings, missing_feature, why_held};
 pub use records::ImportOptions;
 pub use records::convert;
 
-/// What a snapshot has besides the state.
+/// Which program has written a snapshot, and what reading it yields besides the state.
 #[derive(Debug)]
 pub enum Origin {
     /// The snapshot is from a version of quorate after 0.4.0, and has these extras.

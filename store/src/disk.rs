@@ -87,7 +87,7 @@ fn failed(e: impl Into<redb::Error>) -> DiskError {
     }
 }
 
-/// The database's part of the file.
+/// The storage backend for `redb`: the part of the file after the journal.
 #[derive(Debug)]
 struct Backend(Arc<dyn Blocks>);
 
@@ -141,12 +141,12 @@ impl OpenFile {
     }
 }
 
-/// The file of a server.
+/// The file in which a server keeps its Raft log and its latest snapshot.
 pub struct Disk {
     open: Open,
-    /// `None` after an error: the file has to be opened again.
+    /// The open journal and database. `None` after an error, until the file is reopened.
     parts: Option<OpenFile>,
-    /// The snapshot that is being written beside other writes.
+    /// The snapshot that is being written step by step, between other writes.
     copy: Option<Unfinished>,
     /// The server that owns the file, from the identity that it writes at each start. The ID gives
     /// each server a different journal limit, see `Journal::new`.
@@ -198,7 +198,7 @@ impl Disk {
         Ok(self.parts.insert(parts))
     }
 
-    /// Reads everything. `None` if nothing was ever written.
+    /// Loads the server's identity, snapshot and log. `None` if nothing was ever written.
     ///
     /// # Errors
     /// Fails if the file cannot be read, is damaged, or was written by a newer version.
@@ -272,8 +272,8 @@ impl Disk {
         })
     }
 
-    /// Moves the journal into the database, and makes a change after that. Both happen or neither.
-    /// `change` gets the index of the last entry, if it is known.
+    /// Moves the journal's writes into the database and then runs `change`, in one transaction.
+    /// `change` gets the index of the last log entry, if it is known.
     fn transact(
         &mut self,
         change: impl FnOnce(&WriteTransaction, Option<u64>) -> Result<(), DiskError>,

@@ -32,7 +32,7 @@ pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(bytes).ok()
 }
 
-/// Milliseconds since 1970 as Consul writes a time.
+/// Formats milliseconds since 1970 as an RFC 3339 time, as Consul does.
 pub(crate) fn rfc3339(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     time.unwrap_or_default().to_string()

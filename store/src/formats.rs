@@ -1,4 +1,4 @@
-//! Everything that is stored or sent, as each release has written it.
+//! Tests that everything which is stored or sent keeps the encoding that earlier releases wrote.
 //!
 //! `0.2.0.txt` has a line for each kind of value that version 0.2.0 knows: its type, its name, and
 //! its encoding in hexadecimal digits. The files of later releases have what those have added.
@@ -194,7 +194,8 @@ fn kept_bytes(kind: &str) -> impl Iterator<Item = Vec<u8>> {
 
 #[test]
 fn an_import_and_a_snapshot_of_version_0_5_0_are_read() {
-    // Leave out the fences, because an import with one is refused outside a live migration.
+    // Leave out the `Fence` records, because an import with one is refused outside a live
+    // migration.
     let records = kept_bytes("Record").filter(|r| !matches!(decode(r), Some(Record::Fence(_))));
     let part = [128].into_iter().chain(records.flatten()).collect();
     let mut imported = State::default();

@@ -1,7 +1,8 @@
 //! Intentions: rules for which service may connect to which. Agents decide with their own copy.
 //!
-//! The rule with the most exact destination counts, and of these the one with the most exact
-//! source. So `* > db` beats `web > *`. Letter case does not count.
+//! Of the matching intentions, an exact destination beats a wildcard, and then an exact source
+//! does. So the intention from `*` to `db` beats the one from `web` to `*`. Names are
+//! case-insensitive.
 
 use std::{
     borrow::Borrow,
@@ -34,7 +35,7 @@ pub fn service_name(written: &str) -> Option<&str> {
     }
 }
 
-/// A rule as the log has it, in JSON. Newer versions may add fields.
+/// An intention as it is stored in the Raft log, in JSON. Newer versions may add fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Intention {
@@ -122,7 +123,7 @@ impl Intention {
         own == ALL || names::same(own, name)
     }
 
-    /// The JSON that clients of Consul know.
+    /// The intention in the JSON of Consul's HTTP API.
     pub fn json(&self) -> Value {
         let content = Self { create_index: 0, modify_index: 0, ..self.clone() };
         let hash = Sha256::digest(to_json(&content));
@@ -223,7 +224,7 @@ impl Intentions {
         self.by_id.get(id).map(|rule| &*rule.0)
     }
 
-    /// The rule with exactly these names.
+    /// The intention with exactly this source and destination. Wildcards are not expanded.
     pub fn exact(&self, source: &str, destination: &str) -> Option<&Intention> {
         let wanted = Intention {
             source: source.to_owned(),
@@ -234,7 +235,7 @@ impl Intentions {
         self.by_names.get(&names).map(|rule| &*rule.0)
     }
 
-    /// The rule that decides about a connection. `None`: the default of the cluster counts.
+    /// The matching intention with the highest precedence. With `None`, the default policy decides.
     pub fn deciding(&self, source: &str, destination: &str) -> Option<&Intention> {
         let to =
             |destination| self.exact(source, destination).or_else(|| self.exact(ALL, destination));

@@ -21,17 +21,17 @@ pub enum LimitError {
     /// A text is too long.
     #[error("{what} has {bytes} bytes; the limit is {limit}")]
     TooLong {
-        /// The name of the text.
+        /// What the error calls the text, such as the name of its field.
         what: &'static str,
         /// Its length.
         bytes: usize,
         /// Its maximum length.
         limit: usize,
     },
-    /// The name and the length of a list of failover datacenters.
+    /// A list of failover datacenters is too long. Has the list's name and its length.
     #[error("{0} has {1} datacenters; the limit is {MAX_FAILOVER_DATACENTERS}")]
     TooManyDatacenters(&'static str, usize),
-    /// The length of all names in a certificate, in bytes.
+    /// The names in a certificate are too long together. Has their total length in bytes.
     #[error(
         "the list of names has {0} bytes; the limit is {MAX_CERTIFICATE_NAMES_BYTES}; use \
          several certificates, or a wildcard"
@@ -86,7 +86,7 @@ struct KindUsage {
 }
 
 impl Usage {
-    /// Notes the size of a record. 0: it was deleted.
+    /// Records the current size of a record. A size of 0 means that the record was deleted.
     pub(crate) fn set(&mut self, kind: &str, id: &str, bytes: usize) {
         let usage = self.0.entry(kind.to_owned()).or_default();
         let hash = SipHasher13::new().hash(id.as_bytes());

@@ -1,5 +1,6 @@
-//! ACL records from Consul's HTTP API, during a live migration. They have the same fields as in a
-//! snapshot, and go through its reader, so both ways grant the same.
+//! Converts ACL records from Consul's HTTP API during a live migration. They have the same fields
+//! as in a snapshot, and go through the snapshot importer, so a live migration and a restore grant
+//! the same permissions.
 
 use std::{collections::BTreeMap, io};
 
@@ -14,7 +15,7 @@ use crate::{
     },
 };
 
-/// The kinds of records, with their numbers in a snapshot.
+/// The kinds of ACL records. The values are their type bytes in Consul's snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AclKind {
     /// A token.

@@ -1,8 +1,8 @@
 //! Login: programs get a token with the token of another system, such as Nomad or Kubernetes.
 //!
-//! A [`Method`] says which tokens count. Whether one is genuine depends on other systems, so the
-//! driver of the leader finds that out: it gets a [`Question`], and sends the request again with a
-//! [`Proof`]. Binding rules say what the new token may do.
+//! A [`Method`] says which bearer tokens are accepted. Verifying one may need network IO, so the
+//! leader's driver does it: it gets a [`Question`], and sends the request again with a [`Proof`].
+//! Binding rules say what the new ACL token may do.
 
 mod config;
 
@@ -30,9 +30,9 @@ pub struct Method {
     pub kind: String,
     pub(crate) display_name: String,
     pub(crate) description: String,
-    /// Lifetime of the tokens in milliseconds. 0: they do not end by themselves.
+    /// Lifetime of the ACL tokens that logins create, in milliseconds. 0: they never expire.
     pub(crate) lifetime: u64,
-    /// `local`, `global`, or nothing, which means `local`.
+    /// Whether logins create `local` or `global` tokens (`TokenLocality`). Empty means `local`.
     pub(crate) locality: String,
     /// `TokenNameFormat`: a template for the names of the tokens that logins create. Empty: they
     /// have no name.
@@ -50,7 +50,8 @@ shows!(Method { name });
 pub struct Question {
     /// The login method.
     pub method: Method,
-    /// The token of the other system. `None`: the question is whether the method works.
+    /// The bearer token to verify, such as a JWT. With `None`, the driver only checks that the auth
+    /// method works.
     pub bearer: Option<String>,
 }
 
@@ -128,7 +129,7 @@ impl Method {
         interpolate(text, |name| Some(identity.claim(&known, name)?.to_ascii_lowercase()))
     }
 
-    /// The name of the token that somebody gets, by `TokenNameFormat`.
+    /// The name of the ACL token for a login by `identity`, rendered from `TokenNameFormat`.
     pub(crate) fn token_name(&self, identity: &Identity) -> Result<String, BindNameError> {
         let known = self.anybody();
         interpolate(&self.name_format, |name| match name {
@@ -157,7 +158,7 @@ fn interpolate(
 }
 
 impl Identity {
-    /// A service account of Kubernetes.
+    /// The identity of a login with a Kubernetes service account.
     pub fn of_account(namespace: &str, name: &str, uid: &str) -> Self {
         Self(serde_json::json!({
             "serviceaccount": { "namespace": namespace, "name": name, "uid": uid }

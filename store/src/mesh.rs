@@ -29,7 +29,7 @@ pub enum Unsupported {
     /// Layer 7: paths, headers, JWTs and rates of requests.
     #[error("quorate does not look into HTTP, so it has no L7 rules; allow or deny connections")]
     Http,
-    /// Plain text on the port for mTLS.
+    /// Permissive mTLS, which also accepts connections without TLS.
     #[error("quorate has no permissive mTLS; let other clients use the port of the service")]
     Permissive,
     /// Destinations outside the mesh.
@@ -40,9 +40,11 @@ pub enum Unsupported {
     Resolvers,
 }
 
-/// The page that errors name for what replaces Consul's gateways and HTTP routes.
+/// The page of the manual to which errors point for an alternative to Consul's gateways and HTTP
+/// routes.
 pub(crate) const INGRESS_GUIDE: &str = "docs/guides/https-ingress.md";
-/// The page that errors name for what replaces Consul's service splitters and resolvers.
+/// The page of the manual to which errors point for an alternative to service splitters and
+/// resolvers.
 pub(crate) const CANARY_GUIDE: &str = "docs/guides/canary-releases.md";
 
 /// Keys of a proxy's `Config` that replace a part of what the agent sends to Envoy.
@@ -53,7 +55,7 @@ pub const ENVOY_OVERRIDES: [&str; 4] = [
     "envoy_cluster_json",
 ];
 
-/// The blocks of a config entry that a file can repeat.
+/// The blocks that may occur several times in a config entry's file, and are collected into lists.
 pub const ENTRY_LISTS: &[&str] = &["sources", "overrides", "paths"];
 
 /// What a setting may contain.
@@ -71,7 +73,7 @@ enum Shape {
     Pairs,
     /// The `Config` of a proxy, which can have any keys.
     ProxyConfig,
-    /// Anything: it is only stored, or has a reader of its own.
+    /// Any value. It is not validated here, because it is only stored, or is parsed elsewhere.
     Opaque,
     /// One of these words.
     Choice(&'static [&'static str]),
@@ -88,7 +90,7 @@ enum Shape {
 
 use Shape::*;
 
-/// The settings of an object, under Consul's names.
+/// The schema of a JSON object: each allowed setting, under Consul's name, with its type.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings(&'static [&'static [(&'static str, Shape)]]);
 
@@ -218,8 +220,9 @@ pub const UPSTREAM: Settings = Settings(&[&[
 ]]);
 
 impl Settings {
-    /// Checks an object, and returns it with Consul's names. `path` is its place for messages, and
-    /// empty at the top. Values stay as they are, so that clients read what they have written.
+    /// Validates an object, and returns it with its keys spelled as in Consul. `path` locates the
+    /// object in error messages, and is empty at the top level. Values stay as they are, so that
+    /// clients read back what they have written.
     ///
     /// # Errors
     /// Fails at the first setting that is unknown, has a wrong value, or needs a missing feature.

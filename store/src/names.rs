@@ -9,7 +9,7 @@ use std::{borrow::Cow, cmp::Ordering};
 /// no service.
 const HOST_SUFFIX: &str = ".node";
 
-/// The spelling under which a name is looked up.
+/// The name in ASCII lower case, the form in which names are compared and looked up.
 pub fn canonical(name: &str) -> Cow<'_, str> {
     match name.bytes().any(|byte| byte.is_ascii_uppercase()) {
         true => Cow::Owned(name.to_ascii_lowercase()),
@@ -40,7 +40,8 @@ pub fn host_of(identity: &str) -> Option<&str> {
     same(suffix, HOST_SUFFIX).then_some(node)
 }
 
-/// A character that makes a URI parser read another name in a SPIFFE ID, as in `db?x` or `d%62`.
+/// Finds a character in `name` that has a meaning in URIs. With one, as in `db?x` or `d%62`, a
+/// SPIFFE ID would be read as that of another service.
 pub fn uri_delimiter(name: &str) -> Option<char> {
     name.chars().find(|c| matches!(c, '/' | '?' | '#' | '%') || c.is_ascii_control())
 }

@@ -1,8 +1,8 @@
 //! Pairs of services between which proxies have seen connections.
 //!
-//! Every agent has a copy, so a pair must change rarely. It keeps the first allowed and the first
-//! refused connection of the last day (in UTC) on which there was one. So it is written twice a
-//! day at most, however many hosts see it.
+//! Every agent replicates these records, so they must change rarely. A pair has one timestamp for
+//! allowed and one for refused connections, and only the first connection of a day (in UTC) updates
+//! each. A pair is thus written at most twice a day, however many hosts see it.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,12 @@ use serde_json::json;
 pub const MAX_PAIRS: usize = 10_000;
 #[doc(hidden)]
 pub const MOST: usize = MAX_PAIRS;
-/// Number of days for which a pair is kept. A job that runs once a month is not forgotten.
+/// Number of days for which a pair is kept after its last connection. It exceeds a month, so that
+/// the connections of monthly jobs stay listed.
 pub const DAYS: u64 = 40;
 /// The length of a day in seconds.
 const DAY: u64 = 86_400;
-/// Longest name in bytes.
+/// Maximum length of a service name in a pair, in bytes.
 const NAME_BYTES: usize = 256;
 
 /// A connection between two services, as an agent reports it to the leader.
@@ -28,7 +29,7 @@ pub struct Sighting {
     pub source: String,
     /// The service that it connects to, in lower case.
     pub destination: String,
-    /// Whether a rule has refused or ended the connection.
+    /// Whether the intentions have refused or ended the connection.
     pub is_refused: bool,
 }
 
@@ -60,13 +61,13 @@ impl Times {
         self
     }
 
-    /// Whether there is nothing to remember.
+    /// Whether neither an allowed nor a refused connection is recorded.
     pub(crate) const fn is_empty(self) -> bool {
         self.allowed == 0 && self.refused == 0
     }
 }
 
-/// Two services, and when they were seen.
+/// A source and a destination service, and when connections between them were seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pair<'a> {
     /// The service that connects, in lower case.
@@ -83,7 +84,7 @@ pub fn is_name(text: &str) -> bool {
     (1..=NAME_BYTES).contains(&text.len()) && !text.contains(|c: char| c == '*' || c.is_control())
 }
 
-/// The name of a pair in the log.
+/// The ID under which the record of this pair is stored.
 pub(crate) fn id(source: &str, destination: &str) -> String {
     json!([source, destination]).to_string()
 }
@@ -93,7 +94,7 @@ pub(crate) fn id(source: &str, destination: &str) -> String {
 pub struct Pairs(BTreeMap<(String, String), Times>);
 
 impl Pairs {
-    /// Adds, replaces or removes the pair with this name in the log.
+    /// Adds or replaces the pair with this record ID, or removes it if `times` is `None`.
     pub(crate) fn set(&mut self, id: &str, times: Option<Times>) {
         let Ok(names) = serde_json::from_str(id) else { return };
         match times {

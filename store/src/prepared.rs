@@ -1,9 +1,9 @@
 //! Prepared queries: stored lookups of the instances of a service, which clients execute by name or
 //! ID over HTTP and DNS.
 //!
-//! A template answers for all names that begin like its own. In its texts, `${name.full}`,
-//! `${name.prefix}`, `${name.suffix}` and `${match(1)}` stand for parts of the name that was asked
-//! for, and `$${` for `${`.
+//! A template answers for all names that have its name as a prefix. In its strings, `${name.full}`,
+//! `${name.prefix}`, `${name.suffix}` and `${match(1)}` stand for parts of the requested name, and
+//! `$${` for `${`.
 
 use std::{
     cell::Cell,
@@ -25,7 +25,7 @@ pub(crate) const BY_PREFIX: &str = "name_prefix_match";
 /// Memory for the compiled regular expressions of all templates, in bytes. Further ones are
 /// compiled for each use.
 const PATTERN_CACHE_BYTES: usize = 32 << 20;
-/// Maximum size of all that is inserted into a template, in bytes.
+/// Maximum total size of the text that the `${...}` expressions of a template expand to, in bytes.
 const MAX_INSERTED_BYTES: usize = 64 << 10;
 
 /// A prepared query. Its JSON is that of Consul.
@@ -90,7 +90,7 @@ pub struct Wanted {
     pub connect: bool,
 }
 
-/// The datacenters that answer if there is no instance here.
+/// The datacenters to try if the local one has no healthy instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failover {
@@ -103,7 +103,7 @@ pub struct Failover {
     pub targets: Vec<FailoverTarget>,
 }
 
-/// A datacenter that answers if there is no instance here.
+/// One datacenter to try if the local one has no healthy instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FailoverTarget {
@@ -132,7 +132,7 @@ pub(crate) struct Pattern {
 shows!(Prepared { id, name });
 
 impl Failover {
-    /// The datacenters in the list, in their order.
+    /// The failover datacenters that the query names explicitly, in order.
     pub fn listed(&self) -> impl Iterator<Item = &str> {
         let names = self.datacenters.iter().flatten().map(String::as_str);
         names.chain(self.targets.iter().map(|t| t.datacenter.as_str()))
@@ -297,9 +297,9 @@ pub struct Queries {
     all: BTreeMap<String, (Prepared, Option<Pattern>)>,
     /// The memory of the patterns in `all`.
     pattern_bytes: usize,
-    /// The [`reversed`] names of the queries that are no templates.
+    /// The [`reversed`] names of all queries except templates, for finding names by their suffix.
     endings: BTreeSet<String>,
-    /// The IDs by [`Prepared::place`].
+    /// The ID of each query by its lower-case name, see [`Prepared::place`].
     places: BTreeMap<String, String>,
 }
 
@@ -433,7 +433,8 @@ mod tests {
     #[test]
     fn templates_answer_when_their_patterns_do_not_fit_into_the_cache() {
         let mut all = Queries::default();
-        // Only an earlier version accepts a pattern of this size.
+        // A pattern of this size is refused in a new query, but an earlier version may have stored
+        // one.
         let large = format!(r"^q\d+-([a-z]+){}$", "(x)?".repeat(200));
         for n in 0..20 {
             let query = template(&format!("q{n}-"), &large, &["${match(1)}"]);
@@ -481,7 +482,8 @@ mod tests {
             ["b", "B", "a", "a.b", "2"].map(|name| all.has_below(name)),
             [true, true, false, false, false]
         );
-        // A new name replaces the old one.
+        // After a query is renamed, its old name no longer finds it, and matches the template
+        // instead.
         all.set("1", Some(named("other", "1")));
         assert_eq!(all.find("geo-db").unwrap().id, "id-geo-");
         all.set("id-", None);

@@ -73,25 +73,27 @@ pub const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
 /// The minimum election timeout, in ticks. The actual timeout is random, below twice this value.
 const ELECTION_TICKS: usize = 20;
-/// Ticks between two reviews of sessions and servers by the leader.
+/// Ticks between two runs of the leader's check for sessions to end, and servers to promote or
+/// remove.
 const REVIEW_TICKS: u64 = 10;
-/// Ticks after which a server asks the others again to confirm its start, or to let it join.
+/// Ticks after which a starting server asks the others again to confirm that its disk is current,
+/// or to let it join.
 const JOIN_RETRY_TICKS: u64 = 4;
 /// Ticks for which a starting server waits until all live voters have confirmed that its disk is
 /// current. Afterwards, a majority of the voters is enough.
 const CONFIRM_TICKS: u64 = 20;
 
-/// Sizes, and the seed of elections.
+/// The tuning of a replica: sizes of the log and of snapshots, intervals, and the random seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Decides when this server calls elections. It should be random.
+    /// The seed of this server's election timeouts. It should be random.
     pub seed: u64,
-    /// Lowest number of log bytes after which a snapshot is taken.
+    /// Minimum growth of the log, in bytes, before the next snapshot is taken.
     pub snapshot_after_bytes: usize,
     /// Bytes of entries that stay after a snapshot, for followers that are only a little behind.
     pub kept_bytes: usize,
-    /// Bytes of entries in memory. A follower that is further behind gets a snapshot. Until it has
-    /// caught up, the size of that snapshot is added to this.
+    /// Maximum size of the log entries in memory, in bytes. A follower that needs older entries
+    /// gets a snapshot. Until it has caught up, the limit is raised by the size of that snapshot.
     pub log_bytes: usize,
     /// Size of a part of a snapshot on the network, in bytes.
     pub part_bytes: usize,
@@ -99,12 +101,13 @@ pub struct Settings {
     /// the others notice a restored backup of its disk, even one that was taken since its last real
     /// start.
     pub restart_ticks: u64,
-    /// Ticks in which a new leader lets no key expire. Without a leader, nobody could renew one.
+    /// Ticks for which a new leader delays the expiry of KV keys, because clients could not renew
+    /// their TTLs while there was no leader.
     pub expiry_ticks: u64,
 }
 
 impl Settings {
-    /// The sizes for real servers.
+    /// The settings for production, as opposed to tests and simulations.
     pub const fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -118,7 +121,8 @@ impl Settings {
     }
 }
 
-/// A start of a server's process with a certain file.
+/// Identifies one start of a server with its Raft file. The other servers remember the latest
+/// start, and so notice if the file was lost or restored from a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     /// The random ID of the file.
@@ -150,7 +154,7 @@ pub struct Identity {
     pub id: u64,
     /// The Raft log that the server belongs to.
     pub log_id: LogId,
-    /// The latest start.
+    /// The server's latest start, by which the others check that its disk is current.
     pub start: Start,
 }
 
@@ -177,8 +181,8 @@ pub enum Output {
     Snapshot(Box<Snapshot>),
     /// Answer a request.
     Reply(Ticket, Reply),
-    /// Drop this replica with everything that it still wants to write. Write this image instead,
-    /// and continue with a replica that begins with it.
+    /// Drop this replica and its pending writes. Write this image to disk instead, and start a new
+    /// replica from it.
     Replace(Box<Image>, Why),
     /// A newer version of quorate has written the log. This server can do nothing with it.
     TooOld,
@@ -209,7 +213,7 @@ struct Timeout {
 pub struct Replica {
     identity: Identity,
     settings: Settings,
-    /// `None` until the server has a Raft ID.
+    /// The node of the `raft` crate. `None` until the server has a Raft ID.
     raft: Option<RawNode<Log>>,
     state: State,
     /// Ticks since the start.
@@ -224,9 +228,10 @@ pub struct Replica {
     senders: BTreeMap<u64, NodeId>,
     /// The tick of the latest packet from each other server, by Raft ID.
     heard: BTreeMap<u64, u64>,
-    /// The highest index that another server has called committed.
+    /// The highest commit index learned from another server's message or snapshot.
     known_commit: u64,
-    /// The highest commit index that a leader has named in a heartbeat. Version 0.6 names none.
+    /// The highest commit index that a leader has sent in the `index` field of a heartbeat. Leaders
+    /// of version 0.6 do not fill in that field.
     leader_commit: u64,
     /// The Raft IDs of the servers that have confirmed that this server has started with its newest
     /// disk.
@@ -235,7 +240,7 @@ pub struct Replica {
     presence: BTreeMap<NodeId, Presence>,
     /// The newest protocol version that each server speaks.
     versions: BTreeMap<NodeId, u8>,
-    /// The term and the vote that were written last.
+    /// The Raft term and vote that were last written to disk.
     written_vote: (u64, u64),
     in_flight: VecDeque<InFlight>,
     /// The tick since which the disk has made no progress: when it last finished a write, or got
@@ -257,7 +262,7 @@ pub struct Replica {
     /// Whether the commit index has to be written, because an entry was applied that this server
     /// needs right after a restart. See `write_commit_index`.
     must_write_commit: bool,
-    /// The servers that vote, as far as the disk knows.
+    /// The voters according to this server's disk, which it would count after a crash.
     kept_voters: Vec<NodeId>,
     outputs: VecDeque<Output>,
     changes: Changes,
@@ -318,13 +323,15 @@ impl Replica {
         replica
     }
 
-    /// One tick has passed. `health` tells the leader whether a session may go on.
+    /// Advances the time by one tick. The leader calls `health` to learn the status of a session's
+    /// node and checks.
     pub fn tick(&mut self, health: &dyn Fn(&crate::state::Session) -> Health) {
         self.tick_with(Some(&|session, _| (health(session), None)));
     }
 
-    /// Like [`Replica::tick`], but `judge` also gets the anchor of each session. Without a judge,
-    /// the health of sessions is unknown.
+    /// Like [`Replica::tick`], but `judge` also gets each session's `Anchor`, which identifies the
+    /// host and checks that the session was created on. Without a judge, the health of sessions is
+    /// unknown.
     pub(crate) fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         if self.has_stopped {
             return;
@@ -396,12 +403,13 @@ impl Replica {
         all.into_iter().filter(is_outdated).collect()
     }
 
-    /// The servers that do not know a command.
+    /// The servers whose version is too old to apply `command`.
     pub fn outdated_for(&self, command: &Command) -> Vec<NodeId> {
         self.outdated(command.since())
     }
 
-    /// The next thing to do. Drain it after each batch of inputs.
+    /// The next output for the driver to carry out. Call this until `None` after each batch of
+    /// inputs.
     pub fn poll(&mut self) -> Option<Output> {
         if self.outputs.is_empty() && !self.has_stopped {
             self.proceed();
@@ -461,7 +469,7 @@ impl Replica {
         Position { index, term: log.term(index).unwrap_or(0) }
     }
 
-    /// The index of the last entry that a majority has.
+    /// The commit index, as far as this server knows it.
     pub fn committed(&self) -> u64 {
         self.raft.as_ref().map_or(0, |r| r.raft.raft_log.committed)
     }
@@ -470,7 +478,7 @@ impl Replica {
         self.raft.as_ref().is_some_and(|r| r.raft.state == StateRole::Leader)
     }
 
-    /// Whether membership says that a server has failed or left.
+    /// Whether gossip says that a server has failed or left.
     fn is_gone(&self, node: &NodeId) -> bool {
         matches!(self.presence.get(node), Some(Presence::Failed | Presence::Left))
     }

@@ -56,10 +56,10 @@ use waiting::{Waiting, WaitingQueries};
 /// Ticks after which a new leader announces itself, even if the former leader has not yet learned
 /// the outcome of its writes.
 const HANDOVER_TICKS: u64 = 20;
-/// Ticks without a leader after which that is reported.
+/// Ticks without a leader after which this server reports the problem to the operator.
 const LEADERLESS_TICKS: u64 = 40;
-/// Ticks after which an initial voter that nobody knows is no longer awaited. Also the time between
-/// two reports of the same problem.
+/// Ticks for which a server without data waits for an initial voter that has not appeared in
+/// gossip. Also the time between two reports of the same problem.
 const UNKNOWN_VOTER_TICKS: u64 = 1200;
 /// Time after a forward step of the wall clock during which expired tokens are not deleted, in case
 /// the step is a mistake. In milliseconds.
@@ -78,8 +78,8 @@ pub enum Output<C> {
     Snapshot(Box<Snapshot>),
     /// Answer a client.
     Reply(C, Response),
-    /// Tell all agents what this server says about itself. It is repeated with each tick until
-    /// [`Members::leads`] contains it.
+    /// Gossip this server's Raft status to all agents. This output is repeated on each tick until
+    /// [`Members::leads`] contains the status.
     Announce(Lead),
     /// Tell the operator.
     Report(Event),
@@ -88,15 +88,16 @@ pub enum Output<C> {
 /// What an operator should know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// This server has no data, and waits for an initial voter that has failed and may have it.
+    /// This server has no Raft data, and waits for the given server, which has failed but may have
+    /// the data.
     Awaits(NodeId),
     /// A server leads, in this term.
     Elected(NodeId, u64),
     /// There has been no leader for some time. `None`: the servers are electing one.
     Leaderless(Option<Obstacle>),
-    /// The replica was replaced.
+    /// This server has restarted its Raft replica with new disk content, for the given reason.
     Replaced(Why),
-    /// This server has left the log for good.
+    /// This server has left the Raft cluster for good.
     Left,
     /// The server has stopped, because a newer version of quorate has written the log.
     TooOld,
@@ -127,7 +128,7 @@ enum Pending<C> {
 enum Lifecycle {
     /// No replica runs: the server waits for the initial voters, or has stopped.
     None,
-    /// A replica starts with this image as soon as this write is on disk.
+    /// A replica will start from this image once the disk write with this number is done.
     Starting(u64, Box<Image>),
     Running(Box<Replica>),
 }
@@ -148,7 +149,7 @@ pub struct Server<C> {
     members: Members,
     obstacle: Option<Obstacle>,
     lifecycle: Lifecycle,
-    /// The token of the latest disk write.
+    /// The sequence number (`Write::token`) of the latest disk write.
     last_write: u64,
     /// The token of the last write before the current replica started. Each replica numbers its
     /// writes from 1, so this is added to its tokens.
@@ -168,7 +169,8 @@ pub struct Server<C> {
     /// Whether this server has recovered from a loss of quorum, and still has to raise the floor of
     /// fencing tokens.
     is_recovering: bool,
-    /// Whether this server has no data, and waits for one that may have it.
+    /// Whether this server has no Raft data, and delays its start for another server that may have
+    /// the data.
     awaits_data: bool,
     ticks: u64,
     reported_leader: Option<NodeId>,
@@ -177,7 +179,7 @@ pub struct Server<C> {
     reported_obstacle: Option<Obstacle>,
     /// Ticks without a leader.
     leaderless: u64,
-    /// What has changed since waiting queries were looked at.
+    /// The changes of the state for which blocking queries have not been woken yet.
     changes: Changes,
     control: Control,
     ledger: AclChangeLog,
@@ -188,7 +190,8 @@ pub struct Server<C> {
     clock: u64,
     /// The monotonic clock of this host, in milliseconds.
     monotonic: u64,
-    /// Until this monotonic time, expired tokens are refused but not deleted.
+    /// Until this monotonic time, expired ACL tokens are refused but not deleted, because the wall
+    /// clock has jumped forward and may be wrong.
     keeps_tokens_until: u64,
     /// The reset index that an operator has written to a file, to allow another ACL bootstrap.
     reset: Option<u64>,
@@ -326,13 +329,15 @@ impl<C> Server<C> {
         }
     }
 
-    /// One [`TICK`](crate::replica::TICK) has passed. `health` says whether a session may go on.
+    /// Advances the time by one [`TICK`](crate::replica::TICK). `health` returns the status of a
+    /// session's node and checks.
     pub fn tick(&mut self, health: &dyn Fn(&Session) -> Health) {
         self.tick_with(Some(&|session, _| (health(session), None)));
     }
 
-    /// Like [`Server::tick`], but `judge` also gets the anchor of each session. Without a judge,
-    /// the health of sessions is unknown.
+    /// Like [`Server::tick`], but `judge` also gets each session's `Anchor`, which identifies the
+    /// host and checks that the session was created on. Without a judge, the health of sessions is
+    /// unknown.
     #[doc(hidden)]
     pub fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         self.ticks += 1;
@@ -376,8 +381,8 @@ impl<C> Server<C> {
         let log_id = LogId { cluster, recovery: (0, 0) };
         let local = self.members.local;
         let disk = self.random() | 1;
-        // A sole initial voter would elect itself, although servers that joined later may have the
-        // data.
+        // A sole initial voter would elect itself with an empty store, so first look for servers
+        // that joined later and may still have the data.
         let heirs = if voters.len() == 1 {
             self.members.others_with_data(self.ticks < UNKNOWN_VOTER_TICKS)
         } else {
@@ -441,7 +446,7 @@ impl<C> Server<C> {
         self.outputs.push_back(Output::Write(Box::new(write)));
     }
 
-    /// All writes up to the one with this token are on disk.
+    /// Tells the server that all writes up to the one with this `Write::token` are on disk.
     pub fn written(&mut self, token: u64) {
         debug_assert!(token <= self.last_write, "{token} was not written yet");
         match std::mem::replace(&mut self.lifecycle, Lifecycle::None) {
@@ -464,7 +469,8 @@ impl<C> Server<C> {
         }
     }
 
-    /// Something to do, or `None`. Drain it after each batch of inputs.
+    /// The next output for the driver to carry out. Call this until `None` after each batch of
+    /// inputs.
     pub fn poll(&mut self) -> Option<Output<C>> {
         while self.outputs.is_empty() {
             match self.running()?.poll() {
@@ -519,7 +525,8 @@ impl<C> Server<C> {
         }
     }
 
-    /// Drops the replica. Its clients ask again, or learn that a write is in doubt.
+    /// Drops the replica, and all pending requests without a reply. Their agents retry, or report
+    /// that a write's outcome is unknown.
     fn stop(&mut self) {
         self.lifecycle = Lifecycle::None;
         self.has_stopped = true;

@@ -1,5 +1,6 @@
-//! The types of the fields that records keep as JSON. Consul's Go client decodes a whole response
-//! strictly, so one field of another type would hide all services from it.
+//! The expected types of fields that are stored as raw JSON, such as a service's `Proxy`. Consul's
+//! Go client rejects a whole response if one field has the wrong type, so one bad registration
+//! would hide all services from it.
 
 use serde_json::Value;
 
@@ -32,9 +33,10 @@ pub enum Shape {
     Nanoseconds,
     /// An array.
     List(&'static Self),
-    /// An object with any names.
+    /// An object with arbitrary keys, whose values all have this shape.
     Map(&'static Self),
-    /// An object with these fields, whose names are separated by spaces. Others can have any type.
+    /// An object. Each pair has field names, separated by spaces, and the shape of those fields.
+    /// Unlisted fields can have any type.
     Object(&'static [(&'static str, Self)]),
 }
 

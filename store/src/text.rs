@@ -123,7 +123,8 @@ impl Tree {
         self.has_only(&["", "false", "0", "-1"])
     }
 
-    /// Whether the value changes nothing: it is off, or the name of a default.
+    /// Whether the value asks only for default behavior: it is off, or a word such as `default` or
+    /// `disabled`.
     pub fn is_default(&self) -> bool {
         self.has_only(&["", "false", "0", "-1", "default", "disabled", "sequential"])
     }
@@ -159,7 +160,7 @@ impl SyntaxError {
     }
 }
 
-/// Reads a text from the start to the end.
+/// A cursor in a text, which the parsers share.
 pub(crate) struct Scanner<'a> {
     pub(crate) text: &'a str,
     /// The offset of the next character. Invariant: it is a character boundary.
@@ -207,7 +208,7 @@ impl<'a> Scanner<'a> {
         self.take(|c| matches!(c, ' ' | '\t' | '\r' | '\n'));
     }
 
-    /// An error at the next character, which is not `wanted`.
+    /// Returns the syntax error that `wanted` was expected at the current position.
     pub(crate) fn expected<T>(&self, wanted: &str) -> Result<T, SyntaxError> {
         let found = self.peek().map_or("the end of the file".into(), |c| format!("{c:?}"));
         error(self.at, format!("expected {wanted}, found {found}"))
@@ -224,7 +225,7 @@ fn shown(word: &str) -> &str {
     if word.len() <= MAX_SHOWN_BYTES { word } else { "..." }
 }
 
-/// Checks the depth of a value that starts at `at`.
+/// Fails if the value at the offset `at` is nested too deeply.
 pub(crate) fn check_depth(at: usize, depth: usize) -> Result<(), SyntaxError> {
     if depth <= MAX_DEPTH {
         return Ok(());

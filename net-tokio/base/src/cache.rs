@@ -18,11 +18,11 @@ pub struct Capacity {
     pub entries: usize,
     /// Maximum total size of the entries, in bytes.
     pub bytes: usize,
-    /// Time without use after which an entry makes room for others.
+    /// Time without use after which an entry may be evicted from a full cache.
     pub idle: Duration,
     /// What the cache holds, for the warning that it is full.
     pub what: &'static str,
-    /// What a full cache means, for the log.
+    /// How a full cache affects the user, for the warning that it is full.
     pub consequence: &'static str,
 }
 

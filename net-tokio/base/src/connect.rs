@@ -142,7 +142,7 @@ where
     })
 }
 
-/// A step has not ended within its [`Limit`].
+/// The error for a step, such as a TLS handshake, that missed the deadline of its [`Limit`].
 #[derive(Debug, thiserror::Error)]
 #[error("{missing} within {time:?}")]
 pub struct TimedOut {
@@ -150,7 +150,7 @@ pub struct TimedOut {
     time: Duration,
 }
 
-/// Why `host:port` has no address, in Consul's words.
+/// Why `host:port` could not be resolved. The messages are worded as in Consul.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
     /// The text is not a valid `host:port`.
@@ -161,7 +161,8 @@ pub enum ResolveError {
     Lookup(String, io::Error),
 }
 
-/// Why there is no connection to a target, in Consul's words. Each variant begins with the target.
+/// Why connecting to a target failed, worded as in Consul. The first field of each variant is the
+/// target's `host:port`.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// The target does not resolve to an address.

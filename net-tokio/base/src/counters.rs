@@ -1,5 +1,6 @@
-//! Counters of the driver and of the DNS and HTTP servers, for traffic that the node does not see.
-//! The node has its own counters. The field names are the names of the metrics.
+//! Counters of the gossip driver and of the DNS and HTTP servers. They cover IO that never reaches
+//! the gossip state machine (`Node`), which has its own counters. The field names are the names of
+//! the metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,7 +20,7 @@ macro_rules! counters {
 }
 
 counters! {
-    /// The driver's counters since the agent started. They are never reset.
+    /// The gossip driver's socket counters since the agent started. They are never reset.
     IoCounters:
     /// Datagrams that the system refused to send.
     io_send_errors,

@@ -109,7 +109,8 @@ fn matching(packet: &[u8], id: u16, query: &Query) -> Option<Message> {
     belongs.then_some(m)
 }
 
-/// Whether a server says that it does not answer the query, without repeating the question.
+/// Whether a reply is an error without a question section, as some servers send when they refuse a
+/// query.
 fn is_bare_refusal(reply: &Message) -> bool {
     let code = reply.metadata.response_code;
     reply.queries.is_empty() && !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
@@ -146,7 +147,7 @@ async fn exchange_stream(to: SocketAddr, raw: &[u8], query: &Query) -> io::Resul
     matching(&reply, id, query).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Whether the reply of a recursor answers the question.
+/// Whether a recursor's reply repeats the question of the query `asked`.
 fn same_question(reply: &Message, asked: &Query) -> bool {
     matches!(&reply.queries[..], [q] if q.query_type() == asked.query_type()
         && q.query_class() == asked.query_class()

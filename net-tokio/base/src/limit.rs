@@ -44,13 +44,14 @@ struct Open {
     by_holder: HashMap<Holder, usize>,
 }
 
-/// Whose share a connection counts against.
+/// The local user or remote address that has opened a connection. Connections are counted per
+/// holder, so that one holder cannot lock out the others.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Holder {
     /// A user of this host, from any of its addresses.
     User(u32),
-    /// Another host, or a local user who is not known.
+    /// The address of another host, or of a local connection whose user could not be looked up.
     Address(IpAddr),
 }
 
@@ -75,7 +76,7 @@ impl ConnectionLimit {
         Self { total, per_address: MAX_PER_ADDRESS, open: Arc::default() }
     }
 
-    /// Sets the number of connections per remote address.
+    /// Sets the maximum number of open connections from one remote address.
     #[must_use]
     pub fn per_address(self, per_address: usize) -> Self {
         Self { per_address, ..self }

@@ -1,5 +1,6 @@
-//! The data directory: who the agent is and the last generation it may have used, kept so that a
-//! crash at any moment leaves either the old state or the new one.
+//! The data directory. It keeps the agent's node ID and the last gossip generation that the agent
+//! may have used, in such a way that a crash at any moment leaves either the old state or the new
+//! one.
 //!
 //! Files: `node-id` (a UUID as text, as Consul keeps it), two slots `state.0` and `state.1`,
 //! `serf/local.keyring` (the keys, if the agent is encrypted), `catalog` (a copy of all services
@@ -50,7 +51,8 @@ pub use retry::{on_thread, write_until_saved};
 pub use sealed::{SealedError, read_sealed, write_sealed};
 pub use writer::Writer;
 
-/// Generations added when a slot could not be read.
+/// How much a load raises the agent's gossip generation if one of the two state files is damaged,
+/// so that no generation is used twice.
 pub const DAMAGE_STEP: u64 = 2;
 
 const SLOTS: [&str; 2] = ["state.0", "state.1"];
@@ -132,7 +134,7 @@ pub enum PersistError {
     Damaged {
         /// The directory.
         path: PathBuf,
-        /// Each slot's name and fault.
+        /// The name of each state file, and what is wrong with it.
         faults: Vec<String>,
     },
     /// A newer quorate wrote the directory.
@@ -247,9 +249,9 @@ pub struct DataDir {
     slots: [Option<SlotSummary>; 2],
     /// The keyring as it is on disk.
     keys: Option<Keyring>,
-    /// Whether keys stay off the disk.
+    /// Whether gossip keys are kept in memory only, and not saved to the keyring file.
     forgets_keys: bool,
-    /// Whether the last save found no space.
+    /// Whether the last save found the disk full, so that this error is logged only once.
     is_full: bool,
     /// Holds the directory's lock. The operating system also releases it if the process crashes.
     _lock: File,
@@ -282,7 +284,8 @@ impl DataDir {
         let file_id = dir.read_node_id(node_id)?;
         let id = dir.settle_id(node_id, file_id, stored.as_ref())?;
         // A keyring without a state file was written by Consul or an operator, not by a first start
-        // with a mistyped key. Its keys therefore count as proven.
+        // with a mistyped key. Its keys therefore count as proven, that is, known to be the
+        // cluster's.
         let keys_proven = dir.keys.is_some();
         let mut durable = stored.unwrap_or_else(|| Durable { keys_proven, ..Durable::new(id) });
         durable.id = id;
@@ -414,7 +417,7 @@ impl DataDir {
         }
     }
 
-    /// Which id this agent has: the one given, else the one on disk, else a new one.
+    /// Decides this agent's node ID: the configured one, else the one on disk, else a new one.
     fn settle_id(
         &self,
         given: Option<NodeId>,
@@ -426,8 +429,9 @@ impl DataDir {
         }
         match (file, stored.map(|s| s.id)) {
             (Some(file), Some(state)) if file != state => {
-                // A change of id writes the slots first: if the file has the id of the older
-                // slot, that change was cut short, and is finished now.
+                // A change of the node ID writes the state files before the file `node-id`. If
+                // `node-id` matches the older state file, a crash interrupted such a change, so use
+                // the newer ID.
                 if self.slots.iter().flatten().any(|h| h.id == file) {
                     return Ok(state);
                 }
@@ -519,7 +523,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> Result<(), PersistError> {
     written.map_err(|e| io_error("write", path, e))
 }
 
-/// A new random id.
+/// Generates a random node ID.
 ///
 /// # Errors
 /// Fails if the operating system provides no random bytes.

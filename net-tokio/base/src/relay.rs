@@ -35,7 +35,7 @@ pub const SERVERS: &str = "/etc/resolv.conf";
 pub const PORT: u16 = 53;
 /// Maximum number of servers that are asked.
 const MAX_SERVERS: usize = 8;
-/// Time after which the next server is asked, too.
+/// Time to wait for a DNS server's reply before the next server is asked in parallel.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
 /// Timeout for each server. It matches the five seconds for which resolvers wait by default.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +95,8 @@ impl Relay {
     }
 }
 
-/// Whether an address belongs to this host. The kernel picks a local address as its own source.
+/// Whether `server` is an address of this host. It is if the kernel would use the same address as
+/// the source of packets to it.
 fn is_here(server: SocketAddr) -> bool {
     server.ip().is_loopback() || source_for(server).is_ok_and(|source| source == server.ip())
 }

@@ -70,7 +70,7 @@ pub struct Outgoing<'a> {
 pub struct Secured {
     /// The connection.
     pub stream: Box<dyn Duplex>,
-    /// Whether the server wants HTTP/2.
+    /// Whether the server chose HTTP/2 in the TLS handshake.
     is_http2: bool,
 }
 
@@ -92,7 +92,7 @@ impl Secured {
     }
 }
 
-/// How requests use TLS.
+/// The TLS client that a caller supplies for its HTTPS requests.
 pub trait Secure: Sync {
     /// Runs the TLS handshake with `host`. `protocols` are the ALPN names to offer.
     ///

@@ -7,14 +7,15 @@ use tokio::time::sleep;
 
 pub use quorate_host::net::{DatagramSocket, Received, bind_tcp};
 
-/// Time between two attempts to bind a port that another program uses. Clients see refused
-/// connections in this time.
+/// Time between two attempts to bind a port that another program uses. It is short, because once
+/// that program has stopped, clients are refused until the next attempt.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 static RESERVED: ProcessLocal<Mutex<Vec<SocketAddr>>> = ProcessLocal::new();
 
-/// Leaves these addresses to another program, even while it restarts. Until the list is empty
-/// again, [`bind_when_free`] waits.
+/// Reserves addresses for another program, such as Consul during a migration, so that the agent
+/// does not take them while that program restarts. [`bind_when_free`] waits until this is called
+/// again with an empty list.
 pub fn reserve(addrs: Vec<SocketAddr>) {
     *RESERVED.get().locked() = addrs;
 }

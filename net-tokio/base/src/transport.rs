@@ -31,7 +31,8 @@ pub trait Listener<S>: Send + 'static {
     /// Accepts the next stream. Returns it with its remote address. Cancel safe.
     fn accept(&mut self) -> impl Future<Output = io::Result<(S, SocketAddr)>> + Send;
 
-    /// Returns an accepted stream, unless it speaks another protocol that shares the port.
+    /// Filters an accepted stream: returns it if it is for gossip, and `None` if it speaks another
+    /// protocol that shares the port.
     fn screen(&self, stream: S) -> Pin<Box<dyn Future<Output = Option<S>> + Send>>
     where
         S: Send + 'static,
@@ -56,7 +57,8 @@ pub trait Net: Clone + Send + Sync + 'static {
     fn abort(stream: Self::Stream);
 }
 
-/// Converts a stream's error for the node. `connecting` means that the stream was not open yet.
+/// Converts a stream's IO error for the gossip state machine. `connecting` means that the stream
+/// was not open yet.
 pub fn stream_error(e: &io::Error, connecting: bool) -> StreamError {
     match e.kind() {
         io::ErrorKind::ConnectionRefused => StreamError::Refused,

@@ -60,7 +60,7 @@ pub struct Application {
 }
 
 impl Application {
-    /// Asks for the certificates of the CAs only.
+    /// A request for the CA certificates only, without a new certificate for the agent.
     pub const fn for_authorities() -> Self {
         Self { key: Vec::new(), names: Vec::new(), is_server: false }
     }

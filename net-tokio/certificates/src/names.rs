@@ -1,10 +1,11 @@
 //! The names that an agent cannot have in a certificate from `auto_encrypt`.
 
-/// The labels under which DNS has the names of services.
+/// The DNS labels that mark the name of a service, as in `web.service.consul`.
 const SERVICE_LABELS: [&str; 4] = ["service", "connect", "virtual", "query"];
 
-/// Whether a name would let an agent pass for a server or a service. An agent needs no token for
-/// its certificate, so it gets none of these. `zones`: the DNS domains, in lower case.
+/// Whether a certificate for `name` would let an agent impersonate a server or a service. Such
+/// names are never issued, because an agent needs no token to get its certificate. `zones` are the
+/// cluster's DNS domains, in lower case.
 pub fn is_reserved(name: &str, zones: &[String], is_server: bool) -> bool {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     let is_of_service = |zone: &String| {
@@ -17,7 +18,8 @@ pub fn is_reserved(name: &str, zones: &[String], is_server: bool) -> bool {
             Some(["consul", "service"]) => !is_server,
             Some([.., "node"]) => false,
             Some(_) => true,
-            // An RFC 2782 name such as `_web._tcp.consul` names a service without such a label.
+            // An RFC 2782 name such as `_web._tcp.consul` names a service without the label
+            // `service`.
             None => rest.starts_with('_'),
         }
     };

@@ -25,12 +25,13 @@ const MAX_PAUSE: u32 = 30;
 /// Number of failures before a warning is logged. The first few are normal, because an agent that
 /// has just started knows no server yet.
 const WARN_AFTER_FAILURES: u32 = 5;
-/// Shortest time between two renewals because a server has an unknown CA.
+/// Shortest time between two renewals that are forced because a server and this agent do not trust
+/// each other's CAs.
 const UNKNOWN_CA_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of the file [`ISSUED`] in bytes.
 const MAX_BYTES: usize = 4 << 20;
 
-/// Certificates that the cluster issues (`auto_encrypt`).
+/// The settings of `auto_encrypt`, with which the servers issue certificates to agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AutoEncrypt {
     /// More names and addresses for the certificate (`dns_san`, `ip_san`).
@@ -54,7 +55,7 @@ pub struct Renewal<N, A> {
     saved: String,
     /// The new content of [`ISSUED`], with its checksum, as long as writing the file fails.
     unsaved: Option<Arc<str>>,
-    /// Whether the log has said that the file is damaged.
+    /// Whether the certificate file was damaged at the last read, so that this is logged only once.
     is_damaged: bool,
     /// The names in the last successful request. The cluster omits reserved names from the
     /// certificate, and asking for the same names again would not change that.

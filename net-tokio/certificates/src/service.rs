@@ -218,7 +218,8 @@ fn for_service(
     Ok(params)
 }
 
-/// The first byte of a serial number that names a host.
+/// The first byte of a serial number that contains the tag of the enrolled host to which the
+/// certificate was issued.
 const HOST_SERIAL_TAG: u8 = 0x52;
 const HOST_SERIAL_RANDOM_BYTES: usize = 10;
 
@@ -250,7 +251,8 @@ fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificatePar
     Ok(params)
 }
 
-/// When a certificate with this serial number began, and how long it lives, in seconds.
+/// Decodes the serial number of an ACME certificate into its issue time since 1970 and its
+/// lifetime, both in seconds. `None` for other serial numbers.
 pub fn begin_and_life(serial: &[u8]) -> Option<(u64, u64)> {
     let (&LIFETIME_SERIAL_TAG, rest) = serial.split_first()? else { return None };
     let number = |bytes: &[u8]| bytes.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
@@ -261,7 +263,8 @@ pub fn begin_and_life(serial: &[u8]) -> Option<(u64, u64)> {
 mod tests {
     use super::*;
 
-    /// How long a new certificate over ACME is valid before now and after it, in seconds.
+    /// Issues an ACME certificate with these lifetimes of CA and leaf. Returns by how many seconds
+    /// it is backdated, and for how many more it is valid.
     fn validity(lifetimes: (u64, u64)) -> (i64, i64) {
         let leaf = Leaf {
             service: "web".into(),

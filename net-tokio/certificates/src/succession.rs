@@ -1,5 +1,6 @@
-//! An agent CA vouches for its successor, so that a host which was off during a rotation learns of
-//! the new one. It signs the successor's key for the name of the servers, which no client gets.
+//! An agent CA vouches for its successor, so that a host which was off during a CA rotation can
+//! trust the new CA. The endorsement is a certificate for the successor's key under the servers'
+//! TLS name. A client agent cannot obtain one, because it is never issued that name.
 
 use std::time::Duration;
 

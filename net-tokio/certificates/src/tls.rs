@@ -62,8 +62,8 @@ pub use pem::{PKCS12, armor};
 pub use signer::{CaSigner, is_same_ca};
 pub use verifier::{Anybody, CustomVerifier, lenient};
 
-/// The file in the data directory for what the cluster has issued: a key, its certificate, and
-/// those of all CAs.
+/// The file in the data directory in which `auto_encrypt` keeps this agent's private key, its
+/// certificate, and the certificates of all agent CAs.
 pub const ISSUED: &str = "certificates.pem";
 /// Time between two checks for changed certificate files.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -114,8 +114,8 @@ pub struct TlsSettings {
     pub trusts_host: bool,
     /// Whether to accept any server certificate without verifying it.
     pub skip_verify: bool,
-    /// The file with what the cluster has issued to this agent (`auto_encrypt`). It need not exist
-    /// yet. A certificate in `cert_file` takes precedence.
+    /// The file with the key and certificates from `auto_encrypt`. It need not exist yet. A
+    /// certificate in `cert_file` takes precedence.
     pub issued: Option<PathBuf>,
     /// Whether agents without a certificate may connect in spite of `verify_incoming`, to ask for
     /// one.
@@ -211,7 +211,7 @@ pub fn names_in(issued: &str) -> Vec<String> {
     names.iter().flat_map(|names| &names.value.general_names).filter_map(name).collect()
 }
 
-/// The CAs of other datacenters by their names, in PEM.
+/// The CA certificates of other datacenters in PEM, by datacenter name.
 type RemoteCas = BTreeMap<String, String>;
 
 /// The HTTP version negotiated for an HTTPS connection.
@@ -273,7 +273,8 @@ impl Certificates {
         self.loaded.load().files.expires.as_ref().map(|e| e.at.saturating_sub(now()))
     }
 
-    /// The file of the certificate, if its validity has not begun by the clock of this host.
+    /// The path of this agent's certificate, if the certificate is not valid yet by this host's
+    /// clock.
     #[doc(hidden)]
     pub fn not_valid_yet(&self) -> Option<PathBuf> {
         let loaded = self.loaded.load();
@@ -357,7 +358,7 @@ impl Certificates {
         }
     }
 
-    /// Whether this agent has no certificate yet. The cluster will issue one.
+    /// Whether this agent still waits for the servers to issue it a certificate (`auto_encrypt`).
     pub fn are_awaited(&self) -> bool {
         self.settings.issued.is_some() && self.loaded.load().server.is_none()
     }
@@ -534,7 +535,7 @@ mod tests {
         let settings = TlsSettings { issued: Some(issued.clone()), ..TlsSettings::default() };
         let hours = |n: u64| Duration::from_secs(n * 3600);
         let now = SystemTime::now();
-        // Begin and end in hours from now, of the CA and of the certificate.
+        // Each case has the validity periods of the CA and of the certificate, in hours from now.
         for (ca, own, is_valid) in [
             ((-2, 9), (-1, 9), true),
             ((-2, 9), (-3, -1), false),

@@ -50,7 +50,7 @@ pub struct AclState {
     /// The revoked tokens of hosts. They are refused even if a snapshot restore has put them back
     /// into `tokens`.
     revoked: Revocations,
-    /// The accessors by the hash of the secret.
+    /// The accessor ID of each token, by the hash of its secret.
     secrets: BTreeMap<String, String>,
     policies: BTreeMap<String, (Rules, Policy)>,
     roles: BTreeMap<String, Role>,
@@ -67,7 +67,8 @@ pub struct AclState {
     /// Merged rules, shared by all tokens with the same grants. Cleared when a policy or role
     /// changes.
     rights: Mutex<RightsCache>,
-    /// Number of changes of policies and roles.
+    /// Counts the changes of policies and roles. It is part of `Rights::id`, so that a change
+    /// invalidates what was cached for the old permissions.
     version: u64,
     /// Collects the accesses that only the default policy allows, for `acl suggest`.
     seen: Arc<Seen>,
@@ -83,7 +84,7 @@ struct Rights {
     /// Identifies these rights in caches. Rights with different rules have different IDs.
     id: (u64, u64),
     rules: Rules,
-    /// `None`: access control is off.
+    /// The cluster's ACL settings, such as the default policy. `None` if ACLs are disabled.
     switch: Option<Switch>,
     /// Whether the token's only grant is the templated policy `builtin/metrics`.
     is_scraper: bool,
@@ -133,7 +134,7 @@ impl AclState {
         Self { datacenter: datacenter.to_owned(), ..self }
     }
 
-    /// Forgets all entries.
+    /// Removes all records, before a full copy of them is loaded.
     pub(super) fn clear(&mut self, datacenter: &str) {
         *self = Self {
             seen: Arc::clone(&self.seen),
@@ -306,7 +307,7 @@ impl AclState {
         self.tokens.get(accessor).map(|t| t.hash.clone()).filter(|hash| !hash.is_empty())
     }
 
-    /// The accessor that belongs to a secret.
+    /// The accessor ID of the token with this secret.
     pub(crate) fn accessor(&self, secret: &str) -> Option<&str> {
         self.secrets.get(&hash(secret)).map(String::as_str)
     }
@@ -437,7 +438,8 @@ impl Default for Who {
 }
 
 impl Who {
-    /// Somebody who may do everything: ACLs are off, or the agent itself acts.
+    /// A caller with all permissions, for when ACLs are disabled or the agent acts on its own
+    /// behalf.
     pub fn unrestricted() -> Self {
         Self::without_token(0, Rules::default(), None)
     }
@@ -475,7 +477,7 @@ impl Who {
         (version, if self.seen.is_some() { of_token() } else { place })
     }
 
-    /// The same caller, whose requests `acl suggest` does not learn from.
+    /// This caller with the same permissions, but without recording its accesses for `acl suggest`.
     #[must_use]
     pub fn unobserved(self) -> Self {
         Self { seen: None, ..self }
@@ -508,7 +510,7 @@ impl Who {
         self.rights.is_scraper && self.accessor != ANONYMOUS
     }
 
-    /// The accessor of the token. Empty: access control is off.
+    /// The accessor ID of the caller's token. Empty if ACLs are disabled.
     pub fn accessor(&self) -> &str {
         &self.accessor
     }
@@ -623,8 +625,8 @@ impl Who {
         Err(self.denied(format!("permission '{what}:{access}'"), rule, has_deny))
     }
 
-    /// Whether the caller may change the settings of all proxies. `operator` decides that only
-    /// without a `mesh` rule.
+    /// Checks the permission `mesh:write`, which changing the settings of all proxies requires. If
+    /// the caller has no `mesh` rule, `operator:write` is checked instead.
     pub(crate) fn check_mesh_write(&self) -> Result<(), Denied> {
         match self.rights.rules.mesh {
             Some(Access::Write) => Ok(()),

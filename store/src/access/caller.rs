@@ -10,7 +10,7 @@ pub const NOBODY: &str = "anonymous";
 /// Who sends a request.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Caller {
-    /// Anybody who can reach an agent.
+    /// A caller that has sent no token.
     #[default]
     Anybody,
     /// Somebody with the secret of a token.

@@ -1,8 +1,9 @@
 //! The secrets that `acl.tokens.initial_management` has had. The leader creates a token for each of
 //! them once, so a deleted one stays deleted, whichever server leads later.
 //!
-//! The entry is below `acl/`: servers of every version keep it in snapshots, and agents get no
-//! value of a kind that does not concern them.
+//! The record's key is below `acl/`, because servers of every version keep such records in
+//! snapshots. Agents do not get its value, because they are sent only the kinds of records that
+//! they need.
 
 use super::records::hash;
 use crate::state::{Op, State, content, own::key, put};

@@ -52,7 +52,7 @@ pub struct Switch {
     pub lists_need_rule: bool,
 }
 
-/// Lets a token do what a service needs.
+/// A service identity, which grants the standard ACL permissions for running the named service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ServiceIdentity {
@@ -61,7 +61,7 @@ pub(crate) struct ServiceIdentity {
     pub(crate) datacenters: Vec<String>,
 }
 
-/// Lets a token do what the agent of a node needs.
+/// A node identity, which grants the standard ACL permissions for the agent of the named node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct NodeIdentity {
@@ -131,9 +131,9 @@ pub(crate) struct Token {
     /// The embedded rules of a legacy token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) rules: String,
-    /// In milliseconds since 1970.
+    /// When the token was created, in milliseconds since 1970.
     pub(crate) created: u64,
-    /// In milliseconds since 1970.
+    /// When the token expires, in milliseconds since 1970. `None`: never.
     pub(crate) expires: Option<u64>,
 }
 
@@ -148,7 +148,7 @@ pub(crate) struct Policy {
     pub(crate) description: String,
     /// The rules that are enforced, in a form that agents of all versions parse alike.
     pub(crate) rules: String,
-    /// The text that clients have written and read back, if that is not `rules`.
+    /// The rules as the client wrote them, if they differ from `rules`. Reads return this text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) written: Option<String>,
     /// The datacenters in which the policy applies. Empty: all of them.
@@ -156,7 +156,8 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// The policy that reads everything. It exists without being in the log.
+    /// The policy `builtin/global-read-only`. It always exists, without being stored in the Raft
+    /// log.
     pub(crate) fn read_only() -> Self {
         Self {
             id: READ_ONLY.into(),

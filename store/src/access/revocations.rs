@@ -1,7 +1,8 @@
 //! The revoked tokens of enrolled hosts.
 //!
-//! Their entries are outside `acl/`, so servers of every version keep them in a restore. Each has a
-//! copy below `acl/`, which snapshots take to a new cluster. The leader unites the two.
+//! Revocations are stored outside `acl/`, so that a snapshot restore does not undo them on servers
+//! of any version. Each also has a copy below `acl/`, which saved snapshots carry to a new cluster.
+//! The leader merges the two sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::records::hash;
 use crate::{encoding::to_json, state::Key};
 
-/// The keys of the entries begin with this. The accessor follows.
+/// The key prefix of revocations. The accessor ID of the revoked token follows.
 pub(crate) const PREFIX: &str = "revoked/";
 /// The key prefix of the copies of revocations that saved snapshots contain.
 pub(crate) const SAVED: &str = "acl/revoked/";
@@ -40,7 +41,7 @@ pub(crate) struct Revocation {
     /// the token.
     pub(crate) hash: String,
     pub(crate) node: String,
-    /// The node ID of a server.
+    /// The host's node ID, if the host is a server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) node_id: Option<String>,
     pub(crate) reason: Reason,
@@ -59,7 +60,7 @@ pub(crate) struct Revocation {
 pub struct Revocations {
     pub(crate) by_accessor: BTreeMap<String, Revocation>,
     by_hash: BTreeMap<String, Reason>,
-    /// The highest index so far.
+    /// The highest `Revocation::index` seen so far.
     pub(crate) index: u64,
 }
 
@@ -95,7 +96,8 @@ impl Revocations {
         self.by_hash.get(&hash(secret)).copied()
     }
 
-    /// The accessor of a secret that an operator has deleted.
+    /// The accessor ID of the token with this secret, if it was revoked because an operator deleted
+    /// it.
     pub(crate) fn deleted(&self, secret: &str) -> Option<&String> {
         let hash = hash(secret);
         self.by_hash.get(&hash).filter(|reason| **reason == Reason::Deleted)?;

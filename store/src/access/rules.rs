@@ -7,15 +7,15 @@
 //! operator = "read"
 //! ```
 //!
-//! The rule for an exact name counts before those for a beginning of it, and of these the longest
-//! one. If several policies have the same rule, `deny` beats `write`, and that beats `list` and
-//! `read`. Letter case counts only in the names of keys and events.
+//! A rule for the exact name takes precedence over prefix rules, and among those the longest prefix
+//! wins. If several policies have the same rule, `deny` beats `write`, which beats `list` and
+//! `read`. Only the names of keys and events are case-sensitive.
 //!
 //! Consul ignores rules that it does not know, such as misspelled ones. Here, they are errors.
 //!
-//! [`Rules::parse`] reads what the log has, and must mean the same in all versions: an agent that
-//! cannot read a policy loses its `deny` rules, too. [`Rules::parse_written`] reads what operators
-//! write, which can be more.
+//! [`Rules::parse`] reads stored policies, and must behave alike in all versions, because an agent
+//! that cannot parse a policy loses its `deny` rules too. [`Rules::parse_written`] reads the text
+//! that operators submit, and accepts more.
 
 use std::{borrow::Cow, collections::BTreeMap, ops::Bound};
 
@@ -64,9 +64,9 @@ pub enum Access {
     Read,
     /// To read, and to list the names of keys.
     List,
-    /// Everything.
+    /// To read, list and write.
     Write,
-    /// Nothing.
+    /// No access at all.
     Deny,
 }
 
@@ -77,7 +77,7 @@ impl Access {
         !matches!(self, Self::Deny) && self as u8 >= needed as u8
     }
 
-    /// The name in rules.
+    /// The keyword for this access level in a policy, such as `read`.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -117,7 +117,7 @@ impl Whole {
     }
 }
 
-/// The names in rules, in the order of [`Kind`].
+/// The keyword for each kind of resource in a policy, in the order of [`Kind`].
 pub(super) const KINDS: [(&str, Kind); 8] = [
     ("agent", Kind::Agent),
     ("event", Kind::Event),
@@ -133,11 +133,12 @@ pub(super) const KINDS: [(&str, Kind); 8] = [
 pub(super) const WHOLES: [(&str, Whole); 3] =
     [("acl", Whole::Acl), ("keyring", Whole::Keyring), ("operator", Whole::Operator)];
 
-/// Consul accepts these rules. They are for features that do not exist here, or for none at all.
+/// Rule keywords that Consul accepts, and that quorate ignores because it has no such resources.
 const IGNORED_RESOURCES: [&str; 5] =
     ["coordinate", "coordinate_prefix", "identity", "identity_prefix", "peering"];
 
-/// The blocks of Consul Enterprise. The free Consul ignores them with all rules inside.
+/// The blocks for namespaces and partitions of Consul Enterprise. Consul's community edition
+/// ignores them with all rules inside.
 const TENANT_BLOCKS: [&str; 4] = ["namespace", "namespace_prefix", "partition", "partition_prefix"];
 
 /// Maximum number of missing rules that a "Permission denied" error lists.
@@ -156,7 +157,7 @@ pub(crate) struct NamedRule {
 }
 
 impl NamedRule {
-    /// A line of HCL.
+    /// Formats the rule as one line of HCL.
     pub(crate) fn line(&self) -> String {
         // Escape `${`, because HCL would not decode other escape sequences inside `${...}`.
         let name = serde_json::json!(self.name).to_string().replace("${", "\\u0024{");
@@ -188,9 +189,9 @@ impl Rules {
         Self::from_entries(top_level(text)?)
     }
 
-    /// Reads the text of a policy as the free Consul does: blocks for namespaces and partitions
-    /// have no effect, and the last one counts if a rule such as `acl` is repeated. Unlike there,
-    /// an earlier `deny` stays in force, and an empty value changes nothing.
+    /// Parses a policy as Consul's community edition does: blocks for namespaces and partitions
+    /// have no effect, and if a rule such as `acl` is repeated, the last value wins. Unlike in
+    /// Consul, an earlier `deny` stays in force, and an empty value changes nothing.
     ///
     /// # Errors
     /// Fails if the text is neither HCL nor JSON, or contains an invalid rule.
@@ -303,7 +304,8 @@ impl Rules {
         if has_other { Some(false) } else { base }
     }
 
-    /// Whether a rule with exactly this name denies. It wins over every rule that is added.
+    /// Whether there is a `deny` rule for exactly this name or prefix. Adding another rule for it
+    /// would then grant nothing, because `deny` wins.
     pub(super) fn denies(&self, kind: Kind, is_prefix: bool, name: &str) -> bool {
         let names = self.items.get(&(kind, is_prefix));
         names.and_then(|names| names.get(&*kind.spelling(name))) == Some(&Access::Deny)

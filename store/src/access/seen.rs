@@ -31,7 +31,7 @@ pub struct Need {
 /// The accesses at one agent that only the default policy has allowed.
 #[derive(Default)]
 pub struct Seen {
-    /// The hashes of everything that was seen.
+    /// The hashes of all accesses recorded so far, so that each is reported only once.
     known: RwLock<HashSet<u64>>,
     /// The accesses that [`Seen::take`] has not returned yet, each with its token's accessor.
     new: Mutex<Vec<(String, Need)>>,

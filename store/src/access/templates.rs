@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Stands for the variable, as in Consul.
+/// The placeholder in a template for the name of the service or node, as in Consul.
 const VARIABLE: &str = "{{.Name}}";
 
 /// The template that grants the same as a service identity.
@@ -69,7 +69,7 @@ pub(crate) static TEMPLATES: [Template; 7] = [
     },
 ];
 
-/// Why a templated policy has no rules.
+/// Why a templated policy cannot be rendered into rules.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TemplateError {
     #[error("no templated policy has the name {0:?}; see GET /v1/acl/templated-policies")]
@@ -92,7 +92,7 @@ impl Template {
     }
 }
 
-/// A template as a token or role has it. Its JSON is that of Consul.
+/// A token's or role's reference to a template, with its variables. Its JSON is that of Consul.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct TemplatedPolicy {

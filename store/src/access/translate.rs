@@ -1,4 +1,4 @@
-//! Rules of Consul before version 1.4, where a name also stood for all that begin with it.
+//! Translates legacy ACL rules (Consul before 1.4), in which every name was a prefix.
 
 use crate::text::{Entry, SyntaxError, Tree, hcl};
 
@@ -31,8 +31,8 @@ pub fn translate(rules: &str) -> Result<String, SyntaxError> {
     Ok(parts.join("\n\n"))
 }
 
-/// The text with the new names of these entries, and nothing else changed. `None`: a name is
-/// written with escape sequences.
+/// Replaces the legacy keywords of `entries` in `rules`, and leaves the rest of the text as it is.
+/// `None` if a keyword is written with escape sequences.
 fn renamed(rules: &str, entries: &[Entry]) -> Option<String> {
     let mut out = rules.trim_end().to_owned();
     // Replace from the end, so that the offsets of earlier entries stay valid.

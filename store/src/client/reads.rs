@@ -11,7 +11,7 @@ pub const ACL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ACL_WAIT_TIME: Duration = Duration::from_secs(30);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How to read.
+/// The consistency mode of a read, and whether it is a blocking query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     /// Any server may answer. It may miss the latest writes.
@@ -42,7 +42,8 @@ impl ReadOptions {
 /// The query whose answer updates a replica of the ACLs. `is_confirmed`: the leader has answered
 /// one since the agent started.
 pub fn next_acl_query(replica: &AclReplica, is_confirmed: bool) -> (Query, ReadOptions) {
-    // The first answer must not wait: it confirms the replica of an earlier run.
+    // The first query after a start must not block, because its answer confirms that the replica
+    // saved by an earlier run is current.
     let blocking = is_confirmed.then_some((replica.index, ACL_WAIT_TIME));
     // Never read stale, because a follower could have missed the deletion of a token.
     (Query::Access(replica.index), ReadOptions { is_stale: false, blocking })

@@ -1,8 +1,8 @@
 //! The retry rules for requests to the leader.
 //!
-//! If the leader is lost, reads are repeated at the next one. So are writes: they have
-//! [IDs](crate::state::Name), by which that leader knows whether they were applied. Version 0.3.0
-//! does not know that, so only idempotent writes are repeated there.
+//! If the leader is lost, requests are retried at the next leader. That is safe for writes, because
+//! the leader can tell by their [IDs](crate::state::Name) whether they were applied already. A
+//! leader of version 0.3.0 ignores these IDs, so only idempotent writes are retried there.
 
 #[cfg(test)]
 mod tests;
@@ -22,12 +22,13 @@ use crate::{
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(7);
 /// Time that one attempt at an ordinary request may take.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time between two attempts.
+/// Pause between two attempts to send a request to the leader.
 pub const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time during which a write is repeated.
+/// Longest time for which a write with an unknown outcome is retried, counted from its start.
 const WRITE_RETRY_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(LEADER_TIMEOUT);
-/// Time after which the renewal of a session is repeated on a new connection. A firewall may have
-/// forgotten the present one, and clients renew only 5 s before the shortest TTL ends.
+/// Time after which an unanswered session renewal is retried on a new connection. It is short,
+/// because a firewall may have dropped the idle connection, and clients renew only 5 s before the
+/// shortest TTL ends.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A write fails as in doubt after one leader has answered `Unknown` this many times in a row. A
 /// single answer is not enough, because a leader that is shutting down gives it briefly.
@@ -50,14 +51,14 @@ pub struct KnownLeader {
 pub struct ClusterStatus {
     /// No leader can be elected, for example without a quorum.
     pub cannot_elect: bool,
-    /// The server in this process still reads its file.
+    /// Whether the server in this process is still loading its Raft data from disk.
     pub is_loading: bool,
 }
 
 /// An attempt that the driver has to send.
 #[derive(Debug)]
 pub struct Transmit {
-    /// The server.
+    /// The node ID of the leader to which the attempt goes.
     pub to: NodeId,
     /// What to send.
     pub call: Call,
@@ -72,7 +73,7 @@ pub struct Transmit {
 pub enum Delivery<R = Response> {
     /// The server has answered.
     Answered(R),
-    /// The request had no effect.
+    /// The request was not sent, for lack of a leader or a connection, so it had no effect.
     NotSent,
     /// The connection broke or timed out before the answer.
     Lost,
@@ -114,9 +115,10 @@ pub struct LeaderRequest {
     doubts: u32,
     is_in_doubt: bool,
     is_repeated_read: bool,
-    /// The leader that has last left the write in doubt, and its term.
+    /// The leader and term of the last attempt that ended without telling whether the write was
+    /// applied.
     unknown_from: Option<(NodeId, u64)>,
-    /// How many times in a row `unknown_from` has left the write in doubt.
+    /// How many attempts in a row at the leader `unknown_from` have ended with an unknown outcome.
     unknown_count: u32,
 }
 
@@ -224,8 +226,8 @@ impl LeaderRequest {
                     matches!(delivery, Delivery::Answered(_)) && self.unknown_from == lead;
                 self.unknown_from = lead;
                 self.unknown_count = if is_same { self.unknown_count + 1 } else { 1 };
-                // The leader adds the ID to a management write. An old leader does not, so no retry
-                // could find the write.
+                // For a management write, it is the leader that puts the write ID into the log. An
+                // old leader does not, so a retry could not tell whether the write was applied.
                 let has_no_id = is_old && matches!(self.request, Request::Manage(_));
                 if has_no_id || self.unknown_count >= MAX_UNKNOWN_RESPONSES {
                     return Err(RetryError::InDoubt);

@@ -13,7 +13,7 @@ use crate::{
     state::{Answer, Command, Name},
 };
 
-/// All writes of an agent since its start.
+/// Assigns IDs to an agent's writes, and tracks which of them still wait for an answer.
 #[derive(Debug)]
 pub struct WriteIds {
     /// A random number that identifies this run of the agent.
@@ -39,7 +39,7 @@ pub(super) struct OpenWrite {
 }
 
 impl WriteIds {
-    /// `writer`: a random number, which differs after each start.
+    /// Starts numbering writes. `writer` must be a new random number at each start of the agent.
     pub fn new(writer: u64) -> Self {
         Self { writer, open: Mutex::default(), known: AtomicU64::new(0) }
     }
@@ -69,9 +69,11 @@ impl WriteIds {
                 self.known.store(*index, Ordering::Relaxed);
             }
             Response::Filtered(answer) => self.learn(answer),
-            // An ACL answer carries a version instead of a log index.
+            // Ignore an update of the ACL replica, which carries an ACL version instead of a log
+            // index.
             Response::Answer(_, Answer::Access { .. }) => {}
-            // A read has the index of the last change of its data, which may be old.
+            // A read returns the index of its data's last change, which may be old, so keep the
+            // maximum.
             Response::Answer(index, _) => {
                 self.known.fetch_max(*index, Ordering::Relaxed);
             }

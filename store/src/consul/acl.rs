@@ -110,7 +110,7 @@ fn narrowed<'a>(all: impl Iterator<Item = &'a Grants>) -> Option<Grants> {
 }
 
 impl Acls {
-    /// A token of Consul before version 1.4.
+    /// Imports a legacy token, from Consul before version 1.4.
     pub(super) fn legacy_token(&mut self, record: &Value, out: &mut Output<'_>) -> io::Result<()> {
         let token = json!({
             "SecretID": record["ID"], "Description": text(record, "Name"),

@@ -5,9 +5,10 @@
 
 use std::fmt;
 
-/// The versions from which `scripts/try-migrate` and `scripts/try-import` have moved a cluster.
+/// The Consul versions from which a migration was tested, by `scripts/try-migrate` and
+/// `scripts/try-import`.
 pub const TRIED: [&str; 2] = ["1.8.7", "1.14.11"];
-/// The oldest Envoy that can use the resources of quorate.
+/// The oldest Envoy version that accepts the xDS resources which quorate sends.
 pub const OLDEST_ENVOY: (u32, u32) = (1, 23);
 /// The first Consul version that refuses every Envoy older than [`OLDEST_ENVOY`].
 const REFUSES_OLD_ENVOY: (u32, u32) = (1, 16);
@@ -35,8 +36,9 @@ pub fn release(version: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// The caveats for the sidecars of a version of Consul. `oldest_envoy` is the oldest one that this
-/// Consul accepts, which only a running agent tells.
+/// The warnings for Envoy sidecars that run under this Consul `version`. `oldest_envoy` is the
+/// oldest Envoy that this Consul supports. It is known only from a running Consul agent, and not
+/// from a snapshot.
 pub fn of_sidecars(version: &str, oldest_envoy: Option<(u32, u32)>) -> Vec<Caveat> {
     let consul = release(version);
     let accepts_old_envoy = match oldest_envoy {

@@ -17,14 +17,15 @@ use crate::{
     text::reader::is_empty,
 };
 
-/// Maximum size of the copies that the sources of one entry get of its name and `Meta`, in bytes.
+/// Each source of a `service-intentions` entry gets a copy of the entry's name and `Meta`. This
+/// limits the total size of these copies, in bytes.
 const MAX_COPIED_BYTES: usize = 64 << 20;
 
 #[derive(Default)]
 pub(super) struct Mesh {
     /// The estimated memory of `intentions`, in bytes.
     pub(super) bytes: u64,
-    /// By destination and source, in lower case.
+    /// The intentions read so far, by destination and source in lower case.
     intentions: BTreeMap<[String; 2], Intention>,
 }
 
@@ -39,7 +40,7 @@ fn title(rule: &Intention) -> String {
 }
 
 impl Mesh {
-    /// An intention of Consul before version 1.9.
+    /// Imports an intention record, as Consul stored them before version 1.9.
     pub(super) fn intention(&mut self, record: &Value, out: &mut Output<'_>) -> io::Result<()> {
         let rule = Intention {
             id: field(record, "ID")?,

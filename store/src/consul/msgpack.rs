@@ -134,7 +134,7 @@ fn lossy(bytes: Vec<u8>) -> String {
 }
 
 impl Packed {
-    /// The content of a string. Go writes an empty one as nil, too.
+    /// The bytes of a string. Nil counts as an empty string, because Go may encode one that way.
     pub(super) fn into_bytes(self) -> Option<Vec<u8>> {
         match self {
             Self::Bytes(bytes) => Some(bytes),

@@ -1,5 +1,6 @@
-//! The catalog. Each record has a node, and at most one service or check. Those of a node follow
-//! each other. Only external nodes are taken over, because agents register their own services.
+//! Imports Consul's catalog. Each record has a node, and at most one service or check. The records
+//! of one node are adjacent. Only external nodes are imported, because agents register their own
+//! services.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::text::duration::go_duration;
 
 #[derive(Default)]
 pub(super) struct Nodes {
-    /// Size of the registrations that are kept.
+    /// The estimated memory of the collected registrations, in bytes.
     pub(super) bytes: u64,
     /// The name of the node whose records are being read.
     name: String,

@@ -1,4 +1,5 @@
-//! What a conversion produces: the parts for the log, and the report.
+//! The output of an import from Consul: the encoded data for the Raft log, and the report for the
+//! operator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +27,8 @@ const MAX_NOTES: usize = 10_000;
 const AGENTS_PER_NOTE: usize = 10;
 const MAX_NOTE_CHARS: usize = 400;
 
-/// What a note is about. An operator accepts a loss by its topic.
+/// The topic of a note in the import's report. An operator accepts what a migration loses topic by
+/// topic.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoteTopic {
@@ -37,7 +39,7 @@ pub enum NoteTopic {
     /// Proxies no longer overwrite the header `X-Forwarded-Client-Cert`, so callers can forge it.
     CallerIdentity,
     ConfigEntry,
-    /// A sidecar without an agent.
+    /// A sidecar on a node without a Consul agent, as with Consul Dataplane.
     Dataplane,
     ExternalNode,
     Federation,
@@ -47,7 +49,7 @@ pub enum NoteTopic {
     Peering,
     /// A sidecar that needs a feature which quorate lacks.
     Proxy,
-    /// A limit or a log of a proxy that has no effect.
+    /// A proxy setting that quorate ignores, such as a limit or an access log.
     ProxySetting,
     Query,
     /// A record of a namespace, a partition or a peer.
@@ -90,7 +92,7 @@ pub struct Report {
     pub keys: usize,
     /// Number of sessions.
     pub sessions: usize,
-    /// The number of the cluster's own records by kind, such as `token`.
+    /// The number of imported internal records of each kind, such as `token`.
     pub kinds: BTreeMap<String, usize>,
     /// External nodes as bodies of `PUT /v1/catalog/register`: a node, then each of its services,
     /// then each of its checks. The restore does not contain them, so the caller must register
@@ -156,7 +158,8 @@ impl Report {
         found
     }
 
-    /// The names under which an operator accepts the notes.
+    /// The names of the losses that the notes describe. An operator accepts a loss by giving its
+    /// name.
     #[doc(hidden)]
     pub fn losses(&self) -> BTreeSet<&'static str> {
         self.notes.keys().filter_map(|(_, topic)| topic.loss()).collect()
@@ -168,7 +171,8 @@ impl Report {
         &self.proxied
     }
 
-    /// The notes without those about agents.
+    /// Each note with its topic. Unlike `notes`, this omits the lines that list the nodes with an
+    /// agent.
     #[doc(hidden)]
     pub fn notes_with_topics(&self) -> impl Iterator<Item = (NoteTopic, String)> {
         self.notes.iter().map(|((note, topic), count)| match count {
@@ -210,7 +214,7 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Writes one of the cluster's own records.
+    /// Appends an internal record, such as a token or an intention, to the import.
     pub(super) fn own(&mut self, kind: &str, id: &str, value: &impl Serialize) -> io::Result<()> {
         *self.report.kinds.entry(kind.into()).or_default() += 1;
         self.write(&Record::Own(key(kind, id), serde_json::to_vec(value)?.into()))

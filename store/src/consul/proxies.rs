@@ -1,4 +1,4 @@
-//! What a proxy does under Consul, and no longer does under quorate.
+//! Finds the features and settings of sidecar proxies that stop working after a move from Consul.
 
 use std::io;
 

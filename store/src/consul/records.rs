@@ -27,12 +27,13 @@ use crate::{
     text::duration::parse_duration,
 };
 
-/// Maximum memory of the records that are kept until the end, in bytes.
+/// Maximum memory, in bytes, of the records that must be held until the whole snapshot is read,
+/// such as ACLs.
 const MAX_KEPT_BYTES: u64 = 1 << 30;
 /// What each remembered session ID counts towards [`MAX_KEPT_BYTES`].
 const SESSION_ID_BYTES: u64 = 64;
 
-/// The types of records.
+/// This and the following constants are Consul's type bytes of snapshot records.
 const NODE: u8 = 0;
 const KEY: u8 = 2;
 const SESSION: u8 = 3;
@@ -50,7 +51,7 @@ const CONFIG_ENTRY: u8 = 22;
 const ROLE: u8 = 23;
 const BINDING_RULE: u8 = 25;
 const AUTH_METHOD: u8 = 27;
-/// There is one for each datacenter of a WAN federation.
+/// Consul stores one record of this type for each datacenter of a WAN federation.
 const FEDERATION_STATE: u8 = 30;
 const VIRTUAL_IP: u8 = 32;
 const PEERING: u8 = 35;
@@ -59,7 +60,8 @@ const RESOURCE: u8 = 42;
 /// system metadata, free virtual IPs, the names of services by kind, the CAs
 /// and secrets of peerings, the census for licenses, and feature gates.
 const INTERNAL: [u8; 11] = [5, 6, 11, 29, 31, 33, 34, 38, 40, 44, 45];
-/// Consul adds this to a type that a server may ignore.
+/// Consul sets this bit in a record's type if servers that do not know the type may skip the
+/// record.
 const IGNORABLE: u8 = 128;
 
 /// The name of a record type in the notes of the report. `None` for a type that is not converted.
@@ -278,7 +280,7 @@ impl Conversion {
         let lifetime =
             parse_duration(if ttl.is_empty() { "0s" } else { &ttl }).map_err(|_| missing("TTL"))?;
         let service_checks: Vec<Value> = field(record, "ServiceChecks")?;
-        // Consul stores any delay, and applies at most a minute.
+        // Cap the lock delay at a minute: Consul stores longer ones, but never applies more.
         let applied = |delay_ns: i64| delay_ns.clamp(0, 60_000_000_000).cast_unsigned();
         let deletes = record["Behavior"] == "delete";
         let session = Session {

@@ -10,7 +10,8 @@ use crate::{
     text::{Entry, Tree, hcl},
 };
 
-/// How the Consul that has stored some rules reads them. The default is today's free Consul.
+/// How the Consul version that wrote a snapshot interprets ACL rules. The default is the current
+/// community edition.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Dialect {
     /// Whether the rules use the syntax before Consul 1.4, in which each name is a prefix.
@@ -26,9 +27,10 @@ struct Rewriter {
     dialect: Dialect,
     /// The rewritten rules that match a name or prefix, one line of HCL each.
     lines: Vec<String>,
-    /// The last value of each rule without a name, which is the value that Consul obeys.
+    /// The last value of each cluster-wide rule, such as `operator`. Consul obeys only the last
+    /// one.
     unnamed: BTreeMap<String, String>,
-    /// The rules without a name that have to deny, whatever their last value is.
+    /// The cluster-wide rules that are rewritten to `deny`, whatever their last value is.
     denied: BTreeSet<String>,
     changes: Changes,
 }

@@ -409,8 +409,8 @@ fn during_a_migration_only_the_current_fence_imports() {
         (Some((6, true)), false, 0),
         (Some((7, false)), true, 0),
         (Some((7, true)), true, 1),
-        // A late copy from a deposed leader is refused after the handover, or it would delete all
-        // keys.
+        // A live migration's import that a deposed leader sends after the final handover is
+        // refused, or it would delete all keys.
         (Some((7, false)), false, 1),
     ] {
         let fence = fence.map(|(index, is_handover)| Fence { index, is_handover });

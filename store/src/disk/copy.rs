@@ -1,4 +1,4 @@
-//! Snapshots that are written beside other writes.
+//! Writes a snapshot to disk in small steps, so that log writes can go on in between.
 //!
 //! A large state takes seconds, and the entries of the log cannot wait that long. So each step is a
 //! short transaction, and other writes may come between two steps:
@@ -19,7 +19,7 @@ use crate::{
     replica::{LogEntry, Position, Snapshot, Write},
 };
 
-/// The parts of a snapshot that is not complete.
+/// The table that collects the parts of a new snapshot until it is complete.
 const NEXT: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("next snapshot");
 /// Number of log entries that one step removes, which takes about a millisecond. To outpace new
 /// writes, a step also removes two more for each entry that was written since the previous step.

@@ -1,4 +1,4 @@
-//! Recent writes, in front of the database.
+//! A write-ahead journal for recent writes, at the start of the server's file.
 //!
 //! A transaction of the database writes many pages, even for a single entry. Small writes are
 //! appended here instead. When the journal is full, one transaction takes over everything in it,
@@ -28,7 +28,7 @@ const HEAD_BYTES: usize = 8;
 /// The write position in the current journal.
 #[derive(Debug)]
 pub(super) struct Journal {
-    /// Counts how often the journal began again.
+    /// The journal's generation, which rises each time the journal is emptied into the database.
     pub(super) number: u64,
     /// Where the next record begins.
     pub(super) end: u64,
@@ -37,8 +37,9 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// An empty journal of a server. All servers get the same writes, so each one has another
-    /// limit. Otherwise they would all be full at the same moment, and no majority could go on.
+    /// An empty journal with a pseudo-random size limit. All servers get the same writes, so with
+    /// equal limits they would all pause to empty their journals at the same moment, and commits
+    /// would stall.
     pub(super) fn new(number: u64, server: Option<NodeId>) -> Self {
         let chance = u32::from_le_bytes(checksum(&encode(&(number, server))));
         Self { number, end: 0, limit: USED_BYTES - u64::from(chance) % (USED_BYTES / 2) }
@@ -95,7 +96,8 @@ impl Iterator for Records<'_> {
 }
 
 impl Records<'_> {
-    /// All writes. Those that only continue the log are joined, which saves the database time.
+    /// All writes in the journal. Consecutive appends to the log are merged, so that the database
+    /// applies them faster.
     pub(super) fn joined(self) -> Vec<Write> {
         let mut all: Vec<Write> = Vec::new();
         for write in self.flatten() {

@@ -299,7 +299,8 @@ fn external_node() -> SharedRecord {
     }
 }
 
-/// A restore that keeps the ACLs, the floor of lock indexes, and a transaction with the catalog.
+/// The commands that are encoded in format 2: a restore that keeps the ACLs, a new minimum for lock
+/// indexes, and a transaction that changes external nodes.
 pub(super) fn commands_of_format_2() -> Vec<Command> {
     let SharedRecord { key, body, .. } = external_node();
     let change = Change {

@@ -1,4 +1,4 @@
-//! The configuration of login methods, and what it says about the content of a token.
+//! Parses the configuration of auth methods, and checks the claims of JWTs against it.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::Identity;
 /// The assumed lifetime of a JWT without `exp`, or without `nbf` and `iat`, in seconds, as in
 /// Consul.
 const LEEWAY: i64 = 150;
-/// Seconds that clocks may differ, as in Consul.
+/// The default allowance for clock skew when a JWT's times are checked, in seconds, as in Consul.
 const SKEW: i64 = 60;
 /// The algorithms that a configuration may name.
 const ALGORITHMS: [&str; 10] =
@@ -24,11 +24,11 @@ const ALGORITHMS: [&str; 10] =
 pub enum Config {
     /// JSON Web Tokens, which are verified with the issuer's public keys.
     Jwt(Box<Jwt>),
-    /// Tokens of service accounts.
+    /// Tokens of Kubernetes service accounts, which the Kubernetes API verifies.
     Kubernetes(Kubernetes),
 }
 
-/// Where the public keys are.
+/// Where to get the public keys that verify the signatures of JWTs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySource {
     /// Public keys from the configuration itself, in PEM (`JWTValidationPubKeys`).
@@ -44,13 +44,13 @@ pub struct KeySource {
 /// How to check a JSON Web Token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Jwt {
-    /// Where the keys are.
+    /// Where to get the issuer's public keys.
     pub keys: KeySource,
     /// The accepted algorithms. Empty: all.
     pub algorithms: Vec<String>,
     audiences: Vec<String>,
     issuer: String,
-    /// Names of claims, and the names that binding rules have for them.
+    /// `ClaimMappings`: each claim's name, and the variable under which binding rules see it.
     values: Vec<(String, String)>,
     lists: Vec<(String, String)>,
     /// `ExpirationLeeway` in seconds. Here and in the next two fields, 0 means the default and -1

@@ -22,8 +22,9 @@ const MAX_REVOCATIONS: usize = 10_000;
 /// another token.
 const RESERVED_PER_TOKEN: usize = 100;
 
-/// Creates an account, or binds it to another token. With a `signer`, the thumbprint
-/// of its current key, the account gets another key or is deactivated.
+/// Writes an ACME account. Without `signer`, this creates the account or binds it to another ACL
+/// token. With `signer`, which must be the thumbprint of the account's current key, this changes
+/// the key or deactivates the account.
 pub(super) fn account(
     cx: &PlanContext<'_>,
     id: &str,

@@ -10,7 +10,7 @@ use crate::state::own::key;
 /// exists, it asks again and gets the same address.
 const MAX_ADDRESSES: usize = 20_000;
 
-/// Gives a service an address, unless it has one. Only agents ask for that.
+/// Assigns a virtual IP to a service, unless it has one. Only agents send this request.
 pub(super) fn give(cx: &PlanContext<'_>, service: &str) -> Handled<bool> {
     let name = service.to_ascii_lowercase();
     let known = cx.acls.addresses();

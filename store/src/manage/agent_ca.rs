@@ -34,8 +34,8 @@ pub(super) fn restore(
         if own.tree(AGENT_CAS).any(|(_, known)| known.value == pem.as_bytes()) {
             continue;
         }
-        // The key is a time in seconds. If another CA has the same one, use the nearest earlier
-        // second that is free.
+        // A CA's record is stored under a time in seconds. If another CA has the same time, use the
+        // nearest earlier second that is free.
         let mut keys = (0..=since).rev().map(|at| Key::from(format!("{AGENT_CAS}{at:012}")));
         let free = keys.find(|key| own.get(key).is_none() && ops.iter().all(|op| op.key != *key));
         ops.push(Op { key: free.ok_or_else(unreadable)?, verb: Verb::Cas(pem.into(), 0, 0) });

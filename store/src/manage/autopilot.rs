@@ -13,8 +13,8 @@ use crate::{
 
 const MAX_TAG_BYTES: usize = 255;
 
-/// The record in the log. Only Consul Enterprise acts on the last three settings, but its free
-/// edition stores them too, and Terraform expects to read them back.
+/// The stored Autopilot configuration. Only Consul Enterprise acts on the last three settings, but
+/// the community edition stores them too, and Terraform expects to read them back.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Stored {

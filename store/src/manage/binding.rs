@@ -1,4 +1,4 @@
-//! Binding rules: what somebody may do who logs in.
+//! Binding rules, which decide the permissions of a token that a login creates.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -137,7 +137,8 @@ impl Binding {
         }
         let bind_type = BindType::parse(&self.kind).ok_or(BindingError::UnknownType)?;
         let name = method.fill(&self.name, identity)?;
-        // A slash in a claim would let its owner choose `builtin/global-read-only`.
+        // Refuse a slash that comes from a claim. Whoever controls the claim could otherwise bind
+        // the policy `builtin/global-read-only`.
         let has_claimed_slash = name.contains('/') && !self.name.contains('/');
         if has_claimed_slash || !bind_type.accepts(&name) {
             return Err(BindingError::InvalidName { kind: self.kind.clone(), name });
@@ -194,8 +195,8 @@ fn check(cx: &PlanContext<'_>, b: &Binding) -> Result<(), BindingError> {
     check_negations(&method, &b.selector)
 }
 
-/// Refuses a selector that excludes nobody because a name is misspelled. Consul accepts it, so
-/// imported rules are exempt.
+/// Refuses a selector with a negated comparison on an unknown claim: a misspelled name would match
+/// every login. Consul accepts such selectors, so imported rules are exempt.
 fn check_negations(method: &Method, selector: &str) -> Result<(), BindingError> {
     if selector.is_empty() {
         return Ok(());
@@ -254,7 +255,7 @@ fn check_for(method: &Method, b: &Binding) -> Result<(), BindingError> {
     if bind_type.accepts(&name) { Ok(()) } else { Err(BindingError::NameForm) }
 }
 
-/// Creates a rule, or changes the one in the path.
+/// Creates a binding rule, or updates the one whose ID is in the request's path.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let mut b: Binding = parse(&request.body).map_err(decoding("BindingRule"))?;
     let creates = request.item.is_empty();

@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// The kind of the entries with the CAs and their private keys.
+/// The record kind under which the mesh CAs are stored, with their private keys.
 pub(super) const CA: &str = "authority";
 /// The only supported CA provider: the built-in one, under Consul's name for it.
 const PROVIDER: &str = "consul";
@@ -107,7 +107,7 @@ impl Settings {
         Ok(Lifetimes { root, leaf })
     }
 
-    /// The operator's own certificate and key.
+    /// The CA certificate and key that the operator has set in `RootCert` and `PrivateKey`.
     fn given(&self) -> GivenCa {
         GivenCa { certificate: self.text("rootcert"), key: self.text("privatekey") }
     }
@@ -152,7 +152,7 @@ fn settings(cx: &PlanContext<'_>) -> Settings {
     cx.record("ca", "").unwrap_or_default()
 }
 
-/// Whether a CA is from the future: a clock was wrong, so nobody accepts it yet.
+/// Whether a CA is not valid yet, because the clock was ahead when it was created.
 const fn is_early(cx: &PlanContext<'_>, root: &Root) -> bool {
     root.created > cx.now + CA_BACKDATE
 }
@@ -177,7 +177,7 @@ fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option
     let current = roots(cx).pop();
     let lifetimes = wanted.lifetimes().unwrap_or(Lifetimes::DEFAULT);
     let given = wanted.given();
-    // A copied CA is rotated only at its source.
+    // Never rotate a CA that is copied from the primary datacenter or from Consul: they rotate it.
     let is_copy = current.is_some() && has_copies(cx);
     // Rotate a CA after half its lifetime, unless the operator has supplied it: it would only be
     // replaced by itself.
@@ -230,7 +230,7 @@ pub struct Certificate {
     pub pem: String,
 }
 
-/// Signs a certificate for whoever may change the service.
+/// Signs a leaf certificate for `service`. The caller needs write access to that service.
 pub(super) fn sign(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -333,8 +333,8 @@ pub(super) fn read(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             ("RootCertTTL".to_owned(), "87600h".into()),
         ]);
     }
-    // Terraform plans a change unless it reads the key back. Only a token that could take the key
-    // from a snapshot gets it.
+    // Return the private key if possible, because Terraform otherwise plans a change on every run.
+    // This needs `acl:write`, with which the caller could also take the key from a snapshot.
     let shows_key = request.item == WITH_PRIVATE_KEY
         && cx.who.is_controlled()
         && cx.who.may_whole(Whole::Acl, Access::Write);
@@ -358,7 +358,7 @@ pub(super) fn read(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 struct Sent {
     provider: String,
     settings: Settings,
-    /// The index of the configuration that the client has changed, or 0.
+    /// The `ModifyIndex` that the client read before its update, for check-and-set. 0: no check.
     modify_index: u64,
 }
 
@@ -402,7 +402,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     }
     let mut ops = vec![cx.put("ca", "", &wanted)];
     let order = order(cx, request, &wanted, None);
-    // As in Consul, the index guards against a lost update, but does not hold up a rotation.
+    // As in Consul, an outdated `ModifyIndex` fails the update, unless the update rotates the CA.
     let is_outdated = modify_index > 0
         && cx.entry("ca", "").is_some_and(|entry| entry.modify_index != modify_index);
     if is_outdated && !order.replaces && wanted != settings(cx) {

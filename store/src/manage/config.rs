@@ -42,7 +42,7 @@ pub(crate) fn settings(kind: &str) -> Result<Settings, BodyError> {
     }
 }
 
-/// Why entries of a known kind cannot be written here.
+/// Why quorate does not support this kind of Consul's config entries.
 fn why_unsupported(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "service-router" | "service-splitter" | "service-resolver" | "http-route" | "tcp-route" => {
@@ -72,8 +72,8 @@ fn guide_for(kind: &str) -> Option<&'static str> {
     }
 }
 
-/// Refuses a kind that Consul does not know either. Tools read and clean up all of Consul's kinds,
-/// and learn that the unsupported ones have no entries.
+/// Refuses a kind of config entry that not even Consul has. Kinds that only quorate lacks pass,
+/// because tools list and clean up all of Consul's kinds, and should just find no entries.
 fn check_kind(kind: &str) -> Result<(), Managed> {
     if why_unsupported(kind).is_none() {
         settings(kind).map_err(Managed::failed)?;
@@ -81,7 +81,7 @@ fn check_kind(kind: &str) -> Result<(), Managed> {
     Ok(())
 }
 
-/// An entry that a client sends.
+/// A config entry from the body of a request.
 struct Sent {
     kind: String,
     name: String,
@@ -125,7 +125,7 @@ fn permit(cx: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Resul
     }
 }
 
-/// An entry as clients see it.
+/// A stored config entry in the JSON of the HTTP API.
 fn json(kind: &str, name: &str, entry: &Entry) -> Value {
     let mut found = json!({
         "Kind": kind, "Name": name, "Expose": {}, "MeshGateway": {}, "TransparentProxy": {},
@@ -140,7 +140,7 @@ fn json(kind: &str, name: &str, entry: &Entry) -> Value {
     indexed(found, entry)
 }
 
-/// The intentions with one destination, as one entry.
+/// Builds the `service-intentions` config entry from all intentions with the destination `name`.
 fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
     let mut rules: Vec<&Intention> = cx.acls.intentions().to(name).collect();
     rules.sort_by_cached_key(|r| (r.source == ALL, intention::place(cx, r), &r.source));
@@ -210,7 +210,8 @@ pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
     answer(&seen.filter_map(|name| find(cx, kind, name)).collect())
 }
 
-/// Whether the request has `cas` with another index than the entry's, which is 0 if there is none.
+/// Whether the request's `?cas=` differs from the config entry's index. A missing entry has index
+/// 0.
 fn is_outdated(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -258,7 +259,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Handled<bool> {
     })
 }
 
-/// Checks an entry of a configuration file, in JSON.
+/// Validates a config entry from an agent's configuration file. `body` is the entry in JSON.
 ///
 /// # Errors
 /// Fails with a message for the user if the entry is invalid or has an unsupported setting.

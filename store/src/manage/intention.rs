@@ -22,7 +22,8 @@ use crate::{
     text::reader::{self, BodyError},
 };
 
-/// Bytes of a name, a description or a value of `Meta`. This and the next two are Consul's limits.
+/// Maximum length of a name, a description or a `Meta` value, in bytes. This and the next two
+/// limits are Consul's.
 const MAX_TEXT_BYTES: usize = 512;
 const MAX_META_KEY_BYTES: usize = 128;
 const MAX_META_KEYS: usize = 64;
@@ -50,7 +51,8 @@ struct Stored {
     place: Option<u64>,
 }
 
-/// Where a rule stands in its config entry. Those that were created one by one come last.
+/// An intention's position among the sources of its config entry. Intentions that were created
+/// through the single-intention API come last.
 pub(super) fn place(cx: &PlanContext<'_>, rule: &Intention) -> u64 {
     if rule.position > 0 { rule.position } else { stored(cx, rule).place.unwrap_or(u64::MAX) }
 }
@@ -170,7 +172,7 @@ fn problems(sent: &Sent) -> Vec<String> {
     found
 }
 
-/// The rule that a client sends, if it is complete and the client may write it.
+/// Parses and validates the intention in a request body, and checks that the caller may write it.
 fn read(cx: &PlanContext<'_>, body: &[u8]) -> Result<Intention, Managed> {
     let wrong = |e| Managed::wrong(format!("Failed to decode request body: {e}"));
     let sent = parse(body).map_err(wrong)?;
@@ -191,7 +193,8 @@ pub(super) fn pair(rule: &Intention) -> String {
     json!([rule.source, rule.destination]).to_string()
 }
 
-/// Writes a single rule in the place of `old`, and keeps the `Meta` of its config entry.
+/// The operations that replace the intention `old` by `rule`, keeping the `Meta` of its config
+/// entry.
 fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
     // An intention from a config entry keeps its position there, unless the update gives it a
     // different `Meta`. It then counts as a single intention.
@@ -220,7 +223,8 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
     ops
 }
 
-/// Writes a rule in the place of `old`.
+/// The operations that store the intention `new` in place of `old`, and reserve its source and
+/// destination.
 fn store(cx: &PlanContext<'_>, old: Option<&Intention>, mut new: Stored) -> Vec<Op> {
     new.rule.created = old.map_or(cx.now, |old| old.created);
     // Make sure that `updated` changes, because writing an identical value would not raise the
@@ -259,7 +263,7 @@ pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     save(cx, Some(old), rule)
 }
 
-/// Deletes a rule, unless another write comes first.
+/// The operations that delete an intention. They fail if another write changes it first.
 fn delete_ops(cx: &PlanContext<'_>, rule: &Intention) -> Vec<Op> {
     let place = key("intention", &rule.id);
     let check = cx.entry("intention", &rule.id).map(|entry| Verb::CheckIndex(entry.modify_index));
@@ -269,7 +273,7 @@ fn delete_ops(cx: &PlanContext<'_>, rule: &Intention) -> Vec<Op> {
     ops
 }
 
-/// Deletes one source of an entry.
+/// Deletes an intention, and updates the config entry in which it was a source.
 fn remove_source(cx: &PlanContext<'_>, rule: &Intention) -> Planned {
     done(delete_ops(cx, rule).into_iter().chain(leave_entry(cx, rule)).collect())
 }

@@ -11,7 +11,8 @@ use crate::access::{Access, Whole};
 
 /// The key of the lease. It is outside `acl/`, so neither saved snapshots nor agents get the lease.
 const KEY: &str = "key-rotation";
-/// A lease ends this long after its last renewal, or if the leader's clock is that far before it.
+/// A lease expires this long after its last renewal. It also counts as expired if the renewal lies
+/// this far in the future, as after a backward clock step.
 const TTL_MS: u64 = 15_000;
 
 /// The lease as it is stored, in JSON.
@@ -19,7 +20,7 @@ const TTL_MS: u64 = 15_000;
 #[serde(default)]
 struct Lease {
     holder: u64,
-    /// In milliseconds since 1970.
+    /// When the lease was last taken or renewed, in milliseconds since 1970.
     renewed: u64,
 }
 
@@ -34,7 +35,7 @@ pub(super) fn hold(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
     commit(vec![put(KEY.into(), &Lease { holder, renewed: cx.now }, entry)])
 }
 
-/// Ends the lease of a holder.
+/// Releases the lease, if `holder` has it.
 pub(super) fn release(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
     cx.who.check_whole(Whole::Keyring, Access::Write)?;
     let own = cx.state.own().get(KEY).filter(|entry| content::<Lease>(entry).holder == holder);

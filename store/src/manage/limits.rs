@@ -35,7 +35,7 @@ const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
     ("config", "config entries", 64, &[]),
 ];
 
-/// The plan for a request, unless it exceeds a limit.
+/// Returns `plan` unchanged, or an error if its writes exceed a field limit or a quota.
 pub(super) fn check(cx: &PlanContext<'_>, request: &Manage, plan: Plan) -> Planned {
     match &plan {
         // Two kinds of writes are exempt: replication, which the primary datacenter has checked,

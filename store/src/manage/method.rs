@@ -107,7 +107,7 @@ pub(crate) fn imported(body: &[u8]) -> Result<Method, reader::BodyError> {
     Ok(method)
 }
 
-/// Creates a method, or changes the one with its name.
+/// Creates an auth method, or updates the existing one of the same name.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (mut m, lifetime) = parse(&request.body).map_err(decoding("AuthMethod"))?;
     if !request.item.is_empty() {

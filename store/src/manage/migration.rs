@@ -190,8 +190,8 @@ pub(super) fn delay(cx: &PlanContext<'_>) -> Handled<bool> {
         return commit(Vec::new());
     }
     migration.progress.phase = Phase::Draining;
-    // Change the record in any case, so that it gets a new index and the fence of the pending
-    // import fails.
+    // Change the migration record in any case. An import is applied only if the record still has
+    // the index in the import's `Fence`, so this makes the pending import fail.
     migration.begun += 1;
     commit(vec![put(RECORD.into(), &migration, Some(entry))])
 }

@@ -1,4 +1,5 @@
-//! The names of what operators write: policies, roles, prepared queries and login methods.
+//! Validates the names of policies, roles, prepared queries and auth methods, and keeps them
+//! unique.
 
 use serde_json::Value;
 
@@ -29,8 +30,8 @@ pub(super) fn rename(kind: &str, old: Option<&str>, name: Option<&str>) -> Vec<O
     old.into_iter().chain(new).collect()
 }
 
-/// Lets a plan take names whose owners a restore has removed. Their entries are still there, so the
-/// write would be refused and planned again without end.
+/// Lets a plan overwrite stale name reservations. A snapshot restore can remove a record and leave
+/// its reservation, and a write that wants the name would then fail and be planned again forever.
 pub(super) fn reclaim(cx: &PlanContext<'_>, mut plan: Plan) -> Plan {
     let Plan::Write(ops, _) = &mut plan else { return plan };
     for op in ops.iter_mut().filter(|op| op.key.starts_with(PREFIX)) {
@@ -130,7 +131,7 @@ pub(super) fn identify<'a>(
     Ok((id, known))
 }
 
-/// Deletes a policy or role, and its name.
+/// Deletes a policy or role, and releases the reservation of its name.
 pub(super) fn remove(cx: &PlanContext<'_>, kind: &str, id: &str) -> Planned {
     let Some(entry) = cx.entry(kind, id) else { return answer(&true.into()) };
     let mut ops = rename(kind, content::<Value>(entry)["name"].as_str(), None);

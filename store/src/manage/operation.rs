@@ -29,7 +29,7 @@ pub enum Refusal {
     Denied(String),
     /// A name or a key is taken.
     Conflict(String),
-    /// The host was removed.
+    /// The enrolled host that the operation is about was removed from the cluster.
     Removed(String),
     /// The host that wants to enroll would not work in this cluster.
     Unfit(String),
@@ -81,7 +81,7 @@ impl Managed {
 pub(super) enum Step<T> {
     /// The leader writes these operations, if there are any, and then answers with the value.
     Done(Vec<Op>, T),
-    /// The result comes from the driver, or from the handler of an HTTP route.
+    /// Any other plan, such as asking the driver to sign, or one from the handler of an HTTP route.
     Plan(Plan),
 }
 
@@ -102,7 +102,8 @@ impl<T: Serialize> Step<T> {
     }
 }
 
-/// The place and the encoding of an argument in a [`Manage`]. Both functions get its name.
+/// How an operation's argument is written to a [`Manage`] request and read back. The `&str` of both
+/// functions is the argument's name.
 pub(super) struct Place<T> {
     pub(super) write: fn(&mut Manage, &str, T),
     pub(super) read: fn(&Manage, &str) -> Result<T, Managed>,

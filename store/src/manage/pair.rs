@@ -1,4 +1,4 @@
-//! Keeps the pairs of services that agents have seen.
+//! Stores which services have connected to which, as agents report it.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,8 @@ use crate::{
     state::{Key, Op, own::key},
 };
 
-/// Number of expired pairs that are removed at once.
+/// Maximum number of expired service pairs that one report deletes, unless it writes more than
+/// that.
 const MAX_REMOVED_PAIRS: usize = 500;
 
 /// Stores the connections between services that an agent reports, and deletes expired pairs. The

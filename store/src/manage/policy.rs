@@ -31,7 +31,8 @@ pub(super) fn json(entry: &Entry, with_rules: bool) -> Value {
     hashed(json, entry)
 }
 
-/// The entry of `builtin/global-read-only`, unless an import has put that policy into the log.
+/// A synthetic entry for `builtin/global-read-only`, which is normally not stored. `None` if an
+/// import has stored that policy.
 fn unstored(cx: &PlanContext<'_>) -> Option<Entry> {
     if cx.entry("policy", READ_ONLY).is_some() {
         return None;
@@ -74,7 +75,8 @@ pub(super) fn by_name(cx: &PlanContext<'_>, name: &str) -> Option<String> {
 }
 
 pub(super) fn read_by_name(cx: &PlanContext<'_>, name: &str) -> Planned {
-    // The Go client escapes a name twice. The slash is the only character that this changes.
+    // Consul's Go client URL-escapes the name twice, so a slash still arrives as `%2F`. No other
+    // character of a valid name is affected.
     let name = name.to_ascii_lowercase().replace("%2f", "/");
     read(cx, &by_name(cx, &name).ok_or_else(unknown)?)
 }

@@ -80,8 +80,9 @@ pub struct ReadScope {
 }
 
 impl ReadScope {
-    /// Merges the answers of both datacenters. The primary's version of a record is the newer one,
-    /// and its local tokens do not exist here.
+    /// Merges the answers of this datacenter (`here`) and the primary (`there`). The primary's
+    /// version of a record wins, unless its ID is in `kept`. The primary's local tokens are
+    /// dropped, because they are not valid here.
     pub fn merge(&self, here: Managed, there: Managed) -> Managed {
         if there.status != 200 {
             return here;
@@ -135,7 +136,7 @@ fn place(name: &str) -> Key {
     format!("{ACL_PREFIX}{name}").into()
 }
 
-/// The entries of some kinds, in groups such as `token/3f`.
+/// The records of these `kinds` that `is_wanted` accepts, sorted into groups such as `token/3f`.
 fn groups(cx: &PlanContext<'_>, kinds: &[&str], is_wanted: impl Fn(&str) -> bool) -> Groups {
     let mut all = Groups::new();
     for (key, entry) in cx.state.own().tree(ACL_PREFIX) {
@@ -226,7 +227,7 @@ fn token_records(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
     names
 }
 
-/// The names of these roles and policies, and of the policies of the roles.
+/// The record names, such as `role/ID`, of these roles and policies, and of the roles' policies.
 fn linked(
     cx: &PlanContext<'_>,
     roles: impl IntoIterator<Item = String>,

@@ -131,7 +131,7 @@ fn missing() -> Managed {
     Managed { status: 404, body: NotPrepared::Unknown.to_string() }
 }
 
-/// The entry of a query with an ID.
+/// The stored entry and the parsed content of the prepared query with this ID.
 fn find<'a>(cx: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
     if !is_uuid(id) {
         return Err(Managed::wrong(format!(

@@ -78,7 +78,8 @@ shows!(Manage { method, path });
 /// code, so agents recognize this text.
 pub const UNKNOWN_TOKEN: &str = "ACL not found";
 
-/// The answer: a status and JSON, or a text if it is an error.
+/// The leader's HTTP response to a management request. The body is JSON, or plain text for an
+/// error.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Managed {
     /// The status code of HTTP.
@@ -95,10 +96,10 @@ shows!(Managed { status });
 pub(crate) struct PlanContext<'a> {
     pub(crate) state: &'a State,
     pub(crate) acls: &'a AclState,
-    /// Who asks, and with which secret.
+    /// The caller's resolved ACL permissions.
     pub(crate) who: &'a Who,
     pub(crate) secret: &'a str,
-    /// In milliseconds since 1970.
+    /// The leader's wall clock, in milliseconds since 1970.
     pub(crate) now: u64,
     /// The reset index with which an operator allows another ACL bootstrap.
     pub(crate) reset: Option<u64>,
@@ -116,7 +117,7 @@ pub(crate) struct PlanContext<'a> {
 pub(crate) enum Plan {
     /// Send this answer, and write nothing.
     Answer(Managed),
-    /// The driver has to find something out first.
+    /// Have the driver verify a login or sign a certificate, and then plan the request again.
     Ask(Box<Question>),
     /// Forward the request to the named datacenter, the primary one.
     Pass(String),
@@ -200,7 +201,7 @@ impl Managed {
         Self::denied(UNKNOWN_TOKEN)
     }
 
-    /// The client lacks a right.
+    /// Status 403, for a caller that lacks an ACL permission.
     pub(super) fn denied(what: impl Into<String>) -> Self {
         Self { status: 403, body: what.into() }
     }
@@ -279,7 +280,8 @@ impl<'a> PlanContext<'a> {
     }
 }
 
-/// Writes an entry, as [`put`] does, and answers with it.
+/// The plan that stores `value` with the check-and-set of [`put`], and answers with the stored
+/// record.
 pub(super) fn save<T: Serialize>(
     key: Key,
     value: &T,
@@ -312,7 +314,7 @@ pub(super) fn add_unless_empty(json: &mut Value, field: &str, value: impl Serial
     }
 }
 
-/// Adds the indexes of an entry to its JSON.
+/// Adds the entry's `CreateIndex` and `ModifyIndex` to `json`.
 pub(super) fn indexed(mut json: Value, entry: &Entry) -> Value {
     json["CreateIndex"] = entry.create_index.into();
     json["ModifyIndex"] = entry.modify_index.into();

@@ -31,7 +31,7 @@ pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     answer(&cx.entries("role").filter(has).map(|entry| json(cx, entry)).collect())
 }
 
-/// In Consul, the answer for a role that does not exist has no body.
+/// Answers with the role `id`. As in Consul, the response for a missing role has no body.
 pub(super) fn read(cx: &PlanContext<'_>, id: &str) -> Planned {
     answer(&json(cx, cx.entry("role", id).ok_or_else(Managed::missing)?))
 }
@@ -59,7 +59,7 @@ fn parse(body: &[u8]) -> Result<(Role, Given), reader::BodyError> {
     Ok((r, given))
 }
 
-/// Creates a role, or changes the one in the path.
+/// Creates a role, or updates the one whose ID is in the request's path.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (mut r, given) = parse(&request.body).map_err(decoding("Role"))?;
     if !r.id.is_empty() && r.id != request.item {

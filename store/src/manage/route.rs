@@ -13,8 +13,8 @@ use crate::{
 /// The permission that a route requires. The leader checks it before the handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// Nothing: any token will do, even one that does not exist, such as an old one in the
-    /// environment.
+    /// No permission. Even an unknown token is accepted, such as an outdated one that the client
+    /// still has in an environment variable.
     Public,
     /// A valid token, or none at all. The handler checks any further permissions.
     Token,
@@ -53,7 +53,8 @@ pub enum Forwarding {
     Start,
     /// The request is refused, because neither cluster has all the data that it needs.
     Refused,
-    /// To Consul. It is a read, which quorate can repeat after the handover.
+    /// A read that goes to Consul. It is safe to retry in quorate once quorate has taken over the
+    /// data.
     Repeatable,
     /// A session renewal. It goes to Consul like `Repeatable`, but never waits for other requests.
     Renewal,
@@ -61,7 +62,7 @@ pub enum Forwarding {
     Once,
     /// A write that goes to Consul like `Once`, and changes records that quorate copies from there.
     Copied,
-    /// To Consul's catalog, and then to quorate's.
+    /// The request goes to Consul's catalog first, and then to quorate's.
     Catalog,
     /// To both the Consul agent and the quorate agent on this host, unless Consul refuses the
     /// request.
@@ -77,7 +78,7 @@ pub enum Subject {
     Rules,
     /// Prepared queries.
     Queries,
-    /// Other records that agents answer from, such as CAs.
+    /// Other records of which agents keep a replica, such as CAs.
     Replicated,
     /// The Raft servers.
     Servers,
@@ -119,14 +120,14 @@ pub struct Route {
 }
 
 impl Route {
-    /// The path of a [`Manage`].
+    /// The pattern with `{}` for its variable part, which is how a [`Manage`] names its route.
     pub fn path(&self) -> String {
         let Some((head, rest)) = self.pattern.split_once('{') else { return self.pattern.into() };
         let (_, tail) = rest.split_once('}').unwrap_or_default();
         format!("{head}{{}}{tail}")
     }
 
-    /// A request without arguments.
+    /// Builds a request for this route, without arguments or a body.
     #[doc(hidden)]
     pub fn request(&self, random: [u8; 32]) -> Manage {
         Manage { method: self.method.into(), path: self.path(), random, ..Manage::default() }

@@ -116,7 +116,7 @@ routes! {
     ReadReplication {} -> Value =
     GET "/v1/acl/replication" Public, ShowsTokens, Repeatable, Acls, Here =>
         |cx, _| primary::status(cx).map(Step::Plan), "whether tokens come from another datacenter";
-    /// Creates the first token.
+    /// Bootstraps the ACL system, which creates the first management token.
     BootstrapAcls {} -> Value =
     PUT "/v1/acl/bootstrap" Public, Changes, Copied, Acls, Primary =>
         |cx, r| token::first(cx, r).map(Step::Plan),
@@ -135,7 +135,7 @@ routes! {
     } -> Certificate =
     POST "/v1/connect/ca/sign/{*service}" Token, Changes, Stays, Replicated, Here =>
         |cx, r| ca::sign(cx, r, service, key), "";
-    /// Makes sure that services have a CA.
+    /// Creates the CA of the service mesh if there is none.
     EnsureCa {} -> Value =
     POST "/v1/connect/ca/sign" Token, Changes, Stays, Replicated, Here =>
         |cx, r| ca::signed(cx, r, None).map(|step| Step::Plan(step.into_plan())), "";
@@ -152,7 +152,7 @@ routes! {
     FollowMesh { news: Option<Box<News>> as unsent } -> Followed =
     POST "/v1/connect/follow" Token, Changes, Stays, Replicated, Here =>
         |cx, _| primary::follow_connections(cx, news.as_deref()), "";
-    /// Signs the key of an ACME client.
+    /// Signs a certificate for an ACME client.
     SignAcmeLeaf { leaf: AcmeLeaf as json, account: Option<String> as parameter } -> Certificate =
     POST "/v1/acme/sign" Token, Changes, Stays, Replicated, Here =>
         |cx, r| ca::sign_names(cx, r, leaf, account), "";
@@ -170,7 +170,8 @@ routes! {
     RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool =
     PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, r| agent_ca::restore(cx, r, cas), "";
-    /// Writes external nodes, unless the agent has decided by outdated copies.
+    /// Writes external nodes, unless the agent has based the change on outdated copies of their
+    /// records.
     WriteExternal { change: Change as binary } -> Binary<Verdict> =
     PUT "/v1/quorate/external" Token, Changes, Stays, Cluster, Here =>
         |cx, _| external::write(cx, &change), "";
@@ -195,7 +196,8 @@ routes! {
     CompareLinkedAcls { tokens: Used as json } -> Groups =
     POST "/v1/acl/linked" Token, Changes, Copied, Acls, Here =>
         |cx, _| primary::compare_linked(cx, &tokens), "";
-    /// Says what the primary datacenter has to add to a read of the caller.
+    /// In a secondary datacenter: says whether a read of ACLs also needs the primary's answer, and
+    /// how to merge the two.
     ScopeAclRead { item: String as item } -> ReadScope =
     GET "/v1/acl/scope" Token, Shows, Stays, Acls, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), primary::read_scope(cx, &item))), "";
@@ -224,7 +226,7 @@ routes! {
     FindHost { tag: u64 as json } -> Option<(String, Option<String>)> =
     POST "/v1/quorate/host" Token, Shows, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), host::find(cx, tag))), "";
-    /// Brings the record of a server up to date.
+    /// Updates the enrollment record of a server from that server's own report.
     ConfirmServer { report: ServerReport as json } -> bool =
     PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
         |cx, r| host::confirm_server(cx, r, report), "";
@@ -249,7 +251,7 @@ routes! {
     ReplaceMigrationToken { secret: Vec<u8> as body } -> bool =
     PUT "/v1/quorate/migration/token" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::replace_token(cx, &secret), "";
-    /// Records that a host has moved from Consul.
+    /// Records that a host has switched from Consul to quorate during a live migration.
     MoveHost { node: String as item } -> bool =
     PUT "/v1/quorate/migration/host/{node}" Token, Changes, Stays, Cluster, Here =>
         |cx, _| migration::host(cx, &node, true), "";
@@ -265,7 +267,8 @@ routes! {
     ReadLosses { node: String as item } -> Vec<String> =
     GET "/v1/quorate/migration/losses/{node}" Public, Shows, Stays, Cluster, Here =>
         |cx, _| migration::losses(cx), "";
-    /// Records that the clients of a host reach Consul again.
+    /// Records that a migrated host no longer redirects its clients to quorate, so that they reach
+    /// Consul directly again.
     ReportLostRedirect { node: String as item } -> bool =
     PUT "/v1/quorate/migration/lost/{node}" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::lose_host(cx, &node), "";
@@ -273,7 +276,8 @@ routes! {
     DelayHandover { node: String as item } -> bool =
     PUT "/v1/quorate/migration/delay" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::delay(cx), "";
-    /// Asks for a new copy of Consul's records. Returns its number.
+    /// Asks the leader to copy Consul's records again during a live migration. Returns the sequence
+    /// number of that copy.
     RequestCopy { node: String as item } -> u64 =
     PUT "/v1/quorate/migration/copy" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::want_copy(cx, false), "";
@@ -281,7 +285,7 @@ routes! {
     RecheckLosses { node: String as item } -> u64 =
     PUT "/v1/quorate/migration/recheck" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::want_copy(cx, true), "";
-    /// Records which services have connected.
+    /// Records which services an agent has seen connect to each other.
     ReportPairs { pairs: Vec<Sighting> as json } -> bool =
     PUT "/v1/quorate/pairs" Token, Changes, Stays, Replicated, Here =>
         |cx, _| pair::add(cx, &pairs), "";
@@ -522,7 +526,8 @@ fn transfer(cx: &PlanContext<'_>, id: Option<String>) -> Planned {
     }
 }
 
-/// The answer after [`Plan::HandOver`]. `is_begun`: whether a server takes over.
+/// The response to a leadership transfer ([`Plan::HandOver`]). `is_begun` says whether a successor
+/// was found.
 pub(crate) fn handed_over(is_begun: bool) -> Managed {
     match is_begun {
         true => Managed::json(&json!({ "Success": true })),
@@ -538,7 +543,7 @@ fn unknown(request: &Manage) -> Managed {
     Managed { status: 501, body: format!("the leader does not know {method} {path}; upgrade it") }
 }
 
-/// The answer after a write.
+/// Builds the response to a management request once its write is applied, as `then` says.
 pub(crate) fn finish(cx: &PlanContext<'_>, then: &Then) -> Managed {
     let key = match then {
         Then::Answer(managed) => return managed.clone(),

@@ -159,7 +159,8 @@ fn name(token: &Token) -> String {
     }
 }
 
-/// A policy for each token that did something for which it still has no rule.
+/// Answers with a suggested policy for each token that has made accesses which no rule of its own
+/// allows yet.
 pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     let mut names = BTreeSet::new();
     let all = cx.state.own().tree(SEEN_PREFIX).filter_map(|(key, entry)| {

@@ -1,4 +1,4 @@
-//! Tokens, policies and roles, as clients ask for them.
+//! Tests of the HTTP requests for tokens, policies and roles.
 
 mod acme;
 mod authority;
@@ -131,7 +131,7 @@ impl Cluster {
         (managed.status, managed.body)
     }
 
-    /// The result of an operation for somebody who may do everything.
+    /// Runs an operation as a caller with all permissions.
     fn run<O: ops::Operation>(&mut self, operation: O) -> Result<O::Output, ops::Refusal> {
         self.run_as("", operation)
     }

@@ -38,7 +38,7 @@ const RESERVED: &str = "00000000-0000-0000-0000-0000000000";
 /// of more than about 292 years.
 const LIFETIMES: [Duration; 2] = [Duration::from_secs(60), Duration::from_nanos(u64::MAX / 2)];
 
-/// The limit that a lifetime exceeds, such as `less than 1m0s`.
+/// If a token's lifetime is out of range, describes that for an error, as in `less than 1m0s`.
 pub(super) fn passed_limit(lifetime: Duration) -> Option<String> {
     let [shortest, longest] = LIFETIMES;
     match lifetime {
@@ -92,7 +92,8 @@ fn expand(cx: &PlanContext<'_>, token: Token, json: &mut Value) {
     json["ExpandedPolicies"] = policies.into();
     json["ExpandedRoles"] = roles.iter().map(|entry| role::json(cx, entry)).collect();
     json["AgentACLDefaultPolicy"] = if cx.acls.switch().denies { "deny" } else { "allow" }.into();
-    // Consul's word for what agents do without servers: they go on with their replicas.
+    // Report Consul's `extend-cache`, because agents that reach no server keep using their ACL
+    // replicas.
     json["AgentACLDownPolicy"] = "extend-cache".into();
 }
 
@@ -141,7 +142,8 @@ pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 pub(super) fn read(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
     let (entry, token) = find(cx, accessor).ok_or_else(Managed::not_found)?;
     let mut json = show(cx, entry, &Then::Show(key("token", accessor)));
-    // Everybody may read the own token, but not the rules of its policies.
+    // `?expanded` needs `acl:read`: any caller may read its own token, but not the rules of its
+    // policies.
     let is_expanded = request.query.iter().any(|(name, _)| name == "expanded");
     if is_expanded && cx.who.may_whole(Whole::Acl, Access::Read) {
         expand(cx, token, &mut json);
@@ -149,7 +151,7 @@ pub(super) fn read(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Pl
     answer(&json)
 }
 
-/// The token of the request itself.
+/// Answers with the caller's own token (`GET /v1/acl/token/self`).
 pub(super) fn own(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if cx.secret.is_empty() {
         return Err(Managed::not_found());
@@ -157,7 +159,7 @@ pub(super) fn own(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     read(cx, request, cx.who.accessor())
 }
 
-/// The secret that somebody has chosen for the first token.
+/// The secret for the bootstrap token, if the request body specifies one.
 fn first_secret(body: &[u8]) -> Result<Option<String>, reader::BodyError> {
     let mut secret = None;
     reader::each(reader::object_or_empty(body)?, |name, field| {

@@ -9,7 +9,8 @@ use crate::{
     text::reader,
 };
 
-/// Number of entries that a new server may be behind when it begins to vote.
+/// Maximum number of log entries by which a server may lag and still count as caught up, as it must
+/// to become a voter.
 pub(super) const MAX_TRAILING_ENTRIES: u64 = 64;
 
 /// The Autopilot configuration: when servers are promoted, removed, and count as healthy.
@@ -18,13 +19,13 @@ pub(super) const MAX_TRAILING_ENTRIES: u64 = 64;
 pub struct Autopilot {
     /// Whether a server that has failed is removed when another one has taken its place.
     pub cleanup_dead_servers: bool,
-    /// A server that answers later than this is not healthy.
+    /// A server is not healthy if it takes longer than this to answer a request for its log status.
     pub last_contact_threshold: Duration,
     /// A server that is more than this many log entries behind the leader is not healthy.
     pub max_trailing_logs: u64,
     /// Failed voters are cleaned up only while there are more voters than this.
     pub min_quorum: u64,
-    /// A new server votes after it has kept up for this time.
+    /// How long a new server must keep up with the log before it is promoted to a voter.
     pub server_stabilization_time: Duration,
 }
 

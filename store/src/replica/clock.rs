@@ -20,7 +20,8 @@ const EARLIEST_WALL_MS: u64 = 1_735_689_600_000;
 /// Ticks without a leader after which a follower counts as disconnected. The entries that it gets
 /// next may be old, so their timestamps do not show the current time.
 const DISCONNECTED_TICKS: u64 = 40;
-/// Ticks with a leader after which a follower knows which entries it has missed.
+/// Ticks with a leader after which a reconnected follower is assumed to know the current commit
+/// index, and thus which entries it has missed.
 const RECONNECTED_TICKS: u64 = 20;
 /// Maximum size of the log entry that rewrites all deadlines after a clock step (a rebase). A
 /// larger rebase is skipped, and the deadlines stay relative to the clock before the step.
@@ -44,9 +45,11 @@ pub(super) struct ExpiryClock {
     /// What to add to the monotonic time to get [`ExpiryClock::now`]. While this is `None`, the
     /// wall clock is used directly.
     offset: Option<u64>,
-    /// The index of the latest rebase of this leader, and the offset before it.
+    /// The log index at which this leader last rewrote all deadlines after a clock step (a rebase),
+    /// and `offset` before that.
     rebase: Option<(u64, Option<u64>)>,
-    /// Whether this leader has left out a rebase that was too large.
+    /// Whether this leader has not rewritten the deadlines after a clock step, because the log
+    /// entry would be too large.
     is_rebase_skipped: bool,
     /// The latest timestamp from another leader, until `advance` has adjusted the offset to it.
     timestamp: Option<LeaderTimestamp>,
@@ -136,7 +139,7 @@ impl ExpiryClock {
         self.monotonic.wrapping_add(offset)
     }
 
-    /// Takes the time that has come with a snapshot.
+    /// Sets this clock to the leader's time, which was sent along with a snapshot.
     pub(super) fn install(&mut self, now: u64) {
         self.timestamp = None;
         if self.now().abs_diff(now) >= MIN_STEP_MS {
@@ -165,7 +168,8 @@ impl Replica {
         self.clock.is_rebase_skipped
     }
 
-    /// Brings the deadlines back to the wall clock, and notes which entries are recent.
+    /// Tracks which log entries have recent timestamps, and realigns the expiry clock with the wall
+    /// clock after a step. If keys have deadlines, the leader rewrites them for that.
     pub(super) fn tick_clock(&mut self) {
         let has_leader = self.leader().is_some();
         let last = self.last().index;

@@ -1,6 +1,7 @@
 //! Messages and entries of the library `raft` in types of our own.
 //!
-//! The library uses protobuf, in a version that should not parse what comes from a network or disk.
+//! The library's own encoding is not used, because its version of `protobuf` is not safe for
+//! parsing input from the network or the disk.
 
 use bytes::Bytes;
 use raft::eraftpb::{self, EntryType, Message, MessageType};
@@ -36,9 +37,9 @@ pub struct Position {
 pub struct HardState {
     /// The latest term.
     pub term: u64,
-    /// The server that it voted for in this term, or 0.
+    /// The Raft ID of the candidate for which this server voted in `term`, or 0.
     pub vote: u64,
-    /// The last entry that it knows to be committed.
+    /// The highest log index that this server knows to be committed.
     pub commit: u64,
 }
 

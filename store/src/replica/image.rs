@@ -13,11 +13,11 @@ use super::{
 };
 use crate::state::{Servers, State};
 
-/// Bytes of entries in one message.
+/// Maximum size of the log entries in one append message, in bytes.
 const MESSAGE_BYTES: u64 = 256 << 10;
 /// Maximum size of the uncommitted entries, in bytes. Beyond it, the leader refuses writes.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
-/// Number of messages with entries that a follower has not answered yet.
+/// Maximum number of unacknowledged append messages from the leader to one follower.
 const MAX_INFLIGHT_MESSAGES: usize = 64;
 
 /// Everything that a server keeps on disk.
@@ -27,9 +27,9 @@ pub struct Image {
     pub identity: Identity,
     /// The latest known start of each server, by Raft ID.
     pub seen: BTreeMap<u64, Start>,
-    /// Terms and votes.
+    /// Raft's hard state: the current term, the vote and the commit index.
     pub hard: HardState,
-    /// The entry before the first one in the log.
+    /// The term and index of the last compacted entry, after which `entries` begins.
     pub base: Position,
     /// The latest snapshot. The log may begin earlier.
     pub snapshot: Option<(Position, State)>,
@@ -37,12 +37,12 @@ pub struct Image {
     pub entries: BTreeMap<u64, LogEntry>,
 }
 
-/// A change of the image. It is written as a whole or not at all.
+/// An atomic change of what a server keeps on disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Write {
-    /// Names the write in [`super::Replica::written`].
+    /// The number to pass to [`super::Replica::written`] once this write is on disk.
     pub token: u64,
-    /// Whether everything else is removed first.
+    /// Whether all stored data is deleted before this write is applied.
     pub wipes: bool,
     /// Whether all log entries are removed first. A snapshot from the leader needs that, because it
     /// invalidates even the entries after its index.
@@ -51,7 +51,7 @@ pub struct Write {
     pub identity: Option<Identity>,
     /// A new value for [`Image::seen`], the latest known start of each server.
     pub seen: Option<BTreeMap<u64, Start>>,
-    /// New terms and votes.
+    /// A new hard state: term, vote and commit index.
     pub hard: Option<HardState>,
     /// A new snapshot. Serde skips it, because [`State::to_parts`] encodes it separately.
     #[serde(skip)]
@@ -73,7 +73,7 @@ impl Write {
 /// loses no data, and only has more entries to replay at its next start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
-    /// The last entry that the state contains.
+    /// The last log entry that was applied to `state`.
     pub at: Position,
     /// The state.
     pub state: State,
@@ -82,7 +82,8 @@ pub struct Snapshot {
 }
 
 impl Image {
-    /// The disk of a server that has to join the others.
+    /// The disk content of a server without a log or a Raft ID, which has to ask the leader to add
+    /// it.
     pub fn empty(node: NodeId, log_id: LogId, disk: u64) -> Self {
         Self {
             identity: Identity { node, id: 0, log_id, start: Start { disk, number: 0, nonce: 0 } },
@@ -109,7 +110,7 @@ impl Image {
         Some(image)
     }
 
-    /// Replaces log and state.
+    /// Discards the log, and starts over from `state` as a snapshot at the position `at`.
     pub(super) fn begin_at(&mut self, at: Position, state: State) {
         self.hard = HardState { term: at.term, vote: 0, commit: at.index };
         self.base = at;
@@ -140,7 +141,7 @@ impl Image {
         }
     }
 
-    /// Does what a write does to the disk.
+    /// Applies a write to this in-memory image, with the same effect as on the disk.
     pub fn apply(&mut self, write: &Write) {
         if write.wipes {
             let Identity { node, log_id, start, .. } = self.identity;

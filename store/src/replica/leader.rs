@@ -48,7 +48,8 @@ const ABANDONED_RESTORE_TICKS: u64 = 12_000;
 /// many milliseconds ago.
 const OVERDUE_MS: u64 = 30_000;
 
-/// Whether a session may go on, as membership and health checks say.
+/// The status of a session's node and health checks, by which the leader decides whether to end the
+/// session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
     /// The session's node is alive, and its checks pass.
@@ -78,12 +79,12 @@ pub(super) struct Leader {
     complete: BTreeSet<SessionId>,
     /// When each lock delay ends.
     delays: BTreeMap<(Key, u64), u64>,
-    /// Since when a server has failed or is unknown.
+    /// The tick since which gossip has not listed each server as alive, by Raft ID.
     pub(super) absent: BTreeMap<u64, u64>,
     /// The servers in `absent` that gossip has reported as failed. If one of them then vanishes
     /// from gossip, it was reaped or pruned.
     dead: BTreeSet<u64>,
-    /// Since when a server that does not vote yet has kept up.
+    /// The tick since which each non-voter has kept up with the log, by Raft ID.
     pub(super) ready: BTreeMap<u64, u64>,
     /// The Raft IDs of servers whose removal was requested, by an operator or by the server itself.
     unwanted: BTreeSet<u64>,
@@ -116,8 +117,8 @@ fn ticks(ns: u128) -> u64 {
 }
 
 impl Leader {
-    /// Returns the sessions that have to end, and the operations that store an anchor for healthy
-    /// sessions without one.
+    /// Returns the sessions that have to end. Also returns the operations that store an `Anchor`,
+    /// which ties a session to its host, for healthy sessions without one.
     fn ended_sessions(
         &mut self,
         now: u64,
@@ -244,8 +245,8 @@ impl Replica {
         true
     }
 
-    /// Ends lock delays. Now and then, it also looks for sessions that are over, and for servers to
-    /// add or remove.
+    /// The leader's work on each tick: ends expired lock delays. Every `REVIEW_TICKS`, it also ends
+    /// expired and unhealthy sessions, and promotes or removes servers.
     pub(super) fn review(&mut self, judge: Option<Judge<'_>>) {
         if !self.is_serving() {
             return;
@@ -261,7 +262,8 @@ impl Replica {
         };
         let is_abandoned = is_due && leader.is_abandoned(self.now, self.state.restoring());
         if is_abandoned {
-            // An empty first part discards the parts received so far.
+            // Drop the abandoned snapshot restore: an empty first part discards the parts received
+            // so far.
             let discard = Command::Restore { offset: 0, part: Bytes::new(), is_last: false };
             self.propose(Ticket::NONE, &discard);
         }
@@ -277,7 +279,7 @@ impl Replica {
         }
     }
 
-    /// Deletes the keys whose time is over.
+    /// On the leader, proposes deleting the KV keys whose TTL has expired.
     pub(crate) fn expire_keys(&mut self) {
         if !self.is_serving() {
             return;
@@ -311,7 +313,8 @@ impl Replica {
         ops.iter().any(|op| matches!(op.verb, Verb::Lock(..)) && is_soon(&op.key))
     }
 
-    /// Removes a server from the log, once no other change is in progress and a quorum remains.
+    /// Removes a server from the Raft configuration, once no other change is in progress and a
+    /// quorum remains.
     pub fn remove_server(&mut self, id: u64) {
         if let Some(leader) = &mut self.leader {
             leader.unwanted.insert(id);
@@ -391,8 +394,8 @@ impl Replica {
         self.leader.as_ref().is_some_and(|leader| leader.serving.is_none_or(is_new))
     }
 
-    /// This server cannot write to its disk. If it leads and enough others are alive to elect a
-    /// leader without it, one of them takes over. Returns `false` if they are not enough.
+    /// Called when this server cannot write to its disk. If it leads and enough others are alive to
+    /// elect a leader without it, one of them takes over. Returns `false` if too few are alive.
     pub fn disk_failed(&mut self) -> bool {
         let me = self.identity.id;
         let servers = self.state.servers();

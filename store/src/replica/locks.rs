@@ -4,7 +4,8 @@
 use super::{Replica, Ticket};
 use crate::state::{Anchor, Command, KEEPS_ACLS, Op, Servers, State, delete, raise_floor};
 
-/// Number of anchors that one entry writes or deletes.
+/// Maximum number of anchors, the records that tie sessions to hosts, that one log entry writes or
+/// deletes.
 const MAX_ANCHORS_PER_ENTRY: usize = 16_384;
 
 impl Replica {
@@ -35,7 +36,8 @@ impl Replica {
         self.write_own([raise_floor(self.state.own(), wall)]);
     }
 
-    /// Writes the anchors that sessions lack, and deletes those of sessions that have ended.
+    /// Stores the `missing` anchors, the records that tie sessions to hosts, and deletes the
+    /// anchors of ended sessions.
     pub(super) fn update_anchors(&mut self, missing: Vec<Op>) {
         let sessions = self.state.sessions();
         let applied = self.state.index();

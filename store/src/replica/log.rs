@@ -15,14 +15,14 @@ use crate::state::Servers;
 pub(super) struct Log {
     pub(super) hard: HardState,
     pub(super) servers: ConfState,
-    /// The entry before the first one.
+    /// The term and index of the last compacted entry, after which the entries in memory begin.
     pub(super) base: Position,
     entries: VecDeque<Entry>,
     /// Size of the entries.
     pub(super) bytes: usize,
     /// Size of the entries since the last snapshot, including those that were dropped from memory.
     pub(super) new_bytes: usize,
-    /// The last entry that the state contains.
+    /// The index of the last entry that was applied to the state machine.
     pub(super) applied: u64,
 }
 
@@ -59,7 +59,7 @@ impl Log {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Removes everything. The log continues after a snapshot.
+    /// Drops all entries, so that the log continues after a snapshot at `base`.
     pub(super) fn reset(&mut self, base: Position) {
         self.entries.clear();
         self.bytes = 0;
@@ -68,7 +68,8 @@ impl Log {
         self.new_bytes = 0;
     }
 
-    /// Removes entries that the state contains, until the rest has at most `max_bytes`.
+    /// Drops the oldest applied entries until the log has at most `max_bytes`. Unapplied entries
+    /// stay.
     pub(super) fn compact(&mut self, max_bytes: usize) {
         while self.base.index < self.applied && self.bytes > max_bytes {
             let Some(e) = self.entries.pop_front() else { return };

@@ -24,12 +24,13 @@ pub enum Body {
     /// Asks the receiver to confirm that the sender has started with the newest disk of its Raft
     /// ID. The position is the end of the sender's log.
     Ask(Position),
-    /// Answers [`Body::Ask`]: the receiver had its newest disk at this start, and may take part.
+    /// Answers [`Body::Ask`]: the disk with which the receiver made this start is current, so the
+    /// receiver may take part in Raft.
     Confirmed(Start),
     /// Tells the receiver to discard its log and rejoin, because its disk is outdated or its Raft
     /// ID was removed. The receiver ignores this if its log has reached the given index meanwhile.
     Outdated(Start, u64),
-    /// Asks to be added to the servers.
+    /// Asks the leader to add the sender to the Raft configuration.
     Join,
     /// Answers [`Body::Join`] with the receiver's new Raft ID, and the start in which it has asked.
     Welcome(u64, Start),
@@ -39,7 +40,7 @@ pub enum Body {
     Part {
         /// The message that announces the snapshot.
         message: Box<RaftMessage>,
-        /// The last entry that it contains.
+        /// The last log entry that the snapshot covers.
         at: Position,
         /// Size of the whole snapshot in bytes.
         total: u64,
@@ -52,7 +53,7 @@ pub enum Body {
     Received {
         /// The last entry that the snapshot contains.
         at: Position,
-        /// Number of bytes.
+        /// Number of bytes of the snapshot that have arrived so far.
         bytes: u64,
     },
 }
@@ -66,8 +67,9 @@ impl Replica {
         self.outputs.push_back(Output::Send(to, self.packet(body)));
     }
 
-    /// Asks the other servers to confirm this server's start, or to let it join. A removed server
-    /// keeps asking until one of them knows of the removal and answers [`Body::Outdated`].
+    /// Asks the other servers to confirm that this server's disk is current, or to let it join. A
+    /// removed server keeps asking until one of them knows of the removal and answers
+    /// [`Body::Outdated`].
     pub(super) fn ask(&mut self) {
         let mut asked = Vec::new();
         let all = self.presence.keys().copied();
@@ -95,8 +97,8 @@ impl Replica {
         !is_voter && self.now >= last_heard + ELECTION_TICKS as u64
     }
 
-    /// Lets this server take part in Raft once a majority of the voters has confirmed its start.
-    /// During the first [`CONFIRM_TICKS`], it also waits for all other live voters.
+    /// Lets this server take part in Raft once a majority of the voters has confirmed that its disk
+    /// is current. During the first [`CONFIRM_TICKS`], it also waits for all other live voters.
     pub(super) fn confirm(&mut self) {
         let servers = self.state.servers();
         let voters: Vec<_> = servers.iter().filter(|(_, s)| s.is_voter).collect();
@@ -194,8 +196,9 @@ impl Replica {
     /// Answers [`Body::Ask`]. The sender's start is confirmed only after this server has stored it.
     fn on_ask(&mut self, from: &Identity, last: Position) {
         if let Some(needed) = self.lost_index(from.id, last) {
-            // The request may have been sent before the entry arrived. Name the index, so that the
-            // sender can check.
+            // The sender seems to have lost an acknowledged entry, but its request may just predate
+            // that entry. Include the index, so that the sender can check whether it has the entry
+            // by now.
             return self.send(from.node, Body::Outdated(from.start, needed));
         }
         self.send_after_writes(from.node, Body::Confirmed(from.start));
@@ -215,8 +218,8 @@ impl Replica {
             && message.term >= raft.raft.term
             && message.commit > raft.raft.raft_log.last_index();
         if has_forgotten {
-            // A heartbeat commits only entries that this server has acknowledged, so the disk has
-            // lost some.
+            // A heartbeat commits only entries that this server has acknowledged. Its log ends
+            // before them, so its disk has lost data, and it must rejoin.
             return self.begin_anew(from.log_id);
         }
         if let Some(message) = message.to_raft() {

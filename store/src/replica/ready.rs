@@ -56,7 +56,7 @@ impl Replica {
         self.write(Write { identity: Some(identity), ..Write::default() }, after);
     }
 
-    /// Sends a packet once everything before it is on disk, unless the disk is stuck.
+    /// Sends a packet once all earlier writes are on disk. Drops it if the disk is stuck.
     pub(super) fn send_after_writes(&mut self, to: NodeId, body: Body) {
         if !self.is_stuck() {
             let packet = Some((to, self.packet(body)));
@@ -64,7 +64,8 @@ impl Replica {
         }
     }
 
-    /// Begins a write, and remembers what depends on it. An empty write only waits for the others.
+    /// Starts a disk write, and queues `after` until the write is durable. For an empty write,
+    /// `after` only waits for the earlier writes.
     fn write(&mut self, mut write: Write, mut after: InFlight) {
         if std::mem::take(&mut self.has_new_starts) {
             write.seen = Some(self.seen.clone());
@@ -103,7 +104,7 @@ impl Replica {
         self.in_flight.iter().any(|f| f.snapshot.is_some())
     }
 
-    /// All writes up to this token are on disk.
+    /// Tells the replica that all writes up to the one with this `Write::token` are on disk.
     pub fn written(&mut self, token: u64) {
         self.written_at = self.now;
         while !self.has_stopped
@@ -196,8 +197,9 @@ impl Replica {
             } else if let Some(node) = self.node_of(m.to)
                 && let Some(mut message) = RaftMessage::from_raft(&m)
             {
-                // A heartbeat's `commit` goes only as far as the follower's log, so it cannot show
-                // a follower that it lags. The library does not read `index` in a heartbeat.
+                // Send the leader's full commit index in `index`, which the `raft` crate ignores in
+                // heartbeats. `commit` is capped at the follower's log, so it cannot show a
+                // follower that it lags.
                 if message.is_heartbeat() {
                     message.index = self.committed();
                 }

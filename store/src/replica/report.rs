@@ -24,7 +24,7 @@ pub enum Role {
 pub struct Progress {
     /// The last entry that this server has applied.
     pub applied: u64,
-    /// The last entry that a majority has.
+    /// The commit index, as far as this server knows it.
     pub committed: u64,
     /// The last entry that was compacted out of the log in memory.
     pub snapshot: Position,
@@ -78,7 +78,7 @@ impl Replica {
         })
     }
 
-    /// Number of entries that others have, and that this server has not applied yet.
+    /// Number of entries that are known to be committed, but that this server has not applied yet.
     pub fn behind(&self) -> u64 {
         self.committed().max(self.known_commit).saturating_sub(self.state.index())
     }
@@ -112,7 +112,7 @@ impl Replica {
         Some((is_healthy, fit.saturating_sub(needed)))
     }
 
-    /// The index that this server must apply to be level with the leader at their last contact.
+    /// The leader's commit index, as of this server's last contact with it.
     pub fn leader_commit(&self) -> u64 {
         self.leader_commit.max(self.known_commit).max(self.committed())
     }

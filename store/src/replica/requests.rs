@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::{Output, Replica};
 use crate::state::{Command, Outcome, SessionId};
 
-/// Ticks after which a leader asks again whether it still leads.
+/// Ticks after which the leader repeats an unanswered round of heartbeats, by which it confirms its
+/// leadership for reads.
 const READ_RETRY_TICKS: u64 = 6;
 
 /// Ticks for which the leader confirms reads with all followers, and not just a quorum, after a
@@ -26,7 +27,7 @@ const LEADERLESS_TICKS: u64 = 40;
 pub struct Ticket(pub u64);
 
 impl Ticket {
-    /// Nobody waits for an answer.
+    /// The ticket for a proposal whose reply nobody needs.
     pub const NONE: Self = Self(0);
 }
 
@@ -45,11 +46,12 @@ pub struct Ack {
 pub enum Reply {
     /// A write is applied, at this index.
     Applied(u64, Outcome),
-    /// The state contains everything that was acknowledged before the request.
+    /// A linearizable read may proceed: the state has every write that was acknowledged before the
+    /// request.
     Current,
     /// The request had no effect, and has none later.
     Refused(Refusal),
-    /// A write may have an effect or not.
+    /// This server cannot tell whether the write was or will be applied.
     Unknown,
     /// A write had no effect, because these servers do not know this kind of command.
     Outdated(Vec<NodeId>),
@@ -60,7 +62,7 @@ pub enum Reply {
 pub enum Refusal {
     /// This server does not lead.
     NotLeader,
-    /// Too many writes wait.
+    /// The leader has too many uncommitted writes.
     Busy,
     /// There is no such session, or it is about to end.
     SessionEnds,
@@ -75,7 +77,7 @@ pub(super) struct Proposals {
     leaderless: u64,
 }
 
-/// A read, and the session that it renews.
+/// A pending linearizable read: its ticket and, if it is a session renewal, the session.
 type Read = (Ticket, Option<SessionId>);
 
 /// A round of heartbeats that confirms this server's leadership for a batch of reads (Raft's
@@ -101,7 +103,8 @@ pub(super) struct Reads {
     /// Whether the next heartbeats begin a round, and should go only to a quorum. See
     /// `drop_spare_heartbeats`.
     is_new: bool,
-    /// Until this tick, all servers are asked, because one of them did not answer.
+    /// Until this tick, the heartbeats for reads go to all followers and not just a quorum, because
+    /// a round has timed out.
     asks_all_until: u64,
     /// Confirmed reads, each with the index that must be applied before it is answered.
     confirmed: Vec<(u64, Read)>,
@@ -171,7 +174,8 @@ impl Replica {
         self.finish_reads(Vec::new());
     }
 
-    /// Whether this leader and one other server are enough to know that there is no newer leader.
+    /// Whether this leader and the follower that sent `ack` form a quorum in the current term. That
+    /// confirms the leadership without a round of heartbeats.
     fn is_majority_with(&self, ack: Ack) -> bool {
         let servers = self.state.servers();
         let is_other = ack.id != self.identity.id && ack.term == self.term();
@@ -192,7 +196,8 @@ impl Replica {
         }
     }
 
-    /// Begins a round for all reads that wait. There is one round at a time.
+    /// Starts a round of heartbeats to confirm the leadership for all waiting reads, unless a round
+    /// is in progress.
     pub(super) fn begin_read(&mut self) {
         if self.reads.waiting.is_empty() || self.reads.round.is_some() || !self.is_serving() {
             return;
@@ -279,7 +284,7 @@ impl Replica {
         }
     }
 
-    /// An entry was applied: answers the request that has written it.
+    /// Replies to the request that proposed `entry`, now that the entry is applied.
     pub(super) fn resolve(&mut self, entry: &Entry, outcome: Option<Outcome>) {
         while let Some(first) = self.proposals.waiting.first_entry()
             && *first.key() <= entry.index

@@ -311,8 +311,8 @@ fn a_new_kind_of_command_needs_servers_that_know_it() {
     let replica = cluster.at(node(1));
     let new = RELEASED + 1;
     replica.set_presence([(node(2), Presence::Failed), (node(3), Presence::Alive)].into());
-    // Server 2 counts although it is down, because it is a voter. Server 3 counts because it is
-    // about to join.
+    // Servers 2 and 3 run an old version, and both block new commands: server 2 is down but a
+    // voter, and server 3 is about to join.
     replica.set_versions([(node(1), new), (node(2), RELEASED), (node(3), RELEASED)].into());
     assert_eq!(replica.outdated(RELEASED), []);
     assert_eq!(replica.outdated(new), [node(2), node(3)]);

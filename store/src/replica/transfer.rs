@@ -61,7 +61,7 @@ pub(super) struct Incoming {
     from: u64,
     at: Position,
     parts: Vec<Bytes>,
-    /// Size of the parts.
+    /// The total size of the parts received so far, in bytes.
     bytes: u64,
     /// Whether the whole snapshot has arrived. `parts` is then empty, and a repeated part is only
     /// acknowledged.
@@ -69,7 +69,7 @@ pub(super) struct Incoming {
 }
 
 impl Replica {
-    /// Begins to send the current state.
+    /// Starts sending a snapshot of the current state to the follower that `m` is addressed to.
     pub(super) fn begin_transfer(&mut self, m: &Message) {
         let Some(message) = RaftMessage::from_raft(m) else { return };
         let Some(raft) = &self.raft else { return };
@@ -134,7 +134,8 @@ impl Replica {
         self.send(node, body);
     }
 
-    /// Repeats parts, and ends transfers that nobody answers.
+    /// Resends unacknowledged snapshot parts, and aborts transfers whose follower has stopped
+    /// answering.
     pub(super) fn tick_transfers(&mut self) {
         let now = self.now;
         let due = self.transfers.iter().filter(|(_, t)| now >= t.sent + RESEND_TICKS);

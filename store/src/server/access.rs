@@ -34,7 +34,8 @@ use crate::{
 
 /// Ticks between two runs of `Server::review_access`.
 const ACL_REVIEW_TICKS: u64 = 10;
-/// Number of expired tokens, and of ended queries, that are removed at once.
+/// Maximum number of expired tokens that one log entry deletes. The same limit applies to prepared
+/// queries whose session has ended.
 const MAX_REMOVED_RECORDS: usize = 1000;
 /// Maximum number of operations in one log entry of `Server::remember_hosts`.
 const MAX_REMEMBERED_TOKENS: usize = 1000;
@@ -43,14 +44,16 @@ const MAX_REMEMBERED_TOKENS: usize = 1000;
 /// leader decides.
 #[derive(Clone, Default)]
 pub struct Control {
-    /// The datacenter. Policies can be limited to some.
+    /// The name of the local datacenter, which decides whether a policy that is limited to some
+    /// datacenters applies.
     pub datacenter: String,
     /// The primary datacenter. `None` if this datacenter is the primary one.
     pub primary: Option<String>,
     /// The ACL settings in this server's configuration. `None`: it has none, and follows the other
     /// servers.
     pub switch: Option<Switch>,
-    /// The secret of a token that may do everything. It is created once.
+    /// The secret from `acl.tokens.initial_management`. The leader creates a token for it only
+    /// once.
     pub management: Option<String>,
     /// Collects the accesses that only the default policy allows, for `acl suggest`.
     pub seen: Arc<Seen>,
@@ -123,7 +126,7 @@ impl<C> Server<C> {
         self.ledger.acls.is_on() || self.is_turning_on() || says_another()
     }
 
-    /// Fails while Consul owns the KV store and the sessions.
+    /// Fails during a live migration, in which Consul still owns the KV store and the sessions.
     fn check_owner(&self) -> Result<(), Response> {
         match self.replica().filter(|replica| replica.state().is_migrating()) {
             Some(replica) if replica.is_serving() => Err(Response::Denied(IN_CONSUL.into())),

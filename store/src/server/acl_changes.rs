@@ -35,7 +35,7 @@ pub(super) struct AclChangeLog {
     pub(super) acls: AclState,
     /// The value of `index` when `Server::keep_revoked` last found nothing to do.
     pub(super) revocations_checked: u64,
-    /// The index of the last change.
+    /// The log index of the last change to a record that agents replicate.
     pub(super) index: u64,
     /// A random number that distinguishes this Raft log from a lost one with the same [`LogId`]. 0
     /// if ACLs were never enabled, or were enabled before version 0.6.
@@ -61,7 +61,8 @@ impl AclChangeLog {
         // lacks the revocations.
         let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), name);
         let hash = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
-        // The highest bit keeps the version from falling when the log gets its origin.
+        // Set the highest bit if there is an origin, so that the ACL version which agents see rises
+        // when the origin is first written.
         let log_id = (hash & (u64::MAX >> 1)) | (u64::from(origin != 0) << 63);
         Self { acls, index, origin, log_id, since: index, ..Self::default() }
     }

@@ -10,11 +10,13 @@ use crate::{
 const MAX_BYTES: usize = 64 << 20;
 /// Overhead that each entry adds to the size of an answer, besides its key and value.
 const ENTRY_BYTES: usize = 256;
-/// Maximum number of `get-tree` operations that cover one key. It bounds the work for keys that the
-/// client may not read. Those do not count towards the size: a refusal would tell about them.
+/// Maximum number of `get-tree` operations in a transaction that cover the same key. This bounds
+/// the work for keys that the client may not read. Such keys do not count towards `MAX_BYTES`,
+/// because a refusal would reveal that they exist.
 const MAX_OVERLAP: usize = 8;
 
-/// The operation with which a transaction reads too much, and why.
+/// If a transaction would read too much, the position of the operation that exceeds a limit, and
+/// the error.
 pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refused)> {
     // Skip the write ID at the end, which is encoded as a `get-tree` that matches no key.
     let is_name = |op: &Op| op.verb == Verb::GetTree && op.key.starts_with('\0');

@@ -250,7 +250,8 @@ impl<C> Server<C> {
         self.reply(client, response);
     }
 
-    /// Asks the replica for something. Its reply goes to [`Server::on_reply`].
+    /// Submits a read or write to the replica, and keeps the request pending until
+    /// [`Server::on_reply`] gets the reply.
     pub(super) fn await_replica(
         &mut self,
         pending: Pending<C>,
@@ -288,8 +289,8 @@ impl<C> Server<C> {
         let Some(replica) = self.replica() else { return };
         let state = replica.state();
         let (index, is_news) = match waiting.query.topic() {
-            // The leader has all changes, so even a higher version is outdated: it is from a lost
-            // log.
+            // The leader has all ACL changes, so any other version at the agent is outdated. Even a
+            // higher one is, because it must come from a Raft log that was lost.
             Topic::Access if !waiting.is_stale => {
                 (self.ledger.version(), self.ledger.version() != waiting.after)
             }
@@ -302,7 +303,8 @@ impl<C> Server<C> {
             },
             topic => {
                 let index = state.index_of(&topic);
-                // An index from the future comes from another cluster, so answer at once.
+                // If the client's index is ahead of the leader's, it comes from another cluster, so
+                // do not block.
                 (index, index > waiting.after || waiting.after > state.client_index())
             }
         };
@@ -315,8 +317,8 @@ impl<C> Server<C> {
         }
     }
 
-    /// Answers the queries whose answers have changed. Those that need a leader are refused if this
-    /// server does not lead any more. Returns whether there was one.
+    /// Answers the blocking queries whose results have changed. If this server no longer leads, it
+    /// refuses those that need a leader. Returns whether any output is now queued.
     pub(super) fn answer_waiting(&mut self) -> bool {
         let Some(is_serving) = self.replica().map(Replica::is_serving) else { return false };
         self.learn();

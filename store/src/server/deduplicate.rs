@@ -1,9 +1,9 @@
 //! Repeated writes: whatever happens to leaders, each one is carried out once.
 //!
-//! An agent that does not know what has become of a write sends it again, to the next leader or the
-//! same one. There it waits until everything that is in the log is applied, and then the state says
-//! whether it was carried out. Two things keep an earlier attempt from coming late: it counts only
-//! in the term for which it was sent, and in that term only until a later attempt has come.
+//! An agent that does not know the outcome of a write sends it again, to the next leader or the
+//! same one. The leader holds the retry until its whole log is applied, and then looks up whether
+//! the write was carried out. A delayed earlier attempt cannot take effect afterwards, because it
+//! is accepted only in the term for which it was sent, and only until a later attempt arrives.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,11 @@ use crate::{
     state::{Answered, Command, Outcome, WriteStatus},
 };
 
-/// Number of repeated writes that are remembered.
+/// Maximum number of retried writes whose latest attempt is tracked in one Raft term.
 const MAX_REPEATED_WRITES: usize = 1 << 16;
 
-/// The repeated writes of a term.
+/// The latest attempt of each write that was retried in the current Raft term, by which delayed
+/// earlier attempts are refused.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     term: u64,
@@ -53,7 +54,8 @@ impl Attempts {
 }
 
 impl<C> Server<C> {
-    /// A client sends a request. If the server stops before it has answered, the client is dropped.
+    /// Handles a client's request. If the server stops before it has answered, `client` is dropped
+    /// without a reply.
     pub fn request(&mut self, call: Call, client: C) {
         let Some(attempt) = call.attempt else { return self.handle(call, client) };
         let term = self.replica().map_or(0, Replica::term);

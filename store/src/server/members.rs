@@ -41,7 +41,7 @@ pub struct Lead {
     pub shortest_ttl_ms: Option<u64>,
 }
 
-/// What all servers say about themselves.
+/// The Raft status that each server has announced through gossip, by node ID.
 pub type Leads = BTreeMap<NodeId, Lead>;
 
 /// The announcements of the servers of the cluster `own`. A server with the data of another cluster
@@ -104,7 +104,7 @@ pub fn is_counted(
     newest.is_some_and(|(_, lead)| lead.voters.contains(&node))
 }
 
-/// A server as membership knows it.
+/// A server as gossip sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Whether the server is alive, has failed or has left.
@@ -113,7 +113,7 @@ pub struct Member {
     pub is_leaving: bool,
     /// Whether the member still runs as a server. A voter may have restarted as a client agent.
     pub is_server: bool,
-    /// The newest protocol version that it speaks.
+    /// The newest protocol version that the server supports.
     pub protocol: u8,
 }
 
@@ -145,7 +145,7 @@ impl Lead {
     }
 }
 
-/// What membership says about the servers.
+/// What gossip knows about the servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
     /// This server.
@@ -158,7 +158,7 @@ pub struct Members {
     pub missing: usize,
     /// All servers and voters, including this server.
     pub all: BTreeMap<NodeId, Member>,
-    /// What the servers say about themselves.
+    /// The Raft status that each server has announced.
     pub leads: Leads,
 }
 
@@ -169,7 +169,7 @@ pub enum Obstacle {
     NoServer,
     /// This number of servers is missing before the initial voters can be chosen.
     Incomplete(usize),
-    /// Half of the voters or more are missing.
+    /// There is no quorum, because at least half of the voters are down or have lost their data.
     Majority {
         /// Number of voters.
         voters: usize,
@@ -183,7 +183,7 @@ pub enum Obstacle {
 }
 
 impl Members {
-    /// A server that knows nobody yet.
+    /// The view of the server `local` before gossip has found any member.
     pub const fn new(local: NodeId) -> Self {
         Self {
             local,
@@ -235,7 +235,7 @@ impl Members {
         self.all.iter().filter(|(id, m)| m.is_server && self.is_alive(**id)).map(|(id, _)| *id)
     }
 
-    /// Why no leader can be elected, or `None` if it is only a matter of time.
+    /// Why no leader can be elected, or `None` if gossip shows nothing that prevents an election.
     pub fn obstacle(&self) -> Option<Obstacle> {
         let voters = self.voters();
         if voters.is_empty() {
@@ -280,7 +280,8 @@ mod tests {
         let mut leads = Leads::from([(one, lead(5, Some(1))), (stray, lead(9, Some(2)))]);
         let leads_it = |leads: &Leads, own, down| leader(leads, own, |id| id != down).map(|l| l.0);
         assert_eq!(leads_it(&leads, own, old), Some(one));
-        // The stray server does not count even while the cluster's own leader is down.
+        // The server of the other cluster is not taken for the leader, even while the real leader
+        // is down.
         assert_eq!(leads_it(&leads, own, one), None);
         // The cluster is not compared if the agent knows none yet, or a server (0.2.0) names none.
         assert_eq!(leads_it(&leads, None, old), Some(stray));

@@ -79,8 +79,8 @@ impl Quota {
     }
 }
 
-/// By how many bytes operations enlarge the table. `delete-tree` does not count: to measure it
-/// would take a time that grows with the table.
+/// By how many bytes `ops` would enlarge the KV table. The space that a `delete-tree` frees is
+/// ignored, because measuring it would mean visiting the whole tree.
 fn growth(table: &Table, ops: &[Op]) -> Result<u64, QuotaError> {
     let mut sizes = BTreeMap::new();
     for op in ops {

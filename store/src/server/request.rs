@@ -20,7 +20,7 @@ pub enum Request {
     Write(Command),
     /// Renews a session.
     Renew(SessionId),
-    /// Reads.
+    /// Reads from the state, optionally as a blocking query.
     Query {
         /// What to read.
         query: Query,
@@ -33,13 +33,13 @@ pub enum Request {
         /// If a follower forwards the query, its confirmation of the leader's term.
         ack: Option<Ack>,
     },
-    /// Removes a server from the log.
+    /// Removes a server from the Raft configuration.
     Remove(NodeId),
-    /// This server leaves. If it leads, another one takes over.
+    /// Tells this server that it is leaving the cluster. If it leads, it transfers leadership.
     Leave,
     /// Makes this server continue as the only voter, after a loss of quorum.
     Recover,
-    /// Where does the log of this server end?
+    /// Asks for the term and index of the last log entry on this server's disk.
     LogEnd,
     /// Reserved for an agent's request for a certificate, see [`Elsewhere`].
     Sign(Elsewhere),
@@ -49,12 +49,12 @@ pub enum Request {
     Pass(Elsewhere),
     /// Reserved for a request for the cluster's history, see [`Elsewhere`].
     History(Elsewhere),
-    /// This server is about to stop. If it leads, another one takes over. The answer is `Done` once
-    /// nobody waits for it any more, and `Busy` before.
+    /// Tells this server that it is about to shut down. If it leads, it transfers leadership. The
+    /// answer is `Busy` until the transfer is over and only reads are pending, and then `Done`.
     Retire,
 }
 
-/// A request with what a server has to know about it.
+/// A request with its caller's token and, for a write, its retry information.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     /// What the client wants.
@@ -82,21 +82,22 @@ pub enum Elsewhere {}
 pub enum Response {
     /// The write was carried out.
     Written(u64, Outcome),
-    /// The index of the last change, and the answer.
+    /// The result of a query, preceded by the index at which the queried data last changed.
     Answer(u64, Answer),
     /// The last entry of the server's log.
     LogEnd(Position),
     /// The request was carried out.
     Done,
-    /// The session is about to end.
+    /// The session was not renewed, because it does not exist or is about to end.
     SessionEnds,
     /// The server does not lead. The request had no effect.
     NotLeader,
-    /// Too many writes wait. The request had no effect.
+    /// The leader has too many uncommitted writes, and the request had no effect. For
+    /// `Request::Retire`: the server is not ready to stop yet.
     Busy,
     /// The request may have had an effect or not.
     Unknown,
-    /// The server cannot use its file. The request had no effect.
+    /// The server cannot use its Raft file, because of this error. The request had no effect.
     Disk(String),
     /// These servers do not know this kind of request and have to be upgraded. It had no effect.
     /// Only clients that use such a request get this answer.
@@ -105,7 +106,7 @@ pub enum Response {
     Signed(Elsewhere),
     /// The log index and the HTTP response for a [`Request::Manage`].
     Managed(u64, Managed),
-    /// The client lacks a right. The request had no effect.
+    /// The client lacks an ACL permission. The request had no effect.
     Denied(String),
     /// Reserved for the answer of another datacenter, see [`Elsewhere`].
     Passed(Elsewhere),
@@ -113,8 +114,8 @@ pub enum Response {
     NoPath(Elsewhere),
     /// Reserved for the cluster's history, see [`Elsewhere`].
     History(Elsewhere),
-    /// A [`Response::Answer`] without what the client may not read. Agents of version 0.3.0 get the
-    /// answer, and do not learn that something is missing.
+    /// A [`Response::Answer`] from which the ACLs have removed some results. Agents of version
+    /// 0.3.0 get the plain answer, and do not learn that it was filtered.
     #[serde(skip)]
     Filtered(Box<Self>),
     /// The driver of this server has to verify a login or sign a certificate, and then send the

@@ -12,7 +12,8 @@ use crate::{
 pub(super) struct Waiting<C> {
     pub(super) query: Query,
     pub(super) is_stale: bool,
-    /// The index that the client knows.
+    /// The index that the client already knows. The query blocks until its result changes after
+    /// that.
     pub(super) after: u64,
     pub(super) caller: Caller,
     pub(super) client: C,
@@ -112,7 +113,7 @@ impl<C> WaitingQueries<C> {
     }
 }
 
-/// The length of a topic's prefix.
+/// The length of the key prefix, if the topic watches a prefix.
 fn length(topic: &Topic) -> Option<usize> {
     match topic {
         Topic::Tree(prefix) => Some(prefix.len()),

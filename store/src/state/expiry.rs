@@ -31,7 +31,7 @@ impl Expiry {
         self.by_key.iter().map(|(key, end)| (key, *end))
     }
 
-    /// The keys whose time is over, the earliest one first.
+    /// The keys that have expired at `now`, earliest deadline first.
     pub fn over(&self, now: u64) -> impl Iterator<Item = &Key> {
         self.by_time.iter().take_while(move |(end, _)| *end <= now).map(|(_, key)| key)
     }

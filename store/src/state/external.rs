@@ -1,12 +1,14 @@
 //! External nodes in the log. Agents answer from gossiped copies of these records.
 //!
-//! An agent decides on a write by its copies, and sends them along. The write counts only if none
-//! of them is outdated. A copy that is newer than the log was written by gossip, before an upgrade
-//! or by an older agent, and the log adopts it. So a removed record leaves a tombstone.
+//! An agent bases a write on its copies, and sends them along. The write is applied only if none of
+//! them is outdated. A copy that is newer than the log was written by gossip, before an upgrade or
+//! by an older agent, and the log adopts it. A removed record leaves a tombstone, so that an old
+//! copy of it is not adopted.
 //!
-//! A [`Change`] becomes plain operations on the cluster's own records, which servers of earlier
-//! versions apply, too. Only a transaction with KV keys has the change itself in the log: what
-//! `plan` does with it can never be altered.
+//! The leader turns a [`Change`] into plain operations on internal records, which servers of
+//! earlier versions can apply too. Only a transaction that also has KV operations puts the change
+//! itself into the log. Every server then runs `plan` on it, so the behavior of `plan` must never
+//! change.
 
 #[cfg(test)]
 mod tests;
@@ -54,13 +56,13 @@ pub struct Change {
     pub forget: Vec<RecordKey>,
 }
 
-/// What has become of a [`Change`].
+/// The result of a [`Change`], which the leader returns to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// The change was applied. Has the new version number, and each changed record with whether it
     /// still exists.
     Written(u64, Vec<(RecordKey, bool)>),
-    /// Nothing has changed, because the agent lacks these records.
+    /// The change was refused, because the agent's copies were outdated. Has the current records.
     Outdated(Vec<SharedRecord>),
 }
 
@@ -124,7 +126,8 @@ pub(crate) fn has_removed<'a>(
     all.any(|key| own.get(&place(&key)).is_some() && stored(own, &key).body.is_none())
 }
 
-/// The first records that fit into a page. There is always room for one.
+/// The first records of `all` that fit into `PAGE_BYTES`. The very first is included whatever its
+/// size.
 fn limited(all: impl Iterator<Item = SharedRecord>) -> Vec<SharedRecord> {
     let mut bytes = 0;
     all.take_while(|r| {
@@ -141,7 +144,8 @@ pub(crate) fn page(own: &Table, after: Option<&RecordKey>) -> Vec<SharedRecord> 
     limited(all.map_while(|(place, entry)| record(place, entry)))
 }
 
-/// The second field of a body: the node ID of a node, or the service ID of a check.
+/// The ID that an encoded record has as its second field: a node's node ID, or a check's service
+/// ID.
 fn reference(body: Option<&Body>) -> String {
     body.and_then(|body| decode::<(String, String)>(body)).unwrap_or_default().1
 }
@@ -166,10 +170,10 @@ fn guard(name: &str) -> Key {
 /// The stored records, overlaid with the writes of a [`Change`] that have been planned so far.
 struct Overlay<'a> {
     own: &'a Table,
-    /// The copies that are newer than the log.
+    /// The agent's copies of records that are newer than the stored ones, and will replace them.
     adopted: BTreeMap<RecordKey, SharedRecord>,
     written: BTreeMap<RecordKey, Option<Body>>,
-    /// The entries that must stay as they are until the plan is applied.
+    /// The keys that planning has read. The planned write fails if one of them changes first.
     read: BTreeSet<Key>,
     outdated: Vec<SharedRecord>,
 }
@@ -227,8 +231,8 @@ impl Overlay<'_> {
     }
 }
 
-/// The operations on the cluster's own records that carry out a change. They fail if something
-/// that they depend on is written first.
+/// Plans a change of external nodes: returns the operations on internal records, and the result for
+/// the agent. The operations fail if another write first changes a record that they depend on.
 pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
     let mut all = Overlay {
         own,

@@ -21,11 +21,11 @@ pub(crate) const MAX_INDEX: u64 = 1 << 52;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Record {
-    /// The last record, with an index that none of the others exceeds.
+    /// Ends the import. Has Consul's last index, which no index in the other records exceeds.
     End(u64),
     Key(Key, Entry),
     Session(Box<Session>),
-    /// A token, an intention or another of the cluster's own records.
+    /// An internal record, such as a token or an intention.
     Own(Key, Bytes),
     Fence(Fence),
 }
@@ -50,8 +50,8 @@ pub(crate) fn read(
     }
 }
 
-/// Which of the cluster's own records an import replaces. The ACLs and the CA stay unless it
-/// brings others.
+/// A predicate for the keys of the internal records that an import with the records `new` replaces.
+/// The existing ACLs stay if the import has no tokens, and the CA stays if it has no CA.
 pub(super) fn replaces(new: &Table) -> impl Fn(&str) -> bool {
     let [has_acls, has_ca] =
         ["acl/token/", "acl/authority/"].map(|kind| new.tree(kind).next().is_some());

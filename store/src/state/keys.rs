@@ -19,9 +19,9 @@ use crate::{
     versions::{NAMES, RELEASED},
 };
 
-/// Number of deleted keys whose index is remembered.
+/// Maximum number of tombstones, which remember the index at which a key was deleted.
 const MAX_TOMBSTONES: usize = 8192;
-/// Number of keys that one entry of the log deletes because their time is over.
+/// Maximum number of expired keys that one log entry deletes.
 const MAX_EXPIRED_PER_ENTRY: usize = 4096;
 /// What an entry counts towards the quota besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
@@ -101,7 +101,7 @@ pub enum Verb {
     CheckIndex(u64),
     /// Fails unless this session holds the lock.
     CheckSession(SessionId),
-    /// Fails unless the lock is held, and was acquired this number of times.
+    /// Fails unless the key is locked and its `lock_index`, the fencing token, equals this number.
     CheckLock(u64),
     /// Fails if the key exists.
     CheckNotExists,
@@ -155,8 +155,8 @@ impl Verb {
 pub enum Found {
     /// Nothing to report.
     Nothing,
-    /// The entry after a change, or after a successful check. It has no value: its client knows it,
-    /// or has not asked for it.
+    /// The entry after a write or a successful check. The value is left out, because the client has
+    /// just sent it or has not asked for it.
     Changed(Key, Entry),
     /// What was read.
     Read(Vec<(Key, Entry)>),
@@ -169,7 +169,8 @@ pub enum Refused {
     Missing,
     /// The key exists.
     Exists,
-    /// The key has changed since. This is the index of its last change, 0 if it does not exist.
+    /// The key's modify index differs from the expected one. Has the actual index, or 0 if the key
+    /// does not exist.
     Stale(u64),
     /// Another session holds the lock.
     Held,
@@ -181,7 +182,7 @@ pub enum Refused {
     NoSession(SessionId),
     /// The key's lock delay is still running, so nobody can acquire the lock yet.
     Delayed,
-    /// The client lacks a right. The text says which one.
+    /// The client lacks an ACL permission. The text says which one.
     Denied(String),
 }
 
@@ -418,7 +419,7 @@ impl Table {
         }
     }
 
-    /// Deletes keys whose time is over, and returns them. `now`: in milliseconds since 1970.
+    /// Deletes the keys that have expired at `now`, in milliseconds since 1970, and returns them.
     pub(super) fn expire(&mut self, index: u64, now: u64) -> Vec<Key> {
         let over: Vec<Key> = self.expiry.over(now).take(MAX_EXPIRED_PER_ENTRY).cloned().collect();
         for key in &over {
@@ -521,7 +522,7 @@ impl Table {
                 return Ok(Found::Nothing);
             }
         }
-        // As in Consul, writing the same again changes nothing.
+        // As in Consul, a write that leaves the entry unchanged does not raise its modify index.
         if old.as_ref() != Some(&new) {
             new.modify_index = index;
             undo.push((key.clone(), old));
@@ -610,11 +611,12 @@ impl Table {
         self.entries.change_all(|_, entry| entry.value = Bytes::new());
     }
 
-    /// Takes the entries of a snapshot. All of them count as changed, and no lock gets a number
-    /// that it has had before.
+    /// Replaces all entries by those of `old`, from a snapshot. They count as written at `index`,
+    /// and their lock indexes are raised so that no fencing token repeats.
     ///
-    /// With `keeps_indexes`, an entry keeps its indexes unless its key has had as high a one here.
-    /// Otherwise, a blocking query would miss the change, and an outdated `cas` could succeed.
+    /// With `keeps_indexes`, an entry keeps its indexes from the snapshot, but only if its modify
+    /// index exceeds the one that its key has had in this table. Otherwise a blocking query would
+    /// miss the change, and an outdated `cas` could succeed.
     pub(super) fn replace(&mut self, index: u64, old: Self, keeps_indexes: bool) {
         let before = std::mem::take(&mut self.entries);
         let mut entries = old.entries;

@@ -14,11 +14,13 @@ const MARK: u64 = 1 << 63;
 const STAMP_BITS: u32 = 40;
 const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
 
-/// What a session was created on: the host that had its node name, and the highest stamp of its
-/// health checks. A check gets a higher stamp with each failure and each new registration.
+/// Ties a session to the host and health checks that it was created on. It identifies the host that
+/// had the session's node name, and holds the highest stamp of the checks. A stamp is a number that
+/// rises whenever a check fails or is registered again.
 ///
-/// A session's encoding cannot grow. So a request carries this in `create_index`, which servers
-/// overwrite, and the leader writes it as a record of its own, which older servers keep.
+/// No field can be added to a session's encoding. A request therefore carries the anchor in
+/// `create_index`, which servers overwrite, and the leader stores it as a separate record, which
+/// older servers keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor(u64);
 
@@ -29,7 +31,7 @@ impl Anchor {
         Self(MARK | hash << STAMP_BITS | stamp.min(STAMP_MASK))
     }
 
-    /// Whether both name the same host.
+    /// Whether both anchors were made for the same host.
     pub const fn has_host_of(self, other: Self) -> bool {
         self.0 >> STAMP_BITS == other.0 >> STAMP_BITS
     }

@@ -170,14 +170,14 @@ impl State {
         &self.named
     }
 
-    /// Whether the record of a host has this node ID.
+    /// Whether a server with this node ID has an enrollment record.
     pub(crate) fn is_enrolled_server(&self, id: quorate_core::NodeId) -> bool {
         let field = format!(r#""node_id":"{id}""#);
         let has_it = |record: &[u8]| str::from_utf8(record).is_ok_and(|r| r.contains(&field));
         self.own.tree(HOSTS).any(|(_, entry)| has_it(&entry.value))
     }
 
-    /// The index of the last restore that this process has applied. 0: none.
+    /// The log index of the last snapshot restore that this process has applied, or 0.
     #[doc(hidden)]
     pub const fn restored(&self) -> u64 {
         self.named.restored
@@ -191,8 +191,8 @@ impl State {
         let offset = offset & !KEEPS_ACLS;
         let received = self.restoring() as u64;
         let is_done = match is_last {
-            // Any restore since the first attempt counts: another one would have overwritten this
-            // one anyway.
+            // Treat the last part as applied if any restore has finished since the first attempt.
+            // If that was another client's restore, it could as well have overwritten this one.
             true => self.named.restored > known,
             false => received == offset + length && length > 0,
         };
@@ -206,7 +206,7 @@ impl State {
         }
     }
 
-    /// Skips an entry without a command.
+    /// Advances the applied index past a log entry that has no command.
     pub(crate) const fn skip(&mut self, index: u64) {
         self.index = index;
     }
@@ -216,7 +216,7 @@ impl State {
         self.servers.apply(change);
     }
 
-    /// After the loss of a majority: `node` continues alone.
+    /// Makes `node` the only server, to recover from a loss of quorum.
     pub(crate) fn continue_alone(&mut self, index: u64, node: quorate_core::NodeId, disk: u64) {
         self.index = index;
         self.servers.reduce_to(node, disk);
@@ -422,7 +422,8 @@ impl State {
         Self { servers, ..self }
     }
 
-    /// [`State::origin`] of the snapshot that ends with this part.
+    /// The index and the servers in the snapshot that is being restored, whose final part is
+    /// `last`. See [`State::origin`].
     pub(crate) fn origin_of_restore(&self, offset: u64, last: &Bytes) -> Option<(u64, Servers)> {
         let earlier = if offset > 0 { &self.restoring[..] } else { &[] };
         Self::origin(earlier.iter().chain([last]).cloned())
@@ -474,7 +475,7 @@ impl State {
     }
 }
 
-/// Cuts an encoding into parts.
+/// An output for postcard that cuts the encoded snapshot into parts of a fixed size.
 struct Splitter<F> {
     part: Vec<u8>,
     size: usize,

@@ -61,15 +61,17 @@ pub fn parse_losses(names: &str) -> Result<Vec<&'static str>, UnknownLoss> {
     names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(find).collect()
 }
 
-/// Why the leader refuses a request for data that Consul owns.
+/// The error for a request about data that Consul still owns during a live migration.
 pub(crate) const IN_CONSUL: &str = "Consul has this data until 'quorate migrate finish'; ask \
     Consul, or an agent with -consul-addr. 'quorate migrate abort' ends an abandoned migration";
 
-/// Why nothing is copied while a server cannot read the log entries of a migration.
+/// The error that says that a migration cannot copy from Consul, because a server is too old to
+/// apply its log entries.
 pub const OLD_SERVER: &str = "a server has version 0.4 or older; upgrade it, or remove it with \
     'quorate force-leave -prune'";
 
-/// Who owns the data, and what agents may forward.
+/// The phase of a live migration. It decides whether Consul or quorate owns the data, and whether
+/// agents forward writes to Consul.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// Consul owns the data, and quorate has not copied anything.
@@ -77,7 +79,8 @@ pub enum Phase {
     NotStarted,
     /// Consul owns the data, and agents forward requests to it.
     Forwarding,
-    /// New writes wait, and those on their way finish.
+    /// The handover has begun: agents hold back new writes, while those already forwarded to Consul
+    /// finish.
     Draining,
     /// Writes have stopped at this index of Consul, so the final snapshot may be taken.
     Sealed(u64),
@@ -85,17 +88,18 @@ pub enum Phase {
     Finished,
 }
 
-/// A migration that runs. Agents get only its [`Progress`].
+/// The stored record of a running migration. Agents get only its [`Progress`].
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Migration {
     /// The phase of the migration, and the state of its copies.
     pub progress: Progress,
-    /// A management token of both clusters.
+    /// The secret of a management token that is valid in both Consul and quorate.
     pub token: String,
     /// The sequence number of the latest copy of Consul's records that a leader has begun.
     pub begun: u64,
-    /// For how long writes may wait, in milliseconds, once an operator wants the handover.
+    /// How long the final handover may hold back writes, in milliseconds. `None` unless an operator
+    /// has requested the handover.
     pub handover_timeout_ms: Option<u64>,
     /// Whether the operator who has requested the handover accepts that records are left out or
     /// changed.
@@ -120,7 +124,7 @@ pub struct Progress {
     pub has_moved: bool,
     /// Whether the import from Consul leaves out or changes something that clients can notice.
     pub has_losses: bool,
-    /// Whether copies have stopped until an operator acts.
+    /// Whether copying from Consul has stopped, and needs an operator to resume.
     pub is_stalled: bool,
     /// Whether a copy is unfinished, failed or abandoned. The last complete copy may then still
     /// contain tokens that Consul has deleted.

@@ -6,13 +6,13 @@ use serde_json::Value;
 
 use crate::versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED};
 
-/// The name of a value. Slashes have no meaning here.
+/// The key of a KV entry or an internal record. The store treats slashes like any other character.
 pub type Key = Arc<str>;
 
 /// The key prefix of ACL records, prepared queries and the records of the service mesh.
 pub(crate) const ACL_PREFIX: &str = "acl/";
-/// The key prefix of the marks that record what the primary datacenter has said about single
-/// tokens.
+/// The key prefix of the marks by which a secondary datacenter remembers what it has replicated
+/// from the primary.
 pub(crate) const REPLICATED_PREFIX: &str = "acl-copied/";
 /// The key prefix of the pairs of services that were seen to connect.
 pub(crate) const PAIRS: &str = "acl/pair/";
@@ -35,7 +35,7 @@ pub(super) const LOCK_FLOOR: &str = "lock-floor";
 const CONNECTIONS: [&str; 6] =
     ["acl/intention/", "acl/authority/", "acl/ca/", "acl/config/", "acl/acme/", "acl/address/"];
 
-/// The first protocol version whose servers tell agents about an entry.
+/// The protocol version that all servers need before the internal record `key` may be written.
 pub(super) fn since(key: &str) -> u8 {
     if key.starts_with(super::migration::PREFIX) {
         return IMPORTS;
@@ -71,7 +71,7 @@ pub(super) fn has_builtin_grants(key: &str, value: &[u8]) -> bool {
         || record["policies"].as_array().is_some_and(|ids| ids.iter().any(|id| id == READ_ONLY))
 }
 
-/// The name of an entry, such as `acl/policy/ID`.
+/// The key of the internal record with this kind and ID, such as `acl/policy/ID`.
 pub(crate) fn key(kind: &str, id: &str) -> Key {
     format!("{ACL_PREFIX}{kind}/{id}").into()
 }

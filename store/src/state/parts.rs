@@ -28,7 +28,7 @@ pub struct Contents {
     pub sessions: usize,
 }
 
-/// What is known of a snapshot without keeping its values.
+/// A summary of a snapshot, collected without keeping its values in memory.
 struct Outline {
     contents: Contents,
     /// The keys of the internal records.
@@ -94,7 +94,7 @@ impl State {
         parts: impl Iterator<Item = Bytes>,
         mut take: impl FnMut(Key, Entry),
     ) -> Option<Expiry> {
-        /// What follows the entries in the encoding of a state.
+        /// The rest of an encoded `State` after its KV entries.
         type Rest = (Keys<()>, Sessions, Servers, Count<Bytes>);
         let mut parts = parts.filter(|part| !part.is_empty()).peekable();
         if parts.peek()?[0] == IMPORT {
@@ -115,7 +115,7 @@ impl State {
         Some(rest?.expiry.unwrap_or_default())
     }
 
-    /// Reads through a snapshot, and drops each value at once.
+    /// Summarizes a snapshot. Each value is dropped right after it is decoded, to save memory.
     fn outline(parts: impl Iterator<Item = Bytes>) -> Option<Outline> {
         /// Has the encoding of a [`State`], but only counts the entries.
         type Counted = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
@@ -192,7 +192,7 @@ where
     is_at_end.then_some(sections)
 }
 
-/// The elements of a list or map, which are read and dropped.
+/// Decodes a list or map, but only counts its elements instead of keeping them.
 struct Count<T> {
     number: usize,
     of: PhantomData<T>,

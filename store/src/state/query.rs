@@ -1,4 +1,4 @@
-//! What clients can ask.
+//! The queries with which clients read the state, and their answers.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,13 +20,13 @@ pub enum Query {
     Tree(Key),
     /// The names of keys that begin with this text, cut after the first separator that follows it.
     Names(Key, String),
-    /// Operations that change nothing.
+    /// A read-only KV transaction.
     Ops(Vec<Op>),
     /// One session.
     Session(SessionId),
     /// All sessions, or those of a node.
     Sessions(Option<String>),
-    /// The servers that keep the log.
+    /// The servers in the Raft configuration.
     Servers,
     /// Everything, as a snapshot.
     Snapshot,
@@ -81,7 +81,7 @@ pub enum Topic {
     Sessions,
     /// The records in the ACL replicas of agents.
     Access,
-    /// Anything.
+    /// The whole state, so that any change wakes the query.
     All,
 }
 
@@ -161,8 +161,8 @@ impl State {
         }
     }
 
-    /// The names of the keys that begin with a text and that are `visible`, cut after the first
-    /// separator that follows it.
+    /// Lists the keys with a given prefix that `visible` accepts. Each is cut after the first
+    /// separator that follows the prefix, as in `GET /v1/kv/PREFIX?keys&separator=`.
     pub(crate) fn names(
         &self,
         prefix: &str,

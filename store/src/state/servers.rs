@@ -1,16 +1,17 @@
-//! The servers that keep the log.
+//! The Raft configuration: which servers replicate the log, and which of them vote.
 
 use std::collections::BTreeMap;
 
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A server that keeps the log.
+/// A server in the Raft configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     /// The node ID of the server's agent.
     pub node: NodeId,
-    /// The ID of its file. 0 for the initial voters, whose files did not exist yet.
+    /// The random ID of the server's Raft file. 0 for the initial voters, which were chosen before
+    /// their files existed.
     pub disk: u64,
     /// Whether the server votes. A new server first has to catch up.
     pub is_voter: bool,
@@ -21,7 +22,7 @@ pub struct Server {
 pub enum ServerChange {
     /// Adds a non-voter with this node ID and disk ID. It gets the next Raft ID.
     Add(NodeId, u64),
-    /// Lets a server vote.
+    /// Promotes the server with this Raft ID to a voter.
     Promote(u64),
     /// Removes a server.
     Remove(u64),

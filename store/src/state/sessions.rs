@@ -62,7 +62,7 @@ pub struct Session {
     pub name: String,
     /// The name of its node.
     pub node: String,
-    /// Time in nanoseconds during which nobody gets a lock that this session has lost.
+    /// For how many nanoseconds after this session's end nobody can acquire the locks that it held.
     pub lock_delay_ns: u64,
     /// What happens to the session's locked keys when it ends.
     pub behavior: Behavior,
@@ -91,12 +91,12 @@ impl QuotaSize<SessionId> for Session {
     }
 }
 
-/// A lock that nobody gets for a while, because its last holder may not know yet that it has lost
-/// it.
+/// A lock delay: a time in which nobody can acquire a lock, because its last holder may not know
+/// yet that its session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Delay {
     pub(crate) length_ns: u64,
-    /// The index at which it began.
+    /// The index at which the lock delay began.
     pub(crate) since: u64,
 }
 
@@ -150,7 +150,7 @@ impl Sessions {
         Some(session)
     }
 
-    /// Begins the lock delay of keys that a session has lost.
+    /// Starts the lock delay for `keys`, which `session` had locked when it ended.
     pub(super) fn delay(&mut self, index: u64, session: &Session, keys: &[Key]) {
         if session.lock_delay_ns >= SHORTEST_DELAY_NS {
             let delay = Delay { length_ns: session.lock_delay_ns, since: index };
@@ -158,7 +158,8 @@ impl Sessions {
         }
     }
 
-    /// Begins the default lock delay of keys. Consul's snapshots do not say which keys have one.
+    /// Starts the default lock delay for `keys` as a precaution after an import, because Consul's
+    /// snapshots do not say which keys are in a lock delay.
     pub(super) fn assume_delays(&mut self, since: u64, keys: impl Iterator<Item = Key>) {
         self.delays.extend(keys.map(|key| (key, Delay { length_ns: DEFAULT_DELAY_NS, since })));
     }
@@ -178,7 +179,7 @@ impl Sessions {
         self.all.insert(session.id, session);
     }
 
-    /// Takes the sessions of a snapshot.
+    /// Replaces all sessions by those of `old`, from a restored snapshot.
     pub(super) fn replace(&mut self, index: u64, old: Self) {
         *self = Self { changed: index, ..old };
         self.all.change_all(|_, session| session.create_index = index);

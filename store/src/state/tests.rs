@@ -84,7 +84,7 @@ fn a_value_changes_only_if_nobody_else_has_changed_it() {
     assert_eq!(log.op("a", Verb::DeleteCas(index)), Err(Refused::Stale(index + 2)));
     assert_eq!(log.op("a", Verb::DeleteCas(index + 2)), Ok(()));
     assert_eq!(log.op("a", Verb::DeleteCas(7)), Ok(()), "it is gone already");
-    // The same value again is no change.
+    // Writing the same value again must not change the key's modify index.
     log.set("b", "x");
     let before = log.entry("b").clone();
     log.set("b", "x");

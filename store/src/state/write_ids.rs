@@ -15,11 +15,11 @@ use super::keys::{Entry, Found, Op, Outcome, Verb};
 
 /// The key prefix of the operation that carries a write ID.
 const WRITE_ID_PREFIX: &str = "\0write/";
-/// Number of agents whose writes are remembered.
+/// Maximum number of agents whose write results are kept for retries.
 const MAX_WRITERS: usize = 4096;
-/// Size of all remembered answers, in bytes.
+/// Maximum total size of the write results that are kept for retries, in bytes.
 const MAX_TOTAL_BYTES: usize = 16 << 20;
-/// Answers that are larger are not remembered.
+/// Maximum size of one write's result that is kept for retries, in bytes.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 
 /// The ID of a write, which stays the same across retries.
@@ -27,7 +27,7 @@ const MAX_ANSWER_BYTES: usize = 64 << 10;
 pub struct Name {
     /// A random number that identifies the agent until it restarts.
     pub writer: u64,
-    /// Counts the writes of the agent.
+    /// The sequence number of this write among those of the agent.
     pub number: u64,
     /// The agent has the answers to all writes with lower numbers, and never repeats them.
     pub open: u64,
@@ -64,21 +64,22 @@ impl Name {
 /// last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// The name of the write. It is the same for all attempts.
+    /// The ID of the write. It is the same for all attempts.
     pub name: Name,
     /// The term of the leader to which the attempt is sent. It is refused in any other term, so a
     /// delayed attempt cannot take effect under a later leader.
     pub term: u64,
     /// Number of earlier attempts that may have had an effect.
     pub doubts: u32,
-    /// An index of the log that the agent knew before the first attempt.
+    /// The latest log index that the agent knew before the first attempt. The write can only have
+    /// been applied after it.
     pub known: u64,
 }
 
-/// The answer to a write.
+/// The result of an applied write, kept to answer a retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answered {
-    /// The index at which it was carried out.
+    /// The index at which the write was applied.
     pub index: u64,
     /// The result of the write. `None` if it was too large to keep.
     pub outcome: Option<Outcome>,
@@ -87,12 +88,12 @@ pub struct Answered {
     pub note: String,
 }
 
-/// The writes of an agent.
+/// The results of one agent's recent writes.
 #[derive(Clone, Debug, Default)]
 struct Writer {
     answers: BTreeMap<u64, Answered>,
     bytes: usize,
-    /// The index of its last write.
+    /// The index at which the agent's latest write was applied.
     last: u64,
     /// The agent has the answers to all writes with lower numbers, and never retries them.
     open: u64,
@@ -106,9 +107,10 @@ struct Writer {
 pub struct Named {
     writers: BTreeMap<u64, Writer>,
     bytes: usize,
-    /// Writes up to this index may be missing.
+    /// The results of writes up to this index may be missing, because they were evicted or precede
+    /// the snapshot from which the state was loaded.
     since: u64,
-    /// The index at which a snapshot was restored.
+    /// The index of the latest snapshot restore, or 0.
     pub(super) restored: u64,
 }
 
@@ -178,7 +180,7 @@ impl Named {
         }
     }
 
-    /// Forgets the agents that have not written for the longest time.
+    /// Drops the results of the half of the agents whose last writes are the oldest.
     fn forget_half(&mut self) {
         let mut all: Vec<u64> = self.writers.values().map(|writer| writer.last).collect();
         all.sort_unstable();

@@ -9,11 +9,11 @@ use serde_json::{Map, Value};
 use super::reader;
 pub use super::reader::{is_empty, plain_name, take_field, unsigned, whole};
 
-/// What is wrong with a body.
+/// The error message for an invalid request body.
 #[deprecated(note = "use String")]
 pub type Fault = String;
 
-/// A field with its name as written, for messages.
+/// A JSON field's value, with its name as the client spelled it, for error messages.
 #[derive(Debug)]
 #[deprecated(note = "only quorate's own crates need it")]
 pub struct Field<'a> {
@@ -23,13 +23,13 @@ pub struct Field<'a> {
     pub value: Value,
 }
 
-/// The object in a body.
+/// Parses a request body that must be a JSON object.
 #[deprecated(note = "only quorate's own crates need it")]
 pub fn object(body: &[u8]) -> Result<Map<String, Value>, Fault> {
     Ok(reader::object(body)?)
 }
 
-/// The value in a body.
+/// Parses a request body as JSON.
 #[deprecated(note = "only quorate's own crates need it")]
 pub fn json(body: &[u8]) -> Result<Value, Fault> {
     Ok(reader::json(body)?)

@@ -22,7 +22,8 @@ use super::{Scanner, pattern::Budget};
 
 /// Maximum depth of parentheses and `not`.
 const DEPTH_MAX: usize = 64;
-/// What a comparison takes of the [`Budget`], without its regular expression.
+/// The bytes that each comparison is charged to the filter's memory [`Budget`]. A regular
+/// expression is charged separately.
 const COMPARISON_BYTES: usize = 256;
 
 /// A field of a result: its name in JSON, and its type.
@@ -48,7 +49,8 @@ pub enum Kind {
     MapOf(&'static [Field]),
     /// An object with these fields.
     Object(&'static [Field]),
-    /// A list of objects with these fields. One match in the list is enough.
+    /// A list of objects with these fields. A comparison matches if it matches any object in the
+    /// list.
     List(&'static [Field]),
 }
 
@@ -68,7 +70,7 @@ pub enum Filter {
     Or(Vec<Self>),
     /// All of these match.
     And(Vec<Self>),
-    /// This does not match.
+    /// Matches if the inner filter does not.
     Not(Box<Self>),
     /// Compares the value at a path.
     Match {
@@ -77,19 +79,20 @@ pub enum Filter {
         /// The value to assume if the JSON omits the field because it is empty. `None` for a key of
         /// a map, which can really be absent.
         missing: Option<Value>,
-        /// What the value has to be.
+        /// The condition that the value at `path` must meet.
         test: Test,
         /// Whether the result of the test is inverted.
         negated: bool,
     },
 }
 
-/// What a value has to be.
+/// The condition that a comparison checks on a value.
 #[derive(Debug)]
 pub enum Test {
     /// The value equals this one.
     Equal(Value),
-    /// A text, list or object with this part, element or key.
+    /// The value contains this string: a text as a substring, a list as an element, an object as a
+    /// key.
     Contains(String),
     /// A text that matches this expression.
     Matches(Regex),
@@ -236,7 +239,8 @@ pub fn regular_expression(text: &str) -> Result<Regex, String> {
     budget.compile(text).map_err(|e| e.to_string())
 }
 
-/// The character for which an escape of Go stands, and its length after the backslash.
+/// Decodes a Go escape sequence from the text after its backslash. Returns the character and the
+/// number of bytes read.
 fn escape(text: &str) -> Option<(char, usize)> {
     let kind = text.chars().next()?;
     let digits = match kind {
@@ -357,7 +361,8 @@ impl Parser<'_> {
         Err(self.expected("'==', '!=', 'is', 'in', 'contains' or 'matches'"))
     }
 
-    /// Finds the type of a selector and converts the value to it.
+    /// Builds an `==` or `!=` comparison. `value` is converted to the type of the field that `left`
+    /// selects.
     fn equal(&self, left: Operand, value: Operand, negated: bool) -> Result<Filter, FilterError> {
         let v = match self.kind(&left)? {
             Kind::Number => value.text.parse::<i64>().ok().map(Value::from),
@@ -465,7 +470,7 @@ impl Parser<'_> {
         self.scan.eat(symbol)
     }
 
-    /// Takes a keyword. It ends at a space or a parenthesis.
+    /// Consumes the keyword `word` if it comes next and ends at a space or a parenthesis.
     fn takes_word(&mut self, word: &str) -> bool {
         self.scan.skip_space();
         let is_word = self.scan.rest().strip_prefix(word).is_some_and(|after| {

@@ -55,7 +55,7 @@ pub enum BodyError {
     Type { name: String, expected: &'static str, found: &'static str },
     #[error("{name} has an invalid duration {text:?}; write it like \"10s\": {cause}")]
     Duration { name: String, text: String, cause: DurationError },
-    /// A value has the right type, but breaks a rule of whoever reads it.
+    /// A value has the right type, but the handler's validation rejects it with this message.
     #[error("{0}")]
     Invalid(String),
 }
@@ -78,14 +78,14 @@ impl From<BodyError> for String {
     }
 }
 
-/// A field with its name as written, for messages.
+/// A JSON field's value, with its name as the client spelled it, for error messages.
 #[derive(Debug)]
 pub struct Field<'a> {
     pub name: &'a str,
     pub value: Value,
 }
 
-/// The object in a body.
+/// Parses a request body that must be a JSON object.
 ///
 /// # Errors
 /// Fails if the body is empty, is not JSON, or is not an object.
@@ -104,7 +104,7 @@ pub(crate) fn parse<T: FromField>(body: &[u8]) -> Result<T, BodyError> {
     T::from_field(Field { name: "the body", value: value? })
 }
 
-/// The value in a body.
+/// Parses a request body as JSON.
 ///
 /// # Errors
 /// Fails if the body is not JSON. The message says how the client's shell may have mangled it.

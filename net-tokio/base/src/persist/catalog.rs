@@ -34,10 +34,10 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Shortest time between two saves for each megabyte of a large catalog.
 const INTERVAL_PER_MB: Duration = Duration::from_secs(4);
-/// The delay, per started megabyte of the catalog, until a change that no other file holds is
-/// saved.
+/// The delay of an urgent save, per megabyte of the catalog, rounded up. A save is urgent if the
+/// change is in no other file, as for external nodes.
 const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
-/// Time until another attempt after an error.
+/// Time after a failed save until the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The copy of the catalog that an earlier run left in this data directory, if it can be used.
@@ -154,7 +154,7 @@ impl CatalogFile {
         true
     }
 
-    /// Saves the last copy, unless it takes longer than `limit`.
+    /// Saves the catalog a last time at shutdown, and waits at most `limit` for the write.
     pub(super) async fn finish(mut self, limit: Duration, catalog: Option<&Catalog>) {
         let written = async {
             if let Some(writing) = self.writing.take() {

@@ -93,7 +93,8 @@ impl<W: Write> Write for Hashed<W> {
     }
 }
 
-/// Writes JSON in which the outermost object stays open for one more field.
+/// A JSON formatter that leaves the outermost object open, so that the checksum can be appended as
+/// its last field.
 #[derive(Default)]
 struct OpenEnded {
     depth: usize,

@@ -74,7 +74,7 @@ fn head(version: u32, len: u32, sequence: u64) -> Vec<u8> {
 struct ChunkWriter<'a> {
     chunk: Vec<u8>,
     sum: SipHasher24,
-    /// The file, or its first error.
+    /// The file to write to. After a failed write, this holds the error instead.
     file: io::Result<&'a mut dyn Write>,
 }
 
@@ -144,8 +144,8 @@ pub(super) fn seal<T: Serialize>(
     Ok(out)
 }
 
-/// Like [`unseal`] from version 3 on, but hands the payload to `take` in chunks, before it is known
-/// to be intact. Returns the version.
+/// A streaming [`unseal`] for format version 3 and later. `take` gets the payload in chunks, before
+/// the checksum is verified. Returns the file's format version.
 pub(super) fn unseal_from(mut file: impl Read, mut take: impl FnMut(&[u8])) -> io::Result<u32> {
     const CHUNK_BYTES: usize = 1 << 20;
     let mut sum = SipHasher24::new_with_key(&KEY);
@@ -223,7 +223,7 @@ pub(super) fn unseal(bytes: &[u8]) -> Result<Unsealed<'_>, SlotFault> {
     Ok(Unsealed { version, sequence: u64::from_le_bytes(*sequence), payload })
 }
 
-/// Decodes a payload as its version encoded it.
+/// Decodes the payload of a state file that has the format `version`.
 ///
 /// Before you change the fields of [`Durable`], copy the struct to this file, let the versions
 /// below decode into the copy, and convert that to the new `Durable`.

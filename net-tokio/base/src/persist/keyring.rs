@@ -86,12 +86,12 @@ impl DataDir {
         saved.is_none_or(|saved| saved == Checksum::LINE.of(&print(ring)).as_bytes())
     }
 
-    /// The keys that are on disk, if an encrypted agent ran here before.
+    /// The gossip keys in the keyring file, if an agent with gossip encryption has saved any.
     pub const fn keys(&self) -> Option<&Keyring> {
         self.keys.as_ref()
     }
 
-    /// Keeps keys off the disk from now on. A file of an earlier run stays, and has no effect.
+    /// Stops saving gossip keys to disk. An existing keyring file is ignored, but not deleted.
     pub fn forget_keys(&mut self) {
         self.forgets_keys = true;
         if self.keys.take().is_some() {

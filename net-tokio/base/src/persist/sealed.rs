@@ -1,5 +1,6 @@
-//! Files that can be replaced if they are lost. They have the same header and checksum as a state
-//! file, and a format version of their own, from 3 on.
+//! Reads and writes checksummed files whose content the agent can get again if they are lost. They
+//! have the same header as a state file, and a format version of their own, which must be at least
+//! 3.
 
 use std::path::Path;
 

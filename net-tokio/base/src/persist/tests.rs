@@ -39,7 +39,7 @@ fn error(path: &Path) -> String {
     DataDir::open(path, None).unwrap_err().to_string()
 }
 
-/// A directory whose newest slot is known: saved at generation 1, then twice at 2.
+/// A data directory in which both state files hold generation 2, after three saves.
 fn filled() -> tempfile::TempDir {
     let tmp = tempfile::tempdir().unwrap();
     let (mut dir, first) = DataDir::open(tmp.path(), Some(id(1))).unwrap();
@@ -98,9 +98,9 @@ fn both_slots_carry_a_promise_and_one_damaged_slot_does_not_lose_it() {
     }
 }
 
-/// What a crash can leave while generation 3 is saved over generation 2: the two slots are
-/// written one after the other, each through a temporary file. Every prefix of that file, and
-/// every step between, must load as generation 2 or 3; 3 once the save would have returned.
+/// Simulates a crash at each point while generation 3 is saved over generation 2. The two state
+/// files are written one after the other, each through a temporary file. Every intermediate result
+/// must load as generation 2 or 3, and the finished save as 3.
 #[test]
 fn a_crash_at_any_byte_of_a_save_loses_nothing_acknowledged() {
     let tmp = filled();
@@ -127,8 +127,8 @@ fn a_crash_at_any_byte_of_a_save_loses_nothing_acknowledged() {
     }
 }
 
-/// With a full disk, the slots are overwritten in place, one after the other. A generation that may
-/// have been used never comes back.
+/// On a full disk, the two state files are overwritten in place, one after the other. A crash
+/// during that must not make the agent reuse a generation.
 #[test]
 fn a_crash_while_a_slot_is_overwritten_loses_nothing_acknowledged() {
     let tmp = filled();
@@ -341,7 +341,7 @@ async fn a_copy_of_the_catalog_that_found_no_space_is_saved_later() {
             assert!(load_catalog(tmp.path()).is_none());
             std::fs::remove_dir(&blocker).unwrap();
         }
-        // The thread that writes needs a moment.
+        // Give the background thread time to write the catalog file.
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
     }
     assert!(load_catalog(tmp.path()).is_some());

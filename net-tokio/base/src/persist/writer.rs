@@ -1,5 +1,5 @@
-//! Saves in the background: the node's task never waits for a disk. A newer state replaces one
-//! that still waits; a failed save is tried again, with growing pauses, until it works.
+//! Saves the agent's state in the background, so that gossip never waits for the disk. A newer
+//! state replaces one that is still queued. A failed save is retried with backoff until it works.
 
 use std::{
     sync::{Arc, Mutex},
@@ -98,7 +98,7 @@ async fn run(
     let mut saved_cluster = None;
     let mut log = LogLimit::default();
     let mut cluster_log = LogLimit::default();
-    // An error of `changed` means that the sender is gone and everything was seen.
+    // `changed` fails only once the `Writer` is gone and its last state was taken from the queue.
     while queue.changed().await.is_ok() {
         loop {
             let next = queue.borrow_and_update().clone();

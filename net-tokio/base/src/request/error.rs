@@ -34,7 +34,7 @@ pub enum SendError {
     /// The TCP connection could not be opened.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// A step has taken too long.
+    /// A step of the request has missed the request's deadline.
     #[error(transparent)]
     Timeout(#[from] TimedOut),
     /// The handshake has failed.
@@ -46,7 +46,7 @@ pub enum SendError {
     /// The CONNECT or SOCKS handshake has failed.
     #[error(transparent)]
     Tunnel(Box<dyn std::error::Error + Send + Sync>),
-    /// A SOCKS proxy cannot be asked for this URL.
+    /// The destination is not a valid URI, so it cannot be passed to the SOCKS proxy.
     #[error("{0}: {1}")]
     TunnelTarget(String, InvalidUri),
     /// A proxy has refused to connect to this address.
@@ -58,10 +58,10 @@ pub enum SendError {
     /// The number of redirects exceeded the given limit.
     #[error("stopped after {0} redirects")]
     TooManyRedirects(usize),
-    /// The head of the answer is too large.
+    /// The response has too many headers, or they are too large.
     #[error("the answer has more than {0} headers, or they are too long")]
     TooManyHeaders(usize),
-    /// An answer in plain text cannot be parsed.
+    /// The response on a connection without TLS is not valid HTTP.
     #[error("the answer is not HTTP; if the server expects TLS, use https://")]
     NotHttp,
     /// A TLS connection has ended early.

@@ -195,7 +195,8 @@ pub struct IssuedAuthority {
     pub pem: String,
 }
 
-/// The CAs in a file that the cluster has issued, if they are valid now.
+/// The currently valid CA certificates in `issued`, the PEM text that an agent has from
+/// `auto_encrypt`.
 pub fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
     // If the file has a private key, its first certificate is the agent's own and not a CA.
     let has_own = issued.contains("PRIVATE KEY-----");

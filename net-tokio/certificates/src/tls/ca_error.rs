@@ -57,7 +57,8 @@ pub enum CaError {
          correct the clock of this host"
     )]
     AgentCaNotValid,
-    /// Clients would refuse a certificate for this name.
+    /// Clients would reject a certificate that this CA signs for the given name, for example
+    /// because of the CA's name constraints.
     #[error("the CA cannot sign for names such as {0}; check its name constraints: {1}")]
     NameConstraints(String, Box<TlsError>),
     /// The key to certify is of an unsupported type.

@@ -175,7 +175,7 @@ mod tests {
         Certificates, TlsSettings, for_agent, for_authority, new_key, provider, words,
     };
 
-    /// Certificates that `openssl` has made in December 2026 for 100 years.
+    /// TLS settings with example files, which `openssl` made in December 2026, valid for 100 years.
     fn settings(ca: &str, own: &str, key: &str) -> TlsSettings {
         let at = |name: &str| {
             Some(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/tls/examples").join(name))
@@ -190,7 +190,7 @@ mod tests {
         }
     }
 
-    /// Lets two agents with the same settings speak to each other.
+    /// Opens a TLS connection in which both the client and the server use `settings`.
     async fn connect(settings: &TlsSettings, name: &str) -> Result<(), String> {
         let server = Certificates::new(settings.clone()).map_err(|e| e.to_string())?;
         let client = Certificates::new(settings.clone()).map_err(|e| e.to_string())?;

@@ -55,7 +55,7 @@ pub enum TlsError {
          user only", .0.display()
     )]
     Password(PathBuf),
-    /// A certificate without its key, or the other way round.
+    /// Only one of `cert_file` and `key_file` is set.
     #[error("cert_file and key_file belong together; set both")]
     Half,
     /// The key belongs to another certificate.

@@ -33,10 +33,10 @@ use x509_parser::{
 
 use super::direct::is_signed;
 
-/// Size of a number on the curve P-521.
+/// Size of a scalar or a coordinate on the curve P-521, in bytes.
 const P521_BYTES: usize = 66;
 
-/// The algorithms for TLS.
+/// The rustls crypto provider: that of `ring`, with support for P-521 added.
 pub fn provider() -> CryptoProvider {
     static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(with_p521);
     #[allow(deprecated, reason = "clients of today need no post-quantum algorithms")]

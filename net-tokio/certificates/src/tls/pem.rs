@@ -29,7 +29,7 @@ pub enum PemError {
     Damaged,
 }
 
-/// The label and the text of each block. `None`: the block has no end.
+/// The label and the body of each PEM block. The body is `None` if the `END` line is missing.
 fn blocks(text: &str) -> Vec<(String, Option<String>)> {
     let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
     // Environment variables and doubly quoted JSON may hold a literal `\n` for each line break.

@@ -1,7 +1,8 @@
 //! Signs certificates with the key of any CA that TLS accepts.
 //!
-//! `rcgen` only drafts them. It knows no P-521, and it writes the issuer's name anew, which drops
-//! repeated attributes such as `DC=corp, DC=example`. So names and keys are copied byte for byte.
+//! `rcgen` only drafts the certificates, because it lacks P-521, and because it re-encodes the
+//! issuer's name, which drops repeated attributes such as `DC=corp, DC=example`. This module copies
+//! names and keys into the draft byte for byte, and then signs it.
 
 use std::sync::Arc;
 
@@ -204,7 +205,7 @@ mod tests {
 
     use super::*;
 
-    /// A root with intermediate CAs, and the key of the last one.
+    /// A signer with a chain of a root CA and intermediate CAs. It has the key of the last CA.
     fn chain(length: usize) -> Result<CaSigner, CaError> {
         let mut all = String::new();
         let mut secret = String::new();

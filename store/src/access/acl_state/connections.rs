@@ -1,4 +1,4 @@
-//! What a [`AclState`] says about connections between services.
+//! The service mesh records in an [`AclState`]: intentions, CAs, config entries and virtual IPs.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ impl AclState {
         self.connects = allows;
     }
 
-    /// Who may connect to whom.
+    /// The intentions, which say which service may connect to which.
     pub const fn intentions(&self) -> &Intentions {
         &self.intentions
     }

@@ -1,5 +1,6 @@
-//! Tokens expire by the wall clock, as certificates do. A token that was refused as expired stays
-//! refused after the clock steps back. Other tokens are not affected by a step that is taken back.
+//! Remembers which tokens were refused as expired. Tokens expire by the wall clock, so a backward
+//! clock step would otherwise make them valid again. A token that was not checked while the clock
+//! was wrongly ahead still works once the clock is corrected.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,6 @@
 //! Caches the merged rules for each combination of policies and identities. A full cache evicts
-//! entries at random: those of deleted tokens go, and a working set that is too large keeps hits.
+//! entries at random. Entries of deleted tokens thus disappear over time, and a working set that
+//! exceeds the cache still gets some hits.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,7 +28,8 @@ impl RightsCache {
         self.entries.get(names).cloned()
     }
 
-    /// Adds an entry that is missing. `policy_bytes`: the size of the rules of its policies.
+    /// Caches the merged rules for the grants `names`, which must not be cached yet. `policy_bytes`
+    /// is the size of the rule texts of their policies.
     pub(super) fn insert(&mut self, names: Vec<String>, rights: Arc<Rights>, policy_bytes: usize) {
         let name_bytes: usize = names.iter().map(|name| name.len() + OVERHEAD_BYTES).sum();
         let bytes = OVERHEAD_BYTES + name_bytes + policy_bytes;

@@ -62,7 +62,7 @@ fn a_token_has_the_rights_of_its_policies_until_it_ends() {
     assert!(!nobody.may(Kind::Key, "a/b", Access::Read));
     assert_ne!(nobody.rights_id(), who.rights_id());
     assert!(acls.who("x", 0).is_none());
-    // A policy that is changed counts at once, and a deleted token is unknown.
+    // Deleting a policy or a token takes effect at the next lookup of the secret.
     acls.set("acl/policy/1", b"");
     let later = acls.who(SECRET, 0).unwrap();
     assert!(!later.may(Kind::Service, "web", Access::Read));
@@ -91,7 +91,7 @@ fn by_default_everything_but_tokens_is_allowed() {
     assert!(who.may(Kind::Key, "a", Access::Write) && !who.may(Kind::Key, "x", Access::Read));
     assert!(who.may_whole(Whole::Operator, Access::Write));
     assert!(!who.may_whole(Whole::Acl, Access::Read));
-    // Without access control, every secret is good.
+    // With ACLs disabled, any secret is accepted and has all permissions.
     let off = acls("{}", &[]);
     assert!(off.who("x", 0).unwrap().may_whole(Whole::Acl, Access::Write));
     let closed = acls(r#"{"is_on": true, "denies": true}"#, &[]);

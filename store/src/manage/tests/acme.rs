@@ -20,7 +20,8 @@ fn register(c: &mut Cluster, id: &str, key: Value, accessor: &str) -> u16 {
     c.send("", "PUT", "/v1/acme/account/{}", id, &body).0
 }
 
-/// Accounts `PREFIX0`, `PREFIX1` and so on, the oldest one first.
+/// Stores `count` ACME accounts for the token `accessor`: `PREFIX0`, `PREFIX1` and so on, oldest
+/// first.
 fn fill(c: &mut Cluster, prefix: &str, accessor: &str, count: u64) {
     for created in 0..count {
         let id = format!("{prefix}{created}");
@@ -92,7 +93,8 @@ fn a_revocation_is_kept_until_the_certificate_expires() {
     assert_eq!(c.acls.accounts().keys().collect::<Vec<_>>(), ["revoked.b"]);
 }
 
-/// Whoever has the key of a replaced CA must not stay trusted until the next rotation.
+/// A replaced CA must be deleted without waiting for the next rotation, because its key may have
+/// leaked.
 #[test]
 fn the_next_certificate_retires_a_ca_whose_certificates_have_expired() {
     const DAY: u64 = 86_400_000;

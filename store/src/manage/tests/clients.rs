@@ -1,4 +1,4 @@
-//! What the clients of today's Consul write and read.
+//! Tests that the requests of current Consul clients work, and get the responses that they expect.
 
 use serde_json::json;
 
@@ -36,7 +36,7 @@ impl Client {
         self.json("PUT", path, body)
     }
 
-    /// The owner of a new token with these policies.
+    /// Creates a token with these policies, and returns its resolved permissions.
     fn owner(&mut self, policies: &[&str]) -> Who {
         let links: Value = policies.iter().map(|name| json!({ "Name": name })).collect();
         let token = self.put("token", &json!({ "Policies": links }));

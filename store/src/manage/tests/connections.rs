@@ -1,4 +1,4 @@
-//! What a datacenter copies of the rules and CAs for connections between services.
+//! Tests of replicating intentions, config entries and the mesh CA to a secondary datacenter.
 
 use std::collections::BTreeMap;
 

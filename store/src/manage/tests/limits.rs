@@ -1,4 +1,5 @@
-//! Quotas and full tables, and what an earlier version has stored above a limit.
+//! Tests of quotas and limits on records, also for records that an earlier version stored above a
+//! limit.
 
 use serde_json::json;
 

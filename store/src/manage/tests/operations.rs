@@ -1,4 +1,4 @@
-//! The encoding of operations, which servers and agents of version 0.5.0 share.
+//! Tests that operations keep the encoding that servers and agents of version 0.5.0 use.
 
 use quorate_core::NodeId;
 

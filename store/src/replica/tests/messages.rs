@@ -1,4 +1,4 @@
-//! What a server does with single packets.
+//! Tests of how a replica reacts to individual packets.
 
 use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse, MsgHeartbeat};
 

@@ -7,7 +7,7 @@ use super::{
     *,
 };
 
-/// Writes so much without server 3 that it needs a snapshot.
+/// Writes so much while server 3 is cut off that it will need a snapshot to catch up.
 pub(super) fn outrun_third(cluster: &mut Cluster) {
     cluster.cut_off(&[3]);
     (0..4).for_each(|n| cluster.write(&set("large", vec![n; 1500])));
@@ -21,7 +21,7 @@ fn with_third_behind(lost_part: Option<u64>) -> Cluster {
     cluster
 }
 
-/// The offsets of the parts that server 1 sends in the next ticks.
+/// Runs `ticks` ticks, and returns the offsets of the snapshot parts that server 1 sends meanwhile.
 fn parts_in(cluster: &mut Cluster, ticks: u32) -> BTreeSet<u64> {
     cluster.sent.clear();
     cluster.run(ticks);

@@ -14,7 +14,7 @@ fn key(kind: RecordKind, id: &str) -> RecordKey {
     RecordKey::new(kind, &id.replace('/', "\0")).unwrap()
 }
 
-/// A record with a node ID or service ID.
+/// A write of a record. `reference` is the node ID of a node, or the service ID of a check.
 fn set(kind: RecordKind, id: &str, reference: &str) -> catalog::Entry {
     (key(kind, id), Body::new(encode(&("name", reference))).ok())
 }
@@ -28,7 +28,7 @@ impl Log {
         log
     }
 
-    /// The change of an agent that has the current copies of what it writes.
+    /// A `Change` with `writes`, as an agent with up-to-date copies of these records would send it.
     fn change(&self, writes: Vec<catalog::Entry>) -> Change {
         let seen = writes.iter().map(|(key, _)| stored(self.0.own(), key)).collect();
         Change { seen, writes, ..Change::default() }

@@ -1,11 +1,12 @@
-//! What applying an entry costs: memory, and waiters that wake up.
+//! Tests of how much memory applying a log entry holds, and which blocking queries it wakes.
 
 use std::sync::mpsc::{Sender, channel};
 
 use super::*;
 use crate::state::tests::{session, set};
 
-/// Bytes that send their name when they are freed.
+/// A buffer that sends its name to a channel when it is dropped, so that a test sees when it is
+/// freed.
 struct Watched(Vec<u8>, &'static str, Sender<&'static str>);
 
 impl AsRef<[u8]> for Watched {

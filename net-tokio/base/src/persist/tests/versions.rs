@@ -6,7 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A state file of each version, with sequence number 7. Version 1 cannot hold a promise.
+/// A state file of each format version, with sequence number 7. Version 1 lacks the field
+/// `bootstrap`.
 const SAMPLES: [(u32, &str); 4] = [
     (
         1,

@@ -18,7 +18,7 @@ fn open() -> (DataDir, Durable) {
     DataDir::open(Path::new(DIR), None).unwrap()
 }
 
-/// A writer, its node, and the node's first state.
+/// Creates a `Writer` and a gossip node. Also returns the node's first request to save its state.
 fn writer() -> (Writer, Node, Persist) {
     let (dir, state) = open();
     let mut node = node(state);
