@@ -101,7 +101,8 @@ impl<'de, T: Deserialize<'de>, const N: usize> Deserialize<'de> for BoundedVec<T
                 if announced > N {
                     return Err(de::Error::invalid_length(announced, &self));
                 }
-                // The count may be wrong, so memory grows as elements arrive.
+                // The announced length comes from untrusted input, so reserve little and grow as
+                // elements arrive.
                 let mut out = Vec::with_capacity(announced.min(64));
                 while let Some(x) = seq.next_element()? {
                     if out.len() == N {

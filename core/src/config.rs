@@ -61,12 +61,13 @@ pub struct Tuning {
     /// Number of times an unanswered ping is resent within each probe timeout, until the probe
     /// ends.
     pub ping_repeats: u32,
-    /// Number of members, on average, that probe a suspected one once more just before its timeout
-    /// ends. 0 turns these final probes off.
+    /// Average number of members that probe a suspected member once more, just before its suspicion
+    /// timeout ends. 0 turns these final probes off.
     pub final_probes: usize,
     /// Number of helpers that are asked to ping a member that does not answer.
     pub indirect_checks: u32,
-    /// Percentage of its time budget after which a helper reports that it got no answer.
+    /// In an indirect probe: the percentage of the requester's timeout after which the helper sends
+    /// a nack, to report that it got no answer either.
     pub nack_percent: u32,
     /// Suspicion timeout for a member that no packet reaches.
     pub unreachable: TimeoutRange,
@@ -104,7 +105,8 @@ pub struct Tuning {
     pub count_received: bool,
     /// Whether new updates are sent at once instead of in the next gossip round.
     pub immediate_gossip: bool,
-    /// Maximum number of immediate rounds between two regular ones.
+    /// Maximum number of extra gossip rounds that `immediate_gossip` may add between two regular
+    /// rounds.
     pub immediate_rounds: u32,
     /// How long gossip still goes to a member that failed.
     pub gossip_to_failed: Duration,
@@ -113,8 +115,8 @@ pub struct Tuning {
     /// Time between full exchanges with a random member, multiplied by `log2(members / 32) + 1`.
     /// Zero turns them off.
     pub full_sync_interval: Duration,
-    /// Members compare digests after this long without a change. If something always changes, they
-    /// do so after eight times as long. Zero turns this off.
+    /// Members compare the digests of their member lists once the list has been unchanged for this
+    /// long. If it keeps changing, they do so after eight times as long. Zero turns this off.
     pub digest_quiet: Duration,
     /// Average time between two attempts, by any member, to contact a failed one.
     pub reconnect_interval: Duration,
@@ -122,12 +124,12 @@ pub struct Tuning {
     pub reconnect_timeout: Duration,
     /// Time after which a member that left is removed from the list.
     pub tombstone_timeout: Duration,
-    /// Maximum duration of an exchange over a stream.
+    /// Timeout for a join or another exchange of member lists over TCP.
     pub stream_timeout: Duration,
     /// If the stream of a join or an exchange has not connected after this long, a second
     /// connection is tried in parallel. Zero turns this off.
     pub connect_hedge: Duration,
-    /// Maximum duration of a leave, confirmed or not.
+    /// How long a leaving node waits at most for other members to confirm its leave.
     pub leave_timeout: Duration,
     /// Oldest and newest protocol version to speak, within [`PROTOCOL_VERSIONS`].
     pub protocol: (u8, u8),
@@ -143,9 +145,9 @@ pub struct Tuning {
 /// Range of a suspicion timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeoutRange {
-    /// Timeout with enough confirmations.
+    /// The timeout once enough other members have confirmed the suspicion.
     pub min: Duration,
-    /// Timeout without any confirmation.
+    /// The timeout while no other member has confirmed the suspicion.
     pub max: Duration,
 }
 
@@ -200,7 +202,8 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// memberlist's LAN profile on this state machine, for comparisons on equal seeds.
+    /// Settings that imitate the LAN profile of HashiCorp's memberlist, so that the simulator can
+    /// compare it with the defaults.
     pub fn memberlist() -> Self {
         Self {
             ping_repeats: 0,
@@ -225,7 +228,7 @@ impl Tuning {
         }
     }
 
-    /// For members in different datacenters, with up to half a second between them.
+    /// Settings for WAN gossip between datacenters, with latencies of up to half a second.
     pub fn wan() -> Self {
         Self {
             probe_interval: Duration::from_secs(2),
@@ -271,30 +274,32 @@ impl Tuning {
 /// Limits on everything that other members can make grow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Size of a datagram's payload in bytes.
+    /// Maximum size of a datagram's payload in bytes.
     pub datagram_bytes: usize,
-    /// Number of members in the list, in any state.
+    /// Maximum number of members in the list, in any state.
     pub members: usize,
     /// Number of live servers that are accepted beyond `members`. Without this reserve, a full list
     /// could cost Raft its quorum.
     pub server_reserve: usize,
-    /// Number of removed members whose version is remembered.
+    /// Maximum number of removed members whose version is remembered, so that old gossip cannot
+    /// bring them back.
     pub tombstones: usize,
-    /// Number of open streams in both directions.
+    /// Maximum number of open TCP streams, inbound and outbound together.
     pub streams: usize,
-    /// Number of members that this node watches over a connection.
+    /// Maximum number of members that this node watches for failure over an idle connection.
     pub watched: usize,
-    /// Number of joins that run at the same time.
+    /// Maximum number of joins that this node runs at the same time.
     pub joins: usize,
-    /// Number of probes for other members that run at the same time.
+    /// Maximum number of indirect probes that this node runs for other members at the same time.
     pub relays: usize,
-    /// Number of datagrams that wait to be sent.
+    /// Maximum number of datagrams that wait to be sent.
     pub transmits: usize,
-    /// Number of events that wait for the driver.
+    /// Maximum number of events that wait for `Node::poll_event`.
     pub events: usize,
-    /// Number of member updates that wait to be gossiped, and of updates of the catalog.
+    /// Maximum length of each of two gossip queues: that of member updates, and that of catalog
+    /// updates.
     pub queued_claims: usize,
-    /// Estimated memory for services and checks, in bytes.
+    /// Maximum estimated memory for the services and checks of all agents, in bytes.
     pub catalog_bytes: usize,
 }
 
@@ -332,7 +337,7 @@ pub enum ConfigError {
     /// The generation counter has reached its last value.
     #[error("the generation counter is exhausted; use another data directory to get a new node ID")]
     GenerationExhausted,
-    /// More servers than a quorum can begin with.
+    /// `bootstrap_expect` exceeds the maximum number of initial voters.
     #[error("a bootstrap quorum of {0} servers is not possible; use at most {MAX_VOTERS}")]
     Expect(u8),
     /// Intervals or timeouts do not fit together.

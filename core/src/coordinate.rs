@@ -15,7 +15,7 @@ pub const DIMENSIONS: usize = 8;
 pub(crate) const MAX_NS: i64 = 10_000_000_000;
 /// Minimum height of a coordinate, in nanoseconds.
 pub(crate) const MIN_HEIGHT_NS: i64 = 10_000;
-/// Largest error, parts per million.
+/// Upper limit for a coordinate's estimated relative error, in parts per million.
 pub(crate) const MAX_ERROR_PPM: u32 = 1_500_000;
 
 /// A member's network coordinate.

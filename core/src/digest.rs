@@ -15,7 +15,7 @@ use crate::{
 
 /// Number of buckets.
 pub(crate) const BUCKETS: usize = 256;
-/// First half of the key of all hashes: the same on every member.
+/// First half of the SipHash key. It is fixed, because all members must compute the same hashes.
 const KEY: u64 = 0x71_75_6f_72_61_74_65;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,7 +25,7 @@ pub enum CommandError {
     /// Other members cannot reach this address.
     #[error("other agents cannot reach the address {0}")]
     Address(SocketAddr),
-    /// Too many joins at once.
+    /// The limit on concurrent joins is reached.
     #[error("{0} joins are running already; try again when they have finished")]
     Busy(usize),
     /// The name of an event is empty or too long.
@@ -37,16 +37,16 @@ pub enum CommandError {
          shorten the payload"
     )]
     EventTooLarge(usize),
-    /// Too many events are being spread.
+    /// The gossip queue for user events is full.
     #[error("{0} events are still being sent; try again in a few seconds")]
     EventsBusy(usize),
-    /// The Lamport clock has reached its last value. It does not wrap.
+    /// The Lamport clock for user events has reached its maximum, so no further event can be sent.
     #[error("the event clock is exhausted")]
     EventClock,
-    /// A keyring was to be changed, and there is none.
+    /// A keyring operation was requested, but gossip encryption is off.
     #[error("this agent is not encrypted; start it with -encrypt")]
     NotEncrypted,
-    /// Only one keyring operation runs at a time.
+    /// Another keyring operation is still running on this node.
     #[error("another keyring operation is running on this agent; try again when it has finished")]
     KeyringBusy,
     /// More services and checks than an agent may have.
@@ -69,7 +69,7 @@ pub enum JoinError {
     /// The connection could not be made, or broke.
     #[error("{}", stream_error(*.0))]
     Stream(StreamError),
-    /// What answered there does not speak this protocol.
+    /// The program at the join address does not speak quorate's gossip protocol.
     #[error(
         "the answer is not from a quorate agent; check address and port (quorate and Consul \
          cannot share a cluster: see docs/moving-from-consul.md)"
@@ -144,7 +144,7 @@ pub enum JoinError {
     /// The address is this agent's own.
     #[error("that is this agent itself")]
     Myself,
-    /// This agent left in the meantime.
+    /// This agent left the cluster before the join had finished.
     #[error("the agent is leaving")]
     Leaving,
     /// The other agent belongs to another cluster.

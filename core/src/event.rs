@@ -13,7 +13,7 @@ use crate::{
     user::UserEvent,
 };
 
-/// Something that happened.
+/// A change in the cluster or in this node, as `Node::poll_event` returns it.
 ///
 /// Invariant (S7 in the protocol): the events of one member alternate between `Alive` and down
 /// (`Failed`, `Left`, or `Failed` and later `Left`). Replaying the events gives the live members.
@@ -139,7 +139,8 @@ pub enum Event {
         /// The event.
         event: Arc<UserEvent>,
     },
-    /// The event queue was full. `members()` is still correct.
+    /// Events were dropped because the event queue was full. `Node::members` still returns the
+    /// correct list.
     Lost {
         /// Number of events that were dropped.
         count: u64,

@@ -33,7 +33,7 @@ pub enum KeyFailure {
     Leaving,
 }
 
-/// The answers of all live members.
+/// The result of a cluster-wide keyring operation, summed up from the answers of all live members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyringReport {
     /// Number of live members, this one included.

@@ -34,7 +34,8 @@ pub(crate) fn stays_removed(removed: (Version, State), claimed: (Version, State)
     compare(removed, claimed) != Order::Newer || claimed.0 < removed.0
 }
 
-/// Largest step by which one claim may raise a member's version.
+/// Largest step by which gossip may raise a member's known version. A claim that is further ahead
+/// is ignored as implausible.
 pub const LARGEST_STEP: Version = Version { generation: 1 << 24, incarnation: 1 << 16 };
 /// Largest step above its own version that a member refutes. It is larger than [`LARGEST_STEP`], so
 /// a member can refute every claim that others believe.

@@ -14,7 +14,8 @@ pub const BUILD_TAG: &str = "build";
 
 /// What a member publishes about itself at one [`Version`].
 ///
-/// Invariant (S4): one content per (ID, version). Any change raises the version.
+/// Invariant (S4): two records with the same ID and version are equal, because any change raises
+/// the version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The member's ID.
@@ -33,7 +34,8 @@ pub struct Record {
     pub tags: Pairs,
     /// Metadata of the operator (`-node-meta`).
     pub meta: Pairs,
-    /// Number of earlier holders of the name that the member knew of when it joined.
+    /// Number of earlier members with this name that the member knew of when it joined. In a name
+    /// conflict, the lower number wins.
     pub name_epoch: u32,
 }
 
@@ -254,7 +256,8 @@ impl<'de> Deserialize<'de> for Pairs {
     }
 }
 
-/// The state of a member. The order is the order of strength at equal versions (SWIM §4.2).
+/// The state of a member. Of two claims with the same version, the later variant overrides the
+/// earlier one (SWIM §4.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum State {
     /// The member works.
@@ -263,7 +266,8 @@ pub enum State {
     Suspect,
     /// The member did not refute a suspicion in time.
     Failed,
-    /// The member left, or an operator removed it. Final for its generation.
+    /// The member left, or an operator removed it. It can come back only with a higher generation,
+    /// as after a restart.
     Left,
 }
 
@@ -388,7 +392,8 @@ impl Claim {
         self.state().is_live()
     }
 
-    /// Version and state, which decide between two claims.
+    /// The claim's version and state, which decide whether it overrides another claim about the
+    /// same member.
     pub fn rank(&self) -> (Version, State) {
         (self.version(), self.state())
     }

@@ -39,8 +39,8 @@ counters! {
     DropLabel = "drop_label",
     /// Packets that were damaged on the way.
     DropChecksum = "drop_checksum",
-    /// Packets encrypted with an unknown key, and packets from agents of which only one is
-    /// encrypted.
+    /// Packets that were dropped because their gossip key is unknown, or because only one of the
+    /// two agents uses encryption.
     DropKey = "drop_key",
     /// Encrypted packets that were received before.
     DropReplay = "drop_replay",
@@ -56,17 +56,18 @@ counters! {
     StrayReply = "stray_reply",
     /// Answers to outdated claims that were not sent because of the rate limit.
     CorrectionsWithheld = "corrections_withheld",
-    /// Claims that were weaker than the known one.
+    /// Claims about a member that were ignored because a newer one is known.
     StaleClaim = "stale_claim",
     /// Claims with an implausibly high version.
     ImplausibleClaim = "implausible_claim",
-    /// Claims about new members that exceed the member limit.
+    /// New members and catalog records that were dropped because the member list or the catalog was
+    /// full.
     DropFull = "drop_full",
-    /// Updates that were sent less often than others because the gossip queue was full.
+    /// Updates that were evicted from a full gossip queue before all their retransmissions.
     GossipDisplaced = "gossip_displaced",
     /// User events seen for the first time.
     UserEvents = "user_events",
-    /// User events that are older than all remembered ones.
+    /// User events that were ignored because they are older than all remembered ones.
     OldEvents = "old_events",
     /// User events with an implausibly late Lamport time.
     ImplausibleEvents = "implausible_events",
@@ -90,9 +91,9 @@ counters! {
     WatchesRefused = "watches_refused",
     /// Liveness connections that broke.
     WatchesBroken = "watches_broken",
-    /// Probes for other members.
+    /// Indirect probes that this node ran for other members.
     Relays = "relays",
-    /// Probes for other members that were refused.
+    /// Requests for an indirect probe that this node refused.
     RelaysDropped = "relays_dropped",
     /// Suspicions raised by this node.
     Suspicions = "suspicions",
@@ -112,7 +113,7 @@ counters! {
     EventsLost = "events_lost",
     /// Times the process was stopped or short of CPU.
     Pauses = "pauses",
-    /// Joins that waited until the holder of their name was probed.
+    /// Incoming joins that had to wait while a live member with the same name or ID was probed.
     JoinsHeld = "joins_held",
     /// Joins that got the member list from another agent, because many came at the same time.
     JoinsReferred = "joins_referred",

@@ -13,7 +13,8 @@ use crate::{
 
 /// Maximum size in bytes of an event's name and payload.
 pub const EVENT_BYTES: usize = 512;
-/// Number of recent events that are remembered. Older ones are ignored.
+/// Number of recent user events that a node remembers, to recognize duplicates. Events that are
+/// older than all of those are ignored.
 pub const EVENT_WINDOW: usize = 256;
 /// Maximum number of events that are being spread at the same time.
 pub const EVENT_QUEUE: usize = 256;

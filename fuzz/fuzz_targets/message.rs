@@ -47,7 +47,7 @@ fuzz_target!(|data: &[u8]| {
     assert!(!over_cap(&m), "above its cap: {m:?}");
 });
 
-/// Lengths at the limits of lists and texts.
+/// List and string lengths at and just above the limits of the wire format.
 const LENGTHS: [usize; 14] = [16, 17, 64, 65, 128, 129, 255, 256, 257, 512, 513, 1024, 1025, 2049];
 
 /// A list of `n` equal elements in postcard's encoding.

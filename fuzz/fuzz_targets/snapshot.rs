@@ -171,7 +171,7 @@ fn state(data: &[u8]) -> bool {
     true
 }
 
-/// Does what clients and agents do after a restore.
+/// Uses a restored state as clients and agents would, to check that it causes no panic.
 fn use_restored(mut state: State) {
     let mut acls = AclState::new("dc1");
     acls.set("acl/switch/", br#"{"is_on":true,"denies":true}"#);

@@ -27,7 +27,7 @@ pub fn frame(tag: u8, body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The end of a stream's head, if the stream is not encrypted.
+/// The offset at which a stream's header ends. `None` if the stream is encrypted.
 fn head_end(bytes: &[u8]) -> Option<usize> {
     if bytes.get(2) != Some(&0) {
         return None;

@@ -40,7 +40,8 @@ pub fn label() -> Label {
     Label::new("dc1").expect("letters and digits are a label")
 }
 
-/// The key of the packets that the simulator recorded, `k1`.
+/// The number of the gossip key (`k1`) with which the simulator has encrypted the packets in the
+/// seed corpus.
 pub const RECORDED: u8 = 1;
 
 /// One of the simulator's keys, `kN`.

@@ -24,7 +24,7 @@ use crate::{
 
 /// Number of nodes.
 const NODES: usize = 3;
-/// Maximum number of packets in the network. More are lost.
+/// Maximum number of packets in flight. Further ones are dropped.
 const PACKETS: usize = 256;
 /// Maximum number of steps per input.
 const STEPS: usize = 3000;
@@ -111,7 +111,7 @@ pub fn play(bytes: &[u8]) {
     let roles = r.byte();
     let Some(mut w) = Network::new(flags & 1 == 1, roles) else { return };
     if flags & 2 == 0 {
-        // Most inputs begin with members that know each other.
+        // For most inputs, join the nodes first, so that fuzzing starts from a formed cluster.
         w.command(1, Command::Join { addr: addr(0) });
         w.command(2, Command::Join { addr: addr(0) });
         w.run_without_faults(40);

@@ -28,12 +28,13 @@ use crate::{
 };
 use streams::Streams;
 
-/// Number of the node's requests that can still be answered.
+/// How many of the node's latest requests are remembered, so that a later step can answer them.
 const PENDING_REQUESTS: usize = 32;
 /// The most heap that a node with the fuzzer's limits may hold, apart from data in streams. A
 /// correct node needs much less.
 const HELD_BYTES: i64 = 768 << 10;
-/// Number of times that a recording is repeated to find memory that grows.
+/// How often a recording is played to the same node to reveal memory leaks, if the input asks for
+/// repeats.
 const ROUNDS: usize = 6;
 /// Maximum number of steps per recording.
 const STEPS: usize = 4000;
@@ -76,7 +77,8 @@ struct Player {
     asked: VecDeque<(SocketAddr, Message)>,
 }
 
-/// Runs a recording once or several times. Returns the counters of the last process.
+/// Plays a recording to a node, once or several times. Returns the node's counters since its last
+/// restart.
 pub fn play(bytes: &[u8]) -> Option<Stats> {
     heap::reset();
     let mut r = Reader::new(bytes);

@@ -129,7 +129,7 @@ impl Watched {
         heap::count(|| f(&mut self.node))
     }
 
-    /// Whether a write is in progress.
+    /// Whether the node waits for a disk write to complete.
     pub const fn writes(&self) -> bool {
         self.writing.is_some()
     }
@@ -184,7 +184,8 @@ impl Watched {
             largest = largest.max(t.len);
             let body = match &ring {
                 None => wire::open_datagram(&label(), &self.buf).ok().map(<[u8]>::to_vec),
-                // Decryption takes most of the time, and the receiver does it anyway.
+                // Skip decryption: it would dominate the run time, and the receiving node decrypts
+                // the datagram anyway.
                 Some(_) if self.skips_sealed => Some(Vec::new()),
                 Some(_) => wire::peek_datagram(ring.as_ref(), &self.buf),
             };

@@ -53,7 +53,7 @@ pub use status::{BootstrapConflict, BootstrapState, BootstrapStatus, Quorum, Quo
 
 use crate::{bounded::BoundedVec, identity::NodeId};
 
-/// Maximum number of servers in the bootstrap quorum. All of them must fit a datagram.
+/// Maximum number of servers in the bootstrap quorum. The list of them must fit into one datagram.
 pub const MAX_VOTERS: usize = 16;
 
 /// The ID of a quorum: a UUID chosen by the server that proposed it.
@@ -79,14 +79,15 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// A voter of an attempt.
+/// A server that becomes an initial Raft voter if the bootstrap attempt commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Voter {
     /// The server's ID.
     pub id: NodeId,
     /// The instance ID of the server's disk. After losing its disk, a server counts as another one.
     pub instance: u64,
-    /// The promise epoch of the server for this attempt.
+    /// The server's `Memory::epoch` when the attempt was proposed. The server can promise the
+    /// attempt only in this epoch.
     pub epoch: u64,
     /// The server's RPC address (port 8300) at the time when the attempt began.
     pub addr: SocketAddr,
@@ -145,7 +146,7 @@ struct Vote {
 /// A server's state in the agreement.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Stage {
-    /// The server has promised nothing.
+    /// The server is not bound to any bootstrap attempt, so it may propose or promise one.
     Free,
     /// The server has promised this attempt and waits for its outcome.
     Promised {
@@ -219,8 +220,8 @@ impl Memory {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Agreement {
     me: NodeId,
-    /// Number of servers in a quorum. 0 if that is up to the others: then this server proposes
-    /// nothing.
+    /// This server's `bootstrap_expect`: the number of initial voters. 0 if it is unset, in which
+    /// case this server proposes no attempt.
     expect: usize,
     /// The state on disk.
     memory: Memory,
@@ -234,7 +235,7 @@ impl Agreement {
         Self { me, expect: usize::from(expect), memory, heard: BTreeMap::new() }
     }
 
-    /// The state on disk, which may be sent.
+    /// This server's state as it is on disk. Only this state may be sent to other servers.
     pub(crate) const fn memory(&self) -> &Memory {
         &self.memory
     }
@@ -286,7 +287,8 @@ impl Agreement {
         Some(self.next_epoch(Stage::Final { attempt, voter: false }))
     }
 
-    /// Promises an attempt of another server, or refuses it for good.
+    /// The state to write if another server's attempt names this one as a voter: a promise, or a
+    /// new epoch, which refuses the attempt for good.
     fn answer(&self) -> Option<Memory> {
         let asks = self.heard.values().filter_map(|m| match &m.stage {
             Stage::Promised { attempt, ballot, .. } => {

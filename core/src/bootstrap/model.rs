@@ -43,7 +43,7 @@ struct Bounds {
     without: u8,
     proposals: u32,
     rounds: u32,
-    /// Steps (writes to a disk) from the start.
+    /// Maximum number of steps (writes to a disk) from the initial state.
     depth: u32,
     /// Maximum number of states to explore. The report says so if this limit ends the search.
     states: usize,
@@ -100,7 +100,7 @@ struct Model {
     /// All states that any server had on disk.
     memories: Vec<Memory>,
     numbers: BTreeMap<(u64, u64), Number>,
-    /// What a server may write next, and whether that is a proposal.
+    /// A cache of the states that a server may write next, each with whether it is a proposal.
     writes: BTreeMap<(u64, usize, u32), Vec<(bool, Number)>>,
     /// The result of [`Model::check_liveness`].
     ends: BTreeMap<(u32, ServerKnowledge), Result<(), &'static str>>,
@@ -145,7 +145,8 @@ impl Model {
         server
     }
 
-    /// The proposal of `i` to `others`, if it has heard that they are free.
+    /// The state with which server `i` proposes a quorum of itself and `others`, if it has heard
+    /// that they have promised nothing.
     fn propose(&self, i: usize, s: &Agreement, others: &[usize], proposals: u32) -> Option<Memory> {
         let voter = |j: usize| {
             let m = if i == j { s.memory() } else { s.heard_of(id(j))? };

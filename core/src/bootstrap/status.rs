@@ -67,10 +67,10 @@ pub struct BootstrapStatus {
     pub state: BootstrapState,
     /// Number of servers that this node expects. 0 if it has no `bootstrap_expect` value.
     pub expect: u8,
-    /// Names of the servers in contact that expect the same number or none, this one included.
-    /// Empty once the quorum exists.
+    /// Names of the reachable servers whose `bootstrap_expect` equals this server's or is unset,
+    /// this one included. Empty once the quorum exists.
     pub contact: Vec<Name>,
-    /// Number of servers that are missing. 0 once the quorum exists.
+    /// How many more servers are needed to reach `expect`. 0 once the quorum exists.
     pub missing: usize,
     /// Servers of the accepted proposal that are not in contact.
     pub awaited: Vec<(NodeId, Option<Name>)>,

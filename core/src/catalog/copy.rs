@@ -79,7 +79,7 @@ impl<'de> Deserialize<'de> for Copied {
 #[derive(Debug, Default)]
 pub struct CatalogDecoder {
     copy: CatalogCopy,
-    /// The number of sets, once it is known.
+    /// The number of record sets (one per owner) in the input, once that count is decoded.
     count: Option<usize>,
     plain_bytes: usize,
     templates: Templates,
@@ -151,7 +151,7 @@ impl Catalog {
         self.digest().wrapping_add(self.down_changes)
     }
 
-    /// Continues with a copy from disk. Damaged parts are ignored.
+    /// Loads the copy that an earlier run has saved on disk. Damaged parts are ignored.
     pub(crate) fn restore(&mut self, copy: CatalogCopy) {
         self.down.extend(copy.down);
         for (id, top, copied) in copy.sets {

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 /// Minimum length of a run that is copied, in bytes. Shorter matches are stored as literals.
 const MIN_COPY: usize = 4;
-/// The table of positions has 2 to the power of this many slots.
+/// The encoder's hash table for finding matches has 2 to the power of this many slots.
 const TABLE_BITS: u32 = 9;
 
 pub(super) fn write_number(mut n: usize, out: &mut Vec<u8>) {
@@ -53,7 +53,7 @@ fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     len + a[len..].iter().zip(&b[len..]).take_while(|(a, b)| a == b).count()
 }
 
-/// Appends the delta of a text. `window` has the template, and the text from `start` on.
+/// Appends the delta of the text `window[start..]` against the template `window[..start]` to `out`.
 pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
     // A hash table from four bytes to their position. Each match is verified, so truncating a
     // position to 16 bits does no harm.

@@ -27,11 +27,11 @@ impl RecordKind {
     pub const REMOVAL: Self = Self(4);
     /// Announces that the owning agent stops without leaving the cluster.
     pub const STOPPING: Self = Self(5);
-    /// What a server says about the store: who leads, and who votes.
+    /// A server's Raft status: which server leads, and which ones vote.
     pub const LEAD: Self = Self(6);
     /// A shared record that asks an agent to change the tags of a service. Since version 0.3.
     pub const TAGS: Self = Self(7);
-    /// Metadata that does not fit into a member's record. Since version 0.3.
+    /// Node metadata that does not fit into the member's gossip record. Since version 0.3.
     pub const META: Self = Self(8);
     /// A shared record with a service or check that was registered through the catalog API on a
     /// node that runs an agent. Since version 0.3.

@@ -70,14 +70,17 @@ pub const OWN_RECORDS: usize = 16_384;
 /// internal records and for maintenance modes.
 pub const RESERVED_RECORDS: usize = 256;
 
-/// Records are packed once the catalog has this many bytes.
+/// Once the catalog has this many bytes, the records of other agents are packed (delta-compressed)
+/// to save memory.
 const PACKED_FROM_BYTES: usize = 4 << 20;
 /// Packing begins earlier if the catalog reaches its size limit divided by this number.
 const PACKED_FROM_PART: usize = 64;
-/// Larger sets are not packed, because each change unpacks all of their records.
+/// An owner's records are not packed if they exceed this size, because each change would have to
+/// unpack all of them.
 const MAX_PACKED_BYTES: usize = 512 << 10;
 
-/// An agent would own this number of records, more than [`OWN_RECORDS`].
+/// The error for a change after which an agent would own more than [`OWN_RECORDS`] records. The
+/// field is the number that it would own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0} services and checks on one agent, the limit is {OWN_RECORDS}; register some of them with \
@@ -140,7 +143,7 @@ pub struct Catalog {
     own: OwnRecords,
     digest: Digest,
     bytes: usize,
-    /// Records that the driver has not been told of.
+    /// Changed records that `Node::poll_record` has not returned yet.
     changed: BTreeSet<(NodeId, RecordKey)>,
     /// New owners with packed records, none of which has been reported to the driver yet.
     unreported: BTreeSet<NodeId>,
@@ -148,7 +151,7 @@ pub struct Catalog {
     /// unpacked again for each change.
     reporting: Option<(NodeId, UnpackedRecords)>,
     synced: bool,
-    /// Shared records that were removed, the oldest first.
+    /// The owner IDs of removed shared records (tombstones), the oldest first.
     removed: VecDeque<NodeId>,
     /// Owners that are known to be down. They are saved with the copy, so that an agent which
     /// restarts without a network does not take their instances for the last healthy ones.
@@ -272,7 +275,8 @@ impl Catalog {
         self.sets.iter().map(|(id, s)| (*id, s.top()))
     }
 
-    /// The next change that the driver has not been told of.
+    /// Takes the next changed record for `Node::poll_record`. With `only_own`, the records of other
+    /// owners stay queued.
     pub(crate) fn next_change(&mut self, only_own: bool) -> Option<RecordChange> {
         let (owner, key) = if only_own {
             let first = (self.me, RecordKey::new(RecordKind(0), "").ok()?);
@@ -400,7 +404,8 @@ impl Catalog {
             return if top == known { Learned::Known } else { Learned::Outdated };
         }
         if owner == self.me {
-            // An earlier run may have published the same records.
+            // Others know a higher change number than this agent, probably from its earlier run. If
+            // the records are the same, adopting that number is enough.
             if self.change(owner, |set| set.learn(top, false, Vec::new())) {
                 return Learned::New;
             }
@@ -429,7 +434,8 @@ impl Catalog {
         if is_complete { Learned::New } else { Learned::Incomplete }
     }
 
-    /// What to tell an agent that knows the records of an owner up to the change `after`.
+    /// The messages that update an agent which has the records of `owner` up to the change number
+    /// `after`: the later changes if they are known, or else all records.
     pub(crate) fn tell(&self, owner: NodeId, after: u64) -> Vec<Records> {
         let set = self.sets.get(&owner);
         let changes = if after > 0 { set.and_then(|s| s.changes(after)) } else { None };
@@ -457,8 +463,9 @@ impl Catalog {
     }
 }
 
-/// Whether there is room for these entries, if `bytes` are in use. `old` finds what they replace.
-/// What is removed, or what the cluster itself needs, always has room.
+/// Whether a catalog of `bytes` stays within `limit` after these entries are written. `old` looks
+/// up the record that an entry replaces. Changes that do not grow the catalog, or that write only
+/// records which the cluster itself needs, are always accepted.
 fn has_room(
     bytes: usize,
     entries: &[Entry],
@@ -476,10 +483,12 @@ fn has_room(
     is_needed || more <= less || bytes + more - less <= limit
 }
 
-/// Maximum size of the entries in one message on a stream, in bytes. A larger entry is alone.
+/// Maximum size of the entries in one message on a stream, in bytes. A larger entry gets a message
+/// of its own.
 const PART_BYTES: usize = 65_536;
 
-/// What a set adds to the digest: nothing if it is a removed shared record, which may be forgotten.
+/// What an owner's records add to the catalog's digest. A removed shared record adds nothing,
+/// because agents forget its tombstone at different times.
 fn fingerprint(owner: NodeId, set: &Replica) -> Option<Fingerprint> {
     let top = set.top();
     let is_tombstone = set.len() == 0 && is_shared(owner);

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{bounded::BoundedVec, identity::NodeId, time::Instant};
 
-/// Number of changes that may be published at once.
+/// Number of publications that may follow each other without a wait, before the rate limit applies.
 const BURST: u32 = 32;
 /// Shortest and longest time between two publications once the burst is used up. Within this range,
 /// the time is one millisecond per member, so in a cluster of up to 1,000 members an agent receives
@@ -27,7 +27,8 @@ const PACE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_se
 const BURST_GAP: Duration = Duration::from_millis(500);
 /// Maximum size of the changes in an announcement, in bytes. It must fit into a datagram.
 const ANNOUNCED_BYTES: usize = 1200;
-/// Each generation begins this many numbers after the one before it.
+/// The range of change numbers for each generation (run) of a node, so that a restarted agent
+/// continues above its earlier numbers.
 const GENERATION: u64 = 1 << 28;
 
 /// What came of an attempt to publish changes.
@@ -91,7 +92,8 @@ impl Catalog {
             changes.extend(others.into_iter().map(|key| (key, None)));
         }
         let published = self.sets.get(&self.me).map_or(0, Replica::len);
-        // Counting takes long, and matters only near the limit.
+        // Counting the resulting records needs a full scan, so do it only if a cheap upper bound
+        // exceeds the limit.
         let limit = OWN_RECORDS + RESERVED_RECORDS;
         if published + self.own.waiting.len() + changes.len() > limit {
             let kept = self.records(self.me).filter(|(key, _)| !changes.contains_key(key)).count();

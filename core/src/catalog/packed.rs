@@ -70,7 +70,7 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// All records of an owner, in little memory. Clones are cheap.
+/// All records of one owner, delta-compressed to save memory. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 pub struct PackedRecords(Arc<Deltas>);
 

@@ -187,7 +187,8 @@ impl Replica {
         }
     }
 
-    /// All changes after a number, if they are known.
+    /// The records that were written or removed after the change number `after`. `None` if this
+    /// replica no longer knows those changes.
     pub(super) fn changes(&self, after: u64) -> Option<Vec<Entry>> {
         match self {
             Self::Plain(set) => Some(set.changes(after)?.into_iter().map(|c| c.1).collect()),

@@ -25,8 +25,8 @@ pub(super) const OVERHEAD: usize = 128;
 /// A record to write, or to remove (`None`).
 pub type Entry = (RecordKey, Option<Body>);
 
-/// The newest change of an owner. Two changes have the same number only if two processes have the
-/// owner's ID. Then the higher hash counts.
+/// Identifies an owner's newest change, and thereby a version of its records. Two changes have the
+/// same number only if two processes write under the owner's ID. The higher hash then wins.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -105,7 +105,7 @@ impl Set {
         self.records.iter().map(|(key, s)| (key, &s.body))
     }
 
-    /// Hash of all records after these changes. Each key occurs once.
+    /// The hash that the set would have after these changes. `changes` must not repeat a key.
     fn hash_after(&self, changes: &[Entry]) -> u64 {
         changes.iter().fold(self.top.hash, |sum, (key, body)| {
             let old = self.get(key).map_or(0, |b| hash(key, b));
@@ -182,8 +182,8 @@ impl Set {
         self.removed.clear();
     }
 
-    /// All changes after a number, sorted by key, each with its number. `None`: they are not known,
-    /// and only the whole set helps.
+    /// The changes after the number `after`, sorted by key, each with its number. `None` if they
+    /// are not known individually, so that the whole set must be sent.
     pub(super) fn changes(&self, after: u64) -> Option<Vec<(u64, Entry)>> {
         if after < self.since || after > self.top.number {
             return None;

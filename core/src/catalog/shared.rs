@@ -96,13 +96,13 @@ impl Catalog {
         Some(self.announcement(owner, last.number))
     }
 
-    /// Whether all of these shared records have room.
+    /// Whether the catalog can take all of these shared records within its size `limit`.
     pub(crate) fn can_share(&self, entries: &[Entry], limit: usize) -> bool {
         let old = |key: &RecordKey| self.find(shared_owner(key), key);
         has_room(self.bytes, entries, old, self.bytes + self.room(limit))
     }
 
-    /// Writes or removes a shared record. Returns what other agents have to be told.
+    /// Writes or removes a shared record. Returns the announcement to gossip.
     pub(crate) fn share(&mut self, key: RecordKey, body: Option<Body>) -> Option<Records> {
         let owner = shared_owner(&key);
         if self.get(owner, &key) == body.as_ref() {

@@ -24,7 +24,7 @@ fn learn(catalog: &mut Catalog, owner: u8, number: u64, body: u8) -> Learned {
     catalog.learn(id(owner), Top::of(number, &all), true, all, usize::MAX)
 }
 
-/// The bodies of the changes that are reported.
+/// Drains the catalog's pending changes, and yields the first byte of each body.
 fn reported(catalog: &mut Catalog) -> impl Iterator<Item = u8> {
     core::iter::from_fn(|| catalog.next_change(false)).map(|c| c.body.unwrap()[0])
 }

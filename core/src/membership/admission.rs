@@ -34,9 +34,10 @@ use crate::{
 
 /// Agents name their cluster from this protocol version on.
 const CLUSTER_IDS: u8 = 5;
-/// Time for a node that has started to find its own cluster.
+/// How long a node looks for its own cluster after its start. Only then may it count as a client
+/// that has lost its servers, or as the replacement of another cluster's lost member.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
-/// Minimum time between two reports of other clusters.
+/// Minimum time between two `Event::OtherCluster` warnings.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What to do with a datagram.
@@ -224,7 +225,8 @@ impl Admission {
         if matches!(intent, Some(Intent::Join | Intent::Node(_) | Intent::Fallback)) {
             self.forget_if_departed(cx, members);
         }
-        // Clients leave at each shutdown. One that restarts looks for its own cluster first.
+        // A client leaves at each shutdown, so having left does not mean that it wants another
+        // cluster. After a restart, it first asks only to be admitted to its old one.
         let is_returning = has_departed(cx, members) && self.identity.id().is_some();
         let former = || self.former_servers.iter().find(|r| r.addr == to).map(|r| &**r);
         let addressee =
@@ -294,7 +296,8 @@ impl Admission {
 
     // ---- streams that others open ----
 
-    /// Whether the sender of a `Hello` may go on. `has_quorum`: this node knows a bootstrap quorum.
+    /// Whether to accept a stream, because its opener belongs to this cluster or may merge with it.
+    /// `has_quorum` says whether this node knows a bootstrap quorum.
     pub(crate) fn admits(
         &self,
         cx: &Context,
@@ -366,8 +369,8 @@ impl Admission {
         is_sought && takes_over
     }
 
-    /// The other side was admitted and is served: both belong to one cluster from now on. Returns
-    /// what precedes the `Welcome`.
+    /// Merges the cluster IDs of both sides after this node has accepted a stream. Returns the
+    /// `ClusterHello` to send before the `Welcome`.
     pub(crate) fn on_accepted(
         &mut self,
         cx: &mut Context,

@@ -27,45 +27,53 @@ use crate::{
     wire::{BootstrapReport, Cookie},
 };
 
-/// Time between two reports while servers wait for a quorum.
+/// How often a server sends its bootstrap state (a report) to the other servers until the quorum
+/// exists.
 const REPORT_EVERY: Duration = Duration::from_millis(250);
-/// Time between two rounds of reports to new servers, once the quorum exists.
+/// Once the quorum exists: how often a server sends its bootstrap state to servers that have not
+/// answered yet.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Once the quorum exists, a server that never answers gets at most this many reports.
 const MAX_CHECKS: u8 = 10;
-/// A server is in contact if its last answer is not older than this.
+/// Another server counts as reachable ("in contact") for this long after it has answered a report.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1000);
-/// The candidates must not have changed for this long before one of them proposes.
+/// The set of servers that could become voters must be stable for this long before one of them
+/// proposes a quorum.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
 /// The candidate with the lowest ID proposes first. Each following one waits this much longer,
 /// because the first may see too few candidates.
 const PROPOSE_STEP: Duration = Duration::from_millis(500);
 const MAX_PROPOSE_STEPS: usize = 6;
-/// A server that expects only itself gives a join this long to find an existing quorum.
+/// A server with `bootstrap_expect = 1` waits this long after its start before it forms a quorum
+/// alone, because a join may find an existing one.
 const SINGLE_SERVER_WAIT: Duration = Duration::from_millis(200);
 /// Minimum time between a failed attempt and the next one. Up to twice as much is added at random.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// After this long without progress, the voter with the lowest ID begins a new round. Each
-/// following one waits one step longer.
+/// If a bootstrap attempt makes no progress for this long, the voter with the lowest ID begins a
+/// new Paxos round. Each following voter waits `STALLED_STEP` longer.
 const STALL_TIMEOUT: Duration = Duration::from_millis(600);
 const STALLED_STEP: Duration = Duration::from_millis(250);
-/// Maximum number of reports per round. If there are more servers, they take turns.
+/// Maximum number of servers to which this node sends its bootstrap state on one tick of the
+/// bootstrap timer.
 const MAX_REPORTS: usize = 32;
-/// Maximum number of answers between two rounds.
+/// Maximum number of requests for its bootstrap state that a server answers between two ticks of
+/// its bootstrap timer. Further requests get no answer.
 const MAX_ANSWERS: u32 = 128;
 /// Time between two requests for the quorum by a node that does not take part in the agreement. It
 /// doubles from the first value to the second until the quorum is known.
 const OBSERVER_WAIT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
-/// Time between two requests by a node that does not take part, once it knows the quorum.
+/// How often a node outside the agreement, such as a client, asks a server for the quorum again
+/// once it knows one.
 const OBSERVER_REFRESH: Duration = Duration::from_secs(60);
-/// Number of recent cookies that are accepted. Each round has its own.
+/// A received report counts only if it echoes one of this many latest cookies of this node. Each
+/// tick of the bootstrap timer draws a new cookie.
 const MAX_COOKIES: usize = 8;
 /// From this protocol version on, a server without `bootstrap_expect` can be an initial voter.
 const WITHOUT_NUMBER: u8 = 4;
 /// Maximum number of conflicts that are reported per server.
 const MAX_CONFLICTS: usize = 8;
 
-/// A live server.
+/// The state of this node's contact with another live server.
 #[derive(Debug, Default)]
 struct Peer {
     /// The last cookie that the server has sent. Reports to it echo this cookie.
@@ -90,7 +98,7 @@ pub(crate) struct Bootstrap {
     patience: Duration,
     candidates: Vec<NodeId>,
     candidates_since: Instant,
-    /// Since when there are enough candidates.
+    /// Since when enough servers have been available to propose a quorum.
     enough_since: Option<Instant>,
     propose_after: Instant,
     /// Whether the disk was empty at the start. Then it cannot be older than what others know.
@@ -101,7 +109,8 @@ pub(crate) struct Bootstrap {
     status: BootstrapStatus,
 }
 
-/// Number of servers that a server's quorum begins with. 0 if others decide that.
+/// The `bootstrap_expect` value of a member with this role. 0 for a client, and for a server
+/// without one.
 const fn expected(role: Role) -> u8 {
     match role {
         Role::Client => 0,
@@ -110,7 +119,7 @@ const fn expected(role: Role) -> u8 {
     }
 }
 
-/// A server's address for traffic between servers.
+/// A server's RPC address. `None` for a client.
 const fn server_addr(r: &Record) -> Option<SocketAddr> {
     match r.role {
         Role::Server { port, .. } => Some(SocketAddr::new(r.addr.ip(), port)),
@@ -161,7 +170,8 @@ impl Bootstrap {
 
     // ---- rounds of reports ----
 
-    /// Sends reports with a new cookie, and takes every step that time allows.
+    /// Sends this node's bootstrap state to servers with a new cookie, and takes the next step of
+    /// the agreement if one is due.
     pub(crate) fn on_timer(&mut self, cx: &mut Context, members: &Members) {
         self.cookies.rotate_right(1);
         self.cookies[0] = cx.rng.u64().max(1);
@@ -200,7 +210,8 @@ impl Bootstrap {
         if is_final {
             to.truncate(MAX_REPORTS);
         } else if to.len() > MAX_REPORTS {
-            // The lowest IDs become the voters. The others take turns.
+            // Always report to the servers with the lowest IDs, which are the likely voters, and to
+            // four random others.
             let rest = to.split_off(MAX_REPORTS - 4);
             to.extend(cx.rng.pick(&rest, 4, |_| true));
         }
@@ -267,7 +278,8 @@ impl Bootstrap {
         cx.send(to, Outgoing::BootstrapReport { id, echo });
     }
 
-    /// The report that is sent now. It asks for an answer unless there is a recent one.
+    /// Builds the report of this node's bootstrap state for `to`. It asks for a report in return if
+    /// `to` has never answered or, until the quorum exists, not recently.
     pub(crate) fn report(
         &self,
         cx: &Context,
@@ -292,7 +304,8 @@ impl Bootstrap {
         }
         let id = r.from.id;
         let record = members.get(id).filter(|m| m.is_live()).map(|m| Arc::clone(&m.claim.record));
-        // A report from an earlier run may contain promises that the server has forgotten.
+        // Ignore a report from an earlier run of its sender, because it may contain a promise that
+        // the sender has since forgotten.
         let current = |known: &Arc<Record>| r.from.version.generation >= known.version.generation;
         let Some(record) = record.filter(current) else {
             cx.count(Counter::StrayReply);
@@ -344,7 +357,8 @@ impl Bootstrap {
         if !me.is_server()
             && let Stage::Final { attempt, .. } = memory.stage
         {
-            // A client only shows the quorum. It keeps nothing on disk.
+            // A client needs the quorum only for its status, so it keeps it in memory and skips the
+            // disk write.
             let stage = Stage::Final { attempt, voter: false };
             self.agreement.written(Memory { stage, ..Memory::blank() });
         } else {

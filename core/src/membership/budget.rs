@@ -6,10 +6,11 @@ use core::time::Duration;
 
 use crate::time::Instant;
 
-/// The time between two comparisons grows by this much per member or owner. 100,000 of them give 10
-/// s.
+/// The minimum time between two comparisons grows by this much per compared entry (a member, or an
+/// owner of catalog records). For 100,000 entries it is 10 s.
 const INTERVAL_PER_ENTRY: Duration = Duration::from_micros(100);
-/// Number of comparisons that need not wait after a quiet time.
+/// Size of the token bucket: the number of comparisons that may run without a wait after an idle
+/// time.
 const BURST: u32 = 8;
 
 /// A token bucket.

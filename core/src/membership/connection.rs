@@ -11,7 +11,7 @@ use crate::{
     wire::{Cookie, FrameReader, KeyId, Salt, StreamCipher},
 };
 
-/// The part that a stream belongs to.
+/// The part of the node that handles a stream's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// Another member has opened the stream, and its `Hello` will decide the owner.
@@ -34,7 +34,8 @@ pub(crate) enum Owner {
 pub(crate) struct Stream {
     pub(crate) remote: SocketAddr,
     pub(crate) owner: Owner,
-    /// Whether messages wait in the buffer until the owner has decided something.
+    /// Whether received messages stay unread in the buffer, because the join on this stream has to
+    /// wait.
     pub(crate) paused: bool,
     pub(super) reader: FrameReader,
     /// Whether this side has sent the header with which each side begins a stream.

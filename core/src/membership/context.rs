@@ -66,16 +66,17 @@ pub(crate) enum Reason {
     RollCall,
 }
 
-/// Work for another part.
+/// Work that one part of the node, such as failure detection, leaves for `Node` to pass to another
+/// part.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Compare a claim with the known one, and store it if it is stronger.
+    /// Merge a claim into the member list, if it overrides the known claim about that member.
     Learn(Arc<Packed>, Origin),
     /// Send a claim of this node about itself to everybody.
     Spread(Arc<Packed>),
     /// Stop spreading what this node said about a member.
     Withdraw(NodeId),
-    /// Spread an event or query, which is encoded already.
+    /// Gossip a user event, which is encoded already.
     SpreadEvent(EventKey, Arc<[u8]>),
     /// Another member sent an event that is known here. That counts towards its retransmit limit.
     EventReceived(EventKey),
@@ -85,11 +86,11 @@ pub(crate) enum Action {
     Remove(NodeId),
     /// Probe a member.
     Probe(NodeId, Reason),
-    /// Exchange lists with the member at this address.
+    /// Exchange member lists with the agent at this address.
     Contact(SocketAddr),
     /// A member was reached: it exists and has this ID.
     Verified(NodeId),
-    /// Compare lists if a member's digest differs.
+    /// Compare member lists with the member `with`, if its digest `root` differs from this node's.
     Compare { with: NodeId, root: u64 },
     /// Raise this node's incarnation, so that others see that it is alive.
     Raise,
@@ -103,7 +104,8 @@ pub(crate) enum Action {
 /// A datagram that is written when the driver asks for it, so that the newest state is sent.
 #[derive(Debug)]
 pub(crate) enum Outgoing {
-    /// A ping, with the suspicion if its target is suspected or gone.
+    /// A ping. If the target is listed as suspected or gone, that claim is attached so that the
+    /// target can refute it.
     Ping { target: NodeId, cookie: Cookie },
     /// A heartbeat for an observer.
     Heartbeat { id: NodeId, next_ms: u32, steady: bool },
@@ -154,14 +156,16 @@ pub(crate) struct Context {
     pub(crate) rng: Random,
     pub(crate) timers: Timers,
     pub(crate) stats: Stats,
-    /// Rises when something changes that the driver shows, besides the member list.
+    /// Rises when state outside the member list changes, such as the bootstrap status. It is part
+    /// of `Node::revision`.
     pub(crate) revision: u64,
     pub(crate) envelope: Envelope,
     pub(crate) streams: BTreeMap<StreamId, Stream>,
     pub(super) streams_opened: u64,
     /// While a join receives a long member list: the deadline for its next part.
     pub(super) list_expected_until: Instant,
-    /// The address of the live member that had this node's ID when it was refused.
+    /// Set if a join was refused because a live member already has this node's ID: the address of
+    /// that member.
     pub(super) id_holder: Option<SocketAddr>,
     /// The state to keep on disk. Change it, then call [`Context::persist`].
     pub(crate) durable: Durable,
@@ -174,15 +178,15 @@ pub(crate) struct Context {
     pub(super) stream_actions: VecDeque<StreamAction>,
     events: VecDeque<Event>,
     events_lost: u64,
-    /// When an agent with another key was reported last.
+    /// When `Event::KeysDiffer` was last emitted, to limit its rate.
     keys_reported: Option<Instant>,
     /// For each address, when its agent last used a gossip key that does not match.
     other_keys: BTreeMap<SocketAddr, Instant>,
 }
 
 impl Context {
-    /// Encrypts datagrams with a new key from now on. A machine that continues from a saved state
-    /// would repeat keys and counters that it has used since.
+    /// Derives a new key for outgoing datagrams. Without that, a VM that is resumed from a snapshot
+    /// would reuse nonces under the old key.
     pub(crate) fn renew_key(&mut self) {
         if let Some(encryptor) = self.envelope.encryptor_mut() {
             encryptor.restart(self.rng.salt());
@@ -222,8 +226,9 @@ impl Context {
         self.state == LocalState::Running
     }
 
-    /// Whether a join has brought only a part of the member list so far. A comparison would fetch
-    /// the rest again, or take the services of that part for all.
+    /// Whether a join has delivered only a part of the member list so far. Comparisons wait
+    /// meanwhile: one of member lists would fetch the rest twice, and one of catalogs would miss
+    /// the services of the remaining members.
     pub(crate) fn has_partial_list(&self) -> bool {
         self.now < self.list_expected_until
     }
@@ -238,7 +243,7 @@ impl Context {
         JoinError::NotQuorate
     }
 
-    /// Leaves work for another part.
+    /// Queues an action, which `Node` carries out as soon as the calling part returns.
     pub(crate) fn act(&mut self, a: Action) {
         self.actions.push_back(a);
     }
@@ -252,7 +257,7 @@ impl Context {
         }
     }
 
-    /// Queues a message without updates.
+    /// Queues a datagram with this message, and piggybacks no gossip on it.
     pub(crate) fn reply(&mut self, to: SocketAddr, message: Message) {
         self.send(to, Outgoing::Message { message, piggyback: None });
     }
@@ -272,7 +277,7 @@ impl Context {
         true
     }
 
-    /// Reports something to the driver.
+    /// Queues an event for `Node::poll_event`, or counts it as lost if the queue is full.
     pub(crate) fn event(&mut self, e: Event) {
         if self.events.len() >= self.config.limits.events {
             self.events_lost += 1;
@@ -314,7 +319,8 @@ impl Context {
         })
     }
 
-    /// Writes the durable state and the keyring to disk. `handle_persisted` brings the token back.
+    /// Asks the driver to write the durable state and the keyring to disk. The driver passes the
+    /// returned token to `handle_persisted` when that is done.
     pub(crate) fn persist(&mut self) -> PersistToken {
         self.tokens += 1;
         let token = PersistToken(self.tokens);

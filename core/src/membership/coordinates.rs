@@ -22,15 +22,18 @@ use crate::{
 const GAIN_PPM: i64 = 250_000;
 /// 1 in parts per million.
 const ONE: i64 = 1_000_000;
-/// Number of measurements of one member whose median counts.
+/// The coordinate is updated with the median of this many latest round trips to a member, to filter
+/// out spikes.
 const LATENCY_FILTER_SIZE: usize = 3;
-/// Number of measurements in the mean that is the adjustment.
+/// The coordinate's `adjustment_ns` is averaged over the estimation errors of this many latest
+/// round trips.
 const ADJUSTMENT_WINDOW: usize = 20;
-/// Lowest error that another member is believed to have, in parts per million.
+/// Lower bound for the error that another member reports for its coordinate, in parts per million.
 const MIN_ERROR_PPM: i64 = 100_000;
 /// Shorter round trips count as this long, in nanoseconds.
 const SHORTEST_NS: i64 = 1000;
-/// The pull to the origin is one second at this distance, in seconds, and falls with its square.
+/// Scales the pull that keeps coordinates from drifting away from the origin. At a distance of this
+/// many seconds, the pull is one second. It is proportional to the square of the distance.
 const GRAVITY_S: i64 = 150;
 
 /// A member's last coordinate, and the latest round trips to it.
@@ -48,7 +51,7 @@ pub(crate) struct Coordinates {
     own: Coordinate,
     peers: BTreeMap<NodeId, Peer>,
     next: usize,
-    /// Errors of the last estimates in nanoseconds.
+    /// The latest differences between measured and estimated round trips, in nanoseconds.
     errors: [i64; ADJUSTMENT_WINDOW],
 }
 

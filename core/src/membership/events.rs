@@ -35,9 +35,10 @@ const MAX_AHEAD_AT_JOIN: u64 = 1 << 62;
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     clock: u64,
-    /// Whether an exchange with another member has ended. Events are reported from then on.
+    /// Whether this node has completed its first exchange with a member. The user events in that
+    /// exchange predate the join, so they are not delivered to the application.
     joined: bool,
-    /// The recent events, and whether each was reported here.
+    /// The recent user events, each with whether it was delivered to the application.
     window: Window<(Arc<UserEvent>, bool)>,
 }
 
@@ -54,7 +55,7 @@ impl Events {
         self.clock
     }
 
-    /// The recent events, oldest first, and whether each was reported here.
+    /// The recent user events, oldest first, each with whether it was delivered to the application.
     pub(crate) fn recent(&self) -> impl ExactSizeIterator<Item = (&Arc<UserEvent>, bool)> {
         self.window.iter().map(|(_, (e, reported))| (e, *reported))
     }
@@ -64,13 +65,14 @@ impl Events {
         self.window.digest()
     }
 
-    /// Notes that an exchange with another member has ended. Events from later exchanges are
-    /// reported.
+    /// Notes that an exchange with another member has ended. User events from later exchanges are
+    /// delivered to the application.
     pub(crate) const fn joined(&mut self) {
         self.joined = true;
     }
 
-    /// Moves the clock to a time that was received. `false` if the time is implausible.
+    /// Advances the Lamport clock to a received time. Returns `false` if that time is implausibly
+    /// far ahead.
     fn witness(&mut self, cx: &mut Context, time: u64, joined: bool) -> bool {
         let limit = if joined { self.clock.saturating_add(MAX_AHEAD) } else { MAX_AHEAD_AT_JOIN };
         if time > limit {
@@ -81,7 +83,7 @@ impl Events {
         true
     }
 
-    /// Sends an event of this node. `queued`: number of events that are still being sent.
+    /// Creates a user event and gossips it. `queued` is the number of events in the gossip queue.
     pub(crate) fn fire(
         &mut self,
         cx: &mut Context,
@@ -108,7 +110,8 @@ impl Events {
         Ok(CommandOutcome::Fired { id, time })
     }
 
-    /// Remembers an event. `report`: also reports and spreads it.
+    /// Stores a user event unless it is known or invalid. With `report`, it is also delivered to
+    /// the application and gossiped.
     pub(crate) fn receive(&mut self, cx: &mut Context, e: UserEvent, report: bool) {
         if !e.is_valid() {
             cx.count(Counter::DropMalformed);
@@ -135,7 +138,8 @@ impl Events {
 
     // ---- exchanges ----
 
-    /// The first messages about events in an exchange: all of them in a join, else their digest.
+    /// Appends what a member list exchange first says about user events: all recent events in a
+    /// join, and otherwise only their digest.
     pub(crate) fn begin_exchange(&self, join: bool, out: &mut Vec<Message>) {
         if join {
             self.events_where(|_| true, out);

@@ -126,7 +126,7 @@ impl Node {
             Message::Records(r) => self.sharing.on_gossip(cx, members, from, r),
             Message::CatalogDigest(d) => self.sharing.on_digest(cx, members, d),
             Message::ClusterStamp(_) => {}
-            // The other messages belong on streams.
+            // All other messages are valid only on streams, not in a datagram.
             _ => return false,
         }
         true
@@ -143,8 +143,8 @@ impl Node {
 
     // ---- timers ----
 
-    /// The time of [`Node::poll_timeout`] has come. Hand in all packets that have arrived before.
-    /// Otherwise an ack that waits in a socket counts as missing.
+    /// Fires the timers that are due at the time from [`Node::poll_timeout`]. Pass in all received
+    /// packets first, or an ack that waits in a socket counts as missing.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.cx.now = now;
         self.detect.check_delay(&mut self.cx, &self.members, false);
@@ -252,7 +252,8 @@ impl Node {
         if let Some(Owner::Probe(cookie)) = self.cx.streams.get(&id).map(|s| s.owner) {
             self.detect.probes.on_connected(&mut self.cx, &self.members, cookie);
         }
-        // An encrypted stream is greeted later, because its keys depend on the other side's header.
+        // On an encrypted stream, the `Hello` is sent later, because the stream keys depend on the
+        // other side's header.
         if !self.cx.send_encrypted_head(id) {
             self.greet(id);
         }
@@ -342,7 +343,8 @@ impl Node {
         Ok(false)
     }
 
-    /// The first message of another member on a stream.
+    /// Handles the `Hello` with which another agent begins a stream: refuses the stream, or passes
+    /// it to the part that serves its purpose.
     fn on_hello(&mut self, id: StreamId, h: Hello) {
         let cx = &mut self.cx;
         let members = &mut self.members;
@@ -418,7 +420,8 @@ impl Node {
         }
     }
 
-    /// The other side belongs to another datacenter: it is told so, and nothing else.
+    /// Handles a stream message from an agent of another datacenter. That agent is only told that
+    /// the datacenters differ.
     fn on_foreign_message(&mut self, id: StreamId, m: Message) {
         if matches!(m, Message::ClusterHello(_)) {
             return;

@@ -36,11 +36,12 @@ use crate::{
 /// A key counts as in use for this long after a member encrypted its last datagram with it. Every
 /// member pings another one each second, or every nine seconds at the worst health score.
 const IN_USE: Duration = Duration::from_secs(10);
-/// Maximum number of members that are contacted at once after this node switched to another key.
+/// Maximum number of members that this node pings right after changing its primary key. The ping
+/// shows them that it no longer uses the old key, which they would otherwise refuse to remove.
 const MAX_CONTACTS: usize = 128;
-/// Number of members that are asked at the same time.
+/// Maximum number of members with an outstanding request during a cluster-wide keyring operation.
 const MAX_IN_FLIGHT: usize = 16;
-/// Time for an answer. A member that does not answer is asked once more.
+/// How long a member has to answer a keyring request. One that does not answer is asked once more.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval and total duration of the retries for members that refuse to remove a key because they
 /// still receive packets with it. The total exceeds [`IN_USE`], for which the last packets of a
@@ -59,14 +60,15 @@ struct Operation {
     waiting: VecDeque<NodeId>,
     asked: BTreeSet<NodeId>,
     answers: BTreeMap<NodeId, Answer>,
-    /// Members that were asked a second time.
+    /// Members that did not answer the first request, and have had their one retry.
     retried: BTreeSet<NodeId>,
-    /// No member is asked again after this.
+    /// The deadline for retrying members that refuse to remove a key because it is still in use.
     retry_until: Instant,
 }
 
 impl Operation {
-    /// The request for the next member.
+    /// The request to send to members: `List` during the safety check, and then the operation
+    /// itself.
     fn request(&self) -> KeyOp {
         if self.checking { KeyOp::List } else { self.op.clone() }
     }
@@ -77,7 +79,7 @@ impl Operation {
 enum Waiter {
     /// Another member, on this stream.
     Stream(StreamId),
-    /// The operation of this node.
+    /// The cluster-wide operation that this node runs itself.
     Own,
 }
 
@@ -100,7 +102,7 @@ fn reply(cx: &Context) -> Message {
     Message::KeyReply(KeyReply::Keys(BoundedVec::truncated(own_keys(cx))))
 }
 
-/// What in a member's keyring makes the operation unsafe.
+/// Why `op` would cut off a member whose keyring has these `keys`. `None` if it is safe.
 fn objection(op: &KeyOp, keys: &[Key]) -> Option<KeyFailure> {
     match op {
         KeyOp::Use(key) if !keys.contains(key) => Some(KeyFailure::Missing),
@@ -141,7 +143,8 @@ impl Keyrings {
         encryptor.set_ring(ring);
         cx.durable.keys_proven = true;
         if switched {
-            // The other members should see at once that the old key is out of use here.
+            // Ping members with the new key, because they refuse to remove the old one while this
+            // node's last packet has used it.
             for id in members.random_live(&mut cx.rng, MAX_CONTACTS, |_| true) {
                 cx.act(Action::Probe(id, Reason::Contact));
             }
@@ -173,7 +176,8 @@ impl Keyrings {
             Ok(token) => Ok(token),
             Err(CommandError::Key(KeyError::Unknown)) if matches!(op, KeyOp::Remove(_)) => Ok(None),
             Err(CommandError::Key(e)) => Err(e),
-            // Only encrypted nodes get here.
+            // The only other error is `NotEncrypted`, which cannot occur: a node without encryption
+            // takes no part in keyring operations.
             Err(_) => Err(KeyError::Unknown),
         }
     }
@@ -209,7 +213,9 @@ impl Keyrings {
         Ok(id)
     }
 
-    /// Asks the members that were not asked yet. After the last answer, the next round begins.
+    /// Sends the running operation's request to the members that have not had it yet, a few at a
+    /// time. Once all have answered, it moves on from the safety check to the change, or ends the
+    /// round.
     pub(crate) fn proceed(&mut self, cx: &mut Context, members: &Members) {
         while let Some(r) = &mut self.running {
             if !cx.is_running() {
@@ -293,7 +299,8 @@ impl Keyrings {
         true
     }
 
-    /// Reports the result. Only a leave ends an operation before all members have answered.
+    /// Ends the operation and emits its result. Answers are missing only if this node is leaving
+    /// the cluster.
     fn end(&mut self, cx: &mut Context, members: &Members, cancelled: bool) {
         let Some(mut r) = self.running.take() else { return };
         cx.timers.stop(Timer::Keyring);
@@ -394,7 +401,8 @@ impl Keyrings {
         self.proceed(cx, members);
     }
 
-    /// A write is on disk: members that wait for it get their answer.
+    /// Confirms the keyring changes that the write with `token` has put on disk to those who
+    /// requested them.
     pub(crate) fn persisted(&mut self, cx: &mut Context, members: &Members, token: PersistToken) {
         let saved: Vec<_> = self.unsaved.extract_if(.., |(t, _)| *t <= token).collect();
         for (_, waiter) in saved {

@@ -24,24 +24,25 @@ use crate::{
     wire::{Cookie, Leave, LeaveAck, Message, Packed},
 };
 
-/// Changes of the member list are saved together after this time.
+/// Delay between a change of the member list and saving the peers, so that several changes share
+/// one disk write.
 const SAVE_AFTER: Duration = Duration::from_secs(1);
-/// Maximum number of saved peers.
+/// Maximum number of members that are saved on disk, to rejoin through them after a restart.
 const SAVED_PEERS: usize = 128;
 /// Number of saved peers that are contacted at the same time after a restart.
 const REJOIN_PARALLEL: usize = 3;
 /// Time between two attempts to reach saved peers. It doubles from the first value to the second.
 const REJOIN_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(2));
-/// Maximum time between two searches for members to remove.
+/// Maximum time between two checks for failed or left members that are due to be reaped.
 const REAP_EVERY: Duration = Duration::from_secs(30);
 /// Number of members that are asked to confirm a leave, and number of confirmations to wait for.
 const LEAVE_CONFIRMATIONS: (usize, usize) = (6, 3);
-/// Time between two requests for a confirmation.
+/// How often a leaving node repeats its `Leave` to the members that have not confirmed it.
 const LEAVE_REPEAT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct Leaving {
-    /// Members that have not confirmed yet.
+    /// The members that have not confirmed this node's leave yet, by the cookie that each was sent.
     asked: BTreeMap<Cookie, NodeId>,
     confirmed: usize,
     /// Number of confirmations to wait for.
@@ -157,9 +158,11 @@ impl Life {
         }
     }
 
-    /// The member list changed: saves whom to contact after a restart.
+    /// Schedules a save of the peers to contact after a restart, because the member list has
+    /// changed.
     pub(crate) fn on_change(&self, cx: &mut Context) {
-        // The first peer is saved at once. Without it, a crash would lose the cluster.
+        // Save the first peer without delay, because a node that crashes without saved peers cannot
+        // rejoin by itself.
         let wait = if cx.durable.peers.is_empty() { Duration::ZERO } else { SAVE_AFTER };
         cx.timers.set_if_idle(Timer::SavePeers, cx.now + wait);
     }
@@ -168,7 +171,8 @@ impl Life {
     /// cause a write for each change. Failed members and peers of an earlier run that were not met
     /// share the remaining places, in the order of their IDs.
     pub(crate) fn save_peers(&self, cx: &mut Context, members: &Members) {
-        // Having a live member ends an earlier leave, and proves that the keyring is right.
+        // A node that knows a live member has joined: clear the `left` flag of an earlier run, and
+        // note that its keyring works.
         let joined = cx.is_running() && !members.live_ids().is_empty();
         let flags_changed = joined && (cx.durable.left || !cx.durable.keys_proven);
         if joined {
@@ -336,7 +340,8 @@ impl Life {
     }
 }
 
-/// Takes what an operator says about a member, and tells the member, so that it can refute it.
+/// Applies an operator's statement about a member, such as a force-leave. The member is sent the
+/// claim, so that it can refute it if it is alive.
 fn declare(cx: &mut Context, m: &Member, statement: Statement) {
     let claim = Claim { record: Arc::clone(&m.claim.record), statement };
     cx.reply(m.addr(), Message::Claim(claim.clone()));

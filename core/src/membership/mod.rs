@@ -197,7 +197,8 @@ impl Node {
         self.members.shared = Some(shared);
     }
 
-    /// Takes what [`Node::cluster`] was in an earlier run. Call it before the first input.
+    /// Restores the value of [`Node::cluster`] that an earlier run has saved. Call it before the
+    /// first input.
     pub fn restore_cluster(&mut self, identity: ClusterIdentity) {
         self.admission.identity = identity;
     }
@@ -326,8 +327,8 @@ impl Node {
         self.events.clock()
     }
 
-    /// The recent events, oldest first, and whether each was reported here. Events from before this
-    /// node joined were not.
+    /// The recent user events, oldest first, each with whether this node has emitted it as
+    /// `Event::User`. Events from before its join were not emitted.
     pub fn recent_events(&self) -> impl ExactSizeIterator<Item = (&Arc<UserEvent>, bool)> {
         self.events.recent()
     }
@@ -452,7 +453,8 @@ impl Node {
         }
     }
 
-    /// Tells all parts what changed about a member.
+    /// Passes a change of the member list to the other parts of the node, such as failure detection
+    /// and gossip.
     fn on_change(&mut self, c: &Change) {
         let cx = &mut self.cx;
         let members = &mut self.members;
@@ -538,7 +540,7 @@ impl Node {
         }
     }
 
-    /// Ends an input: carries out what is left to do, and sends new updates.
+    /// Runs at the end of every input: carries out the queued actions, and gossips new updates.
     fn finish(&mut self) {
         self.run_actions();
         if let Some(trust) = &mut self.trust
@@ -558,7 +560,7 @@ impl Node {
 
     // ---- starting and leaving ----
 
-    /// The state of `token` and everything before it is on disk.
+    /// Tells the node that the `Persist` with this token, and so every earlier one, is on disk.
     pub fn handle_persisted(&mut self, now: Instant, token: PersistToken) {
         if self.cx.state == LocalState::Left {
             return;
@@ -576,7 +578,7 @@ impl Node {
         self.finish();
     }
 
-    /// The first generation is on disk: this node takes part from now on.
+    /// Starts the protocol, once the generation of this run is on disk.
     fn start(&mut self, version: Version) {
         let cx = &mut self.cx;
         let members = &mut self.members;

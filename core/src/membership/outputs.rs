@@ -116,7 +116,8 @@ impl Node {
         &self.cx.config.limits
     }
 
-    /// Size of the member list on a stream in bytes. A join writes it at once.
+    /// Encoded size of the member list in bytes. Answering a join writes that much to a stream in
+    /// one go.
     pub const fn member_list_bytes(&self) -> usize {
         self.members.bytes()
     }

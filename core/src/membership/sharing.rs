@@ -53,8 +53,8 @@ use crate::{
 const CATALOG_VERSION: u8 = 2;
 /// Size of a digest message in bytes.
 pub(super) const DIGEST_BYTES: usize = 27;
-/// Number of owners in one request. At most two requests are outstanding, since the answers wait in
-/// memory.
+/// Maximum number of owners whose records one `WantRecords` message asks for. At most two such
+/// requests are outstanding, because their answers are buffered in memory.
 const BATCH: usize = 64;
 /// Maximum number of streams on which this node compares or fetches records.
 const MAX_STREAMS: usize = 3;
@@ -63,14 +63,16 @@ pub(super) const STALL: Duration = Duration::from_secs(3);
 /// Time between receiving a different digest and comparing the catalogs. A change that is still
 /// being gossiped arrives sooner, and makes the comparison unnecessary.
 const COMPARE_DELAY: Duration = Duration::from_millis(250);
-/// Time until the next comparison after one that changed nothing.
+/// Minimum wait after a comparison of catalogs that changed nothing, before the next one.
 const COMPARE_BACKOFF: Duration = Duration::from_secs(1);
 /// A node whose catalog is full asks for the records of new owners only this often.
 const FULL_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Longest time until a node tries another member for its first comparison.
+/// Maximum wait before a node whose first catalog comparison has failed retries with another
+/// member.
 const CATCH_UP_AGAIN: Duration = Duration::from_millis(200);
-/// A node expects records for this long after its join has told it that there are some.
+/// After a join has told a node that the cluster has catalog records, the node waits up to this
+/// long for them. Meanwhile it does not offer its own catalog as complete.
 const EXPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From this protocol version on, the answer to a join says whether the cluster has records.
 const EXPECT_VERSION: u8 = 4;
@@ -80,14 +82,16 @@ const EXPECT_VERSION: u8 = 4;
 struct Session {
     /// The other side.
     remote: SocketAddr,
-    /// This node's digest when it began to compare.
+    /// This node's catalog digest at the start of the comparison. `None` unless this node has
+    /// opened the stream to compare catalogs.
     compared: Option<u64>,
     /// The newest change of each owner on the other side, collected until the last `Tops` message
     /// arrives.
     theirs: Option<BTreeMap<NodeId, Top>>,
-    /// Owners to ask for, and whether all of their records are needed.
+    /// The owners whose records are still to be requested, each with whether all records are needed
+    /// rather than only the latest changes.
     wanted: BTreeMap<NodeId, bool>,
-    /// Owners that were asked for, and what has arrived.
+    /// The owners whose records were requested, each with the entries received so far.
     asked: BTreeMap<NodeId, Vec<Entry>>,
     /// Whether the opener has asked for everything that it needs.
     done: bool,
@@ -102,7 +106,8 @@ pub(crate) struct Sharing {
     /// member that this node compares with may have just restarted, too.
     awaited_owners: BTreeSet<NodeId>,
     sessions: BTreeMap<StreamId, Session>,
-    /// Owners of whom newer records exist, and who said so.
+    /// Owners for which gossip has announced records that this node must still fetch, each with the
+    /// address of the announcing member.
     announced: BTreeMap<NodeId, SocketAddr>,
     /// The digest of a member whose catalog will be compared.
     differing: Option<CatalogDigest>,
@@ -118,7 +123,8 @@ pub(crate) struct Sharing {
     full_until: Instant,
 }
 
-/// This version of the program speaks protocol version 2 without the catalog.
+/// The one release that speaks protocol version 2 but has no catalog, so it must be recognized by
+/// its build tag.
 const WITHOUT_CATALOG: &str = "0.1.0";
 
 /// Whether a member understands messages about the catalog.
@@ -127,7 +133,8 @@ pub(super) fn understands(cx: &Context, members: &Members, id: NodeId) -> bool {
     members.version_with(cx, id) >= Some(CATALOG_VERSION) && build != Some(WITHOUT_CATALOG)
 }
 
-/// Shared records stay, others as long as their owner is in the member list and has not left.
+/// Whether the catalog should keep this owner's records: always for this node and for shared
+/// records, and otherwise while the owner is in the member list and has not left.
 fn is_kept(members: &Members, owner: NodeId) -> bool {
     owner == members.my_id()
         || is_shared(owner)
@@ -193,7 +200,7 @@ impl Sharing {
         Ok(())
     }
 
-    /// Publishes changes of own records, if the rate allows.
+    /// Gossips the pending changes of this agent's own records, as soon as the rate limit allows.
     pub(crate) fn publish(&mut self, cx: &mut Context, members: &Members) {
         if !cx.is_running() {
             return;
@@ -273,7 +280,8 @@ impl Sharing {
         self.awaited_owners = owners;
     }
 
-    /// Ends the wait that [`Sharing::keep_records_of`] has begun.
+    /// Stops waiting for the owners given to [`Sharing::keep_records_of`]. If the catalog is
+    /// synced, the records of those that have not become members are dropped.
     pub(crate) fn forget_unlisted(&mut self, members: &Members) {
         for owner in core::mem::take(&mut self.awaited_owners) {
             if self.catalog.is_synced() && !is_kept(members, owner) {
@@ -292,7 +300,8 @@ impl Sharing {
         self.sessions.values().find(|s| s.compared.is_some() && !self.catalog.is_synced())
     }
 
-    /// Whether the first comparison is fetching a large catalog.
+    /// Whether the first comparison since the start still has owners to request, as happens with a
+    /// large catalog.
     fn is_loading(&self) -> bool {
         self.first_comparison().is_some_and(|s| !s.wanted.is_empty())
     }
@@ -301,7 +310,8 @@ impl Sharing {
         !self.catalog.is_synced() && now < self.expects_until || self.is_loading()
     }
 
-    /// Tells a joining member that the cluster has records, if it does.
+    /// The message that tells a joining member to expect catalog records. `None` if this node knows
+    /// of none, or if the member is too old for the message.
     pub(crate) fn promise(&self, cx: &Context, members: &Members, to: &Record) -> Option<Message> {
         let digest = CatalogDigest { from: members.my_id(), root: self.catalog.digest() };
         let has_records = self.catalog.is_synced() && digest.root != 0;
@@ -311,7 +321,8 @@ impl Sharing {
         tells.then_some(Message::CatalogDigest(digest))
     }
 
-    /// A join has told this node that the cluster has records.
+    /// Starts the wait for catalog records, after a join has told this node that the cluster has
+    /// some.
     pub(crate) fn on_promise(&mut self, cx: &Context) {
         if self.expects_until == Instant::ZERO {
             self.expects_until = cx.now + EXPECT_TIMEOUT;
@@ -392,7 +403,8 @@ impl Sharing {
         }
     }
 
-    /// Asks for records that were announced. Whoever announced some probably has the others, too.
+    /// Fetches the records that gossip has announced but not delivered. One announcing member is
+    /// asked for all of them, because it probably has those that others announced, too.
     fn fetch(&mut self, cx: &mut Context) {
         let is_asked = |owner| self.sessions.values().any(|s| s.has_asked(owner));
         let open: Vec<NodeId> = self.announced.keys().copied().filter(|o| !is_asked(*o)).collect();
@@ -597,7 +609,7 @@ fn announce(cx: &mut Context, r: Records) {
     cx.act(Action::SpreadRecords(r.owner, encode(&Message::Records(r))));
 }
 
-/// Asks for the next owners, if any are left.
+/// Builds the request for the records of the next batch of owners. `None` if none are left.
 fn ask(catalog: &Catalog, s: &mut Session) -> Option<Message> {
     let mut next = Vec::with_capacity(s.wanted.len().min(BATCH));
     for (owner, whole) in core::iter::from_fn(|| s.wanted.pop_first()).take(BATCH) {

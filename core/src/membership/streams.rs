@@ -18,7 +18,7 @@ use crate::{
     wire::{self, KeyId, Message, Salt, StreamCipher},
 };
 
-/// Maximum number of bytes that wait on a paused stream.
+/// Maximum number of received bytes that are buffered for a paused stream, whose join has to wait.
 const PAUSED_BYTES: usize = 1 << 20;
 /// Maximum number of connections that are tried beside a first one. The pause doubles each time:
 /// with 500 ms they begin after 0.5, 1.5 and 3.5 s. A kernel repeats a lost SYN after 1, 3 and 7 s.
@@ -35,7 +35,7 @@ pub(crate) enum Received {
 }
 
 impl Context {
-    /// Opens a stream that ends within `limit`. `None` if too many streams are open.
+    /// Opens a stream that times out after `limit`. Returns `None` if too many streams are open.
     pub(crate) fn open(
         &mut self,
         to: SocketAddr,
@@ -71,7 +71,8 @@ impl Context {
         self.timers.set(Timer::Stream(id), self.now + self.config.tuning.stream_timeout);
     }
 
-    /// Whether half of all streams are in use. Then nothing optional is opened.
+    /// Whether at least half of the allowed streams are open. The node then opens none that it can
+    /// do without, such as those for catalog comparisons.
     pub(crate) fn is_busy(&self) -> bool {
         self.streams.len() * 2 >= self.config.limits.streams
     }
@@ -85,7 +86,8 @@ impl Context {
         }
     }
 
-    /// A stream has not connected yet: tries another one beside it.
+    /// Opens a parallel connection to the same address for a stream that has not connected yet, in
+    /// case its SYN was lost.
     pub(super) fn on_hedge_timer(&mut self, id: StreamId) {
         if self.is_busy() {
             return;
@@ -142,7 +144,8 @@ impl Context {
 
     // ---- reading ----
 
-    /// Stores received bytes. `false` if more than allowed wait on a paused stream.
+    /// Buffers received bytes. Returns `false` if the stream is paused and its buffer exceeds
+    /// `PAUSED_BYTES`.
     pub(super) fn receive(&mut self, id: StreamId, bytes: &[u8]) -> bool {
         self.stats.add(Counter::StreamBytesIn, bytes.len() as u64);
         let Some(s) = self.streams.get_mut(&id) else { return true };
@@ -248,7 +251,7 @@ impl Context {
         self.close(id);
     }
 
-    /// Forgets a stream without telling the driver.
+    /// Drops a stream's state and timers, without asking the driver to close its socket.
     pub(super) fn forget_stream(&mut self, id: StreamId) -> Option<Stream> {
         self.timers.stop(Timer::Stream(id));
         let s = self.streams.remove(&id)?;

@@ -18,7 +18,7 @@ pub(super) use crate::{
     *,
 };
 
-/// Every host has its number as its ID, name and address.
+/// The address of host `i`. A host's ID and name are derived from its number, too.
 pub(super) fn addr(i: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, u8::try_from(i).unwrap()], 8301))
 }
@@ -113,7 +113,7 @@ enum Input {
 pub(super) struct Host {
     pub(super) node: Node,
     pub(super) process: Process,
-    /// What the node reported.
+    /// The events that the node has emitted.
     pub(super) events: Vec<Event>,
     /// The inputs that have arrived while the process was paused.
     inbox: Vec<Input>,
@@ -289,7 +289,7 @@ impl World {
         self.hosts[i].node.cx.datagrams.clear();
     }
 
-    /// Stops regular probes. What happens then follows from the rule under test.
+    /// Stops regular probes, so that they cannot cause the effect that a test checks for.
     pub(super) fn stop_probes(&mut self) {
         self.hosts.iter_mut().for_each(|h| h.node.cx.timers.stop(Timer::Probe));
     }
@@ -438,7 +438,8 @@ impl World {
         self.hosts[i].take(self.now, Input::Stream(id, event));
     }
 
-    /// One end of a stream is closed: the other one is told, if packets pass.
+    /// Closes one end of a stream, and delivers `event` to the other end unless the two hosts are
+    /// partitioned.
     pub(super) fn end_stream(&mut self, end: End, event: StreamEvent<'static>) {
         if let Some((p, theirs)) = self.peers.remove(&end) {
             self.peers.remove(&(p, theirs));

@@ -29,11 +29,11 @@ pub(crate) enum Timer {
     Gossip(Topic),
     /// After a burst of changes, compare digests with a random member.
     Settle,
-    /// Start the next full exchange.
+    /// Start the periodic exchange of member lists with a random member.
     FullSync,
     /// Contact a failed member.
     Reconnect,
-    /// Check whether this node hears from others.
+    /// Check whether this node is isolated, because it has heard no member for too long.
     Isolation,
     /// Remove members that have been gone for long.
     Reap,
@@ -45,7 +45,7 @@ pub(crate) enum Timer {
     Join(JoinId),
     /// Send the member list to the agents that were gathered in a join storm.
     JoinStorm,
-    /// A stream takes too long.
+    /// A stream has reached its timeout.
     Stream(StreamId),
     /// A stream does not connect: open another one beside it.
     Hedge(StreamId),
@@ -55,13 +55,13 @@ pub(crate) enum Timer {
     Overdue(NodeId),
     /// Send a sign of life to the observers.
     KeepAlive,
-    /// Repeat an unconfirmed leave.
+    /// Resend this node's leave to the members that have not confirmed it.
     Leave,
-    /// End a leave without confirmation.
+    /// Stop waiting for confirmations of this node's leave.
     LeaveEnd,
-    /// Start the next round of reports between servers.
+    /// Send this node's bootstrap state to servers again.
     Bootstrap,
-    /// Ask members again whose keys were still in use.
+    /// Retry the removal of a gossip key on the members that refused because it was still in use.
     Keyring,
     /// Publish changes of own services and checks.
     Publish,
@@ -69,13 +69,13 @@ pub(crate) enum Timer {
     Compare,
     /// Try the first comparison of the catalog again.
     CatchUp,
-    /// Stop waiting for the members of the last run.
+    /// After a restart, stop waiting for the previously known members to come back.
     Restart,
-    /// Begin a roll call, or end the running one.
+    /// Begin or end a roll call, which pings some members to find out whether this node is cut off.
     RollCall,
     /// End the `Standing::Returned` of a member that has refuted its failure.
     Returned(NodeId),
-    /// Save with the catalog that a member is down.
+    /// Mark a member as down in the saved copy of the catalog, so that a restart remembers it.
     Down(NodeId),
 }
 

@@ -6,7 +6,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::user::{EVENT_WINDOW, EventId};
 
-/// Lamport time and ID, ordered by age.
+/// Identifies a user event by its Lamport time and ID. Older events sort first.
 pub(crate) type EventKey = (u64, EventId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

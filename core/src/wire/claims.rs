@@ -73,7 +73,7 @@ impl Packed {
         Some([&mut record.tags, &mut record.meta])
     }
 
-    /// What the claim adds to a digest.
+    /// The claim's contribution to the digest of the member list.
     pub(crate) const fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -102,8 +102,8 @@ pub trait SharedClaims: Debug + Send + Sync {
     fn decode(&self, body: &[u8]) -> Result<Arc<Packed>, MessageError>;
 }
 
-/// Claims on a stream: length (2 bytes, little endian) and body of each. They are decoded one by
-/// one, because most of them are known already.
+/// A list of encoded claims for a stream: length (2 bytes, little endian) and body of each. The
+/// list stays encoded, so that the receiver need not decode the many claims that it knows already.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimList(BoundedBytes<{ ClaimList::MAX_BYTES }>);
 

@@ -26,12 +26,12 @@ pub const TAG_BYTES: usize = 16;
 pub const SALT_BYTES: usize = 16;
 /// Size of key ID, boot ID and counter, which precede the encrypted part of a datagram, in bytes.
 pub(super) const ENCRYPTION_HEAD_BYTES: usize = 4 + SALT_BYTES + 8;
-/// Number of counters below the newest one that are still accepted.
+/// Size of the replay window: how far a datagram's counter may be behind its sender's highest one.
 const WINDOW: u64 = 1024;
 /// Maximum number of senders for which a cipher and a replay window are kept. For senders that were
 /// heard less recently, only the highest counter is kept.
 const MAX_ACTIVE_PEERS: usize = 4096;
-/// Number of earlier boot IDs that a node recognizes as its own.
+/// Number of its earlier boot IDs that a node remembers, to reject replays of its own datagrams.
 const MAX_OLD_BOOT_IDS: usize = 16;
 /// Number of 64-bit words in the bitmap of a replay window.
 const WORDS: usize = (WINDOW / 64) as usize;
@@ -268,7 +268,7 @@ pub struct Encryptor {
     /// heard.
     quiet: BTreeMap<Salt, (u64, Instant)>,
     peers_max: usize,
-    /// Time and sender of the datagrams that are opened next.
+    /// Arrival time and source address of the datagram that is decrypted next.
     arrival: (Instant, SocketAddr),
 }
 
@@ -316,7 +316,8 @@ impl Encryptor {
         }
     }
 
-    /// Encrypts with a new key from now on, as after a start. `boot` must be random.
+    /// Switches to the boot ID `boot`, and thereby to a new derived key for outgoing datagrams.
+    /// `boot` must be random.
     pub fn restart(&mut self, boot: Salt) {
         self.earlier.truncate(MAX_OLD_BOOT_IDS - 1);
         self.earlier.insert(0, core::mem::replace(&mut self.boot, boot));
@@ -342,7 +343,7 @@ impl Encryptor {
         self.ring = ring;
     }
 
-    /// Sets the arrival time and the sender of the datagrams that are opened next.
+    /// Sets the arrival time and the source address of the datagram that is decrypted next.
     pub(crate) const fn set_arrival(&mut self, now: Instant, from: SocketAddr) {
         self.arrival = (now, from);
     }
@@ -406,7 +407,8 @@ impl Encryptor {
             if !p.window.is_new(counter) {
                 return Err(DecryptError::Replay);
             }
-            // A late datagram does not mean that the key is in use again.
+            // Record the key only for the sender's newest datagram, because a delayed one may still
+            // use its previous key.
             if counter > p.window.highest {
                 p.key = id;
                 p.cipher = Some(cipher.clone());

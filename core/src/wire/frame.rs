@@ -29,7 +29,7 @@ pub const MAX_FRAME_BYTES: usize = 256 * 1024;
 /// Why a packet or stream is not for this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeadError {
-    /// The packet has another format.
+    /// The packet belongs to another protocol, or to another version of the wire format.
     #[error("not a packet of this protocol and format version")]
     NotOurs,
     /// The packet belongs to another datacenter.
@@ -253,9 +253,9 @@ pub fn append_encrypted_frame(m: &Message, cipher: &mut StreamCipher, out: &mut 
 #[derive(Debug, Default)]
 pub struct FrameReader {
     buf: Vec<u8>,
-    /// Number of bytes at the front of `buf` that were taken.
+    /// Number of bytes at the front of `buf` that are parsed already.
     taken: usize,
-    /// Number of bytes that were ever moved to the front.
+    /// Total number of bytes that compacting `buf` has copied, so that a test can check the cost.
     #[cfg(test)]
     moved: usize,
     label: Option<Vec<u8>>,
@@ -270,7 +270,7 @@ impl FrameReader {
         self.buf.extend_from_slice(bytes);
     }
 
-    /// Number of bytes that were received and not taken.
+    /// Number of received bytes that are not parsed yet.
     pub const fn buffered(&self) -> usize {
         self.buf.len() - self.taken
     }
@@ -317,7 +317,7 @@ impl FrameReader {
         self.cipher = Some(cipher);
     }
 
-    /// Marks the next `n` bytes as taken.
+    /// Consumes the next `n` bytes of the buffer.
     fn take(&mut self, n: usize) {
         self.taken += n;
         debug_assert!(self.taken <= self.buf.len());
@@ -372,7 +372,8 @@ impl FrameReader {
 mod tests {
     use super::*;
 
-    /// Number of bytes moved while all frames are taken from reads of `chunk` bytes, and the total.
+    /// Feeds `frames` frames to a reader in pieces of `chunk` bytes. Returns how many bytes the
+    /// reader has copied to compact its buffer, and the length of the stream.
     fn moved(frames: usize, chunk: usize) -> (usize, usize) {
         let mut bytes = stream_head(&Label::new("dc1").unwrap());
         for _ in 0..frames {

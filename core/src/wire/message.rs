@@ -51,7 +51,7 @@ pub struct Sender {
 /// Probes a member (SWIM §3.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {
-    /// Returned in the answer.
+    /// A random number that the answer echoes, so that the sender can match it to this ping.
     #[serde(with = "postcard::fixint::le")]
     pub cookie: Cookie,
     /// The sender.
@@ -112,7 +112,7 @@ pub struct NotMe {
 /// Asks a helper to probe a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
-    /// Returned in the ack or nack.
+    /// A random number that the helper echoes in its ack or nack.
     #[serde(with = "postcard::fixint::le")]
     pub cookie: Cookie,
     /// The sender.
@@ -153,10 +153,10 @@ pub struct Nack {
 /// Announces a leave and asks for a confirmation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leave {
-    /// Returned in the confirmation.
+    /// A random number that the `LeaveAck` echoes.
     #[serde(with = "postcard::fixint::le")]
     pub cookie: Cookie,
-    /// The claim to spread.
+    /// The sender's claim that it has left, for the receiver to gossip.
     pub claim: Claim,
 }
 
@@ -178,7 +178,7 @@ pub struct BootstrapReport {
     /// The receiver echoes this cookie, so that the sender knows that both directions work.
     #[serde(with = "postcard::fixint::le")]
     pub cookie: Cookie,
-    /// The receiver's last cookie; 0 if there is none yet.
+    /// The last cookie that the sender got from the receiver; 0 if there is none yet.
     #[serde(with = "postcard::fixint::le")]
     pub echo: Cookie,
     /// Whether the sender wants an answer.
@@ -196,7 +196,7 @@ pub enum Purpose {
     Sync,
     /// Probe a member over a stream.
     Probe {
-        /// Returned in the ack.
+        /// A random number that the target echoes in its ack.
         #[serde(with = "postcard::fixint::le")]
         cookie: Cookie,
         /// The member that is being probed.
@@ -229,7 +229,7 @@ pub struct Hello {
     pub record: Record,
 }
 
-/// Accepts an exchange.
+/// The answer to a `Hello` that accepts the stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// The sender's record.
@@ -262,7 +262,8 @@ pub enum Reject {
     },
     /// The sender is leaving, is starting, or has reached a limit.
     Unavailable,
-    /// A reason in words, for later versions.
+    /// A free-text reason, so that later versions can give reasons that this one has no variant
+    /// for.
     Other(BoundedString<256>),
     /// Only one side is encrypted, or there is no common key.
     Key,
@@ -270,7 +271,8 @@ pub enum Reject {
     Cluster,
 }
 
-/// Names the buckets that differ.
+/// In a comparison of member lists: names the digest buckets whose hashes differ between the two
+/// sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mismatch {
     /// One bit per bucket.
@@ -288,7 +290,7 @@ pub struct Summary {
     pub state: State,
 }
 
-/// The members in differing buckets.
+/// In a comparison of member lists: the sender's members in the digest buckets that differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summaries {
     /// The members in this message. A long list is split over several messages.
@@ -322,7 +324,8 @@ pub struct CatalogDigest {
     pub root: u64,
 }
 
-/// The newest changes of the owners in differing buckets.
+/// In a comparison of catalogs: the newest change of each record owner in the digest buckets that
+/// differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tops {
     /// The buckets that differ, one bit each.

@@ -17,12 +17,14 @@ pub enum MessageError {
     /// The body of the message with this tag is invalid, or is not in the canonical encoding.
     #[error("the body of a message with tag {0} is invalid")]
     Body(u8),
-    /// An encrypted frame was changed, left out or moved.
+    /// An encrypted frame fails authentication: it was changed, or frames were dropped or
+    /// reordered.
     #[error("an encrypted frame cannot be decrypted")]
     Encrypted,
 }
 
-/// Compares what is written to the bytes that were read.
+/// A postcard output that stores nothing, and fails if the encoding differs from these original
+/// bytes.
 struct Compare<'a>(&'a [u8]);
 
 impl Flavor for Compare<'_> {

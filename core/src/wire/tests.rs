@@ -141,7 +141,8 @@ fn an_event_fits_a_datagram_beside_a_ping() {
         target: Mark::new(u64::MAX, NodeId::from_bytes([3; 16])),
         root: u64::MAX,
     });
-    // The longest head, what encryption adds, and the stamp.
+    // A datagram's largest overhead: the header with the longest datacenter name, the fields for
+    // encryption, and the cluster stamp.
     let head = 4 + Label::MAX + 28 + TAG_BYTES + ClusterStamp::BYTES;
     let mut out = vec![];
     append_message(&ping, &mut out);

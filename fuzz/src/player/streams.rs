@@ -69,7 +69,8 @@ impl Streams {
         self.peers.values().map(|p| p.bytes).sum()
     }
 
-    /// Carries out an action of the node and reads its messages.
+    /// Carries out a stream action that the node has requested, and parses any bytes that it
+    /// writes.
     pub(super) fn obey(&mut self, action: StreamAction, sealed: bool) {
         match action {
             StreamAction::Open { id, .. } => {
@@ -99,7 +100,7 @@ impl Streams {
         })
     }
 
-    /// The events for the node in this step.
+    /// Translates a recorded step into the stream events to deliver to the node.
     pub(super) fn step(&mut self, step: Step<'_>, sealed: bool) -> Option<Vec<(StreamId, Event)>> {
         let one = |id, event| Some(vec![(id, event)]);
         match step {
@@ -193,7 +194,7 @@ impl Peer {
         self.reader.decrypt_with(theirs);
     }
 
-    /// Reads the node's bytes. They must be valid.
+    /// Parses the bytes that the node has written to this stream.
     fn read(&mut self, id: StreamId, bytes: &[u8], sealed: bool) {
         self.reader.push(bytes);
         let head = self.reader.label().expect("S8: no head of a stream");

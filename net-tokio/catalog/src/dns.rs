@@ -55,7 +55,7 @@ pub struct DnsConfig {
 }
 
 impl DnsConfig {
-    /// The greatest age of an answer that cannot be confirmed, by `allow_stale` and `max_stale`.
+    /// How old the data in a stale answer may be: `max_stale`, or zero if `allow_stale` is off.
     pub const fn max_age(&self) -> Duration {
         if self.allow_stale { self.max_stale } else { Duration::ZERO }
     }

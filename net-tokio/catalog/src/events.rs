@@ -96,7 +96,7 @@ impl Filters {
         compile("tag", &self.tag).map(|_| ())
     }
 
-    /// Whether an event with these filters can be about a service.
+    /// Whether the service filter lets an event apply to the service with this name.
     pub fn may_mean(&self, service: &str) -> bool {
         let pattern = compile("service", &self.service).ok().flatten();
         pattern.is_none_or(|pattern| pattern.is_match(service.as_bytes()))

@@ -34,7 +34,7 @@ pub enum What {
     Record(RecordKey),
 }
 
-/// Names a change.
+/// Identifies an entry of the history: when what has changed on which node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
     /// The time of the change, in seconds since 1970.

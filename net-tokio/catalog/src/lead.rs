@@ -1,5 +1,5 @@
-//! Who leads and who votes. Each server says so in a record of the catalog, so every agent knows it
-//! without asking a server.
+//! The Raft leader and the voters. Each server publishes its Raft status as a catalog record, so
+//! every agent knows them without asking a server.
 
 use quorate_core::{
     ClusterId, NodeId, QuorumVoter, TooLong,
@@ -15,7 +15,7 @@ use crate::{
     view::{self, Status, View},
 };
 
-/// The record of a server. It contains a [`Lead`].
+/// The kind of the catalog record in which a server publishes its Raft status, a [`Lead`].
 pub const LEAD: RecordKind = RecordKind::LEAD;
 
 /// The advice for a client that sees the leader of another Raft cluster.
@@ -27,7 +27,8 @@ pub fn record(lead: &Lead) -> Result<(RecordKey, Option<Body>), TooLong> {
     Ok((RecordKey::new(LEAD, "")?, Some(Body::new(lead.encode())?)))
 }
 
-/// What the view says about the servers.
+/// Collects the servers' gossip status, their published Raft status and the bootstrap quorum from
+/// the view.
 pub fn members(view: &View) -> Members {
     let bootstrap = view.bootstrap();
     let leads = view.leads();
@@ -56,7 +57,8 @@ pub fn members(view: &View) -> Members {
     }
 }
 
-/// The Raft cluster of a server's data, or that of the leader which a client follows.
+/// The ID of this agent's Raft cluster: on a server that of its own data, and on a client that of
+/// the leader.
 #[doc(hidden)]
 pub fn cluster(view: &View) -> Option<ClusterId> {
     if view.local()?.record.role.is_server() {
@@ -109,7 +111,8 @@ pub fn outage(view: &View, health_index: impl Fn(&view::Member) -> u64) -> Optio
     };
     let mut times: Vec<u64> = lost.map(|m| changed_at(index(m)).as_secs()).collect();
     times.sort_unstable();
-    // The outage began with the loss that brought the missing servers to half of the voters.
+    // The outage began when the quorum was lost: with the failure after which at least half of the
+    // voters were missing.
     let since = times.get((voters - 1) / 2).or(times.last());
     Some((since.copied().unwrap_or_default(), explain(view, &obstacle)))
 }

@@ -49,7 +49,7 @@ impl CheckStatus {
 /// The kind of a service that is a proxy of another one.
 pub const PROXY: &str = "connect-proxy";
 
-/// The service under which the proxy of a whole host is in the catalog.
+/// The service name under which a host's shared mesh proxy is registered.
 pub const HOST_PROXY: &str = "quorate-proxy";
 
 /// A host and port under a name such as `lan`, `wan` or `wan_ipv6`.
@@ -63,7 +63,7 @@ pub struct TaggedAddress {
     pub port: u16,
 }
 
-/// One of several ports of an instance, with the names of Consul's API.
+/// A named port of a service instance. Its JSON field names are those of Consul's API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NamedPort {
@@ -112,7 +112,7 @@ pub struct ServiceRecord {
     pub enable_tag_override: bool,
     /// Optional fields of Consul's API, such as `Kind` or `Proxy`: the name, and the value as JSON.
     pub extra: Vec<(String, String)>,
-    /// Fields of a later version, encoded.
+    /// Trailing bytes with fields that only later versions know. They are written back unchanged.
     #[serde(skip)]
     pub more: Vec<u8>,
 }
@@ -173,7 +173,8 @@ pub struct NodeRecord {
     /// Metadata, sorted by key. Version 0.2.0 ignores a node with more than
     /// [`Pairs::RECORD_BYTES`], so the rest is encoded behind the other fields.
     pub meta: Vec<(String, String)>,
-    /// Fields of a later version, encoded.
+    /// The encoded fields that follow those above: the locality, and any that only later versions
+    /// know.
     #[serde(skip)]
     pub more: Vec<u8>,
 }
@@ -199,7 +200,8 @@ pub struct CheckRecord {
     pub definition: String,
     /// When the check got this status, in seconds since 1970. 0: unknown.
     pub since: u64,
-    /// Fields of a later version, encoded.
+    /// The encoded fields that follow those above: the stamp, the `CheckDetails`, and any that only
+    /// later versions know.
     #[serde(skip)]
     pub more: Vec<u8>,
 }
@@ -219,7 +221,8 @@ impl CheckRecord {
         Self { more: more.unwrap_or_default(), ..self }
     }
 
-    /// Sets the details, which are encoded behind the stamp. Set the stamp first.
+    /// Stores the check's details in `more`. Call `with_stamp` first, because they are encoded
+    /// behind the stamp.
     #[must_use]
     pub fn with_details(self, details: &CheckDetails) -> Self {
         if *details == CheckDetails::default() {
@@ -247,13 +250,14 @@ pub struct CheckDetails {
     pub exposed_port: u16,
 }
 
-/// The stamp in an encoded [`CheckRecord`], or 0.
+/// Reads the stamp, by which sessions notice short failures, from an encoded [`CheckRecord`]. 0 if
+/// it has none.
 pub(crate) fn stamp_of(body: &[u8]) -> u64 {
     let read = postcard::from_bytes::<(CheckRef<'_>, i64)>(body);
     read.map_or(0, |(check, ahead)| check.since.wrapping_add_signed(ahead))
 }
 
-/// What the index needs of a [`ServiceRecord`], without copies.
+/// The fields of a [`ServiceRecord`] that the service index needs, borrowed from its encoding.
 pub(crate) struct ServiceRef<'a> {
     pub(crate) name: &'a str,
     /// Name and tags, encoded.
@@ -264,7 +268,8 @@ pub(crate) struct ServiceRef<'a> {
 }
 
 impl<'a> ServiceRef<'a> {
-    /// Accepts what [`ServiceRecord::decode`] accepts.
+    /// Decodes a service record without copying its strings. It accepts the same inputs as
+    /// [`ServiceRecord::decode`].
     pub(crate) fn decode(body: &'a [u8]) -> Option<Self> {
         type Texts<'t> = Vec<(&'t str, &'t str)>;
         type Others<'t> = (u16, Vec<(&'t str, &'t str, u16)>, Texts<'t>, Weights, bool);

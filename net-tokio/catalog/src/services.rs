@@ -24,7 +24,7 @@ pub use fields::{
 pub use proxy::proxy_settings;
 pub use unsupported::missing_feature;
 
-/// The check of the node's maintenance mode.
+/// The ID of the check that puts a node into maintenance mode.
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// The check of a service's maintenance mode has this ID, followed by a colon and the service's.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance";

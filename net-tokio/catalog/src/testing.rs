@@ -44,7 +44,8 @@ pub fn view(index: u64) -> View {
         member("agent-one", 10, SERVER, Status::Alive),
     ];
     let id = NodeId::from_bytes([10; 16]);
-    // The server has moved since the quorum became final.
+    // The quorum has an outdated address, as if the server had changed its address after the
+    // bootstrap.
     let voters = vec![QuorumVoter { id, addr: "127.0.0.9:8300".parse().unwrap() }];
     let quorum = Some(Quorum { cluster: ClusterId::from_random([5; 16]), voters });
     let state = BootstrapState::Final;

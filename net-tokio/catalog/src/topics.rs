@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use quorate_core::NodeId;
 
-/// Distance between two indexes of an agent. The remainder identifies the agent.
+/// All indexes of one agent differ by multiples of this number, so `index % STEP` identifies the
+/// agent.
 pub const STEP: u64 = 1024;
 /// An index counts time in units of `UNIT_MS` since `START_MS`, the beginning of 2026. That keeps
 /// indexes below 10^14 until 2056, which matters because clients in Lua print only 14 digits of a
@@ -21,10 +22,12 @@ pub const STEP: u64 = 1024;
 const UNIT_MS: u64 = 10;
 const START_MS: u64 = 1_767_225_600_000;
 const INDEX_LIMIT: u64 = 100_000_000_000_000;
-/// The remainder of a portable index by this number is a digest. With more bits, a client's index
-/// would reach [`INDEX_LIMIT`] sooner than after ten million changes.
+/// In a portable index, `index % DIGEST_RANGE` is a digest of the answer. Each change raises such
+/// an index by up to this much, so a larger range would reach [`INDEX_LIMIT`] in fewer than ten
+/// million changes.
 const DIGEST_RANGE: u64 = 1 << 24;
-/// Portable indexes are a day ahead, so that no agent takes them for its own.
+/// How far portable indexes are ahead of ordinary ones, which follow the clock: one day, so that no
+/// agent mistakes them for its own.
 const PORTABLE_LEAD: u64 = 86_400_000 / UNIT_MS * STEP;
 
 /// What the answer of a blocking query depends on. Names are in lower case.
@@ -66,8 +69,8 @@ pub enum Topic {
 }
 
 impl Topic {
-    /// The topic for the ACL replica, including prepared queries. It is a node with an impossible
-    /// name, because a new variant would break other crates.
+    /// The topic for the ACL replica, including prepared queries. It is represented as a `Node`
+    /// with an impossible name, because a new variant would break the public API.
     pub fn acls() -> Self {
         Self::Node("\0acls".into())
     }
@@ -128,18 +131,20 @@ impl Touched {
         self.0.extend(later.0);
     }
 
-    /// Adds a topic whose name no longer exists.
+    /// Adds the topic of a node or service that no longer exists.
     pub fn forget(&mut self, topic: Topic) {
         self.0.push((topic, false));
     }
 
-    /// Whether the update contains this topic with this flag.
+    /// Whether the update contains this pair of a topic and whether its node or service still
+    /// exists.
     #[cfg(feature = "testing")]
     pub fn contains(&self, entry: &(Topic, bool)) -> bool {
         self.0.contains(entry)
     }
 
-    /// The topics in a line, sorted. Forgotten ones have a minus and come last.
+    /// Formats the topics as one sorted line. Those of removed nodes and services have a minus sign
+    /// and come last.
     #[cfg(feature = "testing")]
     pub fn shown(&self) -> String {
         let text = |(topic, exists): &(Topic, bool)| {
@@ -163,13 +168,13 @@ pub fn first_index(agent: NodeId, since_epoch: Duration) -> u64 {
     time_part(since_epoch).max(STEP) + tag
 }
 
-/// The part of an index that contains the time since 1970.
+/// Converts a time since 1970 to an index, without the low bits that identify the agent.
 fn time_part(since_epoch: Duration) -> u64 {
     let ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
     (ms.saturating_sub(START_MS) / UNIT_MS).saturating_mul(STEP)
 }
 
-/// Whether an index comes from the agent whose latest one is `latest`.
+/// Whether `index` was issued by the agent whose latest index is `latest`.
 pub const fn is_own(index: u64, latest: u64) -> bool {
     index <= latest && index % STEP == latest % STEP
 }
@@ -179,8 +184,9 @@ pub const fn has_digest(index: u64, digest: u64) -> bool {
     index % DIGEST_RANGE == digest % DIGEST_RANGE
 }
 
-/// The portable index for an answer with this digest, at an agent whose own index is `own`. It is
-/// higher than the client's index `known`, unless that has run out of digits.
+/// The portable index, which any agent can check, for an answer with this digest. `own` is this
+/// agent's index. The result is higher than the client's index `known`, unless that is close to
+/// `INDEX_LIMIT`.
 pub fn portable_index(known: u64, own: u64, digest: u64) -> u64 {
     let mut lowest = own.saturating_add(PORTABLE_LEAD);
     if known < INDEX_LIMIT - DIGEST_RANGE {

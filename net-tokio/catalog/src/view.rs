@@ -68,7 +68,7 @@ pub struct View {
     pub hosts: Hosts,
     /// The services and checks of all members.
     pub services: Services,
-    /// Whether this agent has compared its services with those of another one since its start.
+    /// Whether this agent has synced its catalog with another agent since its start.
     pub is_synced: bool,
     /// Approximate number of bytes that the catalog has left for new services and checks.
     pub room: usize,
@@ -82,7 +82,8 @@ pub struct View {
     pub coordinates: Located,
     knowledge: Knowledge,
     doubt: Option<Duration>,
-    /// Whether this is the result of [`View::with_silent_members`].
+    /// Whether failed members that may only be out of this agent's reach count as alive. Set by
+    /// [`View::with_silent_members`].
     counts_silent: bool,
     catalog_digest: u64,
 }
@@ -99,9 +100,9 @@ impl PartialEq for MembersVersion {
 }
 
 impl View {
-    /// Creates a view. If two members share a name or address, lookups find the live one. If both
-    /// are alive, they find the first one in `Record::name_order`. The only service is the one that
-    /// all servers offer.
+    /// Creates a view whose only service is the servers' built-in `consul`. If two members share a
+    /// name or address, lookups find the live one. If both are alive, they find the first one in
+    /// `Record::name_order`.
     pub fn new(index: u64, local_id: NodeId, label: Label, members: Vec<Member>) -> Self {
         let mut services = Services::default();
         let offered = members.iter().filter_map(|m| server_service(m.record.id, Some(m)));
@@ -179,8 +180,8 @@ impl View {
         sorted.chain(usual.into_iter().flatten()).map(|m| &**m)
     }
 
-    /// All members by ID, and then all nodes without an agent. In this order, a lookup for each
-    /// of them is several times faster.
+    /// All members by ID, and then all nodes without an agent. Looking up each node's services is
+    /// several times faster in this order, because the indexes are sorted by ID too.
     pub fn nodes_by_id(&self) -> impl Iterator<Item = &Member> {
         self.members.iter_by_id().chain(self.hosts.iter())
     }
@@ -303,7 +304,8 @@ impl View {
         self.servers().filter(|m| m.status == Status::Alive)
     }
 
-    /// The datacenter of a member. In the pool of all datacenters, it is a part of the name.
+    /// The datacenter of a member. In the WAN gossip pool, it is taken from the member's name
+    /// (`NODE.DATACENTER`).
     pub fn datacenter<'a>(&'a self, m: &'a Member) -> &'a str {
         match self.label.as_str() {
             ALL_DATACENTERS => m.record.name.as_str().rsplit_once('.').map_or("", |(_, dc)| dc),
@@ -311,7 +313,7 @@ impl View {
         }
     }
 
-    /// The address for traffic between servers. `None` for a client.
+    /// A server's RPC address. `None` for a client.
     pub fn server_addr(m: &Member) -> Option<SocketAddr> {
         match m.record.role {
             Role::Server { port, .. } => Some(SocketAddr::new(m.record.addr.ip(), port)),
@@ -347,7 +349,8 @@ impl View {
         self.by_id(id).is_some_and(|m| m.status == Status::Alive)
     }
 
-    /// The leader's address. A single voter will lead in a moment, so it counts at once.
+    /// The RPC address of the Raft leader. A sole voter counts as the leader even before its
+    /// election, which it is certain to win.
     pub fn leader(&self) -> Option<SocketAddr> {
         let id = match (self.lead(), &self.voters()[..]) {
             (Some((id, _)), _) => id,
@@ -357,8 +360,8 @@ impl View {
         self.live_servers().find(|m| m.record.id == id).and_then(Self::server_addr)
     }
 
-    /// Whether the leader says that access control is on. Without a leader, what any server says
-    /// counts.
+    /// Whether ACLs are enabled, according to the leader's published status or, without a leader,
+    /// that of any server.
     pub fn is_controlled(&self) -> bool {
         match self.lead() {
             Some((_, lead)) => lead.is_controlled,
@@ -406,7 +409,7 @@ impl View {
         self.voters().into_iter().filter_map(address).collect()
     }
 
-    /// The current address of a voter. Its server may have moved since the quorum became final.
+    /// The current RPC address of an initial voter, which may have changed since the bootstrap.
     pub fn voter_addr(&self, voter: &QuorumVoter) -> SocketAddr {
         self.by_id(voter.id).and_then(Self::server_addr).unwrap_or(voter.addr)
     }
@@ -445,11 +448,11 @@ pub struct AgentInfo {
     pub https_addrs: Vec<SocketAddr>,
     /// The Unix sockets on which HTTP listens.
     pub http_sockets: Vec<PathBuf>,
-    /// Where the agent listens for proxies.
+    /// The addresses of the agent's gRPC port, to which proxies connect.
     pub grpc: GrpcInfo,
 }
 
-/// Where an agent listens for proxies.
+/// The addresses of an agent's gRPC port, to which proxies connect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GrpcInfo {
     /// The addresses without TLS.

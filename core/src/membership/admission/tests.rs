@@ -204,7 +204,8 @@ fn clients_follow_a_server_that_has_lost_its_disk() {
         w.cut = [1, 2].into();
         let name = name(if has_old_name { 0 } else { 9 });
         w.restart(0, newcomer(0, Config { name, ..server(9) }));
-        // A new client is faster than the old ones, so there is a second cluster.
+        // A new client joins the replaced server before the old clients reach it, so the two form a
+        // cluster with a new ID.
         w.start(config(6));
         auto_join(&mut w, 6, 0, false).unwrap();
         w.run(secs(12));

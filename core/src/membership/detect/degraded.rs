@@ -13,8 +13,8 @@ use crate::{
     stats::Counter,
 };
 
-/// Number of probes in a row without a direct ack that make a member degraded. With packet loss, a
-/// single one is chance.
+/// Number of probes in a row that a member must answer only indirectly to count as degraded. A
+/// single one may be due to a lost packet.
 const DEGRADED_AFTER_PROBES: u8 = 3;
 
 /// Number of probes in a row without a direct ack, by member.

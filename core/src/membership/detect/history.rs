@@ -8,7 +8,8 @@ use core::time::Duration;
 
 use crate::{identity::NodeId, time::Instant};
 
-/// A flap is forgotten after this long without another one, and a refutation as well.
+/// Each time this long passes without a new flap (a failure and return), one of a member's flaps is
+/// forgotten. A refuted suspicion also marks a member as slow for this long.
 const DECAY: Duration = Duration::from_secs(60);
 /// Maximum number of flaps that count, so that a member's timeouts are back to normal within this
 /// many times [`DECAY`].
@@ -24,7 +25,8 @@ struct Trouble {
 }
 
 impl Trouble {
-    /// Number of flaps that are not forgotten.
+    /// How often the member has failed and come back, minus one for each `DECAY` since the last
+    /// time.
     fn flaps(self, now: Instant) -> u32 {
         let quiet = now.since(self.last_flap).as_nanos() / DECAY.as_nanos();
         self.flaps.saturating_sub(u32::try_from(quiet).unwrap_or(u32::MAX))
@@ -74,7 +76,8 @@ impl History {
         }
     }
 
-    /// Number of flaps lately, and whether the member is slow.
+    /// How often a member has failed and come back lately, and whether it counts as slow because it
+    /// has recently refuted a suspicion.
     pub(crate) fn of(&self, now: Instant, id: NodeId) -> (u32, bool) {
         self.0.get(&id).map_or((0, false), |t| (t.flaps(now), t.is_slow(now)))
     }

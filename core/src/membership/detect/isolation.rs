@@ -17,13 +17,13 @@ use crate::{
     time::Instant,
 };
 
-/// Maximum number of members that are asked when the isolation ends. The next exchange finds the
-/// others.
+/// Maximum number of suspected or failed members that this node pings when its isolation ends, so
+/// that they can refute that. The next exchange of member lists corrects the rest.
 const MAX_ASKED: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct Isolation {
-    /// When a member was last heard.
+    /// When this node last got a ping or an ack from any member.
     last_heard: Instant,
     isolated: bool,
 }

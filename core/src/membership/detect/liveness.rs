@@ -31,8 +31,8 @@ use crate::{
 /// Observers are chosen this long after a change of the member list, or up to twice as long. So
 /// members that join together move the streams only once.
 const OBSERVER_DELAY: Duration = Duration::from_millis(500);
-/// After a failed attempt, wait this long before the next one. The wait doubles up to the second
-/// value.
+/// Initial and maximum backoff after a failed attempt to connect to an observer. It doubles with
+/// each retry.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 /// The watched side sends a keep-alive this often, because a host that vanished cannot close its
 /// streams.
@@ -72,16 +72,18 @@ struct Observed {
 pub(crate) struct Liveness {
     observers: BTreeMap<NodeId, Observer>,
     observed: BTreeMap<NodeId, Observed>,
-    /// The last wait after a failed attempt. Zero after one that succeeded.
+    /// The current backoff between attempts to connect to observers. Zero after a successful
+    /// attempt.
     backoff: Duration,
-    /// Members that did not accept. They are asked again at `retry_at`.
+    /// Members that could not be reached or refused to observe this node. They are asked again at
+    /// `retry_at`.
     unavailable: Vec<NodeId>,
     retry_at: Instant,
-    /// Probes after broken streams in this probe interval.
+    /// Number of probes that broken liveness connections have triggered in this probe interval.
     probes_started: u32,
 }
 
-/// The preference of `member` for `observer`. All members agree on it.
+/// The rendezvous hash of two members: `member` chooses the observers with the highest weights.
 fn weight(member: NodeId, observer: NodeId) -> u64 {
     let both = [*member.as_bytes(), *observer.as_bytes()];
     SipHasher13::new_with_keys(0x71_75_6f_72_61_74_65, 6).hash(both.as_flattened())
@@ -111,11 +113,12 @@ impl Liveness {
         all.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Chooses observers soon.
+    /// Schedules the next choice of this node's observers, after a short random delay.
     fn arm(cx: &mut Context) {
         if cx.config.tuning.observers > 0 && cx.is_running() {
             let at = cx.now + OBSERVER_DELAY + cx.rng.part_of(OBSERVER_DELAY);
-            // A running timer may wait for the retry of a failed attempt, which is much later.
+            // Bring the timer forward if it is set far ahead, as during the backoff after a failed
+            // connection.
             let later = |old| old > cx.now + 2 * OBSERVER_DELAY;
             if cx.timers.deadline(Timer::Observers).is_none_or(later) {
                 cx.timers.set(Timer::Observers, at);
@@ -179,7 +182,8 @@ impl Liveness {
         }
         if let Some(id) = observer.filter(|id| !self.unavailable.contains(id)) {
             self.unavailable.push(id);
-            // Another member takes its place in the meantime.
+            // Choose observers again soon, so that another member replaces the unavailable one
+            // until the retry.
             Self::arm(cx);
         }
     }
@@ -301,7 +305,8 @@ impl Liveness {
         Ok(false)
     }
 
-    /// A stream ended without being dismissed. Returns the member to probe at once, if it broke.
+    /// Handles the end of a liveness connection that this node did not close. If it broke, returns
+    /// the member at the other end, which should be probed immediately.
     pub(crate) fn on_end(
         &mut self,
         cx: &mut Context,
@@ -339,7 +344,8 @@ impl Liveness {
         let id = c.id();
         let generation = c.after.version().generation;
         if !c.is_live() || c.restarted() {
-            // Streams of an earlier run are dead, whether or not this node was told.
+            // The member is gone or has restarted, so its old connections are dead even if no reset
+            // has arrived.
             if let Some(o) = self.observed.remove(&id) {
                 dismiss(cx, o.stream);
             }
@@ -355,15 +361,16 @@ impl Liveness {
         }
     }
 
-    /// Whether the choice of observers can depend on this member. Choosing takes long in a large
-    /// cluster.
+    /// Whether the arrival or loss of this member can change which observers this node should have.
+    /// This check avoids needless scans of a large member list.
     fn may_change(&self, cx: &Context, members: &Members, id: NodeId) -> bool {
         let me = members.my_id();
         self.observers.len() != cx.config.tuning.observers
             || self.observers.keys().any(|o| weight(me, *o) <= weight(me, id))
     }
 
-    /// Closes a stream and opens another one soon.
+    /// Closes a liveness connection whose gossip key was removed, and schedules a new choice of
+    /// observers to replace it.
     pub(crate) fn renew(&mut self, cx: &mut Context, id: StreamId) {
         self.observers.retain(|_, o| o.stream != id);
         self.observed.retain(|_, o| o.stream != id);

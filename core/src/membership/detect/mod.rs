@@ -41,10 +41,12 @@ pub(crate) use probe::Answered;
 /// After a pause this long, a node is probably suspected and has little time to refute that. It
 /// says that it is alive before it reads what has arrived in the meantime.
 const LONG_PAUSE: Duration = Duration::from_secs(3);
-/// After a pause this long, as of a suspended host, earlier signs of slowness count no more.
+/// A pause this long, as of a suspended host, resets the local health score, because the score is
+/// outdated by then.
 const SUSPENSION: Duration = Duration::from_secs(600);
-/// A node is steady if it has had no trouble for this long. Only then is its silence taken for a
-/// loss of power.
+/// A node calls itself steady in its heartbeats after this long without packet loss or delay.
+/// Observers declare a steady node failed sooner, because its sudden silence suggests a loss of
+/// power.
 const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// A round trip is slow if it takes longer than the probe interval divided by this.
 const SLOW_RTT_DIVISOR: u32 = 16;
@@ -85,18 +87,19 @@ impl Detector {
     /// A member was heard, so this node is not isolated.
     fn heard(&mut self, cx: &mut Context, members: &Members) {
         if self.isolation.heard(cx, members) {
-            // The running probes began when nothing could get through.
+            // The isolation has just ended. Cancel the probes that began during it, because they
+            // would suspect healthy members.
             self.probes.cancel_all(cx);
         }
     }
 
-    /// Whether this node has had no trouble lately.
+    /// Whether this node has seen no lost or slow packet, and has not run late, for `STEADY_AFTER`.
     fn is_calm(&self, cx: &Context) -> bool {
         self.troubled.is_none_or(|at| cx.now.since(at) >= STEADY_AFTER)
     }
 
-    /// Sends a heartbeat, and a regular probe every other time. After a probe that did not go well,
-    /// the next one follows at once.
+    /// Runs once per probe interval: sends a heartbeat and starts a regular probe. The probe is
+    /// skipped if the one in the previous interval went well and this node has an observer.
     pub(crate) fn on_probe_timer(&mut self, cx: &mut Context, members: &Members) {
         let interval = health::scaled(cx, cx.config.tuning.probe_interval);
         cx.timers.set(Timer::Probe, cx.now + interval);
@@ -111,8 +114,9 @@ impl Detector {
         }
     }
 
-    /// The member to probe now: one that was reached only through others, or the next one in turn.
-    /// A new member that follows this node in the ring comes first: it has no observers yet.
+    /// The target of the next regular probe. A member that has just answered only indirectly comes
+    /// first. Next is this node's successor in the ring of IDs if it has never answered, because a
+    /// new member has no observers yet. Otherwise the members take turns.
     fn next_target(&mut self, cx: &mut Context, members: &Members) -> Option<NodeId> {
         if let Some(id) = self.degraded.next_doubtful() {
             return Some(id);
@@ -233,9 +237,10 @@ impl Detector {
 
     // ---- streams ----
 
-    /// A liveness connection ended without being dismissed by this node. If it broke, the process
-    /// at the other end may have died: its kernel and other members are asked at once. If it was
-    /// refused, the process may have died before anybody has observed it.
+    /// Handles the end of a liveness connection that this node did not close. If it broke, the
+    /// other process may have died, so it is probed immediately over TCP and through helpers. A
+    /// member that refuses the connection and has never answered is probed too, because it may have
+    /// died before it had observers.
     pub(crate) fn on_liveness_end(
         &mut self,
         cx: &mut Context,
@@ -256,8 +261,8 @@ impl Detector {
 
     // ---- time ----
 
-    /// An observed member was not heard in time. A missing packet proves nothing, so the probe does
-    /// not count as a regular one.
+    /// Probes an observed member whose heartbeat is overdue. The probe is urgent (faster) only if
+    /// neither that member nor this node has had packet loss or delays lately.
     pub(crate) fn on_overdue(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
         let Some(was_steady) = self.liveness.on_overdue(cx, id) else { return };
         if was_steady && self.is_calm(cx) && !cx.config.tuning.silent.is_zero() {

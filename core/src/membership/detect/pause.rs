@@ -11,8 +11,8 @@ use crate::time::Instant;
 /// Maximum total by which short delays may extend deadlines. This credit refills by half a second
 /// per second.
 const MAX_DELAY_CREDIT: Duration = Duration::from_secs(30);
-/// The token bucket for pauses: the cost of one pause, and the bucket's size. It refills by one
-/// second per second.
+/// A token bucket that limits how often a long delay is excused as a pause of the process: the cost
+/// of one pause, and the bucket's size. It refills by one second per second.
 const PAUSE_CREDIT: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
 
 #[derive(Debug, Default)]
@@ -22,13 +22,14 @@ pub(crate) struct Delays {
     updated: Instant,
     pause_spent: Duration,
     pause_updated: Instant,
-    /// Whether the pause credit was used up. Then all of it must return before the next pause
-    /// counts.
+    /// Whether `PAUSE_CREDIT` was used up. No delay then counts as a pause until the credit has
+    /// refilled completely.
     always_late: bool,
 }
 
 impl Delays {
-    /// The part of a short delay that extends all deadlines.
+    /// By how much to extend all deadlines after a timer has fired `delay` late: the whole delay,
+    /// or as much credit as is left.
     pub(crate) fn extension(&mut self, now: Instant, delay: Duration) -> Duration {
         self.spent = self.spent.saturating_sub(now.since(self.updated) / 2);
         self.updated = now;

@@ -31,9 +31,11 @@ use crate::{
 const REPEATED: Cookie = 1;
 /// Maximum number of probes that run at the same time.
 const MAX_PROBES: usize = 1024;
-/// Time budgets of requests are brought into this range, in milliseconds.
+/// The timeout in another member's request for an indirect probe is clamped to this range, in
+/// milliseconds.
 const BUDGET_MS: (u32, u32) = (50, 10_000);
-/// An urgent probe repeats its ping this many times per probe interval.
+/// A probe after a missed heartbeat (an urgent probe) repeats its ping this many times per probe
+/// interval.
 const URGENT_PINGS: u32 = 20;
 /// Two times of an urgent probe, in intervals between its pings: when it asks helpers, and how long
 /// they then have to answer.
@@ -44,7 +46,8 @@ const URGENT_STEPS: (u32, u32) = (3, 6);
 enum Requester {
     /// This node.
     Own(Reason),
-    /// Another member: its address, its cookie, and whether it was told that there is no answer.
+    /// Another member has asked for an indirect probe: its address, its cookie, and whether it was
+    /// sent a nack already.
     Member { to: SocketAddr, cookie: Cookie, reported: bool },
 }
 
@@ -54,7 +57,7 @@ struct Probe {
     addr: SocketAddr,
     requester: Requester,
     started: Instant,
-    /// Whether helpers and a stream were tried.
+    /// Whether the probe has reached its second stage, with indirect pings and a TCP connection.
     late: bool,
     helpers: Vec<NodeId>,
     nacks: Vec<(NodeId, NackReason)>,
@@ -63,8 +66,8 @@ struct Probe {
     found: Option<NackReason>,
     /// Whether the stream was reset and opened again.
     reopened: bool,
-    /// Whether a liveness connection to the target broke before: its kernel has answered once
-    /// already.
+    /// Whether a broken liveness connection has triggered the probe. That is a first sign that the
+    /// target's process has exited.
     after_break: bool,
     /// Whether the target's host closed the liveness connection in an orderly way. No firewall does
     /// that, so it suggests that the process has exited.
@@ -220,7 +223,8 @@ impl Probes {
         let t = &cx.config.tuning;
         let after = match self.0.get(&cookie) {
             Some(p) if p.urgent => {
-                // In a small cluster, more pings take the place of helpers.
+                // If the cluster is too small to supply all helpers for indirect pings, send more
+                // direct pings instead.
                 let asked = u32::try_from(p.helpers.len()).unwrap_or(u32::MAX);
                 let lacking = if p.late { t.indirect_checks - asked } else { 0 };
                 urgent_step(cx) / (1 + 3 * lacking)
@@ -242,7 +246,8 @@ impl Probes {
         self.arm_repeat(cx, cookie);
     }
 
-    /// There is no ack yet: asks helpers and opens a stream, for the rest of the interval.
+    /// Starts the second stage of a probe that has no ack yet: indirect pings through helpers, and
+    /// a TCP connection to the target.
     pub(crate) fn on_late(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let Some(p) = self.0.get_mut(&cookie) else { return };
         let target = p.target;
@@ -283,7 +288,8 @@ impl Probes {
     ) {
         let Some(p) = self.end(cx, cookie) else { return };
         let counts = match p.requester {
-            // A helper did not even report that it got no answer, or there was none.
+            // The failed probe worsens this node's own health score if a helper has not even sent a
+            // nack, or if there was no helper.
             Requester::Own(Reason::Regular) => {
                 p.helpers.is_empty() || p.nacks.len() < p.helpers.len()
             }
@@ -310,7 +316,8 @@ impl Probes {
         Some(p)
     }
 
-    /// Ends all probes without a result, because this node did not listen.
+    /// Ends all probes without suspecting anybody, because this node was paused or cut off and
+    /// could not have received their acks.
     pub(crate) fn cancel_all(&mut self, cx: &mut Context) {
         let all: Vec<Cookie> = self.0.keys().copied().collect();
         all.into_iter().for_each(|cookie| drop(self.end(cx, cookie)));
@@ -372,7 +379,8 @@ impl Probes {
 
     // ---- the stream of a probe ----
 
-    /// The stream is connected: the kernel answers, the process may not.
+    /// Handles a probe's TCP connection being accepted. That shows that the target's kernel is
+    /// reachable, but not that its process runs.
     pub(crate) fn on_connected(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         if cx.config.tuning.graded_evidence {
             // Packets do get through, so further pings would only queue up before a slow process.
@@ -381,7 +389,7 @@ impl Probes {
         self.found(cx, members, cookie, NackReason::Unresponsive);
     }
 
-    /// The stream failed.
+    /// Handles a failure of a probe's TCP connection, and records it as evidence about the target.
     ///
     /// The kernel of a process that exits closes its sockets one by one. A stream that was accepted
     /// in between is reset, and only the next one is refused. So a stream that is reset is opened
@@ -426,7 +434,8 @@ impl Probes {
         }
     }
 
-    /// Two independent refusals: the process is gone, and waiting longer tells nothing new.
+    /// Fails the probe early if two independent signs, such as refused connections, show that the
+    /// target's process is gone.
     fn end_if_certain(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let certain = |p: &&Probe| p.is_certain() && p.requester != Requester::Own(Reason::Contact);
         if cx.config.tuning.graded_evidence
@@ -467,7 +476,8 @@ impl Probes {
         cx.timers.set(Timer::ProbeEnd(cookie), cx.now + budget * 2);
     }
 
-    /// Most of the time budget is used up: reports that there is no answer (Lifeguard's nack).
+    /// Sends Lifeguard's nack for an indirect probe, shortly before the requester's timeout: the
+    /// target has not answered this node either.
     pub(crate) fn on_nack_timer(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let found = self.0.get(&cookie).and_then(|p| p.found);
         self.report(cx, members, cookie, found.unwrap_or(NackReason::Unreachable));
@@ -486,7 +496,7 @@ impl Probes {
 }
 
 impl Probe {
-    /// What the stream and the helpers found.
+    /// What this node's TCP connection and the helpers' nacks have shown about the target.
     fn findings(&self) -> impl Iterator<Item = NackReason> {
         self.found.into_iter().chain(self.nacks.iter().map(|n| n.1))
     }

@@ -23,7 +23,8 @@ use crate::{
 /// The number of final probes is divided by this for an unresponsive member, because more packets
 /// do not help a slow process.
 const UNRESPONSIVE_FINAL_PROBES: usize = 8;
-/// Probe intervals after which the first suspecting member tells the suspected one again.
+/// The node that first found a member unreachable pings it again after this many probe intervals,
+/// so that the member learns of the suspicion.
 const REMINDER: u32 = 2;
 
 #[derive(Debug)]
@@ -35,7 +36,8 @@ struct Suspicion {
     confirmations: u8,
     /// The members that have reported the suspicion, in the order of arrival.
     by: Vec<NodeId>,
-    /// Whether the final probe is over.
+    /// Whether the timer for the final probe, which gives the member a last chance to refute, has
+    /// fired.
     final_probe: bool,
 }
 
@@ -48,9 +50,9 @@ impl Suspicion {
     }
 }
 
-/// If two members found different things, the higher weight decides. A host that refuses
-/// connections has the last word. No answer at all may be the fault of the suspecting member's own
-/// network.
+/// Ranks the evidence for a suspicion: if members report different evidence, the highest rank sets
+/// the timeout. Refused connections rank highest. Getting no answer at all ranks low, because the
+/// suspecting member's own network may be at fault.
 const fn weight(e: Evidence, confirmations: u8) -> u8 {
     match (e, confirmations) {
         (Evidence::Unreachable, Statement::SILENT) => 1,
@@ -173,7 +175,8 @@ impl Suspicions {
         let to = m.addr();
         let statement = Statement::Failed { by: members.my_id() };
         cx.act(Action::Learn(Packed::new(Claim { record, statement }), Origin::Own));
-        // If the member is alive after all, it should be the first to know.
+        // Send the failure to the member itself, so that it can refute it quickly if it is alive
+        // after all.
         cx.send(to, Outgoing::Claim { about: id });
     }
 
@@ -184,7 +187,8 @@ impl Suspicions {
         }
     }
 
-    /// Extends all suspicions. Their timers were extended already.
+    /// Moves the start of all suspicions forward after this process was delayed. The caller has
+    /// shifted their timers already.
     pub(crate) fn shift(&mut self, by: Duration) {
         self.all.values_mut().for_each(|s| s.started = s.started + by);
     }

@@ -129,10 +129,11 @@ fn a_process_that_is_paused_for_ten_seconds_is_suspected_but_not_failed() {
     }
 }
 
-/// A suspicion runs on n0 while n0 does not run itself. The answer waits in its socket.
+/// n0 is paused while it suspects another member, whose refutation waits in n0's socket.
 #[test]
 fn deadlines_that_pass_during_a_pause_do_not_cause_a_failure() {
-    // The first pause is short enough to count as a lack of CPU.
+    // The first pause is below `pause_threshold`, so it extends deadlines but is not counted as a
+    // pause.
     for (pause, pauses) in [(1600, 0), (3500, 1), (20_000, 1)] {
         let mut w = World::joined(5);
         Arc::make_mut(&mut w.hosts[0].node.cx.config.tuning).pause_threshold = secs(3);

@@ -15,14 +15,16 @@ use crate::{
     record::Evidence,
 };
 
-/// No suspicion is extended by more than this, whatever reasons come together.
+/// Upper limit for the time that poor local health, flapping and slowness together may add to a
+/// suspicion timeout.
 const MAX_EXTENSION: Duration = Duration::from_secs(30);
-/// Number of flaps before suspicion timeouts are extended. A member that fails repeatedly should
-/// not keep all others busy.
+/// How often a member may fail and come back (flap) before its suspicion timeouts are extended. The
+/// extension keeps such a member from flooding the cluster with updates.
 pub(crate) const FREE_FLAPS: u32 = 2;
 /// Each flap beyond [`FREE_FLAPS`] multiplies the suspicion timeout by this factor.
 const FLAP_FACTOR: u32 = 4;
-/// Factor for an unresponsive member that lately refuted a suspicion: it is slow rather than dead.
+/// Multiplies the suspicion timeout of an unresponsive member that has recently refuted a
+/// suspicion, because it is probably slow rather than dead.
 const SLOW_FACTOR: u32 = 4;
 
 /// A suspicion, as far as its timeout depends on it.
@@ -32,7 +34,8 @@ pub(crate) struct Case {
     pub(crate) evidence: Evidence,
     /// Number of other members that have confirmed the suspicion.
     pub(crate) confirmations: u32,
-    /// Whether the member was steady, and then fell silent.
+    /// Whether the member fell silent suddenly, without earlier packet loss or delays, as after a
+    /// loss of power.
     pub(crate) silent: bool,
     /// Number of live members, this node included.
     pub(crate) members: usize,
@@ -64,7 +67,8 @@ fn confirmed(t: &Tuning, range: TimeoutRange, c: &Case) -> Duration {
     let scale = |d| if t.timeout_by_size { times_log10(d, c.members) } else { d };
     let min = scale(range.min);
     let max = scale(range.max);
-    // A small cluster does not have enough members to confirm.
+    // Expect no more confirmations than there are members besides the suspecting and the suspected
+    // one.
     let others = u32::try_from(c.members).unwrap_or(u32::MAX).saturating_sub(2);
     let k = t.suspicion_confirmations.min(others);
     if c.confirmations >= k {

@@ -34,7 +34,7 @@ pub(crate) struct Difference {
     forgotten: Vec<Summary>,
 }
 
-/// The hashes of all buckets.
+/// The message that starts a comparison: the 256 bucket hashes of this node's member list.
 pub(crate) fn buckets(members: &Members) -> Message {
     Message::Buckets(BoundedVec::truncated(members.digest().buckets().to_vec()))
 }
@@ -50,7 +50,8 @@ fn forgotten(all: &[Summary]) -> impl Iterator<Item = Message> {
     BoundedVec::parts(all).map(|items| Message::Forgotten(Forgotten { items }))
 }
 
-/// Answers the hashes of the opener with everything in differing buckets.
+/// Answers the other side's bucket hashes: says which buckets differ, and lists the versions of
+/// this node's members in them.
 pub(crate) fn answer_buckets(members: &Members, theirs: &[u64]) -> Vec<Message> {
     let bits = members.digest().differing(theirs);
     let summary = |c: &Arc<Packed>| {
@@ -90,7 +91,9 @@ impl Difference {
         self.buckets = m.bits;
     }
 
-    /// Compares the other side's versions. After the last ones, returns what to say.
+    /// Compares the other side's member versions with this node's. After the last `Summaries`
+    /// message, returns the reply: the claims that the other side lacks, and requests for those
+    /// that this node lacks.
     pub(crate) fn on_summaries(&mut self, members: &Members, s: &Summaries) -> Vec<Message> {
         s.items.iter().for_each(|i| self.compare(members, i));
         if !s.last {

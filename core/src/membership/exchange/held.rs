@@ -19,13 +19,14 @@ use crate::{
     wire::{Hello, Message, Reject},
 };
 
-/// How long a join waits. This is longer than a probe and the suspicion of an unreachable member.
+/// How long a join waits to see whether the member that has its name or ID is gone. That is long
+/// enough to probe an unreachable member and declare it failed.
 const HOLDER_WAIT: Duration = Duration::from_secs(8);
-/// Maximum number of joins that wait.
+/// Maximum number of joins that wait for a taken name or ID. Further ones are refused immediately.
 const MAX_HELD: usize = 16;
 
-/// Who has the ID or the name of a joining member at another address and may be alive. Two hosts
-/// have one ID if a machine was cloned.
+/// The live member at another address that already has the ID or the name of the joining member
+/// `r`. Two hosts have one ID if a machine was cloned.
 pub(super) fn holder_of(members: &Members, r: &Record) -> Option<(NodeId, SocketAddr)> {
     let me = core::iter::once(members.me());
     let others = members.get(r.id).into_iter().chain(members.named(&r.name));
@@ -42,7 +43,8 @@ fn refuse(cx: &mut Context, id: StreamId, record: Record, holder: NodeId, addr: 
 }
 
 impl Exchange {
-    /// Lets a join wait for the holder of its name, or refuses it.
+    /// Pauses a join and probes `holder`, which has its name or ID. Refuses the join instead if
+    /// this node is the holder, or if too many joins wait.
     pub(super) fn hold(
         &mut self,
         cx: &mut Context,
@@ -71,7 +73,7 @@ impl Exchange {
         }
     }
 
-    /// Takes the joins whose name and ID are free now.
+    /// Removes and returns the waiting joins whose name and ID no live member has any longer.
     pub(crate) fn take_free(
         &mut self,
         cx: &mut Context,

@@ -22,11 +22,13 @@ use crate::{
     wire::{Hello, Message, Purpose},
 };
 
-/// Agents follow a referral from this protocol version on.
+/// From this protocol version on, a joining agent can be referred to another agent for the member
+/// list.
 const REFERRAL_VERSION: u8 = 4;
-/// Number of agents to which each one sends the list.
+/// In a join storm, each agent passes the member list on to at most this many others.
 const FANOUT: usize = 8;
-/// Joins are answered at once as long as their lists have fewer claims than this per second.
+/// Rate limit for sending the member list to joining agents, in list entries per second. Joins
+/// beyond it are handled as a join storm.
 const CLAIMS_PER_SECOND: u32 = 16_384;
 /// Gathering ends when no agent has joined for the first duration, and at the latest after the
 /// second.
@@ -45,7 +47,8 @@ pub(super) struct JoinStorm {
 }
 
 impl Exchange {
-    /// Whether a joining agent gets the list now. If not, it waits, or was referred.
+    /// Whether to send a joining agent the member list now. If not, this call has paused its stream
+    /// or referred it to another agent.
     pub(super) fn gets_list_now(
         &mut self,
         cx: &mut Context,
@@ -79,7 +82,7 @@ impl Exchange {
         false
     }
 
-    /// Whether this node is alone, and has asked for a list.
+    /// Whether this node is still waiting for the member list from a join of its own.
     pub(super) fn expects_list(&self) -> bool {
         let mut opened = self.sessions.iter().filter(|(id, _)| !id.is_accepted());
         !self.storm.has_list && opened.any(|(_, s)| matches!(s.kind, Kind::Full | Kind::Referred))

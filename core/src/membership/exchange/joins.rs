@@ -22,9 +22,9 @@ use crate::{
     stream::{StreamError, StreamId},
 };
 
-/// Longest time before the second attempt.
+/// Upper bound of the random wait before the first retry of a join. It doubles with each retry.
 const FIRST_WAIT: Duration = Duration::from_millis(100);
-/// Maximum number of further attempts. The waits between them take 1.5 s on average.
+/// Maximum number of retries of a join. The waits before them add up to 1.5 s on average.
 const MAX_RETRIES: u32 = 5;
 
 #[derive(Debug)]

@@ -33,12 +33,13 @@ use crate::{
     wire::{ClaimList, Hello, Message, Packed, Purpose, Reject, Welcome},
 };
 
-/// Maximum time between two exchanges that change nothing.
+/// Upper limit for the backoff between comparisons of member lists, which doubles while they change
+/// nothing.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Minimum time between the last exchange and one that [`Exchange::on_invitation`] begins.
 const MIN_INVITATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An exchange on one stream.
+/// The state of one exchange of member lists, which has a stream of its own.
 #[derive(Debug)]
 struct Session {
     kind: Kind,
@@ -46,7 +47,7 @@ struct Session {
     join: Option<JoinId>,
     /// Whether to gossip what the exchange brings, because other members may lack it.
     spread: bool,
-    /// Number of live members learned.
+    /// Number of live members that the other side has sent, for the result of the join.
     learned: usize,
 }
 
@@ -94,14 +95,14 @@ pub(crate) struct Exchange {
     sessions: BTreeMap<StreamId, Session>,
     joins: Joins,
     storm: JoinStorm,
-    /// This node's digest after the last input.
+    /// This node's digest as of the previous input, to notice when it changes.
     root: u64,
     /// When the digest changed last.
     last_change: Instant,
     /// When the last comparison began, and the stream it uses.
     last_sync: Instant,
     sync: Option<StreamId>,
-    /// No comparison begins before this.
+    /// End of the backoff: no comparison of member lists begins before this time.
     not_before: Instant,
     /// Number of comparisons in a row that changed nothing.
     fruitless: u32,
@@ -117,7 +118,8 @@ impl Exchange {
         self.start_joins(cx, members);
     }
 
-    /// Exchanges lists with the member at an address.
+    /// Starts an exchange of member lists with the agent at `to`. `join` is the join command that
+    /// waits for the result, if any.
     pub(crate) fn contact(
         &mut self,
         cx: &mut Context,
@@ -149,7 +151,8 @@ impl Exchange {
     }
 
     fn open(&mut self, cx: &mut Context, to: SocketAddr, s: Session) -> Option<StreamId> {
-        // A repair can be tried with another member soon, so it gets a shorter timeout than a join.
+        // An anti-entropy exchange can soon be retried with another member, so it gets a shorter
+        // timeout than a join.
         let is_repair = s.join.is_none() && s.spread;
         let limit = if is_repair { STALL } else { cx.config.tuning.stream_timeout };
         let Some(id) = cx.open(to, Owner::Exchange, limit) else {
@@ -221,7 +224,7 @@ impl Exchange {
         Some(all_claims(members))
     }
 
-    /// Lets a join wait. What else arrives on its stream stays unread.
+    /// Makes an incoming join wait. Further messages on its stream stay unread until it is resumed.
     fn pause(&mut self, cx: &mut Context, id: StreamId, kind: Kind) {
         if let Some(s) = cx.streams.get_mut(&id) {
             s.paused = true;
@@ -360,7 +363,8 @@ impl Exchange {
 
     // ---- when to compare lists ----
 
-    /// An input was handled. If it changed the digest, other members are asked for theirs soon.
+    /// Runs after each input with this node's current digest `root`. If the digest has changed,
+    /// schedules a comparison with a random member.
     pub(crate) fn on_input(&mut self, cx: &mut Context, members: &Members, root: u64) {
         if core::mem::replace(&mut self.root, root) != root {
             self.last_change = cx.now;
@@ -373,7 +377,8 @@ impl Exchange {
     fn arm_settle(&self, cx: &mut Context, members: &Members) {
         let quiet = cx.config.tuning.digest_quiet;
         if !quiet.is_zero() && cx.is_running() && !members.live_ids().is_empty() {
-            // Members that saw the same change should not all ask at the same time.
+            // Add jitter, so that members that saw the same change do not all compare digests at
+            // the same time.
             let at = cx.now + quiet + cx.rng.part_of(quiet);
             cx.timers.set_if_idle(Timer::Settle, at);
         }
@@ -452,7 +457,7 @@ pub(crate) const fn is_full(purpose: Purpose) -> bool {
     matches!(purpose, Purpose::Join | Purpose::Referred)
 }
 
-/// Why another member refused a stream.
+/// Converts another member's `Reject` message into the error to report.
 pub(crate) fn rejected(members: &Members, r: Reject) -> JoinError {
     match r {
         Reject::Label { name, label } => JoinError::WrongLabel { name, label },
@@ -469,7 +474,8 @@ pub(crate) fn rejected(members: &Members, r: Reject) -> JoinError {
     }
 }
 
-/// Why a stream of another member is refused, whatever it is for.
+/// The reason to reject an incoming stream regardless of its purpose, such as an incompatible
+/// protocol version. `None` if there is none.
 pub(crate) fn refusal(cx: &Context, h: &Hello) -> Option<Reject> {
     let (min, max) = cx.config.tuning.protocol;
     let needs_list = matches!(h.purpose, Purpose::Sync | Purpose::Catalog);
@@ -500,7 +506,8 @@ fn all_claims(members: &Members) -> Vec<Message> {
     difference::claims(members.claims()).chain([Message::Done(())]).collect()
 }
 
-/// Learns a list of claims. Returns the number of those about live members.
+/// Queues received claims for merging into the member list. Returns how many of them are about live
+/// members.
 fn learn_all(
     cx: &mut Context,
     members: &mut Members,

@@ -132,7 +132,8 @@ fn a_cloned_host_is_refused_while_the_original_is_alive() {
     assert!((0..3).all(|i| w.member(i, 3).unwrap().record.addr == addr(4)));
 }
 
-/// The others look for the failed member at its address, and meet the clone there.
+/// The clone has the address of a failed member, so the others contact it when they try to
+/// reconnect to that member.
 #[test]
 fn a_clone_in_the_place_of_a_known_member_is_refused_as_well() {
     let mut w = World::joined(5);
@@ -316,7 +317,7 @@ fn an_update_that_gossip_missed_is_found_by_comparing_digests() {
     w.discard_output(0);
     w.run(secs(10));
     assert!((0..5).all(|i| w.state(i, 50) == Some(State::Left)));
-    // Members whose lists are equal have nothing to say to each other.
+    // Once the lists are equal, no further exchange takes place.
     let before = w.total(Counter::Syncs);
     w.run(secs(60));
     assert_eq!(w.total(Counter::Syncs), before);

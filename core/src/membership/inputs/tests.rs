@@ -34,7 +34,8 @@ fn bytes_of_other_protocols_are_counted_and_change_nothing() {
     }
     node.handle_stream(now, StreamId::accepted(3000), StreamEvent::Data(b"an unknown stream"));
     assert_eq!(node.revision(), before);
-    // One byte may still become a valid stream. It is closed by its deadline.
+    // The stream that got a single byte stays open, because that byte could begin a valid header.
+    // Its timeout closes it.
     assert_eq!((node.stats().get(Counter::DropNotOurs), node.open_streams()), (3 + 2, open + 1));
     w.run(secs(11));
     assert_eq!(w.hosts[0].node.open_streams(), open);
@@ -59,7 +60,7 @@ enum Step {
         from: usize,
         message: Message,
     },
-    /// A host opens a stream for this purpose and says something.
+    /// Host `from` opens a stream to the node and sends messages on it.
     Opened {
         from: usize,
         purpose: Purpose,

@@ -79,7 +79,7 @@ fn no_member_removes_a_key_that_another_one_encrypts_with() {
     let report = operate(&mut w, 1, KeyOp::Remove(key(1)));
     assert_eq!((report.cancelled, failures(&report)), (true, vec![("n3", &KeyFailure::Primary)]));
     assert!((0..4).all(|i| keys(&w, i).len() == 2));
-    // The command for a single agent is refused, too.
+    // Removing the key from a single agent's keyring is refused, too.
     w.run(secs(15));
     assert_eq!(w.command(0, Command::RemoveKey(key(1))), Err(KeyError::InUse(addr(3)).into()));
     assert_eq!(w.command(3, Command::RemoveKey(key(1))), Err(KeyError::Primary.into()));

@@ -172,7 +172,7 @@ fn each_failed_member_is_contacted_about_twice_per_interval() {
     w.sent.clear();
     let interval = Tuning::default().reconnect_interval;
     w.run(interval * 40);
-    // Each contact is a ping with five repeats.
+    // Each attempt to reconnect sends six pings: one and five repeats.
     let contacts = (0..19).map(|from| w.sent(from, 19, "Ping")).sum::<usize>() / 6;
     assert!((45..=115).contains(&contacts), "{contacts} contacts in 40 intervals");
 }

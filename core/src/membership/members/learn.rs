@@ -83,14 +83,14 @@ pub(crate) fn differs(a: &Record, b: &Record) -> bool {
     (&a.name, a.addr, a.role, &a.tags, &a.meta) != (&b.name, b.addr, b.role, &b.tags, &b.meta)
 }
 
-/// The result of weighing a claim.
+/// The result of comparing a received claim with the known claim about the same member.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// The claim is stronger than the known one.
+    /// The claim overrides the known one, and was stored.
     Changed(Change),
-    /// The claim says what is known.
+    /// The claim has the same version and state as the known one.
     Known,
-    /// The claim is weaker than the last known one: its sender is out of date.
+    /// The known claim overrides the received one, whose sender is out of date.
     Outdated,
     /// The claim is not believed, or the list is full.
     Ignored,
@@ -114,7 +114,8 @@ impl Members {
                 Verdict::Outdated
             }
             Order::Newer => {
-                // The member itself is always believed, wherever forged claims have led it.
+                // Skip the plausibility check for first-hand claims, because refuting forged claims
+                // may have pushed a member's real version far ahead.
                 let first_hand = matches!(origin, Origin::Own | Origin::Introduction { .. });
                 if !first_hand && !is_plausible(known.version(), claim.version()) {
                     cx.count(Counter::ImplausibleClaim);
@@ -137,9 +138,9 @@ impl Members {
             && origin != Origin::Own
             && known.is_live()
         {
-            // Members that were cut off report all others as failed. A member that really fails is
-            // suspected first, and all hear of that. So the report counts as a suspicion (as in
-            // memberlist), and the member is asked.
+            // Treat a failure report about an unsuspected member only as a suspicion (as in
+            // memberlist), and ping the member. A real failure is preceded by a suspicion, so this
+            // report may come from a member that was cut off and saw all others fail.
             if known.state() == State::Alive {
                 let statement =
                     Statement::Suspect { by, evidence: Evidence::Unreachable, confirmations: 0 };
@@ -155,8 +156,8 @@ impl Members {
             }
         }
         if claim.version() < known.version() {
-            // `Left` at an older incarnation: it is final for its generation, so it also holds for
-            // the version that is known.
+            // Only `Left` can win with an older incarnation, because it is final for its
+            // generation. Store it with the known record, so that the version does not go down.
             let record = Arc::clone(&known.record);
             let left = Packed::new(Claim { record, statement: claim.statement });
             return self.store(cx, &left, origin);
@@ -185,8 +186,8 @@ impl Members {
             if let Some(last) = self.last_claim(claim.id())
                 && cx.may_correct()
             {
-                // If the member is alive after all, it must hear what is claimed about it. Nobody
-                // else can bring it back.
+                // Send the removed member the last claim about it. If it is alive after all, only
+                // its own refutation can bring it back into the list.
                 cx.reply(claim.record.addr, Message::Claim((***last).clone()));
             }
             return Verdict::Ignored;

@@ -8,7 +8,8 @@ use alloc::vec::Vec;
 
 use crate::identity::NodeId;
 
-/// The parts are halved when they have this many entries on average.
+/// Every part of a `List` is split in two when the parts have more than this many entries on
+/// average.
 const SPLIT_THRESHOLD: usize = 16;
 
 /// The key of a [`List`].

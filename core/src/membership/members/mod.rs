@@ -32,11 +32,11 @@ use crate::{
 /// A known member.
 #[derive(Debug)]
 pub(crate) struct Member {
-    /// The strongest known claim about the member.
+    /// The claim that currently holds for the member: its record and its state.
     pub(crate) claim: Arc<Packed>,
     /// When the member entered its current state.
     pub(crate) since: Instant,
-    /// Whether this node has reached it since it became alive.
+    /// Whether this node has reached the member itself since the member became alive.
     pub(crate) verified: bool,
     /// The member's index in `Members::live` or `Members::missing`, if it is in one of them.
     position: u32,
@@ -68,12 +68,14 @@ struct Tombstone {
 pub(crate) struct Members {
     /// This node's claim about itself.
     me: Arc<Packed>,
-    /// Whether this node counts in the digest. It does from the moment it takes part.
+    /// Whether this node's own claim is included in `digest`. It is once the node has finished
+    /// starting.
     announced: bool,
     all: List<NodeId, Member>,
     /// Live members, in no particular order.
     live: Vec<NodeId>,
-    /// Members that are gone but did not say so themselves. They may be back, or never have left.
+    /// Members that failed or were force-left. They may still be running, so this node tries to
+    /// reconnect to them.
     missing: Vec<NodeId>,
     /// Number of failed members.
     failed: usize,
@@ -91,7 +93,7 @@ pub(crate) struct Members {
     /// The tombstones ordered by age, so that the oldest can be dropped.
     tombstone_times: BTreeSet<(Instant, NodeId)>,
     revision: u64,
-    /// Members that the driver has not been told of since they changed.
+    /// Changed members that `Node::poll_member` has not returned yet.
     changed: BTreeSet<NodeId>,
     /// A cache of decoded claims that the nodes of one process share, to save memory in
     /// simulations.
@@ -109,7 +111,8 @@ pub(crate) fn common_version(a: (u8, u8), b: (u8, u8)) -> Option<u8> {
     (newest >= a.0.max(b.0)).then_some(newest)
 }
 
-/// Whether a member in this state is gone without having said so itself.
+/// Whether the claim says that its member has failed or was force-left, rather than having left by
+/// itself.
 fn is_missing(claim: &Packed) -> bool {
     match claim.statement {
         Statement::Failed { .. } => true,
@@ -170,7 +173,7 @@ impl Members {
         self.revision += 1;
     }
 
-    /// The strongest claim about a member or this node.
+    /// The claim that currently holds for a member, or for this node.
     pub(crate) fn claim(&self, id: NodeId) -> Option<&Arc<Packed>> {
         if id == self.me.id() { Some(&self.me) } else { self.all.get(id).map(|m| &m.claim) }
     }
@@ -287,12 +290,12 @@ impl Members {
         self.bytes
     }
 
-    /// Rises with every change.
+    /// A counter that rises with every change of the member list.
     pub(crate) const fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Tells the driver that something about a member has changed.
+    /// Marks a member as changed, so that `Node::poll_member` returns it.
     pub(crate) fn touch(&mut self, id: NodeId) {
         self.revision += 1;
         self.changed.insert(id);
@@ -339,7 +342,7 @@ impl Members {
         rng.pick(&self.missing, 1, |id| self.get(*id).is_some_and(&want)).pop()
     }
 
-    /// The live members that follow an ID in the order of IDs, which is a ring.
+    /// The live members in the order of their IDs, starting after `id` and wrapping around.
     pub(crate) fn followers(&self, id: NodeId) -> impl Iterator<Item = NodeId> {
         self.all.ring(id).filter(|(_, m)| m.is_live()).map(|(id, _)| *id)
     }
@@ -385,7 +388,8 @@ impl Members {
         before
     }
 
-    /// Removes what was derived from the claim about a member.
+    /// Takes a member's current claim out of the indexes, counts and digest, before the claim is
+    /// replaced or removed.
     fn unlist(&mut self, id: NodeId, stays_live: bool) {
         let Some(m) = self.all.get(id) else { return };
         self.digest.remove(m.claim.fingerprint());

@@ -23,18 +23,19 @@ use crate::{
 /// claim to refute.
 const RAISE_AGAIN: Duration = Duration::from_secs(30);
 
-/// The state behind this node's record.
+/// What this node needs to choose the versions of its own record and to refute claims about itself.
 #[derive(Debug, Default)]
 pub(crate) struct Own {
     /// A new generation, and the write that must finish before it is used.
     pending: Option<(PersistToken, u64)>,
-    /// When this node last said that it is alive.
+    /// When this node last raised its incarnation to show that it is alive.
     last_raise: Option<Instant>,
-    /// Whether the name epoch was determined. That happens after the first exchange.
+    /// Whether this node has set its `Record::name_epoch`, which ranks members with the same name.
+    /// It does so after its first exchange of member lists.
     has_name_epoch: bool,
-    /// The name epoch of an earlier run.
+    /// The `Record::name_epoch` of an earlier run of this node, learned from gossip about that run.
     earlier_name_epoch: Option<u32>,
-    /// Somebody at another address who had this node's ID.
+    /// The agent at another address that was last seen with this node's ID.
     other: Option<Other>,
 }
 
@@ -83,9 +84,10 @@ impl Own {
         true
     }
 
-    /// Somebody at another address is alive under this node's ID. An earlier run of this node gives
-    /// way to a higher generation. A copy of it answers with a still higher one. Then this node
-    /// leaves the ID to the copy, so that the two do not replace each other forever.
+    /// Handles a claim that this node's ID is alive at another address, by starting a higher
+    /// generation. That settles it if the claim is about an earlier run of this node. A running
+    /// clone answers with a still higher generation. This node then gives up the ID, so that the
+    /// two do not override each other forever.
     fn replace(&mut self, cx: &mut Context, members: &Members, claim: &Claim) {
         let theirs = claim.version().generation;
         let addr = claim.record.addr;
@@ -135,8 +137,9 @@ impl Own {
         cx.event(Event::Refuted { by, version });
     }
 
-    /// After a long pause, this node says that it is alive before it hears that it is suspected. If
-    /// it did so lately, other members remember that and wait longer.
+    /// Raises the incarnation after a long pause, to refute suspicions that this node has not heard
+    /// of yet. It is skipped soon after another refutation, because the others then treat this node
+    /// as slow and wait longer.
     pub(crate) fn raise(&mut self, cx: &mut Context, members: &mut Members) {
         if self.last_raise.is_none_or(|at| cx.now.since(at) >= RAISE_AGAIN)
             && let Some(next) = members.me().version.incarnation.checked_add(1)

@@ -116,7 +116,7 @@ proptest! {
             w.drain();
             check_derived(&w.hosts[0].node.members);
             for (i, known) in known.iter_mut().enumerate() {
-                // A member that was removed counts at the version that is remembered.
+                // For a removed member, check the version in its tombstone.
                 let members = &w.hosts[0].node.members;
                 let now = members.get(id(50 + i)).map(|m| m.claim.rank());
                 let Some(now) = now.or_else(|| members.tombstone(id(50 + i))) else { continue };
@@ -341,7 +341,8 @@ fn new_tags_and_metadata_reach_all_members_at_a_new_version() {
     }
     w.command(2, Command::SetMeta(pairs("r7"))).unwrap();
     assert_eq!(w.own(2).version, version(1, 2), "nothing has changed");
-    // Before the first generation is on disk, there is no version to raise.
+    // A change of metadata during startup raises no version, because the node has not published one
+    // yet.
     let mut node = Node::new(config(1), [1; 32], w.now).unwrap();
     node.command(w.now, Command::SetMeta(pairs("r1"))).unwrap();
     let token = node.poll_persist().unwrap().token;
@@ -437,7 +438,7 @@ fn a_member_that_was_never_reached_takes_no_name() {
     }
 }
 
-/// Two clusters meet, and each has a member that was made from the same image.
+/// Two clusters merge, and each has a member with the same node ID, as if cloned from one VM image.
 #[test]
 fn two_live_members_with_one_id_do_not_replace_each_other_forever() {
     for generation in [0, 7] {

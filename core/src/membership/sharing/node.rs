@@ -23,8 +23,8 @@ impl Node {
         self.sharing.catalog.room(self.cx.config.limits.catalog_bytes)
     }
 
-    /// Continues with a copy of the catalog that an earlier run left on disk. Call it before the
-    /// first input. All records in it count as changed.
+    /// Loads the copy of the catalog that an earlier run has saved. Call it before the first input.
+    /// `Node::poll_record` then returns all its records as changes.
     pub fn restore_catalog(&mut self, copy: CatalogCopy) {
         self.sharing.catalog.restore(copy);
     }

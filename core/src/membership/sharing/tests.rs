@@ -31,7 +31,7 @@ fn all(changes: Vec<Entry>) -> Command {
     Command::SetRecords { changes, replace: true }
 }
 
-/// The changes that a host reports.
+/// Drains the record changes of host `i` from `Node::poll_record`.
 fn changes(w: &mut World, i: usize) -> Vec<Entry> {
     core::iter::from_fn(|| w.hosts[i].node.poll_record()).map(|c| (c.key, c.body)).collect()
 }

@@ -23,8 +23,8 @@ use crate::{identity::NodeId, stats::Counter, user::EVENT_QUEUE};
 /// The first repeats of a new update follow after the gossip interval divided by this number,
 /// because one round leaves some members without the update.
 const FIRST_REPEAT: u32 = 8;
-/// With more updates than this, as in a mass join, each is sent in two rounds only. That reaches
-/// all but one member in 400 (`1 - exp(-6)`), and digests find those.
+/// If more updates than this are queued, as in a mass join, each is gossiped for only two rounds.
+/// That misses about one member in 400 (`exp(-6)`), which catches up by comparing digests.
 const MANY_UPDATES: usize = 128;
 
 /// What a [`Spread`] carries.
@@ -43,7 +43,7 @@ pub(crate) struct Spread {
     /// Updates, at most one about each member.
     members: Queue<NodeId>,
     events: Queue<EventKey>,
-    /// Immediate rounds since the last regular one.
+    /// Number of extra gossip rounds that new updates have triggered since the last regular round.
     immediate_rounds: u32,
 }
 
@@ -90,7 +90,8 @@ impl Spread {
         cx.timers.set_earlier(Timer::Gossip(self.topic), cx.now + self.next_round(cx));
     }
 
-    /// Time until the next round. It is short until new updates have been sent twice.
+    /// Time until the next gossip round. It is shortened while any update has had fewer than two
+    /// rounds.
     fn next_round(&self, cx: &Context) -> Duration {
         let t = &cx.config.tuning;
         let is_new = |sent: Option<u32>| sent.is_some_and(|n| n < two_rounds(cx));
@@ -102,7 +103,7 @@ impl Spread {
         }
     }
 
-    /// Number of times an update is sent.
+    /// The retransmit limit: how often this node sends an update before dropping it from the queue.
     fn limit(&self, cx: &Context, members: &Members) -> u32 {
         let t = &cx.config.tuning;
         let limit = retransmit_limit(t.retransmit_mult, members.live_count());
@@ -174,7 +175,8 @@ impl Spread {
         cx.timers.set(Timer::Gossip(self.topic), cx.now + self.next_round(cx));
     }
 
-    /// Sends new updates at once, if the rate allows.
+    /// Runs an extra gossip round now if there are new updates, unless `Tuning::immediate_rounds`
+    /// is used up.
     pub(crate) fn flush(&mut self, cx: &mut Context, members: &Members) {
         let t = &cx.config.tuning;
         let has_news = self.members.has_news || self.events.has_news;
@@ -204,11 +206,12 @@ fn two_rounds(cx: &Context) -> u32 {
     u32::try_from(2 * cx.config.tuning.gossip_fanout).unwrap_or(u32::MAX)
 }
 
-/// The members to contact with an update that was sent this often.
+/// Chooses the targets of a gossip round. `sent` is how often the least-sent update has been sent.
 ///
-/// Some are the next ones in the ring of IDs, and in every other round the ones after those. Random
-/// targets alone miss a few members, while the ring reaches all of them. The random ones make the
-/// way short (`RingCast`: Voulgaris and van Steen 2007, "Hybrid Dissemination").
+/// Some targets are this node's successors in the ring of IDs, and in every other round the members
+/// after those. The rest are random. Random targets spread an update in few hops but miss some
+/// members, while the ring reaches all (`RingCast`: Voulgaris and van Steen 2007, "Hybrid
+/// Dissemination").
 fn targets(cx: &mut Context, members: &Members, sent: u32) -> Vec<NodeId> {
     let t = &cx.config.tuning;
     let k = t.gossip_fanout;

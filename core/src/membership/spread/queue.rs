@@ -62,7 +62,7 @@ impl<K: Copy + Ord> Queue<K> {
         *self = Self::default();
     }
 
-    /// How often the update that was sent least has been sent.
+    /// The lowest transmission count among the queued updates. `None` if the queue is empty.
     pub(crate) fn least_sent(&self) -> Option<u32> {
         self.order.first_key_value().map(|(place, _)| place.0)
     }

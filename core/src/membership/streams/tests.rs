@@ -1,4 +1,4 @@
-//! Encrypted and unencrypted streams, connections that do not come, and limits.
+//! Tests of encrypted and unencrypted streams, connection attempts that hang, and limits.
 
 use super::Owner;
 use crate::membership::tests::*;
@@ -88,7 +88,8 @@ fn open_streams_are_limited_and_end_by_their_deadline() {
     assert!(w.hosts[0].node.cx.streams.values().all(liveness));
 }
 
-/// Streams that n0 opens until `d` is over, and when, in milliseconds. No kernel answers.
+/// The streams that n0 opens within `d`, each with its time in milliseconds. None of them gets
+/// connected.
 fn opened(w: &mut World, d: Duration) -> Vec<(StreamId, u128)> {
     let start = w.now;
     let mut all = Vec::new();

@@ -62,7 +62,8 @@ const NETWORK_START_TIME: Duration = Duration::from_secs(30);
 const LARGE_CLUSTER: usize = 1000;
 const SPREAD_PER_MEMBER: Duration = Duration::from_micros(200);
 
-/// How the services of a member count in lookups.
+/// Whether lookups may return a member's service instances, given that its failure may be a fault
+/// of this agent's own network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Standing {
     /// The member's state in the member list decides whether its instances count.
@@ -114,7 +115,8 @@ pub(crate) struct Trust {
     /// Whether the agent has had a current catalog and been able to judge, at any time in this run.
     has_seen_cluster: bool,
     doubt_since: Option<Instant>,
-    /// After a doubt has ended, no failure changes its standing until then.
+    /// After this agent has regained contact with the cluster, failures keep their standing until
+    /// this time, so that the members can refute them.
     healing_until: Instant,
 }
 
@@ -124,7 +126,8 @@ impl Trust {
         let servers = peers.iter().chain([members.me()]).filter(|peer| peer.role.is_server());
         let voters: Vec<NodeId> = servers.map(|server| server.id).collect();
         let has_copy = catalog.owners().any(|id| id != members.my_id() && !is_shared(id));
-        // Servers always have records, so an agent that knew one should have a copy.
+        // An agent that knew a server had a catalog even if its saved copy is missing, because
+        // servers always publish records.
         let had_cluster = has_copy || !peers.is_empty() && !voters.is_empty();
         let rejoins = !cx.durable.left || cx.config.rejoin_after_leave;
         let restart = match had_cluster {
@@ -261,7 +264,8 @@ impl Trust {
         }
     }
 
-    /// Gives more time to the failures of members that fall silent together.
+    /// Notes that a member has stopped answering. If another one did so shortly before, their
+    /// failures are confirmed later, because the network is the likely cause.
     fn on_silence(&mut self, now: Instant, id: NodeId) {
         let Some((previous, at)) = self.last_silence.replace((id, now)) else { return };
         if previous != id && now.since(at) <= GROUP_WINDOW {
@@ -277,8 +281,8 @@ impl Trust {
         }
     }
 
-    /// A member is back before its failure was confirmed. Unless it has restarted, it was never
-    /// down, and the other silent members will probably follow.
+    /// Handles a member that is back before its failure was confirmed. Unless it has restarted, it
+    /// was only unreachable, so the other silent members will probably return, too.
     fn on_return(&mut self, cx: &mut Context, c: &Change) {
         if c.restarted() {
             return;
@@ -339,8 +343,9 @@ impl Trust {
         }
     }
 
-    /// Whether a restarted agent has all the members that it can expect to learn from. Agents that
-    /// have restarted behind one firewall, and have met only each other, do not.
+    /// Whether a restarted agent is in contact with enough of its cluster to learn about the
+    /// members that it misses. Agents that have restarted behind one firewall, and have met only
+    /// each other, are not.
     fn is_with_cluster(&self, now: Instant, members: &Members, catalog: &Catalog) -> bool {
         let tally = self.tally(members, None);
         if tally.heard > 1 && !catalog.is_synced() {
@@ -362,7 +367,7 @@ impl Trust {
         }
     }
 
-    /// The running roll call has had its time, or the next one is due.
+    /// Ends the running roll call at its timeout, or else begins one if a failure is unconfirmed.
     pub(crate) fn on_roll_call_timer(
         &mut self,
         cx: &mut Context,
@@ -421,7 +426,8 @@ impl Trust {
         if can_judge || call.is_complete() {
             self.apply(cx, members, call.began, can_judge);
         }
-        // An agent that knows that it cannot judge asks nobody until its member list changes.
+        // Schedule another roll call only if it could change a standing. An agent whose member list
+        // already shows that it hears too few members waits for that list to change.
         if self.unconfirmed.values().any(|failure| failure.standing == Standing::Pending) {
             self.request_roll_call(cx, cx.now);
         } else if can_judge {
@@ -472,9 +478,11 @@ impl Unconfirmed {
             // enough to see whether a firewall has opened.
             Some(Statement::Suspect { evidence: Evidence::Refused, .. }) => ROLL_CALL_GAP,
             Some(_) => cx.config.tuning.probe_interval,
-            // A saved peer, which may have been restarted together with this agent.
+            // A saved peer has not answered since the restart. Give it time, because it may be
+            // restarting too.
             None if c.origin == Origin::Own => RETURN_TIME,
-            // The others have known of the failure before this agent joined.
+            // The member had failed before this agent learned of it, so it has had its time to
+            // answer.
             None => Duration::ZERO,
         };
         let standing = if c.was_live() {

@@ -22,7 +22,8 @@ impl Node {
         }
     }
 
-    /// How the services of a member count. [`Node::poll_member`] reports each change of it.
+    /// Whether lookups may return the service instances of a member. [`Node::poll_member`] reports
+    /// each change of this standing.
     pub fn standing(&self, id: NodeId) -> Standing {
         match &self.trust {
             Some(trust) => trust.standing(id),

@@ -34,11 +34,14 @@ pub enum Knowledge {
 #[derive(Debug, Default)]
 pub(super) struct Restart {
     pub(super) knowledge: Knowledge,
-    /// The owners of services in the saved catalog that are not accounted for yet.
+    /// The owners of services in the saved catalog of which the agent does not know yet whether
+    /// they are alive, failed or gone.
     pub(super) missing: Vec<NodeId>,
-    /// Whether the saved catalog may stand in for a comparison with another member.
+    /// Whether the agent may answer from the saved catalog even if it cannot sync with another
+    /// member.
     has_usable_copy: bool,
-    /// Since when the agent has been with members that would know the missing owners.
+    /// Since when the agent has been in contact with enough of the cluster to learn about the
+    /// `missing` owners.
     with_cluster_since: Option<Instant>,
 }
 
@@ -88,7 +91,8 @@ impl Restart {
 
     fn accounts_for(&self, members: &Members, catalog: &Catalog, owner: NodeId) -> bool {
         let Some(member) = members.get(owner) else { return members.tombstone(owner).is_some() };
-        // If only this agent has missed the owner, the owner may be a moment slower to start.
+        // During startup, keep waiting for an owner that this agent itself has listed as failed,
+        // because the owner may just be slower to restart.
         let may_be_starting = self.knowledge == Knowledge::Starting
             && member.claim.statement == Statement::Failed { by: members.my_id() };
         member.state() == State::Left || catalog.has_owner(owner) && !may_be_starting

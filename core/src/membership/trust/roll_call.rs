@@ -15,8 +15,8 @@ use crate::{
     time::Instant,
 };
 
-/// Number of random members that are asked. If half of the members that are listed as alive are
-/// in fact silent, one roll call in 256 misses that.
+/// Number of random members that a roll call pings. If half of the members that are listed as alive
+/// are in fact silent, only one roll call in 256 misses that.
 pub(super) const SAMPLE: usize = 8;
 
 #[derive(Debug)]

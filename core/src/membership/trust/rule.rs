@@ -1,6 +1,6 @@
 //! The rule that says whether an agent may take the silence of other members for their death.
 
-/// Whom an agent hears. It always hears itself.
+/// How many members and Raft voters an agent can reach ("hears"). The agent counts itself as heard.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tally {
     /// Number of members that have not left, including those that are known to be down.
@@ -49,7 +49,8 @@ mod tests {
     fn at_most_one_side_of_a_partition_can_judge() {
         for members in 3..=9 {
             for voters in 0..=members.min(5) {
-                // Each bit is a member, and the lowest ones are the voters.
+                // `side` is one side of a partition, with one bit per member. The lowest bits are
+                // the voters.
                 let can_judge = |side: u32| {
                     let heard = side.count_ones() as usize;
                     let heard_voters = (side % (1 << voters)).count_ones() as usize;

@@ -85,9 +85,11 @@ pub enum Outcome {
     /// Forward the query to the named datacenter. If that datacenter is unknown, send the given
     /// reply.
     Pass(String, Answer),
-    /// Let the nearest datacenter answer that has a healthy instance. If none has, send this reply.
+    /// Ask the fallback datacenters, nearest first, for a healthy instance. If none has one, send
+    /// this reply.
     FallBack(Answer),
-    /// The name exists if there is a datacenter with this name. If not, send this reply.
+    /// The query is for a name such as `dc2.consul`, which exists only if the named datacenter
+    /// does. If it does not, send this reply.
     Datacenter(String, Answer),
     /// Call [`answer`] with the prepared query of this name. If there is none, send this reply.
     Prepared(String, Answer),
@@ -186,7 +188,7 @@ fn soa(zone: &Zone, domain: &Domain, owner: Name, cx: Context) -> Record {
     Record::from_rdata(owner, ttl_s, RData::SOA(data))
 }
 
-/// The IP address of a member for this type of question. `None`: it has a host name.
+/// A node's IP address for a question of this record type. `None` if its address is a host name.
 pub(super) fn node_ip(cx: &Context, m: &Member, kind: RecordType) -> Option<IpAddr> {
     let outside = if cx.is_outside { m.outside() } else { None };
     let outside = outside.and_then(|text| text.parse().ok());
@@ -304,7 +306,8 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// The answer for a service whose healthy instances are all on silent members.
+    /// The answer for a service whose healthy instances are all on silent members: those that are
+    /// listed as failed, but may only be out of this agent's reach.
     fn answer_of_last_resort(
         &self,
         target: &QueryTarget,
@@ -330,8 +333,8 @@ impl<'a> Lookup<'a> {
         Some(reply)
     }
 
-    /// The SOA record for negative answers. Its owner is as near to the name as possible: resolvers
-    /// that forward only `service.consul` refuse one from above that.
+    /// The SOA record for negative answers. It names the closest apex above the queried name,
+    /// because a resolver that forwards only `service.consul` refuses an SOA record for `consul`.
     fn soa(&self) -> Record {
         let owner = self.q.name.trim_to(self.apex).to_lowercase();
         soa(self.zone, self.domain, owner, self.cx)
@@ -407,7 +410,8 @@ impl<'a> Lookup<'a> {
             Some(ip) if wants(self.q.kind, ip) => {
                 reply.answers.push(address(self.q.name.clone(), ttl_s, ip));
             }
-            // Only a node without an agent can have a host name.
+            // A node without an IP address is an external node with a host name, so answer with a
+            // CNAME.
             None if self.q.kind != RecordType::TXT => {
                 let alias = host_name(&member.address()).map(|name| RData::CNAME(CNAME(name)));
                 let alias = alias.map(|a| Record::from_rdata(self.q.name.clone(), ttl_s, a));

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::view::View;
 
-/// What a name leads to. Names are in lower case.
+/// The node, service or prepared query that a DNS name refers to. Names are in lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// A node.

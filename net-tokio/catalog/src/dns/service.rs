@@ -37,7 +37,7 @@ use crate::{
 /// Size of the smallest record in an answer: an IPv4 address with a compressed name.
 const RECORD_BYTES: u16 = 16;
 
-/// A service, and some of its instances.
+/// A service, and those of its instances that have the tags in the query.
 type Selected<'a> = (&'a Service, Cow<'a, Instances>);
 
 #[derive(Clone, Copy)]
@@ -111,8 +111,8 @@ impl<'a> Lookup<'a> {
         self.with_instances(asked, |all, ttl_s| self.records(all, ttl_s))
     }
 
-    /// The view to answer from if all healthy instances of a service are on silent members. See
-    /// [`View::last_resort`].
+    /// The view to answer from if all healthy instances of a service are on failed members that may
+    /// only be out of this agent's reach. See [`View::last_resort`].
     pub(super) fn last_resort(&self, asked: &ServiceName) -> Option<View> {
         self.view.last_resort(|view, candidates| {
             // Ask for SRV records, because every instance has one, whatever kind of address it has.
@@ -141,7 +141,8 @@ impl<'a> Lookup<'a> {
         let sees = |i: &Healthy<'_>| {
             !is_secure || self.who.may(Kind::Service, &i.instance.record().name, Access::Read)
         };
-        // `_NAME._tcp` leaves out the instances for UDP, if the service has others.
+        // A lookup of `_NAME._tcp` leaves out UDP-only instances, unless all instances have the tag
+        // `udp`.
         let is_tcp = matches!(asked, ServiceName::Underscored { tag: None, .. })
             && (1..service.instances().len()).contains(&service.with_tags(["udp"]).len());
         let fits = |i: &Healthy<'_>| !is_tcp || !is_udp_only(&i.instance.record().tags);
@@ -149,8 +150,8 @@ impl<'a> Lookup<'a> {
         let healthy = healthy.filter_map(|i| port.map_or(Some(i), |name| i.at_port(name)));
         let mut healthy = healthy.peekable();
         healthy.peek()?;
-        // Resolvers ask for both kinds of addresses. Do not search all instances for one that none
-        // of them has.
+        // Skip the scan of the instances if none can have a record of this type. That is common,
+        // because resolvers also send AAAA queries for IPv4-only services.
         let has_records = match self.q.kind {
             RecordType::A | RecordType::ANY | RecordType::CNAME | RecordType::SRV => true,
             RecordType::AAAA => !service.is_ipv4() || self.view.has_ipv6(),
@@ -192,7 +193,7 @@ impl<'a> Lookup<'a> {
         reply
     }
 
-    /// The instances that a name means, and the name of their port.
+    /// The instances that a queried name selects, and the named port that it asks for, if any.
     fn select<'n>(&self, asked: &'n ServiceName) -> Option<(Selected<'_>, Option<&'n str>)> {
         let found = match asked {
             ServiceName::Port(name, port) => return Some((self.select(name)?.0, Some(port))),
@@ -211,7 +212,8 @@ impl<'a> Lookup<'a> {
             }
         };
         found.map(|found| (found, None)).or_else(|| {
-            // `_PORT._tcp.NAME`: programs that know RFC 2782 put this before the name of a host.
+            // Try the form `_PORT._tcp.NAME`, which clients that follow RFC 2782 build from a host
+            // name.
             let ServiceName::Plain(text) = asked else { return None };
             let (port, rest) = text.strip_prefix('_')?.split_once('.')?;
             Some((self.tagged(without_protocol(rest)?)?, Some(port)))
@@ -248,7 +250,8 @@ impl<'a> Lookup<'a> {
         self.view.services.get_if(name, is_secure, sees)
     }
 
-    /// Whether names of services end with these labels. Like a tag, `above` can contain dots.
+    /// Whether any valid service lookup ends with the labels `above`, which must then not get
+    /// NXDOMAIN. `above` can contain dots.
     pub(super) fn has_services_below(
         &self,
         above: &str,
@@ -334,8 +337,8 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// Answers with addresses, each of them once. Instances with a host name count only if there
-    /// are no others, because a name with an alias has no other records.
+    /// Answers with the instances' IP addresses, without duplicates. An instance with a host name
+    /// is used only if none has an IP address, because a CNAME cannot stand beside other records.
     fn addresses<'i>(&self, all: impl Iterator<Item = Healthy<'i>>, ttl_s: u32) -> Answer {
         let owner = || self.q.name.clone();
         let mut reply = Answer::found();
@@ -391,8 +394,8 @@ impl<'a> Lookup<'a> {
         reply
     }
 
-    /// The name that leads to an instance, and its address: that of the node, unless the instance
-    /// has an address of its own.
+    /// The SRV target of an instance, and the IP address for its additional record. The target is
+    /// the node's name, unless the instance has an address of its own.
     fn target(&self, i: &Healthy<'_>) -> Option<(Name, Option<IpAddr>)> {
         let Some(ip) = i.ip(&self.cx, self.q.kind) else { return Some((i.host_name()?, None)) };
         let node = i.node_at(ip).and_then(|node| node_name(self.zone, self.domain, node));
@@ -450,8 +453,8 @@ fn by_weight<'i>(
     mut seed: u64,
 ) -> impl Iterator<Item = Healthy<'i>> + use<'i> {
     let key = |(at, i): (usize, &Healthy<'i>)| {
-        // Each of several exponential variables is the smallest one with a chance proportional to
-        // its rate (Efraimidis and Spirakis).
+        // Draw an exponential variable with the weight as its rate. Each instance then has the
+        // smallest value with a chance proportional to its weight (Efraimidis and Spirakis).
         let time = uniform(&mut seed).ln().abs() / f64::from(i.weight.max(1));
         // `f64` is not `Ord`, but the bits of positive floats have the same order as their values.
         Reverse((i.weight == 0, time.to_bits(), at))

@@ -23,13 +23,13 @@ use crate::view::{Member, View};
 const HEADER_BYTES: usize = 12;
 /// Size of an OPT record without options.
 const OPT_BYTES: usize = 11;
-/// Size of a record without its data, if its name is a pointer.
+/// Size of a record without its data, if its name is a two-byte compression pointer.
 const RECORD_HEAD_BYTES: usize = 12;
 const MAX_NAME_BYTES: usize = 255;
 /// Longer replies are left to the general path, because a compression pointer has only 14 bits.
 const MAX_REPLY_BYTES: usize = 0x3fff;
 
-/// A section of a reply. The value is the place of its count in the header.
+/// A section of a reply. The value is the offset of its record count in the DNS header.
 #[derive(Clone, Copy)]
 enum Section {
     Answer = 6,
@@ -239,7 +239,7 @@ impl Reply<'_> {
             if is_new {
                 additionals.push((self.out.len(), ip));
             }
-            // RFC 2782 forbids compression here.
+            // Write the SRV target in full, because RFC 2782 forbids compressing it.
             self.out.extend_from_slice(&name);
             if self.is_full_sample() {
                 break;
@@ -251,7 +251,8 @@ impl Reply<'_> {
         Some(())
     }
 
-    /// Encodes the name of a node, or else of an address. `None`: it is not valid in DNS.
+    /// Encodes an SRV target into `name`: the DNS name of `node` or, without one, the `addr` name
+    /// of `ip`. Returns `None` if that name is not valid in DNS.
     fn target_name(&self, node: Option<&str>, ip: IpAddr, name: &mut Vec<u8>) -> Option<()> {
         let Lookup { zone, domain, .. } = self.lookup;
         let mut digits = [0; 32];
@@ -269,7 +270,8 @@ impl Reply<'_> {
         (name.len() <= MAX_NAME_BYTES).then_some(())
     }
 
-    /// Whether a further instance of this size may follow.
+    /// Whether another instance, whose records take `bytes`, fits within the reply's limits on
+    /// count and size.
     fn has_room(&self, bytes: usize) -> bool {
         usize::from(self.count(Section::Answer)) < self.lookup.limit()
             && self.out.len() + bytes <= self.max_bytes
@@ -329,7 +331,7 @@ impl Reply<'_> {
         self.out.extend((0xc000 | to as u16).to_be_bytes());
     }
 
-    /// Writes what stands between the name and the data of a record.
+    /// Writes the fields between a record's name and its data: type, class, TTL and data length.
     fn head(&mut self, section: Section, kind: RecordType, ttl_s: u32, data_bytes: usize) {
         let fields = [kind.into(), 1, (ttl_s >> 16) as u16, ttl_s as u16, data_bytes as u16];
         self.out.extend(fields.map(u16::to_be_bytes).as_flattened());

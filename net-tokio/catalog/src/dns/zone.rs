@@ -58,8 +58,8 @@ pub struct Zone {
     pub config: DnsConfig,
 }
 
-/// The settings that shape an answer. An agent sends its own with a query for another datacenter,
-/// in JSON. So a new field needs a default.
+/// The DNS settings that an agent sends along when it forwards a query to another datacenter. They
+/// travel as JSON, so a new field needs a default for older senders.
 #[doc(hidden)]
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AnswerSettings {
@@ -118,7 +118,7 @@ pub enum ServiceName {
     Underscored {
         /// The service.
         name: String,
-        /// The tag, unless it is a protocol.
+        /// The tag. `None` for `_tcp`, which matches any tag.
         tag: Option<String>,
     },
     /// `[TAG.]NAME` before `connect`: the mesh endpoints of a service.
@@ -159,7 +159,8 @@ impl Zone {
         Ok(Self { domains, datacenter, node_suffixes, config })
     }
 
-    /// What another datacenter needs to answer as this agent would.
+    /// The settings to send with a forwarded query, so that another datacenter answers it as this
+    /// agent would.
     #[doc(hidden)]
     pub fn answer_settings(&self) -> AnswerSettings {
         let text = |d: &Domain| String::from_utf8_lossy(&d.labels.join(&b'.')).into_owned();
@@ -237,8 +238,8 @@ impl Zone {
         self.with_port(&texts).unwrap_or_else(|| self.without_port(&texts))
     }
 
-    /// Parses a name with `PORT.port` behind the kind. `None`: it has none, or `port` is the name
-    /// of something else.
+    /// Parses a name such as `web.service.http.port`, which selects a named port. Returns `None` if
+    /// there is no label `port`, or if that label is part of another name.
     fn with_port(&self, labels: &[&str]) -> Option<(usize, QueryTarget)> {
         let at = labels.iter().rposition(|label| *label == "port")?;
         let rest = &labels[at + 1..];
@@ -342,7 +343,8 @@ impl Zone {
         }
     }
 
-    /// Parses a datacenter, or `_NAME._tcp`, where the kind `service` may be left out.
+    /// Parses a name without a label such as `node` or `service`. It is either a datacenter, or a
+    /// service in the form `_NAME._tcp`.
     fn without_kind(&self, labels: &[&str]) -> (usize, QueryTarget) {
         let below = labels.iter().take_while(|label| label.starts_with('_')).count();
         let target = match (&labels[..below], self.place(&labels[below..])) {
@@ -388,7 +390,8 @@ impl Domain {
     }
 }
 
-/// The name of a prepared query, which can contain dots, or `_NAME._tcp`.
+/// Extracts the name of a prepared query from the labels `NAME` or `_NAME._tcp`. The name can
+/// contain dots.
 fn query(parts: &[&str]) -> String {
     match parts {
         [name @ .., last] if last.starts_with('_') && !name.is_empty() => {

@@ -24,7 +24,7 @@ pub enum Severity {
     Advice,
 }
 
-/// A cause, and its repair.
+/// A problem that `quorate doctor` has found, with its cause and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Finding {
@@ -50,7 +50,7 @@ pub struct Finding {
 // Give an ID as a literal or a constant: a test collects them from the calls for
 // docs/reference/findings.md.
 impl Finding {
-    /// Something that does not work.
+    /// Creates a finding about something that does not work.
     pub fn fault(id: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
         let id = id.to_owned();
         let cause = cause.into();
@@ -66,7 +66,7 @@ impl Finding {
         }
     }
 
-    /// A risk that may be intended.
+    /// Creates a finding about a risk, which the operator may have accepted on purpose.
     pub fn advice(id: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { severity: Severity::Advice, ..Self::fault(id, cause, fix) }
     }
@@ -86,7 +86,7 @@ impl Finding {
     }
 }
 
-/// The result of an examination.
+/// The result of a run of `quorate doctor`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Diagnosis {
@@ -96,7 +96,7 @@ pub struct Diagnosis {
     pub agents: usize,
     /// Number of agents that have sent a report.
     pub answered: usize,
-    /// Whether some agents were not waited for.
+    /// Whether the diagnosis was made without waiting for the reports of all agents.
     #[serde(rename = "Partial")]
     pub is_partial: bool,
     /// The findings, with faults before advice.
@@ -114,7 +114,7 @@ pub struct Examination {
     /// Whether the findings are limited to the agent that was asked (`doctor -local`).
     #[serde(default, rename = "Local")]
     pub is_local: bool,
-    /// Advice that does not count yet, because the cluster is new.
+    /// Advice that is shown only as a reminder, not as a finding, during the cluster's first day.
     #[serde(default)]
     pub reminders: Vec<Finding>,
 }
@@ -125,7 +125,7 @@ pub(super) fn blames(found: &[Finding], m: &Member) -> bool {
     found.iter().any(|f| f.severity == Severity::Fault && f.nodes.contains(name))
 }
 
-/// The first few of some names, and how many more there are.
+/// Formats names for a message: the first `MAX_LISTED` of them, and how many more there are.
 pub fn listed(all: impl IntoIterator<Item = impl Display>) -> String {
     let mut all = all.into_iter().fuse();
     let first: Vec<_> = all.by_ref().take(MAX_LISTED).map(|name| name.to_string()).collect();

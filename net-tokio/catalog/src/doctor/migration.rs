@@ -1,4 +1,5 @@
-//! A live migration: the health of Consul, and the hosts that lag behind.
+//! Findings during a live migration from Consul: Consul's health, and the hosts that have not moved
+//! to quorate yet.
 //!
 //! The ID of each finding is also the subject of its notice. These notices have the kind `Unknown`,
 //! which version 0.5.0 skips.
@@ -11,23 +12,29 @@ use super::{
 };
 use crate::view::Status;
 
-/// The Consul agent of a host does not answer, or has no leader. The detail says which.
+/// Finding ID: the Consul agent of a host does not answer, or has no leader. The notice's detail
+/// says which.
 pub const CONSUL_DOWN: &str = "consul-down";
-/// The leader finds Consul's servers unhealthy. The detail says why.
+/// Finding ID: quorate's leader finds Consul's servers unhealthy. The notice's detail says why.
 pub const CONSUL_UNHEALTHY: &str = "consul-unhealthy";
-/// The leader's last copy of Consul's ACLs and intentions has failed. The detail says why.
+/// Finding ID: the leader's last attempt to copy Consul's ACLs and intentions has failed. The
+/// notice's detail says why.
 pub const COPY_FAILED: &str = "migration-copy-failed";
-/// The detail is a member of Consul without an agent of quorate.
+/// Finding ID: a member of Consul runs no quorate agent. The notice's detail is its name.
 pub const HOST_FORGOTTEN: &str = "host-forgotten";
-/// The detail lists the members among the [`hosts_left`].
+/// Finding ID: `migrate finish` must wait for hosts that still use Consul or are down. The notice's
+/// detail lists the members among the [`hosts_left`].
 pub const HOSTS_NOT_MOVED: &str = "host-not-moved";
-/// After the handover, the clients of a host reach Consul.
+/// Finding ID: applications on a host still reach Consul after `migrate finish`, so their writes
+/// are lost.
 pub const CONSUL_IN_USE: &str = "consul-in-use";
-/// After the handover, Consul still runs on a host.
+/// Finding ID: Consul still runs on a host after `migrate finish`.
 pub const CONSUL_RUNS: &str = "consul-still-runs";
-/// After the handover, Consul is down on a host that waits for `migrate cleanup`.
+/// Finding ID: after `migrate finish`, Consul is down on a host that has not run `migrate cleanup`
+/// yet.
 pub const CLEANUP_PENDING: &str = "cleanup-pending";
-/// An Envoy was refused because it is too old. The detail names its proxy.
+/// Finding ID: an Envoy gets no configuration because it is too old. The notice's detail names its
+/// proxy service.
 pub const OLD_ENVOY: &str = "envoy-too-old";
 
 /// Creates the notice for one of the finding IDs of this module.
@@ -35,9 +42,10 @@ pub fn notice(id: &str, detail: &str) -> Notice {
     Notice::new(NoticeKind::Unknown, id, detail)
 }
 
-/// The hosts that the handover waits for, in lower case: members of Consul or of quorate that have
-/// not moved, or are down. A stopped agent cannot say that its redirect is gone, and the sessions
-/// of its node would end.
+/// The hosts that `migrate finish` must wait for, in lower case: members of Consul or of quorate
+/// that have not moved to quorate, or are down. A host that is down counts because it cannot report
+/// whether its clients are still redirected to quorate, and because the sessions of its node would
+/// end.
 pub fn hosts_left<'a>(
     of_consul: &BTreeSet<String>,
     members: impl Iterator<Item = (&'a str, Status)>,
@@ -45,7 +53,8 @@ pub fn hosts_left<'a>(
 ) -> BTreeSet<String> {
     let mut all = of_consul.clone();
     let mut ready = BTreeSet::new();
-    // A Consul client leaves while its host reboots, so quorate's members count, too.
+    // Check quorate's members as well as Consul's, because a rebooting host is missing from
+    // Consul's list: its Consul client has left.
     for (name, status) in members.filter(|(_, status)| *status != Status::Left) {
         let name = name.to_lowercase();
         if status == Status::Alive && has_moved(&name) {

@@ -24,7 +24,7 @@ const FETCH_KEY: &str =
 const SET_KEY: &str = "on the host without the current key, stop the agent, rename \
                        serf/local.keyring in data_dir, and start it with that key in encrypt";
 const READ_LOG: &str = "check the load of the host, and the log: journalctl -u quorate";
-/// Names the other end of the failed tests in a finding that blames the owner of the port.
+/// The end of a text such as "TCP to port 8300 from other agents", for a port that nobody reaches.
 const FROM_ALL: &str = "from other agents";
 
 /// The tests of one host's ports, each with the member that has run the test.
@@ -85,7 +85,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     }
     let other_keys: BTreeSet<_> =
         survey.notices(NoticeKind::OtherKey).map(|(_, notice)| &notice.subject).collect();
-    // Hosts whose own link is bad, which explains the tests that they have made.
+    // Hosts that lose gossip datagrams. Their own failed tests of working ports need no further
+    // finding.
     let mut bad_links = BTreeSet::new();
     let mut unexplained = Vec::new();
     // A network fault that keeps the catalog from the local agent also blocks large reports. A
@@ -141,7 +142,7 @@ fn bad_link<'a>(tests: &Inbound<'a>) -> Option<&'a PortTest> {
     kinds.into_iter().find_map(|reach| gossip().find(|test| test.reach == reach))
 }
 
-/// Why an agent has sent no report.
+/// The finding for an agent that has sent no report, with the likely reason.
 fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Finding {
     let addr = m.record.addr;
     let port = m.record.addr.port();
@@ -207,8 +208,8 @@ fn ports(
     // Hosts whose certificate, clock or recent start explains a failed handshake.
     let invalid = survey.reports().filter(|(m, report)| is_invalid(m, report));
     let invalid: BTreeSet<_> = invalid.map(|(m, _)| m.record.id).collect();
-    // An agent that reaches a kind of port on some host is not blamed when that port of another
-    // host rejects everybody.
+    // Note which kinds of ports each agent has reached on any host. If a port rejects everybody,
+    // such an agent is evidently set up correctly, so the port's host gets the blame.
     let passed = all.iter().flat_map(|(_, tests)| tests).filter(|(_, t)| t.reach == Reach::Works);
     let passed: BTreeSet<_> = passed.map(|(from, test)| (from.record.id, test.port)).collect();
     for (to, tests) in &all {
@@ -217,7 +218,8 @@ fn ports(
         let mut named = BTreeSet::new();
         for (from, test) in tests.iter().filter(|(_, test)| test.reach != Reach::Works) {
             let is_reached = working.contains(&test.port);
-            // A single stalled connection can be bad luck with lost packets.
+            // If others reach the port, a failure that packet loss can explain gets no finding: the
+            // tester has a bad link, or its connection has only stalled.
             let is_loss = bad_links.contains(&from.record.id) || test.reach == Reach::Stalled;
             let is_explained = invalid.contains(&from.record.id) || invalid.contains(&test.to);
             let is_rejected = test.reach == Reach::Rejected;
@@ -249,7 +251,8 @@ pub fn is_closed_to_all(finding: &Finding, port: u16) -> bool {
     finding.id == "port-blocked" && finding.cause.starts_with(&tcp_path(port, FROM_ALL))
 }
 
-/// Describes a failed test. `end`: the words for the host that is not blamed.
+/// The finding for a failed port test. `end` names the other end of the connection in its text,
+/// such as "from other agents".
 fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
     let port = test.addr.port();
     let mut finding = match test.reach {

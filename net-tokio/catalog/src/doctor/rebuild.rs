@@ -1,4 +1,5 @@
-//! After `init -restore`, the usual repairs of other findings do harm. These rules replace them.
+//! Corrects findings while a cluster is rebuilt with `init -restore`, when their usual fixes would
+//! do harm.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::{lead, view::Status};
 
-/// The findings whose repair starts a host, or enrolls it again.
+/// The IDs of the findings whose usual fix is to start a host, or to enroll it again.
 const ABSENCES: [&str; 11] = [
     "address-reused",
     "address-unreachable",

@@ -38,7 +38,7 @@ pub enum Reach {
     Unreachable,
     /// TCP connects, and then nothing comes.
     Stalled,
-    /// TCP connects, and a later handshake fails.
+    /// TCP connects, but the TLS or gossip handshake on that connection fails.
     Rejected,
     /// An agent with another node ID answers.
     Stranger,
@@ -71,9 +71,10 @@ pub struct PortTest {
 /// What a [`Notice`] is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NoticeKind {
-    /// The agent at an address claims a member's name, which is the detail.
+    /// The agent at the address in `subject` claims a member's name. `detail` is that name.
     NameTaken,
-    /// The agent at an address claims a member's node ID. The detail is that member's name.
+    /// The agent at the address in `subject` claims a member's node ID. `detail` is that member's
+    /// name.
     IdTaken,
     /// The agent at an IP address has another gossip key.
     OtherKey,
@@ -105,9 +106,10 @@ pub enum NoticeKind {
 pub struct Notice {
     /// What has happened.
     pub kind: NoticeKind,
-    /// An address, a service or a datacenter.
+    /// What the notice is about: an address, a service or a datacenter or, for the kind `Unknown`,
+    /// usually the ID of a finding.
     pub subject: String,
-    /// Usually an error message.
+    /// More about the problem, usually an error message. Its meaning depends on `kind`.
     pub detail: String,
 }
 
@@ -120,23 +122,29 @@ pub fn shortened(text: &str) -> String {
 /// the ID of its finding.
 #[doc(hidden)]
 pub mod subject {
-    /// The last reload was refused. The detail is the reason, without values.
+    /// The last configuration reload was refused. The notice's detail is the error, without the
+    /// values of settings.
     pub const RELOAD_FAILED: &str = "reload-failed";
-    /// The agent would not start with its present files. The detail is the reason, without values.
+    /// The agent would not start with its present configuration files. The notice's detail is the
+    /// error, without the values of settings.
     pub const CONFIG_INVALID: &str = "config-invalid";
     /// The files in the agent's data directory are gone.
     pub const DATA_REMOVED: &str = "data-removed";
-    /// `connect.user` names nobody. The detail has a line with the user, and one with the service.
+    /// The Unix user in a service's `connect.user` does not exist. The notice's detail has one line
+    /// with the user, and one with the service.
     pub const USER_UNKNOWN: &str = "user-unknown";
     /// The validity of the agent's certificate has not begun. The detail is its file.
     pub const CERTIFICATE_EARLY: &str = "certificate-not-valid-yet";
     /// The agent has members, but has never received their catalog.
     pub const CATALOG_MISSING: &str = "catalog-missing";
-    /// The agent cannot tell whether it is cut off. The detail says what follows from that.
+    /// The agent cannot tell whether other members are down or it is cut off. The notice's detail
+    /// says how that affects its answers.
     pub const IN_DOUBT: &str = "in-doubt";
-    /// Nothing copies the scheduled snapshots. The detail is [`FIRST_DAY`], or empty.
+    /// The scheduled snapshots are not copied off the server. The notice's detail is [`FIRST_DAY`],
+    /// or empty.
     pub const SNAPSHOTS_LOCAL: &str = "snapshots-not-copied";
-    /// The agent's user, who also runs the proxy, cannot read the file in the detail.
+    /// The Unix user that runs the agent and the proxy cannot read a token file. The notice's
+    /// detail names the file.
     pub const TOKEN_UNREADABLE: &str = "token-unreadable";
     /// A watch or its handler fails. The detail has a line with its path, and one with the reason.
     pub const WATCH_FAILED: &str = "watch-failed";
@@ -145,7 +153,8 @@ pub mod subject {
     /// A server has refused the token of a running agent. The detail is its name, in lower case.
     /// The finding is `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";
-    /// An enrolled agent has just started, and may still lack its certificate. This is no finding.
+    /// An enrolled agent has just started, and may still lack its certificate. This notice causes
+    /// no finding, but excuses the agent's failed TLS handshakes.
     pub const STARTING: &str = "starting";
     /// The detail of [`SNAPSHOTS_LOCAL`] on a server that is less than a day old.
     pub const FIRST_DAY: &str = "first day";
@@ -201,9 +210,9 @@ pub struct Report {
     pub lacks_tls: bool,
     /// Whether ACLs are off, or allow by default.
     pub allows_by_default: bool,
-    /// Whether only ACLs keep other hosts from writing over HTTP.
+    /// Whether the HTTP API accepts writes from other hosts, with no protection except ACLs.
     pub has_open_http: bool,
-    /// Whether only ACLs keep other hosts from using the gRPC port.
+    /// Whether the gRPC port is open to other hosts, with no protection except ACLs.
     pub has_open_grpc: bool,
     /// Whether script checks can be registered over HTTP.
     pub has_remote_scripts: bool,
@@ -211,7 +220,8 @@ pub struct Report {
     pub certificate: Option<(u64, String)>,
     /// Seconds since the leader last confirmed the agent's copy of the ACLs.
     pub acl_age: u64,
-    /// The domain of DNS, if the host's resolver does not forward it.
+    /// The agent's DNS domain, such as `consul`, if the host's resolver does not forward it to the
+    /// agent.
     pub unresolved_domain: Option<String>,
     /// Services of which the ACL token for DNS may read no instance.
     pub hidden_from_dns: Vec<String>,
@@ -241,7 +251,7 @@ pub enum Response {
     Missing(Reach),
 }
 
-/// The responses of all agents.
+/// The input of a diagnosis: what each agent has responded when it was asked for its report.
 #[derive(Clone, Debug)]
 pub struct Survey {
     /// The local agent's view when the last response arrived.

@@ -1,4 +1,4 @@
-//! Bootstrap, leader, replication and scheduled snapshots.
+//! Findings about servers: bootstrap, leader election, replication and scheduled snapshots.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,11 @@ use crate::{
     view::{Member, View},
 };
 
-/// Raft entries by which a follower may trail.
+/// A follower that is more Raft entries than this behind the leader gets the finding
+/// `server-lagging`.
 const MAX_LAG: u64 = 100;
-/// Seconds that a snapshot and its command may take.
+/// Seconds allowed for saving a snapshot and running `snapshots.command`. A snapshot is overdue
+/// after two intervals plus this time.
 const SNAPSHOT_SECONDS: u64 = 660;
 const CORRECT_SNAPSHOTS: &str =
     "correct snapshots.dir or snapshots.command: journalctl -u quorate -g snapshot";
@@ -99,7 +101,8 @@ fn overdue_snapshot(report: &Report) -> Option<Finding> {
     is_late.then(|| Finding::fault("snapshot-overdue", cause, CORRECT_SNAPSHOTS))
 }
 
-/// Servers that have bootstrapped separately, and have joined each other later.
+/// The finding for servers that have bootstrapped separate Raft clusters, and have joined one
+/// gossip pool later.
 fn split(view: &View) -> Option<Finding> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for m in view.live_servers() {
@@ -116,7 +119,7 @@ fn split(view: &View) -> Option<Finding> {
     (groups.len() > 1).then(|| view.live_servers().fold(finding, Finding::on))
 }
 
-/// Why there are no voters yet.
+/// The finding that says why the servers have not bootstrapped yet. `None` once there are voters.
 fn bootstrap(view: &View) -> Option<Finding> {
     if !view.voters().is_empty() {
         return None;
@@ -127,7 +130,7 @@ fn bootstrap(view: &View) -> Option<Finding> {
     };
     let servers: Vec<_> = view.live_servers().collect();
     let Some(most) = servers.iter().map(|m| expect(m)).max() else {
-        // Service discovery works without servers.
+        // This is only advice and not a fault, because service discovery works without servers.
         let cause = "no server is a member, so there is no leader and no KV store";
         let fix = "run 'quorate join ADDRESS' with that of a server, or start one with -server";
         return Some(Finding::advice("no-server", cause, fix));
@@ -149,7 +152,8 @@ fn bootstrap(view: &View) -> Option<Finding> {
     Some(servers.into_iter().fold(finding, Finding::on))
 }
 
-/// The loss of a quorum has a repair of its own, so it is listed beside its cause.
+/// The finding for a lost Raft quorum. It is reported even if other findings explain why the
+/// servers are down, because it needs a fix of its own.
 fn quorum(view: &View) -> Option<Finding> {
     let obstacle = lead::members(view).obstacle()?;
     let Obstacle::Majority { empty, down, .. } = &obstacle else { return None };

@@ -1,4 +1,4 @@
-//! Health checks, DNS, certificates of services, and the mesh.
+//! Findings about health checks, DNS, certificates of services, and the mesh.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use crate::{
     view::{Check, Instance, Member, Status, View},
 };
 
-/// How many services a finding names. The rest is not counted, because reports are truncated.
+/// Maximum number of services that the text of `dns-denied` names. It gives no count of the rest,
+/// because the list in an agent's report may be truncated.
 const MAX_NAMED: usize = 5;
 const MESH_FAILING: &str = "mesh-failing";
 const START_PROXY: &str = "run 'quorate connect proxy' (the unit quorate-proxy) at the \
@@ -82,7 +83,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     mesh(survey, found);
 }
 
-/// Critical health checks, outside of maintenance.
+/// Adds the findings about critical health checks, except those that stand for a maintenance mode.
 fn checks(view: &View, found: &mut Vec<Finding>) {
     let is_planned = |check: &Check| crate::services::means_maintenance(check.id());
     for m in view.nodes().filter(|m| m.status == Status::Alive) {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::view::Member;
 
-/// The faults of a host's network that keep the catalog from it.
+/// The IDs of the network findings that explain why a host has not received the catalog.
 const NETWORK_FAULTS: [&str; 4] = ["mtu", "packet-loss", "port-blocked", "isolated"];
 const CORRECT: &str = "correct that, and run 'quorate reload' there; 'quorate validate DIR' and \
                        the agent's log have the details";

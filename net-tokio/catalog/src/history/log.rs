@@ -53,10 +53,10 @@ pub struct Log {
     pub leader: Option<Body>,
     /// When this run of the agent first had a complete view, in seconds since 1970.
     pub ready: Option<u64>,
-    /// When the knowledge of the agent's earlier run ends. Changes from then until `ready` were
-    /// missed.
+    /// The time up to which the agent's previous run has recorded changes, in seconds since 1970.
+    /// Changes from then until `ready` were missed.
     pub gap: Option<u64>,
-    /// Whether there is a file for the changes.
+    /// Whether the log is saved to a history file, rather than kept only in memory.
     pub is_saved: bool,
     /// The entries that are not yet written to the history file. `None` removes an entry.
     pub news: Vec<(Key, Option<Change>)>,
@@ -83,8 +83,8 @@ fn has_failed(body: &Option<Body>) -> Option<bool> {
 }
 
 impl Log {
-    /// Adds the latest change of something, unless it says nothing new. Of several changes in a
-    /// second, the last one counts.
+    /// Records a change, unless it only repeats the last known state. Several changes of the same
+    /// node or record within one second are merged into one entry.
     pub fn add(&mut self, key: Key, mut change: Change) {
         let last = self.changes_of(&key.what, key.node).next_back().map(|(_, last)| &last.after);
         if change.before == change.after || last == Some(&change.after) {
@@ -110,7 +110,7 @@ impl Log {
         }
     }
 
-    /// The changes of one thing, the oldest first.
+    /// The changes of one node, record or other subject, the oldest first.
     fn changes_of(&self, what: &What, node: NodeId) -> impl DoubleEndedIterator<Item = Entry<'_>> {
         let of = |at| (what.clone(), node, at);
         let times = self.times.range(of(0)..=of(u64::MAX)).cloned();
@@ -207,7 +207,7 @@ impl Log {
         if self.is_full { self.since.next_multiple_of(STEP) } else { 0 }
     }
 
-    /// The time of which this agent knows nothing, because it was not running.
+    /// The span in which this agent has recorded no changes, because it was not running.
     pub fn gap(&self) -> Span {
         self.gap.zip(self.ready).unwrap_or_default()
     }

@@ -21,7 +21,7 @@ type State = (Option<Body>, u64);
 pub type PastStates = Vec<(What, NodeId, Option<Body>, u64)>;
 
 impl Log {
-    /// Everything that has changed after this time, as it was then.
+    /// For each node or record that has changed after the second `at`: its state at that second.
     fn states(&self, at: u64) -> BTreeMap<(&What, NodeId), State> {
         let mut found = BTreeMap::new();
         for (key, change) in self.within((at + 1, u64::MAX)) {

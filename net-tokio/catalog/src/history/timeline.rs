@@ -14,7 +14,8 @@ const MAX_CHANGES: usize = 20_000;
 /// The number of instances that pass, warn and fail.
 pub type Counts = [usize; 3];
 
-/// A service: its states, the oldest first, each with the second since 1970 at which it began.
+/// The timeline of one service: its name and its health counts, the oldest first, each with the
+/// second since 1970 from which it held.
 pub type Row = (String, Vec<(u64, Counts)>);
 
 /// Whether the caller may see the node with this name.

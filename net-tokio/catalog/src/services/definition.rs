@@ -21,9 +21,10 @@ use crate::{
 
 /// Shortest time between two runs of a check. Shorter intervals are extended to it, as in Consul.
 pub const MIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Largest output that can be kept, in bytes.
+/// Upper limit for a check's `output_max_size`, in bytes.
 pub const OUTPUT_LIMIT: i64 = 1 << 20;
-/// Maximum number of tags of a service. Answers repeat them for each of its checks.
+/// Maximum number of tags of a service. It is limited because health responses repeat the tags for
+/// each of the service's checks.
 const MAX_TAGS: i64 = 4096;
 /// Default timeout of a script.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,7 +78,7 @@ pub struct CheckDefinition {
     pub deregister_after: Option<Duration>,
 }
 
-/// How a check finds its status out.
+/// The type of a health check, with what it tests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "they have the names and meanings of Consul's fields")]
 pub enum Probe {
@@ -115,7 +116,8 @@ pub enum Probe {
     Script(Vec<String>),
     /// A program that runs in a Docker container. Exit code 0 passes, and 1 is a warning.
     Docker { container: String, args: Vec<String> },
-    /// The status of another service, or of a node. Empty names mean this node, or no service.
+    /// Mirrors the health of another service or node. An empty `node` means this node, and an empty
+    /// `service` means the node's own health.
     Alias { node: String, service: String },
     /// A maintenance mode: the check is critical as long as it exists.
     #[default]
@@ -125,7 +127,8 @@ pub enum Probe {
     Copied,
     /// Whether the Windows service with this name runs.
     OsService(String),
-    /// A check of a later version, as it was saved. It keeps its last status.
+    /// A type of check that only a later version knows, kept as it was saved. It is not run, and
+    /// keeps its last status.
     #[serde(untagged)]
     Later(Value),
 }
@@ -281,7 +284,8 @@ pub enum DefinitionError {
 const IPV4_NAMES: [&str; 2] = ["lan_ipv4", "wan_ipv4"];
 /// The tagged addresses that an agent adds to a service with an IPv6 address.
 const IPV6_NAMES: [&str; 2] = ["lan_ipv6", "wan_ipv6"];
-/// The field of [`ServiceRecord::extra`] that [`ServiceDefinition::replacing`] writes.
+/// The field of [`ServiceRecord::extra`] in which [`ServiceDefinition::replacing`] remembers a
+/// stale tagged address that a client has sent.
 const OUTDATED_ADDRESS: &str = "OutdatedAddress";
 
 impl ServiceDefinition {
@@ -559,7 +563,8 @@ impl CheckDefinition {
     }
 }
 
-/// Adds the address of a service under the names of its IP version, as Consul does. Sorts by name.
+/// Adds a service's IP address as the tagged addresses `lan_ipv4` and `wan_ipv4`, or those for
+/// IPv6, as Consul does. Sorts the result by name.
 fn with_families(
     mut tagged: Vec<TaggedAddress>,
     address: &str,
@@ -599,7 +604,8 @@ fn checked_meta(mut meta: Vec<(String, String)>) -> Result<Vec<(String, String)>
     Ok(meta)
 }
 
-/// The only probe that the fields describe, and the key that describes it.
+/// Determines the type of a check, and the name of the field that selects it, such as `http`. Fails
+/// unless the fields describe exactly one type.
 fn probe(f: CheckFields) -> Result<(&'static str, Probe), DefinitionError> {
     let tls = Tls {
         skip_verify: f.tls_skip_verify.unwrap_or(false),

@@ -24,20 +24,20 @@ pub enum LocalError {
          their Body, Header or OutputMaxSize"
     )]
     ChecksTooLarge(usize),
-    /// All ports for proxies are taken.
+    /// All ports in the range for sidecar proxies are taken.
     #[error(
         "no port is free for '{0}': all from {1} to {2} are taken; set its port, or more with \
          ports.sidecar_max_port"
     )]
     NoPort(String, u16, u16),
-    /// Scripts are off.
+    /// Script checks are disabled on this agent.
     #[error(
         "Scripts are disabled on this agent; to run that of the check '{0}', set \
          enable_local_script_checks for scripts in configuration files, or enable_script_checks \
          for all"
     )]
     Scripts(String),
-    /// Scripts are off for the HTTP API.
+    /// Script checks may not be registered through the HTTP API.
     #[error(
         "Scripts are disabled on this agent from remote calls; to run them, set \
          enable_script_checks, or define the check in a configuration file"

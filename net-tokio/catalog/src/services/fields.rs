@@ -13,11 +13,11 @@ type Lists = Vec<(String, Vec<String>)>;
 type Weights = WeightFields;
 type Addresses = Vec<(String, AddressFields)>;
 
-/// The value of a field, by its type.
+/// A mutable reference to a field, tagged with its type, through which a parser stores the value.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the types say everything")]
 pub enum Slot<'a> {
-    /// An empty text counts as none.
+    /// A string field. An empty string counts as unset.
     Text(&'a mut Text),
     Number(&'a mut Number),
     Flag(&'a mut Flag),

@@ -1,6 +1,6 @@
 //! What other agents see of the outputs of checks.
 
-/// Size of the output that other agents see, in bytes.
+/// Maximum size of the check output that is published to other agents, in bytes.
 pub(super) const SHOWN_OUTPUT: usize = 300;
 /// Minimum time between two published outputs of a check whose status stays the same, in seconds.
 const MIN_UPDATE_SECONDS: u64 = 10;
@@ -15,7 +15,7 @@ const TRACEBACK: &str = "Traceback ";
 /// How a line with an error begins, in lower case.
 const ERRORS: [&str; 3] = ["error", "critical", "fatal"];
 
-/// The line of an output that says most: an error, or the first one.
+/// The most informative line of a check's output: one with an error, or else the first line.
 pub fn gist(output: &str) -> &str {
     let mut lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
     let Some(first) = lines.next() else { return "" };

@@ -20,7 +20,7 @@ const MARK: &str = "Sidecar";
 const FREE: &str = "Config";
 const LOOPBACK: &str = "127.0.0.1";
 
-/// The names of the settings.
+/// The known settings of a proxy, spelled as in Consul's API.
 #[rustfmt::skip]
 const NAMES: &[&str] = &[
     "AccessLogs", "Checks", FREE, "Datacenter", "DestinationName", "DestinationNamespace",
@@ -31,8 +31,8 @@ const NAMES: &[&str] = &[
     "MeshGateway", "Mode", "Path", "Paths", "Protocol", "TransparentProxy", "Upstreams",
 ];
 
-/// The settings of a proxy without those that are empty, under the names of Consul.
-/// `local_bind_port` and `LocalBindPort` are the same. Unknown ones stay as they are.
+/// Normalizes the settings of a proxy: drops empty ones, and spells names as Consul's API does
+/// (`local_bind_port` becomes `LocalBindPort`). Unknown names stay as they are.
 pub fn proxy_settings(given: Value) -> Value {
     match given {
         Value::Array(items) => items.into_iter().map(proxy_settings).collect(),
@@ -78,8 +78,8 @@ pub(super) fn check(service: &ServiceFields) -> Result<(), DefinitionError> {
     if service.native { Err(DefinitionError::NativeProxy) } else { Ok(()) }
 }
 
-/// The proxy that is registered together with a service. What `given` leaves out comes from the
-/// service. Without a port, it gets one from the registry.
+/// Builds the sidecar proxy of a service. Fields that `given` leaves out are derived from the
+/// service. If it has no port, the registry assigns one later.
 pub(super) fn sidecar(
     id: &str,
     of: &ServiceRecord,

@@ -1,6 +1,6 @@
 //! The services and checks of this agent in memory, without IO.
 //!
-//! The registry remembers which records have changed since the node was told of them.
+//! The registry tracks which records have changed since they were last handed to the gossip node.
 
 mod capacity;
 mod checks;
@@ -76,7 +76,7 @@ pub struct Check<R: Runtime> {
     pub source: Source,
     /// The latest result.
     pub latest: Outcome,
-    /// What other agents see: the status, and its latest reason in a few words.
+    /// The result that is published to other agents: the status, and a shortened output.
     pub shown: Outcome,
     /// When `shown` changed, in seconds since 1970. 0: before the start of the agent.
     published_at: u64,
@@ -120,7 +120,8 @@ impl<R: Runtime> Check<R> {
 }
 
 impl Outcome {
-    /// Since when a check with this result is critical.
+    /// Since when a check with this result has been critical: `before` if it already was, or else
+    /// now. `None` if the result is not critical.
     fn critical_since<R: Runtime>(&self, before: Option<R::Instant>) -> Option<R::Instant> {
         if self.status != CheckStatus::Critical {
             return None;
@@ -155,14 +156,16 @@ pub struct Registry<R: Runtime> {
     unpublished: BTreeSet<RecordKey>,
     /// Services and checks that have changed since they were saved.
     unsaved: BTreeSet<RecordKey>,
-    /// Checks that are new, or have another definition or status.
+    /// The IDs of the checks whose tasks may have to be started or stopped, because they are new or
+    /// their definition or status has changed.
     unsettled: Vec<String>,
     /// The services and checks that were restored from disk, and have not been registered again
     /// since.
     restored: BTreeSet<RecordKey>,
     /// The service names from files and containers that this host may publish. `None` allows all.
     allowed: Option<BTreeSet<String>>,
-    /// The IDs of the services that a host's token has registered, and whether they are withheld.
+    /// The IDs of the services that were registered with this host's own token, each with whether
+    /// it is kept out of the catalog because the token may no longer write it.
     bound: BTreeMap<String, bool>,
     stamps: Stamps,
 }
@@ -248,7 +251,8 @@ impl<R: Runtime> Registry<R> {
         checks.into_iter().for_each(|c| self.insert(c, source));
     }
 
-    /// Gives a service other tags, if it allows that. Returns whether something has changed.
+    /// Overrides the tags of a service that has `enable_tag_override`. Returns whether they have
+    /// changed.
     pub fn set_tags(&mut self, id: &str, tags: Vec<String>) -> bool {
         let Ok(key) = RecordKey::service(id) else { return false };
         let Some(service) = self.services.get_mut(id) else { return false };
@@ -332,7 +336,7 @@ impl<R: Runtime> Registry<R> {
         self.unsettled.push(id);
     }
 
-    /// Notes that an earlier run has left this service or check.
+    /// Marks a service or check as restored from disk, until it is registered again.
     pub fn mark_restored(&mut self, key: Result<RecordKey, quorate_core::TooLong>) {
         self.restored.extend(key);
     }
@@ -345,7 +349,8 @@ impl<R: Runtime> Registry<R> {
         }
     }
 
-    /// Whether an earlier run has left this service or check, and nobody has registered it again.
+    /// Whether this service or check was restored from disk, and has not been registered again
+    /// since.
     pub fn is_restored(&self, key: &RecordKey) -> bool {
         self.restored.contains(key)
     }
@@ -487,7 +492,8 @@ impl<R: Runtime> Registry<R> {
         }
     }
 
-    /// Restores the stamp of a check from before a restart, so that its sessions go on.
+    /// Restores the stamp of a check from before a restart. A new stamp would invalidate the
+    /// sessions that depend on the check.
     #[doc(hidden)]
     pub fn restore_stamp(&mut self, id: &str, stamp: u64) {
         self.stamps.close(stamp);
@@ -496,7 +502,7 @@ impl<R: Runtime> Registry<R> {
         }
     }
 
-    /// Notes that a service or check has changed.
+    /// Marks a service or check as changed, so that it is published and saved.
     fn touch(&mut self, key: RecordKey) {
         self.unsaved.insert(key.clone());
         self.unpublished.insert(key);
@@ -552,7 +558,7 @@ impl<R: Runtime> Registry<R> {
         known.is_some_and(|known| known.source == Source::File && known.definition == *check)
     }
 
-    /// What is wrong with definitions in files.
+    /// Returns the errors in the services and checks from configuration files.
     fn validate_files(
         &self,
         services: &[ServiceDefinition],
@@ -571,14 +577,15 @@ impl<R: Runtime> Registry<R> {
         refused.chain(alone.map(LocalError::of_nothing)).chain(long).chain(too_many).collect()
     }
 
-    /// The records that have changed since the last call.
+    /// Takes the records to publish: those that have changed since the last call.
     pub fn take_changes(&mut self) -> Vec<(RecordKey, Option<Body>)> {
         self.stamps.close(0);
         let keys = std::mem::take(&mut self.unpublished);
         keys.into_iter().map(|key| (key.clone(), self.body(&key))).collect()
     }
 
-    /// The services and checks that have changed since the last call.
+    /// Takes the keys of the services and checks to save: those that have changed since the last
+    /// call.
     pub fn take_unsaved(&mut self) -> BTreeSet<RecordKey> {
         std::mem::take(&mut self.unsaved)
     }
@@ -607,7 +614,7 @@ impl<R: Runtime> Registry<R> {
         std::mem::take(&mut self.unsettled)
     }
 
-    /// Ends all runners.
+    /// Stops the tasks that run the checks.
     pub fn stop(&mut self) {
         for check in self.checks.values_mut() {
             check.runner = None;

@@ -56,7 +56,7 @@ impl ServiceDefinition {
             .or_else(|| self.sidecar.as_ref()?.missing_feature())
     }
 
-    /// The first upstream of this service or its proxy that cannot work as it is written.
+    /// The error for the first invalid upstream of this service or its sidecar, if there is one.
     pub fn invalid_upstream(&self) -> Option<String> {
         let own = check_upstreams(&self.record.extra("Proxy").unwrap_or_default()).err();
         own.map(String::from).or_else(|| self.sidecar.as_ref()?.invalid_upstream())

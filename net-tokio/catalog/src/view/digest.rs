@@ -22,7 +22,8 @@ pub(super) fn hash<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     hasher.finish()
 }
 
-/// The digest of all that readers see of a node. One that has left is in no catalog answer.
+/// A digest of what catalog responses show of a node. A node that has left adds nothing, because
+/// they do not list it.
 pub(super) fn of_node(node: &Member) -> u64 {
     if node.status == Status::Left {
         return 0;

@@ -13,10 +13,12 @@ use quorate_core::{Knowledge, NodeId, Standing};
 use super::{Member, View};
 use crate::record::CheckStatus;
 
-/// The age of data that has come from the disk, and that nobody has confirmed since.
+/// The age that is reported for a catalog that was loaded from disk and has not been confirmed
+/// since. Its real age is unknown, so this is a year.
 pub const UNKNOWN_AGE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The best health among the instances that a lookup finds, by the standing of their nodes.
+/// The best health among the instances that a lookup finds, kept separately for reachable and for
+/// silent nodes. `View::last_resort` compares the two.
 #[derive(Debug)]
 pub struct Candidates<'a> {
     view: &'a View,
@@ -37,12 +39,14 @@ impl Candidates<'_> {
 }
 
 impl View {
-    /// How the services of a node count.
+    /// Whether lookups may return a node's instances, given that its failure may be a fault of this
+    /// agent's own network.
     pub fn standing(&self, id: NodeId) -> Standing {
         self.members.standing(id)
     }
 
-    /// Sets how the services of a member count.
+    /// Sets a member's standing, which says whether lookups may return its instances although it
+    /// has failed.
     pub fn set_standing(&mut self, id: NodeId, standing: Standing) {
         Arc::make_mut(&mut self.members).set_standing(id, standing);
     }
@@ -115,7 +119,8 @@ impl View {
         self.doubt.unwrap_or_default()
     }
 
-    /// Tells an operator what this agent's doubt means. `None`: it trusts its view.
+    /// Explains to an operator what follows if this agent cannot tell whether it is cut off. `None`
+    /// if it trusts its view.
     pub fn explain_doubt(&self) -> Option<&'static str> {
         self.doubt?;
         Some(match self.knowledge {

@@ -76,7 +76,8 @@ pub struct Member {
     pub modify_index: u64,
     /// The index at which the member's health last changed.
     pub check_index: u64,
-    /// The index at which the status last changed. The health may follow later.
+    /// The index at which `status` last changed. `check_index` can be later, because a failed
+    /// member stays healthy while `is_spared` is set.
     pub status_index: u64,
     /// Whether the member's services still count as before although it has failed, because it has
     /// announced a restart, or its standing is [`quorate_core::Standing::Pending`].
@@ -90,7 +91,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// A member that this agent has reached. Its indexes are 0.
+    /// Creates a member that is marked as `verified`, with all indexes set to 0.
     pub const fn new(record: Arc<Record>, status: Status) -> Self {
         Self {
             record,

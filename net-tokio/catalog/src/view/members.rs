@@ -8,7 +8,7 @@ use store::server::Leads;
 
 use super::{Member, Status, digest, steps::counted, tree::Tree};
 
-/// A member at its place in the list: servers come first, sorted by name, then by ID.
+/// A member, ordered as in the member list: servers first, then by name, then by ID.
 #[derive(Clone, Debug)]
 struct Listed(Arc<Member>);
 
@@ -62,9 +62,9 @@ pub(super) struct Members {
     pub(super) leads: Leads,
 }
 
-/// The order of members that share a name or an address. The highest one is found by name and
-/// address: live members first, and among them the one that this agent has reached and that keeps
-/// the name. Among the others, it is the one that used the name last.
+/// Ranks members that share a name or an address: a lookup returns the highest one. Live members
+/// rank first, and among them one that this agent has reached and that wins the name conflict.
+/// Among the others, the last one to use the name ranks first.
 fn priority(m: &Member) -> impl Ord + use<> {
     let rank = match m.status {
         Status::Alive => 3,
@@ -87,7 +87,7 @@ pub(super) fn suffix_keys(name: &str) -> impl Iterator<Item = u32> {
     name.match_indices('.').map(|(at, _)| suffix_key(&name[at + 1..]))
 }
 
-/// The hash of a dot and these labels.
+/// The index key for the name suffix that consists of a dot followed by `labels`.
 pub(super) fn suffix_key(labels: &str) -> u32 {
     name_key(".".bytes().chain(labels.bytes()))
 }

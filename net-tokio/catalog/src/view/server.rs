@@ -19,8 +19,8 @@ pub const RAFT_PROTOCOL: u8 = 3;
 /// Serf's memberlist protocol as of Consul 1.8: oldest, newest and current version.
 pub const SERF_PROTOCOL: (u8, u8, u8) = (1, 5, 2);
 
-/// The services that people have registered with the ID `consul`, for example with tags for a load
-/// balancer. They take the place of those that servers offer.
+/// The services that users have registered with the ID `consul`, for example to add tags for a load
+/// balancer. On a server, such a registration replaces the built-in service.
 #[derive(Debug, Default)]
 pub struct Replaced(BTreeMap<NodeId, Body>);
 

@@ -121,8 +121,9 @@ impl NodeChange {
     }
 }
 
-/// Moves by service. The key says whether they are for the index of mesh endpoints, and has the
-/// service's name in lower case. The value has the name in its original case.
+/// Added and removed instances, grouped by service. The key says whether they are for the index of
+/// mesh endpoints, and has the service's name in lower case. The value has the name in its original
+/// case.
 type Moves = BTreeMap<(bool, String), (String, Vec<Move>)>;
 
 /// The services and checks of all nodes, indexed by node, service name and address. Clones share
@@ -139,7 +140,8 @@ pub struct Services {
     secure: Tree<Arc<str>, Arc<Service>>,
     /// An index of the service names by the hashes of their suffixes, see [`suffix_keys`].
     by_suffix: Tree<(u32, String), u32>,
-    /// Number of instances by the hash of their own address, and by node.
+    /// An index for reverse lookups: the number of instances with an IP address of their own, by
+    /// the hash of that address and by node.
     addresses: Tree<(u32, NodeId), u32>,
     /// The total number of instances in `services`.
     instance_count: usize,
@@ -187,7 +189,8 @@ impl Services {
         plain.or_else(|| Some(self.packed.get(&node)?.whole(node)))
     }
 
-    /// The first instance that has this address of its own.
+    /// The first instance that was registered with this IP address, rather than inheriting it from
+    /// its node.
     pub fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Instance>> {
         let nodes = candidates(&self.addresses, ip_key(ip)).filter_map(|id| self.of_node(id));
         nodes.flat_map(|node| node.instances.iter()).find(|i| i.ip() == Some(ip))
@@ -274,7 +277,8 @@ impl Services {
         change
     }
 
-    /// Derives addresses, moves and topics from the change of a node.
+    /// Propagates a change of a node's records: updates the address index, adds the instances to
+    /// add or remove to `moves`, and the changed topics to `touched`.
     fn follow(
         &mut self,
         id: NodeId,
@@ -319,7 +323,7 @@ impl Services {
                 }
             }
         }
-        // A node that is gone has no name here, and its topics are forgotten already.
+        // `name` is `None` for a removed node, whose topics were already reported as gone.
         if let Some(name) = name {
             if is_own {
                 touched.change(Topic::node(&name));
@@ -331,7 +335,8 @@ impl Services {
         if checks_changed {
             touched.change(Topic::Checks);
         }
-        // Checks of the node count for all of its services.
+        // `None` means that a node-level check has changed, which affects the health of all
+        // services on the node.
         if concerned.contains(&None) {
             self.touch(id, false, touched);
         }

@@ -65,17 +65,18 @@ fn about(kind: RecordKind, (owner, key): &RecordOnNode) -> Result<RecordKey, Too
     RecordKey::new(kind, &format!("{owner}\0{}\0{}", key.kind.0, key.id()))
 }
 
-/// The key of the removal of a service or check.
+/// The key of the shared record that asks an agent to remove a service or check.
 pub fn removal_key(target: &RecordOnNode) -> Result<RecordKey, TooLong> {
     about(RecordKind::REMOVAL, target)
 }
 
-/// The key of a temporary service or check on a node with an agent.
+/// The key of the shared record for a service or check that was registered through the catalog API
+/// on a node with an agent.
 pub fn temporary_key(target: &RecordOnNode) -> Result<RecordKey, TooLong> {
     about(RecordKind::TEMPORARY, target)
 }
 
-/// The key of a request for new tags.
+/// The key of the shared record that asks an agent to override the tags of a service.
 pub fn tags_key((owner, key): &RecordOnNode) -> Result<RecordKey, TooLong> {
     RecordKey::new(RecordKind::TAGS, &format!("{owner}\0{}", key.id()))
 }
@@ -155,7 +156,7 @@ fn entry(id: NodeId, node: NodeRecord) -> Option<Member> {
     Some(Member { external, ..Member::new(Arc::new(record), Status::Alive) })
 }
 
-/// All shared records that concern readers.
+/// The decoded shared records, which belong to no agent: external nodes, and requests to agents.
 #[derive(Debug, Default)]
 pub struct Shared {
     /// The registered external nodes, including any on which an agent has started since.
@@ -185,7 +186,7 @@ pub type Temporary = Requests<Body>;
 /// unchanged entries.
 pub(crate) type Requests<T> = RedBlackTreeMapSync<RecordOnNode, T>;
 
-/// What a change of shared records was about.
+/// Which parts of the view a change of shared records has affected.
 #[derive(Clone, Debug, Default)]
 pub struct News {
     /// The nodes that have changed, with or without an agent.
@@ -197,14 +198,16 @@ pub struct News {
 }
 
 impl Shared {
-    /// Whether readers may see other services or checks of an agent than it has published.
+    /// Whether a pending removal, tag override or temporary registration may alter the services or
+    /// checks that this agent has published.
     pub fn concerns(&self, agent: NodeId) -> bool {
         of_agent(&self.removals, Some(agent)).next().is_some()
             || of_agent(&self.tags, Some(agent)).next().is_some()
             || of_agent(&self.temporary, Some(agent)).next().is_some()
     }
 
-    /// A service or check of an agent, as readers should see it.
+    /// Applies pending removals, tag overrides and temporary registrations to a record that an
+    /// agent has published.
     fn as_seen(&self, target: &RecordOnNode, body: Option<Body>) -> Option<Body> {
         let body = match body {
             Some(body) if !self.removals.contains_key(target) => body,
@@ -214,7 +217,8 @@ impl Shared {
         Some(other.unwrap_or(body))
     }
 
-    /// Takes changed records, and returns those of services and checks as readers should see them.
+    /// Applies changed catalog records. Returns the resulting changes of services and checks, with
+    /// pending removals and tag overrides taken into account.
     pub fn take(
         &mut self,
         changes: Vec<RecordChange>,

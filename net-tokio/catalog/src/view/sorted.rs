@@ -8,7 +8,8 @@ use std::{
 
 use super::steps::counted;
 
-/// Largest number of elements in a part.
+/// Maximum number of elements in one part of a `Sorted` list. A change copies only the part that it
+/// touches.
 const MAX_PART_LEN: usize = 64;
 
 /// Something with an ID.

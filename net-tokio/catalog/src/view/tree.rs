@@ -177,7 +177,7 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
     }
 }
 
-/// A multiset.
+/// A tree whose values are counts serves as a multiset of its keys.
 impl<K: Ord + Clone> Tree<K, u32> {
     pub(super) fn add(&mut self, key: K, number: u32) {
         self.upsert(key, |count| count.map_or(number, |count| count + number));

@@ -47,7 +47,8 @@ impl<R: Runtime> Registry<R> {
         Ok(all)
     }
 
-    /// Whether the node, its memory and the catalog can take these services and checks.
+    /// Fails if these services and checks would exceed this agent's limit on records, its memory
+    /// limit for checks, or the room in the catalog.
     pub(super) fn check_capacity(
         &self,
         services: &[ServiceDefinition],
@@ -76,7 +77,8 @@ impl<R: Runtime> Registry<R> {
         if self.room.is_some() {
             self.check_memory(limited())?;
         }
-        // Counting takes long, and matters only near the limit.
+        // Computing exact sizes means encoding every record, so skip it if even the largest
+        // possible records would fit.
         let most = (services.len() + all().count()) * 2 * Body::MAX;
         let Some(room) = self.room.filter(|room| *room < most) else { return Ok(()) };
         let size = |body: Option<Body>| body.map_or(0, |body| body.len() + RecordKey::MAX_ID);
@@ -94,7 +96,7 @@ impl<R: Runtime> Registry<R> {
         if new > old + room { Err(LocalError::CatalogFull) } else { Ok(()) }
     }
 
-    /// Whether this agent has memory for these checks.
+    /// Fails if these checks would raise the memory of all checks above `MAX_CHECK_BYTES`.
     fn check_memory<'a>(
         &self,
         checks: impl Iterator<Item = &'a CheckDefinition>,
@@ -111,7 +113,8 @@ impl<R: Runtime> Registry<R> {
         Ok(())
     }
 
-    /// Whether the node can take these definitions in addition to what does not come from files.
+    /// Fails if these definitions from configuration files, together with the services and checks
+    /// from other sources, exceed the agent's limit on records.
     pub(super) fn room_for_files(
         &self,
         services: &[ServiceDefinition],

@@ -7,8 +7,8 @@ use std::{
 
 use super::{Check, CheckDefinition, Runtime};
 
-/// The memory that the definition of a check claims, in bytes: its own size, and that of the output
-/// if it sets one.
+/// The bytes that a check counts against the agent's memory limit: the size of its definition as
+/// JSON, plus its `output_max_size`.
 pub(super) fn memory(check: &CheckDefinition) -> usize {
     serde_json::to_vec(check).map_or(0, |json| json.len()) + check.output_max_size
 }

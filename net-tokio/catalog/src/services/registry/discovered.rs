@@ -40,8 +40,8 @@ impl Found {
         Self { id, record, checks, results: BTreeMap::new(), target, is_tcp, is_reachable: false }
     }
 
-    /// Adds a check that the agent does not run. It is critical until it has a result. `key` is
-    /// unique among the checks of this service.
+    /// Adds a check that Docker or Nomad runs, and whose result the agent only copies. It is
+    /// critical until it has a result. `key` must be unique among the checks of this service.
     pub fn add_copied(&mut self, key: &str, name: &str, result: Option<Outcome>) {
         let id = format!("service:{}:{key}", self.id);
         let check = CheckDefinition::maintenance(id.clone(), name, &self.id, String::new());
@@ -59,13 +59,13 @@ pub struct SyncReport {
     pub deregistered: Vec<String>,
     /// New results, with the IDs of their checks.
     pub changes: Vec<(String, StatusChange)>,
-    /// A line for each service that is not registered.
+    /// A message for each discovered service that could not be registered.
     pub refused: Vec<String>,
 }
 
 impl<R: Runtime> Registry<R> {
-    /// Makes the services of a source equal to `all`. What has not changed keeps its state. What
-    /// has another source stays as it is, even if it has the same ID.
+    /// Replaces the services from `source` with `all`. Unchanged services and checks keep their
+    /// state. Those from another source are left alone, even if they have the same ID.
     pub fn set_found(&mut self, source: Source, all: &[Found]) -> SyncReport {
         let mut done = SyncReport::default();
         let mut services = BTreeSet::new();

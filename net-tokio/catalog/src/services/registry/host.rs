@@ -47,7 +47,8 @@ impl<R: Runtime> Registry<R> {
         self.unpublished.extend(checks);
     }
 
-    /// Registers a service over HTTP. `is_by_host`: with the token of this host.
+    /// Registers a service from an HTTP request. `is_by_host` says whether the request has used
+    /// this host's own token.
     #[doc(hidden)]
     pub fn put_requested(
         &mut self,
@@ -67,7 +68,8 @@ impl<R: Runtime> Registry<R> {
         Ok(())
     }
 
-    /// The IDs of the services that a host's token has registered, and whether they are withheld.
+    /// The IDs of the services that were registered with this host's own token, each with whether
+    /// it is kept out of the catalog.
     #[doc(hidden)]
     pub const fn bound(&self) -> &BTreeMap<String, bool> {
         &self.bound

@@ -9,7 +9,7 @@ pub enum Source {
     Api,
     /// The open HTTP request with this number. The definition is removed when the request ends.
     Connection(u64),
-    /// The program with this name, such as Docker.
+    /// Discovery from the program with this name, such as Docker.
     Found(&'static str),
 }
 

@@ -18,7 +18,8 @@ use crate::{
     view::sorted::Sorted,
 };
 
-/// The services of a node whose record or checks have changed. `None`: the node itself.
+/// The keys of a node's instances whose record or checks have changed. `None` stands for a change
+/// of a node-level check.
 pub(super) type Concerned = BTreeSet<Option<RecordKey>>;
 
 /// The services and checks of a node.
@@ -28,7 +29,8 @@ pub struct OfNode {
     pub instances: Sorted<Instance>,
     /// All checks, those of its services included.
     pub checks: Sorted<Check>,
-    /// The checks that belong to no service. They count for all services.
+    /// The node-level checks, which belong to no service and affect the health of all instances on
+    /// the node.
     own: Sorted<Check>,
     /// How many of the checks in `own` pass, warn and fail.
     counts: [usize; 3],

@@ -104,7 +104,8 @@ impl<'a> Outline<'a> {
         self.instances.binary_search_by(|i| i.id.cmp(id))
     }
 
-    /// The name of the service that a check belongs to, or nothing.
+    /// The name of the service that a check belongs to. Empty for a node check, or if its instance
+    /// is missing.
     pub fn service_of(&self, check: &CheckOutline<'_>) -> &'a str {
         self.find(check.service_id).map_or("", |at| self.instances[at].service())
     }

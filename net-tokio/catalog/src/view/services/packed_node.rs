@@ -16,7 +16,7 @@ use crate::{
     topics::index_at,
 };
 
-/// The indexes at which a record was created, modified and written.
+/// A record's `create_index`, `modify_index` and `written` index, as in `Check`.
 type Indexes = [u64; 3];
 
 /// A service or check.
@@ -41,7 +41,8 @@ impl Row<'_> {
     }
 }
 
-/// The services and checks, as if they had appeared at this index. Unreadable checks are left out.
+/// Turns a node's records into rows, as if all were created at `index`. Checks that cannot be
+/// decoded are left out.
 fn rows(all: &UnpackedRecords, index: u64) -> Vec<Row<'_>> {
     let mut rows = Vec::with_capacity(all.iter().len());
     rows.extend(all.iter().filter_map(|record| {
@@ -171,7 +172,8 @@ impl PackedNode {
         Some(Self { other_indexes, ..Self::of_rows(records, &rows, index)? })
     }
 
-    /// Unpacks the groups that have a matching row.
+    /// Unpacks only the groups (an instance with its checks, or the node's own checks) that have a
+    /// `wanted` row.
     pub(super) fn unpack(&self, id: NodeId, wanted: impl Fn(&Row<'_>) -> bool) -> OfNode {
         let all = self.records.unpack();
         let rows = self.rows(&all);

@@ -110,7 +110,8 @@ impl Services {
         self.notable_of(node).into_iter().flat_map(OfNode::own_checks)
     }
 
-    /// Looks up the records of a node's services and checks. It leaves nothing unpacked.
+    /// Returns a function that looks up the records of a node's services and checks. It does not
+    /// cache what it unpacks.
     pub fn bodies_on(&self, node: NodeId) -> impl Fn(&RecordKey) -> Option<Body> {
         let packed = self.packed.get(&node).map(|p| p.records.unpack());
         let plain = self.nodes.get(&node);
@@ -235,7 +236,8 @@ impl Services {
         }
     }
 
-    /// Drops what was unpacked and not read since the last call. Returns whether there was any.
+    /// Frees the cached unpacked copies that nobody has read since the last call. Returns whether
+    /// there were any.
     pub fn release_idle(&mut self) -> bool {
         let mut any = false;
         for (id, node) in self.packed.clone().iter() {

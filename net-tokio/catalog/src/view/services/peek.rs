@@ -1,4 +1,5 @@
-//! Reads that leave nothing unpacked, for readers that may visit the whole catalog.
+//! Lookups that do not cache what they unpack, so that a scan of a large catalog does not keep all
+//! of it in memory.
 
 use std::sync::Arc;
 
@@ -63,7 +64,7 @@ impl Services {
         find(&self.secure, name).map(ServiceListing)
     }
 
-    /// The totals of a node.
+    /// How many instances and checks a node has, and whether any check is not passing.
     pub fn totals(&self, node: NodeId) -> NodeTotals {
         let packed = self.packed.get(&node).map(|packed| NodeTotals::of_packed(packed));
         packed.or_else(|| Some(NodeTotals::of_plain(self.nodes.get(&node)?))).unwrap_or_default()

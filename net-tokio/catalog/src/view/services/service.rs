@@ -22,7 +22,7 @@ fn write(all: &mut Instances, instance: &Instance, new: Option<&Arc<Instance>>) 
 /// A service: all instances with the same name, ignoring case.
 #[derive(Clone, Debug, Default)]
 pub struct Service {
-    /// The name as its first instance was registered.
+    /// The service's name, in the letter case with which its first instance was registered.
     name: String,
     instances: Instances,
     /// The instances with each tag, sorted by tag. Most services have few tags, for which a list
@@ -32,7 +32,8 @@ pub struct Service {
     weights: BTreeMap<u16, usize>,
     /// Number of instances that have an IPv6 address or a host name of their own.
     non_ipv4_count: usize,
-    /// The instances on packed nodes, which the other fields lack. Readers get a complete service.
+    /// The instances on packed nodes, which the other fields leave out. Lookups such as
+    /// `Services::get` return a copy of the service that includes them.
     pub(super) packed: Option<Box<PackedInstances>>,
 }
 
@@ -53,7 +54,7 @@ impl Service {
         Self { name, ..Self::default() }
     }
 
-    /// The name, as it was written when the service appeared.
+    /// The service's name, in the letter case with which its first instance was registered.
     pub fn name(&self) -> &str {
         &self.name
     }

@@ -28,7 +28,7 @@ fn gone(change: RecordChange) -> RecordChange {
     RecordChange { body: None, ..change }
 }
 
-/// Applies changes. Returns the topics that have changed, in short, and those that are forgotten.
+/// Applies changes, and returns the affected topics as one line of text.
 fn apply(all: &mut Services, index: u64, changes: Vec<RecordChange>) -> String {
     let mut touched = Touched::default();
     let name = |id| Some(if id == NODE { "one" } else { "two" }.to_owned());

@@ -50,7 +50,8 @@ fn entry() -> impl Strategy<Value = (RecordKey, Option<Body>)> {
     })
 }
 
-/// What one kind of reader sees. Each kind unpacks something else.
+/// Runs the lookups selected by `kind` and formats their results. Each kind unpacks a different
+/// part of the index.
 fn read(all: &Services, kind: u8) -> String {
     let nodes = [0, 1, 2].map(node);
     match kind {
