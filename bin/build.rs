@@ -29,7 +29,7 @@ fn main() {
     if let Some(commit) = git(&["--short=12", "HEAD"]) {
         println!("cargo::rustc-env=QUORATE_COMMIT={commit}");
     }
-    // Each commit and checkout adds a line to it.
+    // Run this script again when Git's reflog grows, which it does at each commit and checkout.
     if let Some(log) = git(&["--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
         println!("cargo::rerun-if-changed={log}");
     }

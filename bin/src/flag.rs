@@ -9,7 +9,7 @@ pub(crate) enum Takes {
     Switch,
     /// One value. If the flag is repeated, the last one counts.
     One(&'static str),
-    /// One value each time. All of them count.
+    /// One value. If the flag is repeated, all values are kept.
     Many(&'static str),
 }
 
@@ -23,7 +23,7 @@ pub(crate) struct Flag {
 }
 
 impl Flag {
-    /// What the flag's value is, or `None` for a switch.
+    /// The placeholder for the flag's value in the help, or `None` for a switch.
     pub(crate) fn value(&self) -> Option<&'static str> {
         match self.takes {
             Takes::Switch => None,

@@ -37,7 +37,7 @@ fn printed(result: io::Result<()>) -> ExitCode {
 
 /// Prints stored data as it is, except that a terminal gets no control characters.
 pub(crate) fn print_data(data: &[u8]) -> ExitCode {
-    // A simulated process prints only text.
+    // Also convert to text in the simulator, whose standard output takes no raw bytes.
     if io::stdout().is_terminal() || require_os().is_err() {
         return print(&String::from_utf8_lossy(data));
     }
@@ -61,8 +61,8 @@ pub(crate) fn finish(done: Result<(), impl fmt::Display>) -> ExitCode {
     done.map_or_else(|e| fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
 }
 
-/// What an agent prints about its process, beside its log. `doctor` finds it in the journal when no
-/// agent answers, so these lines are a format.
+/// The status lines that an agent prints besides its log. `doctor` parses them from the systemd
+/// journal when no agent answers, so their wording must not change.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RunState<'a> {
     /// The start is complete.

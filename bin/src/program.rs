@@ -8,8 +8,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Time for a program to end after a signal. It is shorter than the lock delay, during which
-/// nobody else gets a lost lock.
+/// How long a program may take to exit after a signal, before it is killed. This is shorter than
+/// the lock delay, so the child of `lock` is gone before another process gets a lost lock.
 const GRACE: Duration = Duration::from_secs(5);
 /// How often to look whether the program has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -22,7 +22,7 @@ pub(crate) fn command(program: &[&str], is_shell: bool) -> Command {
     process::command(program[0], &program[1..])
 }
 
-/// How a program has failed, in Go's words.
+/// How a program has failed, worded as Consul reports it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExitError {
     #[error("exit status {0}")]

@@ -18,7 +18,7 @@ use crate::{
 /// A name, and the cells in Markdown that follow it.
 pub type Row = (String, Vec<String>);
 
-/// The tables, by the names in their markers.
+/// The generated tables, each with the name in its `<!-- generated: NAME -->` marker in the manual.
 pub fn tables() -> Vec<(&'static str, Vec<Row>)> {
     let shared = || SHARED.into_iter().flatten();
     let idle_flags = keys::flags().filter(|(path, _)| is_idle(path));

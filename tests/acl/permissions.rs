@@ -343,7 +343,8 @@ fn the_initial_management_token_stays_deleted() {
     };
     stays_deleted(&mut agent, "one");
 
-    // A new server creates the token. The snapshot then says that it was deleted.
+    // A new server creates the initial management token. Restoring the snapshot must delete it for
+    // good.
     agent = server(&lab, "two", "deny").start();
     token(&agent, "wait", "");
     let restored = agent.run(&["snapshot", "restore", &format!("-token={MANAGEMENT}"), &file]);
@@ -519,7 +520,7 @@ fn a_foreign_web_page_cannot_write_and_sees_no_reply() {
         (&page_at("ui.example"), [200; 3]),
         (&format!("Host: ui.example:8080\r\n{BROWSER}"), [200; 3]),
         (&format!("Host: consul.service.consul\r\n{BROWSER}"), [200; 3]),
-        // A reverse proxy with HTTPS.
+        // A browser's request through a reverse proxy that terminates HTTPS.
         (&format!("Host: a.example\r\n{BROWSER}\r\nSec-Fetch-Mode: cors"), [200; 3]),
     ] {
         assert_eq!(statuses(&agent, headers), want, "{headers}");

@@ -39,13 +39,14 @@ const BLOCKING: &str = "acl/ agent/connect/ catalog/ config/ connect/ coordinate
 const NOT_BLOCKING: &str = "/check? /configuration /datacenters /exact? /execute /explain \
     /replication /suggestions /templated- /translate/ $intention";
 
-/// A policy with these levels, and `others` for all other resources.
+/// ACL rules with the access level in `levels` for each resource there, and the level `others` for
+/// the rest.
 fn rules(levels: &[(&str, &str)], others: &str) -> String {
     let level = |kind| levels.iter().find(|(k, _)| *k == kind).map_or(others, |(_, level)| level);
     let prefixes = ["agent", "event", "key", "node", "query", "session"]
         .map(|kind| format!("{kind}_prefix \"\" {{ policy = {:?} }}\n", level(kind)));
     let wholes = ["keyring", "mesh", "operator"].map(|k| format!("{k} = {:?}\n", level(k)));
-    // With acl:write, a token can give itself any other permission.
+    // Deny `acl` unless it is asked for, because `acl:write` lets a token get any other permission.
     let acl = if levels.iter().any(|(kind, _)| *kind == "acl") { level("acl") } else { "deny" };
     let service = level("service");
     let intention = level("intention");

@@ -507,7 +507,7 @@ fn a_token_that_gets_another_policy_keeps_its_roles() {
     for name in [" shop\n", "- first\n", "- second\n", "- team\n"] {
         assert!(shown.contains(name), "{name:?} is missing: {shown}");
     }
-    // Another flag replaces its own list only.
+    // `-policy-name` replaces the token's policies, but not its roles.
     let shown = run(&[&update[..], &["-policy-name=second", "-append-role-name=team"]].concat());
     assert!(!shown.contains("- first\n") && shown.contains("- team\n"), "{shown}");
     let shown = run(&[&update[..], &["-policy-name="]].concat());

@@ -32,7 +32,7 @@ fn shown(http_at: &str) -> Vec<String> {
     rows.filter_map(|r| r.split_whitespace().nth(1).map(String::from)).collect()
 }
 
-/// The host gets the second address while the agent runs.
+/// The certificate must also cover an address that the host gets while the agent runs.
 #[test]
 #[ignore = "needs namespaces"]
 fn certificates_of_the_cluster_are_for_all_addresses_of_a_host() {
@@ -186,7 +186,7 @@ fn the_advertised_address_is_chosen_as_in_consul() {
     assert!((out.stdout + &out.stderr).contains(both), "both addresses are named");
 }
 
-/// As on a laptop, or when a DHCP server gives out another address.
+/// Addresses change like this on a laptop, or with a new DHCP lease.
 #[test]
 #[ignore = "needs namespaces"]
 fn the_address_of_the_host_changes_while_the_agent_runs() {

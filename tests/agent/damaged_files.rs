@@ -31,7 +31,8 @@ fn deny(server: &Agent, source: &str) {
     eventually("an intention", SOON, || server.run(&words).code == Some(0));
 }
 
-/// A running server, and a client that has saved the intention of [`CHECK`] without being asked.
+/// Starts a server and a client, and waits until the client has saved the intention that [`CHECK`]
+/// tests.
 fn cluster(lab: &Lab) -> (Agent, Spec, Agent) {
     let server = lab.agent("server", "127.0.0.11").server().start();
     let spec = lab.agent("client", "127.0.0.12").arg("-retry-join=127.0.0.11");

@@ -39,7 +39,7 @@ fn stored(lab: &Lab, dir: &Path) -> Option<Durable> {
         id += u32::from(name == "node-id");
     }
     let (_, state) = DataDir::open(&copy, None).unwrap_or_else(|e| panic!("unreadable: {e}"));
-    // Before the first save there is nothing to compare with.
+    // Without state files and a node ID, the agent was killed before it saved anything.
     (slots + id > 0).then_some(state)
 }
 
@@ -337,8 +337,8 @@ fn a_directory_of_a_newer_version_is_refused_and_left_as_it_is() {
     let Some(lab) = lab!() else { return };
     let spec = lab.agent("agent-one", "127.0.0.10");
     drop(spec.start());
-    // Later versions share the start of the state files: a name, the version, and the version
-    // with all bits inverted.
+    // Fake a state file of a future version. All versions begin with a name, the version number,
+    // and that number with all bits inverted.
     let file = spec.data().join("state.0");
     let version = 99_u32.to_le_bytes();
     let inverted = (!99_u32).to_le_bytes();

@@ -319,7 +319,7 @@ fn invalid_dns_queries() {
             assert_eq!(found.answers(), ["agent-two.node.consul. 0 IN A 127.0.0.11"]);
         }
     }
-    // Send lengths without a query, on more connections than allowed.
+    // Send only the length prefix of a DNS query, on more TCP connections than the agent allows.
     let mut open: Vec<TcpStream> = (0..300).map(|_| connect(to)).collect();
     for (i, stream) in open.iter_mut().enumerate() {
         let start: &[u8] = if i % 2 == 0 { &[0xff, 0xff, 1] } else { &[0, 40, 0] };

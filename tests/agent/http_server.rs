@@ -51,7 +51,7 @@ fn http_on_a_unix_socket() {
     let Some(lab) = lab!() else { return };
     let path = lab.path("q.sock");
     let addr = format!("unix://{}", path.display());
-    // A killed agent leaves its socket file.
+    // Leave a stale socket file behind, as a killed agent does.
     drop(std::os::unix::net::UnixListener::bind(&path).expect("a socket"));
     let config = lab.write(
         "http.hcl",

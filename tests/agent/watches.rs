@@ -27,7 +27,7 @@ fn write(lab: &Lab, watches: &Value) -> String {
 #[test]
 fn programs_run_after_each_change_and_not_after_a_reload() {
     let Some(lab) = lab!() else { return };
-    // Each run adds a line.
+    // Each run of this watch handler appends a line to `file`.
     let program = |file: &str| {
         let file = lab.path(file).display().to_string();
         json!(["sh", "-c", "tr -d '\\n ' >> \"$0\"; echo >> \"$0\"", file])

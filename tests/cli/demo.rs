@@ -44,7 +44,8 @@ fn the_suggested_commands_work_and_ctrl_c_stops_the_demo() {
     let Some(_lab) = lab!() else { return };
     let (mut demo, pids) = started();
     let text: Vec<String> = demo.lines().into_iter().map(|l| l.text).collect();
-    // Two instances of the web service, and one after its agent was killed.
+    // The demo first finds two instances of the web service, and only one after it has killed an
+    // agent.
     let answers = |name: &str| text.iter().filter(|l| l.ends_with(&format!("{name}\""))).count();
     assert_eq!(
         (answers("Hello from demo-2"), answers("Hello from demo-3")),
@@ -52,7 +53,8 @@ fn the_suggested_commands_work_and_ctrl_c_stops_the_demo() {
         "{}",
         demo.tail()
     );
-    // Through proxies: both instances, none while a rule forbids it, and the one that is left.
+    // Through proxies, requests reach both instances, then none while an intention denies them,
+    // then the surviving one.
     let answered = text.iter().filter_map(|l| l.trim().split_once(" requests are answered"));
     let answered: Vec<_> =
         answered.map(|(count, by)| (count, by.matches("Hello").count())).collect();

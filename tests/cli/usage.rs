@@ -71,7 +71,8 @@ fn help_and_version_exit_with_0() {
     for arg in ["version", "-v", "-version", "--version"] {
         let (code, out, _) = run(&[arg]);
         assert_eq!(code, Some(0), "{arg}");
-        // Scripts read the first line. The second one is missing in archives without Git.
+        // Scripts parse the first line. The second names the commit, so a build without Git lacks
+        // it.
         let lines: Vec<&str> = out.lines().collect();
         assert_eq!(lines[0], concat!("Quorate v", env!("CARGO_PKG_VERSION")));
         assert!(lines[1..].iter().all(|line| line.starts_with("Revision ")), "{out}");

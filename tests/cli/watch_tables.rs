@@ -111,7 +111,8 @@ fn a_terminal_shows_what_has_changed() {
     members.shows(5, &["failed (was alive)"]);
     services.shows(4, &["1          0 (was 1)  0        1 (was 0)"]);
 
-    // Four lines have space for one member: the one that needs attention.
+    // A terminal with four lines has room for only one member, and must show the one with a
+    // problem.
     resize(&members.terminal, (24, 4));
     members.signal(Signal::WINCH);
     members.shows(4, &["  two", "... and 2 more"]);
@@ -153,7 +154,7 @@ fn a_pipe_gets_a_table_after_each_change() {
     let wanted = ["Node", "one", "", "Node", "one", "two", "", "Node", "one"];
     eventually("three tables", SOON, || names() == wanted);
 
-    // Without an agent, there is nothing to follow.
+    // If no agent answers the first request, the command fails instead of waiting.
     let out = Process::start(binary::path(), &["members", "-watch", "-http-addr=127.0.0.99:1"]);
     let out = out.finish(SOON);
     assert!(out.code == Some(1) && out.stderr.contains("connection refused"), "{out:?}");

@@ -426,7 +426,7 @@ fn blocking_queries_wait_for_a_change() {
     assert_eq!(reply.json().as_array().map(Vec::len), Some(2));
     two.sees(&[("agent-one", "alive"), ("agent-two", "alive")], SOON);
 
-    // An index that is too large comes from another agent, so the reply comes soon.
+    // An index ahead of the agent's own must be from another agent, so the query returns early.
     let start = Instant::now();
     let ahead = one.get(&format!("/v1/catalog/nodes?index={}&wait=50s", u64::MAX));
     assert!(start.elapsed() < SOON && ahead.index() < u64::MAX);
@@ -446,7 +446,7 @@ fn a_blocking_query_returns_only_when_its_own_answer_has_changed() {
     });
     let all = one.get("/v1/catalog/nodes").index();
     let three = lab.agent("agent-three", "127.0.0.12").arg("-join=127.0.0.10").start();
-    // This query waits for all nodes, so the new one ends it.
+    // A blocking query for the list of nodes returns when the new node joins.
     assert!(one.get(&format!("/v1/catalog/nodes?index={all}&wait=50s")).index() > all);
     three.sees(&[("agent-one", "alive"), ("agent-two", "alive"), ("agent-three", "alive")], SOON);
     assert_eq!(one.get("/v1/catalog/node/agent-two").index(), index);

@@ -18,7 +18,7 @@ const SOON: Duration = Duration::from_secs(60);
 /// The management token of the servers in the examples.
 const TOKEN: &str = "11111111-2222-3333-4444-555555555555";
 
-/// The examples of all releases.
+/// The directories with the example data that each release has written.
 fn releases() -> Vec<PathBuf> {
     let all = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/releases"));
     let all = all.expect("the examples").map(|entry| entry.expect("an entry").path());
@@ -64,7 +64,8 @@ fn changes(place: &str, older: &Value, newer: &Value) -> Vec<String> {
     }
 }
 
-/// Today's answer without the built-in policy that version 0.6 listed only if it was stored.
+/// Removes `builtin/global-read-only` from today's answer if the recorded answer lacks it. Version
+/// 0.6 listed that policy only if it was stored.
 fn as_released(older: &Value, mut newer: Value) -> Value {
     let Some(items) = newer.as_array_mut() else { return newer };
     let is_read_only = |policy: &Value| policy["Name"] == "builtin/global-read-only";
@@ -74,7 +75,7 @@ fn as_released(older: &Value, mut newer: Value) -> Value {
     newer
 }
 
-/// Waits until the agent gives all answers that the file contains.
+/// Waits until the agent's HTTP responses match those that the release has recorded in `file`.
 fn answers_as(agent: &Agent, token: &str, file: &Path) {
     let answers = fs::read_to_string(file).expect("the answers");
     let answers: Value = serde_json::from_str(&answers).expect("JSON");
@@ -90,7 +91,7 @@ fn answers_as(agent: &Agent, token: &str, file: &Path) {
     }
 }
 
-/// If this fails, do not change the examples: people have such directories.
+/// If this fails, fix the code and not the example data, because users have such data directories.
 #[test]
 fn the_data_of_every_release_is_read() {
     let Some(lab) = lab!() else { return };

@@ -89,7 +89,7 @@ fn a_token_sees_only_what_it_may_read() {
     let host = token(&agent, "host", rules).0;
     assert_eq!(agent.get(&format!("/v1/quorate/doctor?token={host}")).status, 403);
     assert_eq!(agent.get("/v1/quorate/doctor?token=r").status, 200);
-    // The refusal of `-local` names the rules that are enough for it.
+    // The ACL error for `-local` names the ACL rules that the token needs.
     let refusal = agent.get("/v1/quorate/doctor?local").body;
     let needed = r#"in agent "one", and with policy = "read" in node_prefix "" and service_prefix"#;
     assert!(refusal.contains(needed), "{refusal}");

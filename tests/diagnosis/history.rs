@@ -88,7 +88,7 @@ fn all_agents_remember_the_same() {
     // An agent that was stopped fetches the changes that it has missed.
     three.process.signal(Signal::TERM);
     assert!(three.process.wait(SOON).is_some(), "{}", three.tail());
-    // Of two changes in a second, only the last one counts.
+    // Wait, because the history keeps only the last of two changes within a second.
     std::thread::sleep(Duration::from_millis(1100));
     put(&two, "/v1/agent/check/pass/service:web", "");
     std::thread::sleep(Duration::from_millis(1100));

@@ -47,7 +47,8 @@ fn an_instance_can_be_removed_while_its_agent_is_down() {
     let listed = |agent: &Agent, path: &str| agent.get(path).json().to_string();
     assert_eq!(listed(&one, "/v1/catalog/service/web"), "[]");
 
-    // The agent removes the service when it is back. Then it can be registered again.
+    // After its restart, the agent drops the service that was deregistered while it was down. It
+    // can then be registered again.
     let two = spec.start();
     two.says("/v1/agent/services", "{}", SOON);
     one.sees(&[("one", "alive"), ("two", "alive")], SOON);
@@ -208,7 +209,8 @@ fn a_tag_moves_through_the_catalog_also_while_the_agent_is_down() {
         assert_eq!(put(agent, "/v1/agent/service/register", &service(tag, 1)), 200);
     };
     let move_to = |tag: &str| {
-        // As in Consul, only the tags change.
+        // As in Consul, this catalog write changes only the tags, although its address and port
+        // differ too.
         let body = format!(r#"{{"Node": "two", "Address": "x", "Service": {}}}"#, service(tag, 2));
         assert_eq!(put(&one, "/v1/catalog/register", &body), 200);
     };
@@ -374,7 +376,7 @@ fn a_short_deregister_critical_service_after_is_extended() {
 #[test]
 fn a_check_of_the_type_session_follows_its_session() {
     let Some(lab) = lab!() else { return };
-    // The anonymous token sees no session.
+    // Deny by default: the check must work although the anonymous token cannot read sessions.
     let tokens = format!(r#"tokens {{ master = "{MANAGEMENT}", dns = "{MANAGEMENT}" }}"#);
     let acl = format!(r#"-hcl=acl {{ enabled = true, default_policy = "deny", {tokens} }}"#);
     let one = lab.agent("one", "127.0.0.10").server().arg(acl).start();

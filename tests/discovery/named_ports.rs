@@ -26,7 +26,7 @@ fn register(agent: &Agent, body: &str) {
 /// Waits until the `SRV` records of a name have these ports. `None`: the name does not exist.
 fn has_ports(agent: &Agent, name: &str, want: Option<&[u16]>) {
     until(&format!("{name} has the ports {want:?}"), SOON, || {
-        // Answers over UDP have only three instances.
+        // Ask over TCP, because answers over UDP have at most three instances.
         let question = dns::question(&format!("{name}.consul."), RecordType::SRV, None);
         let answer = dns::tcp(agent.dns(), &question).unwrap();
         let port = |line: &String| line.split(' ').nth_back(1).unwrap().parse().unwrap();

@@ -93,7 +93,8 @@ fn stale_reads_avoid_a_server_that_lags_and_tell_their_age() {
     follower.says("/v1/kv/a?stale&raw", "old", SOON);
     let watch = format!("/v1/kv/a?stale&raw&index={}", follower.get("/v1/kv/a?stale").index());
 
-    // The follower gets no entries, and reaches the leader only through the other server.
+    // Cut the follower off from the leader: it gets no Raft entries, and reaches the leader only
+    // through the third server.
     partition(&ip(follower), &ip(leader));
     eventually("another write", SOON, || put(other, "/v1/kv/a", "new"));
     follower.says("/v1/kv/a?stale&raw", "new", SOON);

@@ -117,7 +117,7 @@ impl Host {
         });
     }
 
-    /// Runs the command. It knows only the engine and the files of this test.
+    /// Runs `services suggest`, which sees only this test's mock engine and configuration files.
     fn suggest(&self, flags: &[&str]) -> Output {
         let engine = format!("DOCKER_HOST=unix://{}", self.lab.path("engine").display());
         let files = format!("-config-dir={}", self.lab.path("config").display());
@@ -248,7 +248,8 @@ fn each_port_that_is_left_out_has_a_reason() {
     for (path, body) in [
         ("agent/service", json!({"Name": "api", "Port": 7002})),
         ("catalog", far("here", "10.0.0.7", 7003)),
-        // These are on other hosts.
+        // These two services are on another host, so the same ports here still count as
+        // unregistered.
         ("catalog", far("there", "10.0.0.8", 7004)),
         ("agent/service", json!({"Name": "db", "Address": "10.0.0.8", "Port": 7005})),
     ] {

@@ -58,7 +58,7 @@ fn vault_stores_its_data() {
     let first = json!([key("set", "vault/core/seal-config", "{}", "")]);
     assert_eq!(put(&a, "/v1/txn", &first).0, 200);
 
-    // The active node has a lock, and each write checks that it still does.
+    // Vault's active node holds a lock, and each of its transactions checks that it still does.
     let session = json!({ "Name": "Vault Lock", "TTL": "15s" });
     let session = put(&a, "/v1/session/create", &session).1["ID"].as_str().unwrap().to_owned();
     let lock = format!("/v1/kv/vault/core/lock?acquire={session}&flags=3304740253564472344");
@@ -88,7 +88,8 @@ fn vault_stores_its_data() {
     let listed = a.get("/v1/kv/vault/?keys&separator=/").json();
     assert_eq!(listed, json!(["vault/core/", "vault/logical/"]));
 
-    // Without its lock, the node writes nothing more. The first operation says why.
+    // Once its session is gone, Vault's transactions fail at their first operation, which checks
+    // the lock.
     assert_eq!(put(&a, &format!("/v1/session/destroy/{session}"), &Value::Null).0, 200);
     let late = json!([
         check(),
@@ -130,7 +131,7 @@ fn consul_esm_updates_checks() {
     let states = || [0, 1].map(|n| checks()[n]["Status"].as_str().unwrap().to_owned());
     assert_eq!(states(), ["critical", "warning"]);
 
-    // One of the checks has changed since: nothing is written.
+    // One check was modified after it was read, so its stale index fails the whole transaction.
     let both = json!([update(&checks()[0], "passing"), update(&old[1], "passing")]);
     let (status, answer) = put(&a, "/v1/txn", &both);
     assert_eq!((status, places(&answer)), (409, vec![1]), "{answer}");
@@ -157,7 +158,8 @@ fn consul_esm_updates_checks() {
     assert_eq!(put(&a, "/v1/txn", &json!([gone[0]])).0, 200);
     assert_eq!(a.get("/v1/catalog/service/db").body, "[]");
 
-    // A transaction can add records to an agent's node. The agent removes them only later.
+    // A transaction can add a service and a check to a node that has an agent. As with Consul's
+    // anti-entropy, the agent removes them only later.
     let own = json!([
         { "Service": { "Verb": "set", "Node": "one", "Service": { "ID": "b", "Service": "db" } } },
         { "Check": { "Verb": "set", "Check": {

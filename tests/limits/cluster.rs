@@ -1,4 +1,5 @@
-//! The limits of the member list and of the catalog, and a catalog that is packed.
+//! Tests the size limits of the member list and the catalog, and a catalog whose records are packed
+//! to save memory.
 
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};

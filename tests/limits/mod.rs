@@ -1,5 +1,5 @@
-//! Tries each input of `docs/reference/limits.md` at its limit and just past it. The agent runs
-//! under a cap on memory, so an input that is multiplied on its way ends it.
+//! Tries each input of `docs/reference/limits.md` at its limit and just past it. The agent's memory
+//! is capped, so it crashes if it needs many times the size of an input.
 
 mod cluster;
 mod network;
@@ -21,7 +21,8 @@ const MIB: usize = 1 << 20;
 
 /// A method with a path, and a body.
 type Request = (String, String);
-/// An input: its name, its limit, a part of the refusal, and a request with an input of some size.
+/// A limited input: its name, its limit, a part of the expected error, and a function that builds a
+/// request of a given size.
 type Input = (&'static str, usize, &'static str, fn(usize) -> Request);
 
 fn get(path: &str) -> Request {
@@ -170,7 +171,8 @@ fn the_time_of_a_filter_is_limited() {
         filter.replace(' ', "+")
     };
     let why = "the filter is too slow";
-    // 512 comparisons with the smallest regular expression count 1,152 KiB.
+    // A filter's cost is the size of its regular expressions times the length of the text. These
+    // 512 expressions count as 1,152 KiB.
     let longest = (16 << 20) / 1152;
     for (bytes, is_refused) in [(longest, false), (longest + 1, true)] {
         let tag = format!("ab{}", text(bytes - 2));
@@ -447,7 +449,7 @@ fn transactions() {
     let Some(lab) = lab!() else { return };
     let agent = capped_agent(&lab);
     try_all(&agent, TRANSACTIONS);
-    // An entry counts 256 bytes besides its key and value.
+    // Each KV entry uses 256 bytes of the quota besides its key and value.
     let write = |key: &str, counted: usize| {
         let request = (format!("PUT /v1/kv/{key}"), text(counted - 256 - key.len()));
         accepted(&agent, "value", &request);

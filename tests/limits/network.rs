@@ -26,13 +26,14 @@ fn answered(to: SocketAddr, request: &[u8], start: &str) -> Option<TcpStream> {
     reply.starts_with(start.as_bytes()).then_some(stream)
 }
 
-/// A request whose head has so many bytes.
+/// An HTTP request whose request line and headers take `bytes` bytes.
 fn head(bytes: usize) -> Vec<u8> {
     let start = "GET / HTTP/1.1\r\nHost: a\r\nX: ";
     format!("{start}{}\r\n\r\n", text(bytes - start.len() - 4)).into_bytes()
 }
 
-/// Waits until exactly `limit` connections get an answer. Idle ones may be closed in between.
+/// Waits until the agent serves exactly `limit` connections at once. It retries, because the agent
+/// may close idle ones during the count.
 fn takes_connections(to: SocketAddr, request: &[u8], start: &str, limit: usize) {
     until(&format!("{to} takes {limit} connections"), SOON, || {
         let open: Vec<_> = (0..=limit).map_while(|_| answered(to, request, start)).collect();
@@ -136,7 +137,7 @@ fn web_server() -> String {
                 }
                 _ => continue,
             };
-            // The agent stops reading at its limit.
+            // The write may fail, because the agent stops reading at its size limit.
             let _ = stream.write_all(reply.as_bytes());
         }
     });

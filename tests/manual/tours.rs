@@ -158,7 +158,7 @@ fn the_tour_of_the_readme_and_the_tutorial() {
 fn consuls_tutorial() {
     let Some(_lab) = lab!(private) else { return };
     require(&["dig", "curl"]);
-    // The hosts share /mnt.
+    // The link works on both hosts, because they share /mnt.
     let start = "ln -sf quorate /mnt/bin/consul\nmkdir /etc/consul.d\n";
     let both = "check 'consul members | wc -l' 3
         check 'dig @127.0.0.1 -p 8600 agent-two.node.consul | grep -A1 \"ANSWER S\" | tail -1' \
@@ -215,8 +215,8 @@ fn agents_on_one_network_need_no_address() {
     on_two_hosts(&[script.to_owned(), script.to_owned()]);
 }
 
-/// The first host is the DNS server of the second one, where `packaging/names` lets the agent
-/// answer.
+/// The first host plays the site's DNS server. On the second, `packaging/names` makes the system's
+/// resolver ask the agent.
 #[test]
 #[ignore = "needs namespaces, getent and awk"]
 fn all_programs_find_names_of_the_cluster_and_all_others() {

@@ -67,7 +67,8 @@ fn srv_records_contain_names_and_ports() {
     two.sees(&BOTH, SOON);
 }
 
-/// All hosts of a network hear each other, so clusters differ by datacenter and key.
+/// Discovery on the local network reaches all hosts, so only the datacenter and the gossip key keep
+/// clusters apart.
 #[test]
 #[ignore = "needs namespaces"]
 fn clusters_on_one_network_stay_apart() {
@@ -101,7 +102,7 @@ fn twenty_agents_know_a_name_and_a_token() {
 
     let mut agents: Vec<Agent> = (0..10).map(start).collect();
     agents.iter_mut().for_each(Agent::ready);
-    // Restart the agent at which the others meet, so that it forgets the first ten.
+    // Restart the rendezvous point, so that it forgets the first ten agents.
     point.kill();
     agents.extend((10..20).map(start));
     let point = meeting.start();

@@ -47,7 +47,7 @@ fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     let name = "n21.node.dc2.consul";
     assert_eq!(client.dig(name, RecordType::A).answers().len(), 1);
 
-    // Without a healthy instance here, the other datacenter helps out.
+    // Without a healthy local instance, DNS falls back to the other datacenter.
     let local = "web.service.dc1.consul";
     let any = "web.service.consul";
     let web = r#"{"Name": "web", "Address": "10.9.9.9", "Port": 80}"#;
@@ -141,7 +141,8 @@ fn tokens_of_another_datacenter_work_without_it() {
     eventually("dc2 has a leader", SOON, || {
         ask(&two, "GET", "/v1/status/leader", "").1.contains("127.0.0.21")
     });
-    // Before the first copy, a valid token must not be called unknown: clients do not retry a 403.
+    // Until dc2 has replicated the ACLs, a valid token must get a 500 and not a 403, which clients
+    // do not retry.
     let path = format!("/v1/operator/autopilot/configuration?token={first}");
     let (status, body) = ask(&two, "PUT", &path, "{}");
     assert_eq!(status, 500, "{body}");
@@ -342,7 +343,8 @@ fn an_agent_that_wants_them_gets_the_addresses_for_hosts_outside() {
     let near = two.dig("shop.service.consul", RecordType::A).answers();
     assert_eq!(near, ["shop.service.consul. 0 IN A 10.0.0.9"]);
 
-    // The other DNS settings are those of the agent that is asked, too.
+    // TTLs, health filtering and the alternative domain also follow the agent that gets the query,
+    // not the remote datacenter.
     for (n, tag, status) in [(1, "new", "passing"), (2, "old", "warning")] {
         let web = serde_json::json!({
             "Node": tag, "Address": format!("10.0.0.{n}"),

@@ -68,8 +68,8 @@ fn events_are_listed_on_all_matching_agents() {
     let id = out.stdout.strip_prefix("Event ID: ").expect("an id").trim().to_owned();
     assert_eq!((out.code, id.len()), (Some(0), 36), "{out:?}");
     lists(&all[1], &[("deploy", Some("v2")), ("restart", Some("now"))]);
-    // This filter matches the agent with such a service. The next event shows that all agents have
-    // received it.
+    // An event with `-service` and `-tag` is listed only by the agent with a matching service. The
+    // unfiltered event after it shows that the others had time to receive it.
     for (agent, tag) in [(&all[0], "v2"), (&all[2], "v1")] {
         let web = format!(r#"{{"Name": "web", "Tags": ["{tag}"]}}"#);
         let path = "/v1/agent/service/register";

@@ -50,7 +50,8 @@ fn count_problems(agents: &[Agent]) -> u64 {
     agents.iter().flat_map(|a| names.map(|name| a.metric(name))).sum()
 }
 
-/// Replaces the key `old` by `new`. Returns the number of problems meanwhile.
+/// Replaces the gossip key `old` by `new`. Returns the number of failed probes, suspicions and
+/// failures meanwhile.
 fn rotate(agents: &[Agent], old: &str, new: &str) -> u64 {
     let problems_before = count_problems(agents);
     let probes = |a: &Agent| a.metric("probes");
@@ -86,8 +87,8 @@ fn the_key_can_be_changed_without_failed_probes() {
     let mut old = key();
     let mut new = key();
     let mut agents = cluster(&lab, 5, &old);
-    // On a busy machine, a probe can fail at any time. Only repeated problems are caused by the new
-    // key.
+    // Retry, because a probe can fail at any time on a busy machine. A bug in the rotation would
+    // show each time.
     let mut tries = 1;
     while rotate(&agents, &old, &new) > 0 {
         let tails: String = agents.iter().map(Agent::tail).collect();
@@ -204,7 +205,8 @@ fn keys_can_stay_off_the_disk() {
     let one = spec.clone().arg("-disable-keyring-file").start();
     assert!(listed(&one).contains(&old));
     drop(one);
-    // Without the flag, the key is saved. With it, that file has no effect.
+    // Without `-disable-keyring-file`, the keyring is saved. With that flag, a saved keyring is
+    // ignored.
     drop(spec.start());
     assert!(file.exists());
     let one = spec.arg("-disable-keyring-file").start();

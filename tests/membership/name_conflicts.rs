@@ -25,7 +25,7 @@ fn two_agents_with_the_same_name_keep_running_and_the_first_one_is_found() {
     let Some(lab) = lab!() else { return };
     let east = lab.agent("east", "127.0.0.10").start();
     let west = lab.agent("west", "127.0.0.11").start();
-    // Neither has known of the other, so the one with the lower ID counts as the first.
+    // Both take the name in separate clusters, so after the merge the lower node ID keeps it.
     let first = lab.agent("twin", "127.0.0.12").arg(LOWER).start();
     let second = lab.agent("later", "127.0.0.13").arg("-node=twin").arg(HIGHER).start();
     assert_eq!(east.run(&["join", "127.0.0.12"]).code, Some(0));

@@ -55,7 +55,7 @@ fn a_copied_host_is_refused_and_both_sides_say_why() {
     let mut all = [one, original, copy];
     all_run(&mut all);
 
-    // Without the original, the copy takes its place.
+    // Once the original agent is dead, the agent with the copied node ID can join.
     all[1].kill();
     all[0].sees(&[("copy", "alive"), ("one", "alive")], SOON);
 }
@@ -107,7 +107,8 @@ fn after_a_leave_the_next_agent_can_start_at_once() {
         let agent = spec.start();
         one.sees(&[("one", "alive"), ("two", "alive")], SOON);
         assert_eq!(agent.run(&["leave"]).code, Some(0));
-        // The process may still be there, but it uses nothing that the next one needs.
+        // Do not wait for the exit: once `leave` returns, the ports and the data directory must be
+        // free.
         old.push(agent);
     }
     for agent in &mut old {

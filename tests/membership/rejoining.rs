@@ -18,7 +18,7 @@ fn after_a_power_cut_a_host_that_does_not_come_back_is_listed_as_failed() {
     for agent in &agents {
         agent.sees(&alive, SOON);
     }
-    // Changes of the list are saved after a second.
+    // Wait until the agents have saved their member lists, which they do a second after a change.
     std::thread::sleep(Duration::from_secs(2));
     agents.iter_mut().for_each(Agent::kill);
 
@@ -72,7 +72,7 @@ fn a_wrong_key_at_the_first_start_can_be_corrected() {
     joined.terminate();
     assert!(joined.process.wait(SOON).is_some(), "{}", joined.tail());
 
-    // This key has worked, so a wrong one in the configuration does no harm from now on.
+    // The agent has joined with the right key and saved it, so a wrong `-encrypt` is now ignored.
     let joined = two.arg(&wrong).start();
     joined.line("-encrypt has no effect", SOON);
     joined.sees(&both, SOON);

@@ -45,7 +45,8 @@ fn instance(agent: &Agent, id: &'static str, mut fields: Value) {
     register(agent, &fields);
 }
 
-/// Starts the proxy of `web`. Port 5000 leads to `db`, and the next ones to these queries for it.
+/// Starts the proxy of `web`. Port 5000 leads to `db`, and the following ports each to one of these
+/// prepared queries.
 fn client(agent: &Agent, queries: &[Value]) -> Process {
     let mut upstreams = vec![json!({ "DestinationName": "db", "LocalBindPort": 5000 })];
     for (port, mut query) in (5001..).zip(queries.iter().cloned()) {
@@ -61,7 +62,8 @@ fn client(agent: &Agent, queries: &[Value]) -> Process {
     proxy(agent, "-sidecar-for=web")
 }
 
-/// Waits until each instance gets its number of connections, in three rounds in a row.
+/// Waits until connections to `port` are spread over the instances as in `want`, three times in a
+/// row.
 #[track_caller]
 fn shares(port: u16, want: &[(&str, usize)]) {
     let want: BTreeMap<_, _> = want.iter().map(|(id, n)| ((*id).to_owned(), *n)).collect();

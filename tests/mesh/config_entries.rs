@@ -1,4 +1,5 @@
-//! Config entries and upstreams: what is accepted comes back, and what is refused is named.
+//! Tests that accepted config entries and upstreams can be read back, and that errors name what is
+//! refused.
 
 use std::{thread, time::Duration};
 
@@ -212,7 +213,8 @@ fn cas_and_blocking_queries_take_effect() {
         assert_eq!((agent.run(&words).code, get(&agent, WEB).0), (Some(code), status));
     }
 
-    // Each source that leaves raises the index of its entry, which keeps its Meta.
+    // Deleting, moving or changing an intention raises the index of its config entry, and keeps the
+    // entry's Meta.
     let path = "/v1/config/service-intentions/db";
     let sources = ["a", "b"].map(|name| json!({"Name": name, "Action": "allow"}));
     let kind = "service-intentions";

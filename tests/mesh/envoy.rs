@@ -26,7 +26,7 @@ const SERVICE: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService";
 const DELTA: &str = "DeltaAggregatedResources";
 const PROXY: &str = "web-sidecar-proxy";
 
-/// One stream, and the versions that have arrived on it by type.
+/// A fake Envoy: one xDS stream, and the last version received for each resource type.
 struct Envoy {
     runtime: Runtime,
     to: h2::SendStream<Bytes>,
@@ -228,7 +228,7 @@ fn a_stream_waits_for_its_token() {
     assert_eq!(put(&agent, &format!("/v1/acl/token{as_root}"), &token).status, 200);
     assert_eq!(envoy.next::<Secret>().len(), 1);
 
-    // This token may not read `agent/self`.
+    // `connect envoy` must work with the service's token, although that may not read `agent/self`.
     let words = ["connect", "envoy", "-bootstrap", "-sidecar-for=web", "-token", own];
     let file = agent.run(&words).stdout;
     assert!([PROXY, own, "127.0.0.11", "8502"].iter().all(|part| file.contains(part)), "{file}");

@@ -70,7 +70,8 @@ fn connect(user: u32, to: &str) -> TcpStream {
     socket.into()
 }
 
-/// The greeting of a service. Empty: the connection is refused.
+/// Connects as the Unix user `user`, and returns the service's greeting. Empty if the connection is
+/// refused.
 fn ask(user: u32, to: &str) -> String {
     let mut greeting = [0; 99];
     let length = connect(user, to).read(&mut greeting).unwrap_or(0);
@@ -127,7 +128,7 @@ fn reaches_db(user: u32) {
     eventually("db is reached", SOON, || ask(user, DB).starts_with("db "));
 }
 
-/// An address of a service, for connections.
+/// The virtual IP of a service from DNS, with port 80.
 fn address_of(agent: &Agent, name: &str) -> String {
     let found = || agent.dig(&format!("{name}.virtual.consul"), RecordType::A).answers().concat();
     eventually("it has an address", SOON, || found().contains("240."));
@@ -248,7 +249,8 @@ fn a_program_cannot_pass_for_its_host() {
     let mut send_and_close = |user: u32| {
         proxy.signal(Signal::STOP);
         connect(user, DB).write_all(user.to_string().as_bytes()).unwrap();
-        // State 04 is FIN_WAIT1. After it, the kernel has forgotten the owner.
+        // Wait until the socket has left FIN_WAIT1 (state 04), after which the kernel no longer
+        // knows its owner.
         let is_closing = || sh("grep -q ' 7C0095F0:0050 04 ' /proc/net/tcp").is_some();
         eventually("the socket is closed", SOON, || !is_closing());
         proxy.signal(Signal::CONT);
@@ -357,7 +359,7 @@ fn a_sidecar_checks_the_owner_and_keeps_no_old_intentions_when_it_is_deregistere
     sidecar.line("uid=7003 listens there, but the definition names somebody else", SOON);
     drop(stranger);
     let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
-    // Clients still find the port, through another registration.
+    // Register the sidecar's port a second time, so that clients still find it.
     let body = json!({
         "Name": "again", "Kind": "connect-proxy", "Port": 21_000,
         "Proxy": { "DestinationServiceName": "db" },

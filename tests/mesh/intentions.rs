@@ -85,7 +85,8 @@ fn many_rules_and_services_take_little_memory() {
             ask(&server, "PUT", "/v1/config", &entry).0 == 200
         });
     }
-    // An agent that comes later gets everything at once.
+    // Measures the memory of a client that joins late, and so gets all services and intentions at
+    // once.
     let memory = |name: &str, address: &str, server: &str, count: usize| {
         let client = lab.agent(name, address).arg(format!("-retry-join={server}")).start();
         eventually("it knows the services", SOON, || {
@@ -317,11 +318,11 @@ fn a_new_cluster_has_the_rules_of_its_configuration() {
     eventually("the rules are there", SOON, || check(&agent, "web") == true);
     assert_eq!(check(&agent, "shop"), false);
     assert_eq!(get(&agent, "/v1/config/proxy-defaults/global").1["Config"]["protocol"], "http");
-    // An entry that an operator has changed stays as it is.
+    // A restart does not overwrite a bootstrap entry that an operator has changed.
     let other = json!({ "Kind": "service-intentions", "Name": "db",
         "Sources": [{ "Name": "shop", "Action": "allow" }] });
     assert_eq!(ask(&agent, "PUT", "/v1/config", &other).0, 200);
-    // As in Consul, a deleted one comes back.
+    // As in Consul, a restart recreates a bootstrap entry that was deleted.
     let global = "/v1/config/proxy-defaults/global";
     assert_eq!(ask(&agent, "DELETE", global, &Value::Null).0, 200);
     drop(agent);

@@ -327,7 +327,8 @@ fn a_reload_reads_the_token_file_and_ends_no_connection() {
         agent.request("DELETE", &format!("/v1/acl/token/{accessor}?token=root")).status,
         200
     );
-    // Once the proxy obeys this later change, it would also have noticed the deletion.
+    // Register a service that makes the proxy log a warning. By then, it would also have noticed
+    // the token's deletion.
     let body = br#"{"Name": "a/b", "ID": "later", "Port": 7001}"#;
     let path = "/v1/agent/service/register?token=root";
     assert_eq!(http::request_with(agent.http(), "PUT", path, body).unwrap().status, 200);
@@ -361,7 +362,7 @@ fn the_registration_of_a_stopped_proxy_stays_for_three_days() {
     host.wait(SOON);
     agent.terminate();
     agent.process.wait(SOON);
-    // The API does not show `deregister_critical_service_after`.
+    // Read the saved file, because the API does not show `deregister_critical_service_after`.
     let saved = std::fs::read_to_string(spec.data().join("services.json")).unwrap();
     assert!(saved.contains(&(3 * DAY).as_secs().to_string()), "{saved}");
     assert!(is_registered(&spec.start()));

@@ -1,5 +1,5 @@
-//! A live migration from a mock of today's Consul: the preflight check, losses, health and copies.
-//! `scripts/try-migrate` has a real, older Consul.
+//! Tests a live migration from a mock of a current Consul: the preflight check, lost features,
+//! health, and the copying of data. `scripts/try-migrate` uses a real, older Consul.
 
 mod copies;
 mod protections;
@@ -99,7 +99,8 @@ fn resource(group: &str, kind: &str) -> (u8, Value) {
     (42, (field('\x0a', &id) + &field('\x1a', "7")).into())
 }
 
-/// What Nomad, Vault and operators have written, with the fields that Consul adds.
+/// The snapshot records of a typical cluster with Nomad and Vault, including the fields that Consul
+/// adds.
 fn usual_records() -> Vec<(u8, Value)> {
     let policy = |name: &str, rules: &str| {
         (19, json!({ "ID": name, "Name": name, "Rules": rules, "Hash": "h", "CreateIndex": 3 }))
@@ -468,7 +469,8 @@ fn no_copy_undoes_a_newer_change() {
     consul.register(db("replica"));
     has_service(&agent, "db");
     succeeds(&agent, "start");
-    // Through a host that has not moved, a failover reaches only Consul's catalog.
+    // A database failover changes the tag only in Consul's catalog, if it comes through a host that
+    // still uses Consul.
     consul.change(|state| state.services = vec![db("primary")]);
     eventually("the tag is copied", SOON, || tag() == "primary");
     consul.register(json!({ "ID": "other", "Service": "other" }));

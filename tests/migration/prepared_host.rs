@@ -82,7 +82,8 @@ fn is_refused(lab: &Lab, line: &str, why: &str) {
 fn abort_removes_only_the_data_of_the_migration() {
     let Some(lab) = lab!(private) else { return };
     prepare(&lab);
-    // The operator has moved with a snapshot instead.
+    // An empty marker means that the operator has migrated by snapshot, so `abort` must keep the
+    // data.
     lab.write(ADOPTED, "");
     is_refused(&lab, "abort -force", "may have data that Consul lacks");
     lab.write(ADOPTED, "live");

@@ -210,7 +210,7 @@ fn crashes(lab: &Lab, cluster: usize, round: u64) {
         agents.push(server(1 + (first + i) % 3).spawn());
         thread::sleep(Duration::from_millis(random.below(60) as u64));
     }
-    // The quorum usually forms within 400 ms after the last start.
+    // Kill servers while the quorum forms, which usually takes up to 400 ms after the last start.
     for _ in 0..1 + random.below(2) {
         thread::sleep(Duration::from_micros(random.below(500_000) as u64));
         let victim = random.below(3);

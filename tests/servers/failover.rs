@@ -219,7 +219,7 @@ fn only_the_newest_data_that_is_left_can_be_continued() {
     servers[2].kill();
     servers[3].kill();
     servers[1] = specs[1].start();
-    // A recovery that came sooner would take this server for the only one that is left.
+    // Wait until this server sees the other survivor, or the recovery could not compare their data.
     let other = ("n11".to_owned(), "alive".to_owned());
     eventually("it knows the other one", SOON, || servers[1].members().contains(&other));
     let recover = |agent: &Agent| send(agent, "PUT", "/v1/operator/raft/recover", "");
@@ -310,7 +310,7 @@ fn after_the_loss_of_two_data_directories_errors_name_the_server_that_has_the_da
     assert!(
         done.stdout.starts_with("2 of 3 servers are missing: n11, n12 have lost their data.\n")
     );
-    // The command waits until the server leads.
+    // No retry is needed, because `recover` returns only when the server is the leader.
     assert_eq!(send(&servers[2], "GET", "/v1/kv/old?raw", ""), (200, "1".into()));
     write(&servers[0], "new", "2");
     assert_eq!(read(&servers[1], "old"), "1");
@@ -394,7 +394,7 @@ fn sessions_end_with_their_node_but_not_with_a_restart_of_its_agent() {
     let mut two = spec.start();
     one.sees(&[("one", "alive"), ("two", "alive")], SOON);
     assert_eq!(sessions(&one), Some(1));
-    // A blocking query sees the end.
+    // A blocking query returns when the session of the failed node ends.
     let index = one.get("/v1/session/list").index();
     two.kill();
     let reply = one.get(&format!("/v1/session/list?index={index}&wait=60s"));

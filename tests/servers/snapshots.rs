@@ -174,7 +174,7 @@ fn a_snapshot_restores_everything_onto_a_new_server() {
     }
     eventually("the old CA comes first", SOON, || agent_cas(&new).starts_with(&saved_cas));
     assert_eq!((agent_cas(&new).len(), active(&new)), (2, root));
-    // The new server has neither the old name nor most of the client's join addresses.
+    // The new server has another name and address than the old one, so tell the client to join it.
     done(&client.run(&["join", "127.0.0.12"]), "Successfully joined");
     eventually("the client reads", SOON, || client.get("/v1/kv/color?raw").body == "red");
     done(&new.run(&["intention", "create", "-deny", "shop", "db"]), "Created");

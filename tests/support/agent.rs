@@ -287,7 +287,7 @@ impl Agent {
             .unwrap_or_else(|e| panic!("{name} {kind} at {}: {e}\n{}", self.name, self.tail()))
     }
 
-    /// The value of a counter or gauge. `name` has no prefix.
+    /// The value of a counter or gauge. `name` is given without the prefix `quorate.`.
     ///
     /// # Panics
     /// If the metric does not exist.

@@ -25,7 +25,8 @@ const NAMES: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "chro
 /// Timeout for an answer, and for the page to show something. It is generous for busy machines.
 const SOON: Duration = Duration::from_secs(60);
 
-/// Chromium expects file descriptors 3 and 4, which [`Command`] cannot set.
+/// A shell script that moves the pipes to file descriptors 3 and 4, where Chromium expects them.
+/// [`Command`] cannot set those.
 const SCRIPT: &str = r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
 /// Chromium's flags. Several of them turn off background features that would use the network.
 const FLAGS: [&str; 9] = [
@@ -48,9 +49,9 @@ pub(crate) struct Browser {
     from: Receiver<Value>,
     session: Option<String>,
     sent: u64,
-    /// Paths and the answers that the page gets instead of those of the agent.
+    /// Mocked API paths, each with the JSON that the page gets instead of the agent's response.
     invented: Vec<(String, String)>,
-    /// Addresses that the page has asked for.
+    /// The URLs that the page has requested.
     pub(crate) requests: Vec<String>,
     /// Errors in scripts that nobody has handled.
     pub(crate) errors: Vec<String>,
@@ -145,7 +146,8 @@ impl Browser {
         }
     }
 
-    /// Records what the page does, and agrees if it asks for a confirmation.
+    /// Handles a DevTools event: records requests and script errors, and accepts confirmation
+    /// dialogs.
     fn note(&mut self, event: &Value) {
         let params = &event["params"];
         match event["method"].as_str() {
@@ -172,7 +174,7 @@ impl Browser {
 
     fn answer(&mut self, paused: &Value) {
         let url = paused["request"]["url"].as_str().unwrap_or_default();
-        // Nothing changes, so blocking queries get no answer.
+        // Leave blocking queries unanswered, because mocked data never changes.
         if url.contains("index=") {
             return;
         }

@@ -59,7 +59,7 @@ type SharedLog = Arc<(Mutex<Log>, Condvar)>;
 pub(crate) struct Process {
     what: String,
     child: Child,
-    /// Agents exit when this is closed.
+    /// The pipe to standard input. Agents with `-until-stdin-ends` exit when it is closed.
     stdin: Option<ChildStdin>,
     log: SharedLog,
     status: Option<ExitStatus>,

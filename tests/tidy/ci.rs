@@ -113,7 +113,7 @@ fn all_injected_bugs_apply() {
     assert!(stale.is_empty(), "{}", stale.join("\n"));
 }
 
-/// Scripts that only measure.
+/// Benchmark scripts, which CI need not run.
 const BENCHMARKS: [&str; 17] = [
     "access-cost",
     "agent-memory",

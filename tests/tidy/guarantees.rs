@@ -40,7 +40,7 @@ const PAGES: [&str; 32] = [
     "../reference/web-ui.md",
 ];
 
-/// Where checks are looked up.
+/// The files of the repository in which the checks named by the table must exist.
 struct Repository {
     sources: Vec<Source>,
     /// The text of docs/internals/simulator.md.
@@ -83,7 +83,7 @@ impl Repository {
         let mut missing = pages.to_vec();
         // The header of the current group, which links to the pages that state its guarantees.
         let mut header = "";
-        // The first two rows are the head.
+        // Skip the table's header row and its separator.
         for row in table.lines().filter(|line| line.starts_with('|')).skip(2) {
             match cells(row)[..] {
                 [links, "", ""] if links.starts_with("**[") => header = links,
@@ -131,7 +131,7 @@ fn missing_checks_are_found() {
         ("`heal`", 1),
         ("`scripts/try-nothing`", 1),
         ("`tests/tidy/mod.rs::nothing`, `tests/nothing.rs::no_leftovers`", 2),
-        // A helper is no test.
+        // `root` exists, but is a helper function and not a test.
         ("`tests/tidy/mod.rs::root`", 1),
         // Two findings: the row names no check, which also leaves its page without a valid row.
         ("by hand", 2),

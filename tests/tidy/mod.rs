@@ -224,7 +224,7 @@ fn core_is_deterministic() {
 fn the_simulator_is_deterministic() {
     let mut findings = Findings::default();
     for s in sources().iter().filter(|s| s.is_in("sim/src/") && !s.is_test()) {
-        // The command line may show how long a run has taken.
+        // The simulator's CLI may read the real clock, to show how long a run has taken.
         let shows_progress = s.is_in("sim/src/cli") || s.path == "sim/src/main.rs";
         for (i, line) in s.code() {
             let clock = line.contains("Instant::now") || line.contains("SystemTime::now");
@@ -334,7 +334,7 @@ fn imported(code: &str, module: &str) -> Vec<String> {
         let before = &code[..at];
         let after = &code[at + start.len()..];
         let levels = 2 + (at - before.trim_end_matches(start).len()) / start.len();
-        // Indented code may belong to an inner module.
+        // Skip indented code: it may be in an inner module, where `super` means something else.
         let is_import = !before.lines().next_back().is_some_and(|line| line.starts_with(' '));
         if is_import && !after.starts_with(start) {
             expand(after, module.rsplitn(levels, "::").nth(levels - 1).unwrap_or(""), &mut found);
@@ -385,7 +385,8 @@ fn modules_use_only_those_below_them() {
     assert!(lists > 20 && arrows > 500, "{lists} lists with {arrows} uses");
 }
 
-/// Checks the lists of one crate. Returns the number of lists, and of uses between their modules.
+/// Checks one crate against the layer lists in its module docs. Returns the number of lists, and of
+/// imports between their modules.
 fn layers_of(src: &str, all: &[Source], findings: &mut Findings) -> (usize, usize) {
     let mut lists = 0;
     let mut arrows = 0;

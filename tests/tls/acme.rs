@@ -47,7 +47,7 @@ fn token(agent: &Agent, services: &[&str]) -> [String; 2] {
     ["SecretID", "AccessorID"].map(|name| token[name].as_str().unwrap().to_owned())
 }
 
-/// Caddy creates another account by itself if it hears that there is none.
+/// The error must be `accountDoesNotExist`, because Caddy then creates a new account by itself.
 #[test]
 #[ignore = "needs openssl"]
 fn without_its_token_an_account_counts_as_gone() {
@@ -263,7 +263,7 @@ fn an_order_is_fulfilled_as_it_is_or_refused() {
     assert_eq!(outcome(&client.finalize(&order, &good)), "403 orderNotReady");
 }
 
-/// The first certificate of a chain, as ACME sends it.
+/// The first certificate of a PEM chain, as base64url-encoded DER for an ACME request.
 fn der(lab: &Lab, chain: &str) -> String {
     lab.write("chain.pem", chain);
     openssl(lab, "x509 -in chain.pem -outform DER -out leaf.der");

@@ -62,7 +62,7 @@ fn the_agent_keeps_certificates_in_files() {
         r#"certificate {{ service = "web", out = {dir:?}, reload = "echo web >> {}" }}"#,
         runs.display()
     );
-    // A file is where the directory should be.
+    // Put a file in place of the directory, so that writing the certificates fails.
     fs::write(&dir, "").unwrap();
     let agent = lab.agent("one", "127.0.0.11").server().arg(configure(&lab, &web)).start();
     let failed = format!("again: web in {0}: cannot write to {0}: ", dir.display());

@@ -30,7 +30,8 @@ const NODES: [(&str, &str); 5] = [
     ("client-2", "127.0.0.14"),
 ];
 
-/// Writes and looks up through both clients, like a program that knows two addresses.
+/// Background load: KV writes and DNS lookups through both client agents, like a program that knows
+/// two addresses.
 struct Load {
     stop: Arc<AtomicBool>,
     writes: JoinHandle<u64>,
@@ -90,14 +91,14 @@ fn spec(lab: &Lab, n: usize, key: &str, settings: &str) -> Spec {
     if n < 3 { spec.arg("-server").arg("-bootstrap-expect=3") } else { spec }
 }
 
-/// Starts an agent again with other settings, and waits until it takes part.
+/// Restarts agent `n` with other settings, and waits until it has rejoined and is ready.
 fn restart(agents: &mut [Agent], n: usize, spec: &Spec) {
     agents[n].process.signal(rustix::process::Signal::TERM);
     assert!(agents[n].process.wait(SOON).is_some(), "{}", agents[n].tail());
     agents[n] = spec.start();
     let all = NODES.map(|(name, _)| (name, "alive"));
     agents[n].sees(&all, SOON);
-    // There is no such metric before the server has read its file.
+    // Search the text, because the metric is missing until the server has loaded its store.
     let ready = r#""Name":"quorate.store_ready","Value":1"#;
     let is_ready = || n > 2 || agents[n].get("/v1/agent/metrics").body.contains(ready);
     eventually("a server is ready", SOON, is_ready);

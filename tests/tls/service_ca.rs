@@ -1,4 +1,5 @@
-//! The service CA with the keys and chains that companies have, and the files of `certificate`.
+//! Tests the service CA with a company's own keys and chains, and the files that
+//! `quorate certificate` writes.
 
 use std::{
     fs,
@@ -89,7 +90,7 @@ fn every_form_of_key_signs_for_services_and_agents() {
     ] {
         let [certificate, _] = make_ca(&lab, "ca", &format!("{options} -subj {subject} {CA}"));
         let key = openssl(&lab, &format!("{conversion} -in ca.key"));
-        // One file with both, saved on Windows.
+        // The key and the certificate in one file, with a BOM and CRLF line ends as from Windows.
         let both = format!("\u{feff}{key}{}", certificate.trim()).replace('\n', "\r\n");
         let (old_cas, leaf) = rotate(&lab, &agent, &both, &both);
         assert!(is_accepted(&lab, &leaf, &certificate), "{subject}");

@@ -15,7 +15,7 @@ use crate::{
 };
 
 const SOON: Duration = Duration::from_secs(60);
-/// A text that does something if the page takes it for markup.
+/// An XSS payload, which runs a script if the page fails to escape it.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 /// Like [`MARKUP`], but without spaces, which node names cannot contain.
 const NODE: &str = "<img/src/onerror=alert(1)>";
@@ -223,7 +223,7 @@ fn text_that_is_not_saved_stays_whatever_others_do_to_the_key() {
     browser.shows(&["Saved.", "Value (7 bytes)"]);
     assert_eq!(mine, one.get(path).body);
 
-    // Without unsaved text, the page shows what others write.
+    // While the editor has no unsaved changes, it follows writes by other clients.
     send(&one, "/v1/kv/app/a", "new");
     browser.shows(&["Value (3 bytes)"]);
     assert_eq!(typed(&mut browser), "new");
@@ -350,7 +350,7 @@ fn the_page_shows_what_was_down_and_why() {
     let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     takes_notes(&one);
-    // Events of the same second have no order.
+    // Wait, because the history does not order changes within one second.
     std::thread::sleep(Duration::from_millis(1100));
     send(&one, "/v1/event/fire/deploy", "v2");
     register(&one, "web", "web-1");
@@ -375,7 +375,7 @@ fn the_page_shows_what_was_down_and_why() {
     assert!(at.len() > 1 && at.is_sorted_by(|a, b| a < b), "{at:?}");
     open(&mut browser, &one, "timeline/15m");
     browser.shows(&["Timeline", "not in DNS for", "Click a moment"]);
-    // The latest moment is at the right end.
+    // Click near the right end of the timeline, which is the latest moment.
     let click = "(() => { const band = document.querySelector('[data-service=web] svg'); \
                  const box = band.getBoundingClientRect(); \
                  band.dispatchEvent(new MouseEvent('click', \
@@ -463,7 +463,7 @@ fn the_page_takes_a_token() {
     browser.shows(&["leader", "Log in"]);
     open(&mut browser, &one, "access");
     browser.shows(&["This agent enforces ACLs", "acl:read", "Log in with an ACL token"]);
-    // The page itself has read nodes without a token.
+    // The page has read nodes without a token, so a policy is suggested for the anonymous token.
     let path = format!("/v1/acl/suggestions?token={SECRET}");
     until("a policy is suggested", SOON, || {
         let found = one.get(&path).body;
@@ -524,7 +524,7 @@ fn without_its_route_the_page_counts_a_thousand_nodes_itself() {
         register(&one, &format!("service-{n}"), &format!("id-{n}"));
     }
     send(&one, "/v1/agent/check/fail/id-7", "");
-    // The same answers for 1,000 nodes instead of one.
+    // Mock a cluster of 1,000 nodes, by repeating the real responses for the single node.
     for path in
         ["/v1/health/state/any", "/v1/catalog/nodes", "/v1/agent/members", "/v1/prometheus/sd"]
     {

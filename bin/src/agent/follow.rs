@@ -12,8 +12,8 @@ use crate::config::settings::ConfigPath;
 /// read a file that is still being written.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Asks for a reload after each change since these files and directories were read, as soon as they
-/// have stayed the same for a second. Ends when the agent stops.
+/// Requests a reload whenever the configuration files in `paths` have changed, and then stayed the
+/// same for a second. Ends when the agent stops.
 pub(super) async fn reload_on_change(paths: Vec<ConfigPath>, reloads: ReloadSender) {
     if paths.is_empty() {
         return;

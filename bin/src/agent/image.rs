@@ -12,7 +12,7 @@ use quorate_host::{fs, process};
 
 use crate::config::{addr::Host, error::ConfigError, files::Format, settings::Settings};
 
-/// The variable that the image sets to `/consul`.
+/// The environment variable with the image's base directory, which the image sets to `/consul`.
 const PLACE: &str = "QUORATE_IMAGE";
 const JSON: &str = "CONSUL_LOCAL_CONFIG";
 /// The variables that name a network interface, for `bind_addr` and for `client_addr`.
@@ -85,7 +85,8 @@ impl Image {
         settings.add_text(Path::new(JSON), Format::Json, &self.json)
     }
 
-    /// Sets the addresses of interfaces, which replace those in files. Flags replace both.
+    /// Sets `bind_addr` and `client_addr` from the network interfaces that the environment names.
+    /// These values override configuration files, and flags override both.
     pub(super) fn add_interfaces(
         &self,
         settings: &mut Settings,

@@ -117,7 +117,7 @@ pub(crate) fn init(plan: &LogPlan) -> io::Result<Sink> {
     Ok(sink)
 }
 
-/// Leaves the log to the subscriber that the thread has already. It never fails.
+/// Sets up no logging, so that events go to the caller's own `tracing` subscriber. Never fails.
 pub(crate) fn inherit(_: &LogPlan) -> io::Result<Sink> {
     let unused = || reload::Layer::new(Targets::new()).1;
     Ok(Sink { file: None, queue: None, filter: unused(), monitor: Monitor::new(unused()) })

@@ -55,7 +55,8 @@ impl LogFile {
         if (is_full || age >= self.rotation.after)
             && let Err(e) = self.rotate(now)
         {
-            // Continue with the current file, and try again when it would be full again.
+            // The rotation has failed. Keep the current file, and reset its size and age, so that
+            // the next attempt does not come with the next line.
             self.bytes = 0;
             self.created = now;
             let _ = writeln!(self.file, "cannot rotate the log file: {e}");
@@ -70,7 +71,7 @@ impl LogFile {
         let (stem, extension) = self.name();
         fs::rename(&self.path, self.path.with_file_name(format!("{stem}-{ended}.{extension}")))?;
         self.reopen()?;
-        // The new file starts now, whatever the system says about an inode that was used before.
+        // Do not trust the new file's creation time, which may be that of a reused inode.
         self.created = now;
         self.prune()
     }
@@ -137,7 +138,7 @@ mod tests {
         let old = dir.path().join("a-1795472399000000007.log");
         assert_eq!(fs::read_to_string(old).unwrap(), "one\n");
         assert_eq!(fs::read_to_string(dir.path().join("a.log")).unwrap(), "two\n");
-        // After a restart, the size of the existing file counts.
+        // After a restart, the existing content counts towards the size limit.
         let mut log = LogFile::open(&dir.path().join("a.log"), rotation).unwrap();
         log.write(b"three\n", now + DAY);
         assert_eq!(files(dir.path()), ["one\n", "two\n", "three\n"]);

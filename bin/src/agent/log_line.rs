@@ -16,7 +16,8 @@ use crate::text::printable;
 /// How the names of this repository's crates begin. Events of all others count as library events.
 const OWN: [&str; 2] = ["quorate", "net_tokio"];
 
-/// Begins the name of a field that the text format shows, too. No format shows the prefix.
+/// A log field whose name has this prefix appears in the text format as well as in JSON. The prefix
+/// itself is never printed.
 const TEXT_PREFIX: &str = "text.";
 
 fn is_own(target: &str) -> bool {
@@ -43,12 +44,12 @@ pub(super) fn line(event: &Event<'_>, json: bool) -> String {
     format!("{}\n", serde_json::Value::Object(fields.0))
 }
 
-/// The source and the fields of an event: the message, then `name=value`. It is always one line:
-/// names and outputs from other members cannot begin another one.
+/// Formats an event as text: its source, its message, then fields as `name=value`. Line breaks are
+/// escaped, so that names and check outputs from other members cannot forge a log line.
 pub(super) fn text(event: &Event<'_>) -> String {
     let target = event.metadata().target();
     let mut line = format!("{}:", source(target));
-    // The messages of libraries need their fields.
+    // Show all fields of a library's event, because its message is incomplete without them.
     let shows_all = !is_own(target);
     event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
         // Writing to a string cannot fail.

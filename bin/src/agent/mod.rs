@@ -111,7 +111,7 @@ pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink
     code
 }
 
-/// The plan at startup. An agent with an invitation enrolls first.
+/// Reads and checks the configuration at startup. An agent with an invitation enrolls first.
 async fn first_plan(p: &Parsed, host: &Host) -> Result<Plan, SetupError> {
     let (mode, settings) = read_all(p, host)?;
     let is_new = !settings.agent.enrollment.is_on();
@@ -121,7 +121,7 @@ async fn first_plan(p: &Parsed, host: &Host) -> Result<Plan, SetupError> {
     if mode == Mode::Dev {
         return Err(SetupError::Invalid("-dev takes no invitation; run 'agent' without it".into()));
     }
-    // The first process of a container gets only the signals that it catches.
+    // Catch the signals: as PID 1 of a container, the process would otherwise ignore them.
     let catch = |signal| Signals::catch(signal).map_err(|e| SetupError::Invalid(e.to_string()));
     let mut interrupt = catch(Signal::Interrupt)?;
     let mut terminate = catch(Signal::Terminate)?;
@@ -285,7 +285,8 @@ mod tests {
         assert!(e.starts_with("-hcl: line 1, column 1: unknown key 'x'"), "{e}");
     }
 
-    /// Each flag that works has an example in `tests/settings.txt`, which changes the plan.
+    /// Each supported flag must have an example in `tests/settings.txt` that changes the resulting
+    /// configuration.
     #[test]
     fn each_flag_takes_effect() {
         let dir = tempfile::tempdir().unwrap();

@@ -68,7 +68,8 @@ impl LogSource for Monitor {
     }
 }
 
-/// Logs how many lines a client has missed, once it has room for that. Ends with the client.
+/// Logs how many lines were dropped for a slow client, once its queue has room again. Returns when
+/// the client disconnects.
 async fn report_gaps(lines: &mpsc::Sender<Bytes>, mut missed: watch::Receiver<u64>) {
     let mut reported = 0;
     while missed.changed().await.is_ok() && lines.reserve_many(CAPACITY / 2).await.is_ok() {

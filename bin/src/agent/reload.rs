@@ -56,7 +56,7 @@ impl Reloader {
     /// agent would start again with the present files.
     pub(super) fn attach(&mut self, handle: &AgentHandle) {
         self.handle = Some(handle.clone());
-        // Skip that check if the configuration came from a pipe, which can be read only once.
+        // `doctor` cannot recheck a configuration from a pipe, which can be read only once.
         if self.plan.paths.iter().all(|given| fs::is_file(&given.path) || fs::is_dir(&given.path)) {
             let replan = Arc::clone(&self.replan);
             let notice = |e: ConfigError| Notice::about(CONFIG_INVALID, &e.without_values());
@@ -111,7 +111,7 @@ impl Reloader {
         };
         for e in errors {
             match e {
-                // The new services and checks are in effect.
+                // Despite these errors, the new services and checks are in effect.
                 LocalError::NotSaved(_) | LocalError::Node(_) | LocalError::Stopped => {
                     warn!(error = %e, "{e}");
                     incomplete = Some(ReloadError::Incomplete(e));

@@ -49,13 +49,14 @@ pub(super) fn refuse(why: &str) -> ExitCode {
     output::fail(&RunState::Down(why).encode())
 }
 
-/// Time to finish the start after a request to exit.
+/// How long a starting agent may still take to start, once the process is asked to exit.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for a leave that a signal has started. After it, the process exits anyway.
+/// Timeout for leaving the cluster after a signal. When it expires, the process exits anyway.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to answer open requests and to close sockets and files.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for the aborted tasks of an agent to release their sockets.
+/// The pause before a restart within this process, so that the old agent's tasks release their
+/// sockets.
 const RESTART_PAUSE: Duration = Duration::from_millis(100);
 
 /// A signal or request to the process. Log lines show the name of the variant.
@@ -73,7 +74,8 @@ enum Request {
     StdinClosed,
 }
 
-/// The sources of all requests.
+/// The signal handlers and channels through which the process is told to exit, reload or log its
+/// metrics.
 struct Requests {
     exits: ExitRequests,
     hangup: Signals,
@@ -190,7 +192,8 @@ enum RunEnd {
     Exit(ExitCode),
     /// The cluster has removed this host.
     Removed,
-    /// This host has new secrets.
+    /// This host has enrolled again, so the agent restarts with this configuration and its new
+    /// secrets.
     Restart(Box<Plan>),
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Syslog {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` until a daemon has listened.
+    /// The connection to the syslog daemon. `None` until the first successful connect.
     socket: Option<UnixDatagram>,
     /// Number of lines that were dropped since the last one that was sent.
     lost: u64,
@@ -45,7 +45,7 @@ impl Syslog {
         Self { path, facility, state: Mutex::new(state) }
     }
 
-    /// Whether a daemon has listened.
+    /// Whether a connect to the syslog daemon has ever succeeded.
     pub(super) fn is_connected(&self) -> bool {
         self.state.locked().socket.is_some()
     }
@@ -71,7 +71,7 @@ impl Syslog {
         match sent {
             Some(Ok(_)) => Ok(()),
             Some(Err(e)) if e.kind() == io::ErrorKind::WouldBlock => Err(e),
-            // The daemon was not there, or it was restarted.
+            // Connect again, because the syslog daemon was not running before, or has restarted.
             _ => {
                 let socket = state.socket.insert(connect(&self.path)?);
                 socket.send(line.as_bytes()).map(|_| ())

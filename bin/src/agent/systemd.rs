@@ -6,7 +6,7 @@ use quorate_host::service::{self, NotifyState};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-/// Time between two messages while the agent starts.
+/// How often a starting agent asks systemd to extend its start timeout.
 const STARTUP_NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 /// The time by which each startup message extends systemd's start timeout.
 const MORE_TIME: Duration = Duration::from_secs(30);
@@ -28,7 +28,8 @@ pub(super) async fn starting<T>(start: impl Future<Output = T>) -> T {
     }
 }
 
-/// Sends a change of state. Failures are logged.
+/// Tells the service manager that the agent is ready, reloading or stopping, for example. Failures
+/// are logged.
 pub(crate) fn notify(state: &[NotifyState<'_>]) {
     if let Err(e) = service::notify(state) {
         warn!(error = %e, "cannot notify systemd: {e}");

@@ -31,17 +31,18 @@ use crate::{
     program::{self, Child},
 };
 
-/// Time after which a program that is still running is reported.
+/// A watch handler that runs for longer than this causes a warning in the log.
 const SLOW_HANDLER_AFTER: Duration = Duration::from_secs(60);
-/// Time after which a program is ended if the state has changed again.
+/// A watch handler that has run for this long is terminated as soon as a newer result waits for it.
 const HANG_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time for processes that a program has left behind to end.
+/// How long the child processes of a watch handler may outlive it before they are terminated.
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
-/// Time for a program to finish its work after its watch has ended. After it, it gets SIGTERM.
+/// How long a running handler may continue after its watch was stopped. Then it gets SIGTERM.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
-/// Time for which `doctor` shows a refused request. The watch repeats it at least every 30 s.
+/// How long `doctor` reports that ACLs have refused a watch's query. This is longer than the 30 s
+/// within which the watch retries.
 const REFUSAL_TTL: Duration = Duration::from_secs(40);
-/// Size of the output that the log shows of a failed program.
+/// How many bytes from the end of a failed handler's output are quoted in the log.
 const OUTPUT_BYTES: usize = 400;
 
 /// The running watches.
@@ -54,7 +55,8 @@ pub(super) struct Watches {
     has_begun: bool,
 }
 
-/// A watch that follows its state until `_ends` is dropped. A handler that runs then may finish.
+/// A watch that runs until `_ends` is dropped. A handler that is running by then gets time to
+/// finish.
 struct RunningWatch {
     watch: Watch,
     _ends: oneshot::Sender<()>,
@@ -98,7 +100,8 @@ impl Watches {
     }
 }
 
-/// Follows a state, and hands it to the handler, until `ended`.
+/// Runs one watch until `ended` resolves: sends blocking queries, and passes each new result to the
+/// handler.
 async fn run(
     handle: AgentHandle,
     server: Arc<HttpStreams>,
@@ -135,7 +138,7 @@ async fn run(
     let path = &watch.path;
     let handler = &watch.handler;
     let report = report_refusals(&handle, path, refusals);
-    // Dropping `latest` at its end tells the handler that no state follows.
+    // This future owns `latest`: dropping it tells the handler that no more results come.
     let follow = async move {
         let mut seen = States::new(client, path, WAIT).when_filtered(move || {
             let path = path.trim_end_matches('?');
@@ -189,7 +192,7 @@ async fn serve(
 ) {
     let mut unwritten = None;
     let mut _failure = None;
-    // An error means that the watch has ended. A state that has just come does not count then.
+    // An error means that the watch was stopped. A result that is still pending is then dropped.
     while states.changed().await.is_ok() && states.has_changed().is_ok() {
         let Some((index, state)) = states.borrow_and_update().clone() else { continue };
         let Some(state) = seen_events.of(state) else { continue };
@@ -254,7 +257,7 @@ async fn write(
     true
 }
 
-/// Sends a state to a URL.
+/// Runs an HTTP handler: sends the watch's result to the URL in `check`.
 async fn send(check: &CheckDefinition, index: u64, state: &[u8]) -> Result<(), String> {
     let mut check = check.clone();
     if let Probe::Http { body, headers, .. } = &mut check.probe {
@@ -281,7 +284,8 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Runs a program with a state as its input, until it and all processes of its group have ended.
+/// Runs a handler program with the watch's result on its standard input. Waits until its whole
+/// process group has ended.
 async fn run_program(
     handler: &Handler,
     words: &[String],

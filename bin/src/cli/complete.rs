@@ -47,7 +47,7 @@ end
 complete -c quorate -n 'count (__quorate) >/dev/null' -f -a '(__quorate)'
 "#;
 
-/// Prints the script for a shell, or answers such a script.
+/// Prints the completion script for a shell, or the candidate words when that script calls back.
 pub(crate) fn command(p: &Parsed) -> ExitCode {
     match p.operands().as_slice() {
         ["bash"] => print(BASH),
@@ -80,7 +80,8 @@ pub(crate) fn install(wanted: bool) -> ExitCode {
     }
 }
 
-/// Adds or removes the lines, and returns the files that have changed.
+/// Adds the lines that load the completions to the shells' startup files, or removes them. Returns
+/// the files that have changed.
 fn change_startup(home: &Path, wanted: bool) -> io::Result<Vec<&'static str>> {
     let mut changed = Vec::new();
     for (file, line) in STARTUP {

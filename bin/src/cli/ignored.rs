@@ -3,7 +3,8 @@
 
 use super::parse::Parsed;
 
-/// A command, some of its flags, and when they have no effect: in words, and as a test.
+/// A command, some of its flags, and the condition under which they have no effect: as text for the
+/// warning, and as a predicate.
 type Row = (&'static str, &'static [&'static str], &'static str, fn(&Parsed) -> bool);
 
 const ROWS: &[Row] = &[

@@ -1,4 +1,4 @@
-//! The manual page, in the language of `man`.
+//! Generates the man page, in roff.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::flag::Flag;
 
-/// Flags that at least this many commands have are described once.
+/// A flag that at least this many commands share is described once, instead of under each command.
 const COMMON_FLAG_MIN_COMMANDS: usize = 10;
 
 const DESCRIPTION: &str = "\

@@ -122,8 +122,8 @@ pub(crate) struct Spec {
     pub(crate) action: Action,
     /// The arguments after the flags.
     pub(crate) operands: Operands,
-    /// The flags in groups, in the order of the help. [`Spec::flags`] adds those that follow
-    /// from the action.
+    /// The command's own flags in groups, in the order of the help. [`Spec::flags`] adds shared
+    /// ones, such as `-http-addr`.
     flags: &'static [&'static [Flag]],
 }
 
@@ -170,7 +170,7 @@ pub(crate) const UNTIL_STDIN_ENDS: &str = "until-stdin-ends";
 /// or `false`. `demo` uses it.
 pub(crate) const VIRTUAL_STATUS_FILE: &str = "virtual-status-file";
 
-/// The flags of `agent` that are no settings.
+/// The flags of `agent` that have no matching key in configuration files.
 pub(crate) const AGENT: &[Flag] = &[
     switch("dev", "Development mode: a single in-memory server on the loopback address."),
     many("config-file", "file", "Configuration file: *.json or *.hcl. May be repeated."),

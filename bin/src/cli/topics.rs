@@ -3,7 +3,7 @@
 //! `topics.txt` has one paragraph for each, sorted by name. Its first line is `name: Summary`. The
 //! other lines are examples, as they are typed into a shell.
 
-/// The first words of all commands, by subject. The most common ones come first.
+/// The sections of the top-level help, each with its heading and its commands.
 pub(super) const SECTIONS: [(&str, &[&str]); 8] = [
     ("Common commands", &["agent", "members", "services", "catalog", "kv", "why", "demo"]),
     ("Cluster", &["init", "invite", "join", "leave", "force-leave", "operator", "snapshot"]),
@@ -22,7 +22,7 @@ pub(crate) struct Topic {
     pub(crate) name: &'static str,
     /// One line, without a full stop.
     pub(super) summary: &'static str,
-    /// Lines for a shell.
+    /// Example command lines, as they are typed into a shell.
     pub(super) examples: &'static str,
 }
 

@@ -80,7 +80,7 @@ pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandRe
     Ok(output::print(&done?))
 }
 
-/// The flags of a command, and the agent that it asks.
+/// The context of an `acl` command: its flags, and the HTTP client for the agent.
 struct Requests<'a> {
     p: &'a Parsed,
     client: &'a Client,
@@ -277,7 +277,7 @@ impl Requests<'_> {
         Ok(self.shown(AclKind::Token, made.context("Error cloning token")?))
     }
 
-    /// Sets the fields that have a flag.
+    /// Copies the values of the command's flags into the fields of an ACL object.
     async fn fill(&self, kind: AclKind, object: &mut Object, is_new: bool) -> CommandResult<()> {
         for (flag, name) in FIELDS {
             object.extend(self.p.one(flag).map(|value| ((*name).into(), value.into())));
@@ -321,8 +321,8 @@ impl Requests<'_> {
                 _ => Vec::new(),
             };
             let same = |a: &Value, b: &Value, name: &str| !a[name].is_null() && a[name] == b[name];
-            // As in Consul, a service identity replaces the one with its name. A node can have one
-            // for each datacenter.
+            // As in Consul, a new service identity replaces an old one with the same name. Node
+            // identities may share a name if their datacenters differ.
             all.retain(|old| !new.iter().any(|new| same(old, new, "ServiceName")));
             new.retain(|new| {
                 !all.iter().any(|old| old == new || same(old, new, "ID") || same(old, new, "Name"))
@@ -338,7 +338,7 @@ impl Requests<'_> {
         self.p.many(flag).into_iter().chain(more).filter(|value| !value.is_empty())
     }
 
-    /// The variables of a templated policy in a flag.
+    /// Parses a flag of the form `name:VALUE` into the variables of a templated policy.
     fn variables(&self, flag: &str) -> CommandResult<Option<Value>> {
         let Some(text) = self.p.given(flag) else { return Ok(None) };
         let wrong = || format!("Malformed -{flag} argument: {text:?}; use name:VALUE");
@@ -346,7 +346,8 @@ impl Requests<'_> {
         Ok(Some(json!({ name: value })))
     }
 
-    /// The elements of a list that the flags describe.
+    /// The policies, roles or identities that the flags name. `list` is their JSON field, such as
+    /// `Policies`.
     async fn grants(&self, list: &str) -> CommandResult<Vec<Value>> {
         let (kind, ids, names) = match list {
             "Policies" => (AclKind::Policy, "policy-id", "policy-name"),
@@ -393,7 +394,8 @@ fn capital(text: &str) -> String {
     text[..1].to_uppercase() + &text[1..]
 }
 
-/// Flags with the fields that they set. Each command has some of them.
+/// Pairs of a flag and the JSON field that it sets in an ACL object. No command has all these
+/// flags.
 const FIELDS: &[(&str, &str)] = &[
     ("name", "Name"),
     ("type", "Type"),
@@ -419,5 +421,6 @@ const LISTS: [(&str, &[&str], &str); 4] = [
     ("ServiceIdentities", &["service-identity"], "merge-service-identities"),
     ("NodeIdentities", &["node-identity"], "merge-node-identities"),
 ];
-/// Beginning of the flags that add to a list of a token.
+/// The prefix of flags such as `-append-policy-name`, which add to a token's list instead of
+/// replacing it.
 const APPEND: &str = "append-";

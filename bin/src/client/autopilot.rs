@@ -1,4 +1,5 @@
-//! `operator autopilot`: how servers replace each other.
+//! `operator autopilot`: shows the health of the servers, and shows or changes Autopilot's
+//! settings.
 
 use serde_json::{Map, Value};
 
@@ -98,7 +99,8 @@ fn state_lines(state: &Value) -> String {
     text::lines(lines)
 }
 
-/// Changes the settings that have a flag, unless somebody else changes them at the same time.
+/// Changes the Autopilot settings that the flags name. It uses check-and-set, so a concurrent
+/// change makes it fail.
 pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
     let mut settings = settings(p, client).await?;
     if let Some(cleans_up) = p.switch("cleanup-dead-servers") {

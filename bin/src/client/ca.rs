@@ -25,7 +25,8 @@ pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&pretty_json(&found)))
 }
 
-/// The settings in the file, or else the current ones, with the CA that the flags name.
+/// The CA configuration to send: from the given file, or else the current one. A certificate and
+/// key from the flags are added.
 async fn settings(p: &Parsed, client: &Client) -> CommandResult<Vec<u8>> {
     let read = |path| read_file(path).context(format!("Error reading config file: {path}"));
     let file = p.one("config-file").map(read).transpose()?;
@@ -59,7 +60,7 @@ pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print("Configuration updated!\n"))
 }
 
-/// Prints what an ACME client has to set to use the token of this command.
+/// Prints the settings with which an ACME client gets certificates under this command's ACL token.
 pub(super) async fn acme(client: &Client) -> CommandResult {
     let key = client.get_raw::<Value>("/v1/acme/key").await.context("Error")?;
     let row = |name: &str, value: &str| vec![format!("{name}:"), value.to_owned()];

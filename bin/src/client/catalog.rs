@@ -1,4 +1,4 @@
-//! `catalog datacenters`, `catalog nodes` and `catalog services`: what all agents know.
+//! `catalog datacenters`, `catalog nodes` and `catalog services`: list the contents of the catalog.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -95,7 +95,7 @@ pub(super) async fn services(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&services.into_iter().map(line).collect::<String>()))
 }
 
-/// An instance, as a target for Prometheus.
+/// A service instance, as the agent's service discovery endpoint for Prometheus returns it.
 #[derive(Debug, Deserialize)]
 struct ScrapeTarget {
     labels: BTreeMap<String, String>,

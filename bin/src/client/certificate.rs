@@ -80,14 +80,16 @@ impl Owner {
         })
     }
 
-    /// The mode of files with a key. A group that was named may read them.
+    /// The permissions of files that contain the private key. The group may read them only if the
+    /// user has named one.
     const fn mode(self) -> u32 {
         if self.group.is_some() { 0o640 } else { 0o600 }
     }
 }
 
 impl CertificateFiles {
-    /// The names of the files, what is in them, and whether that contains the key.
+    /// The files to write, each with its name, its content, and whether it contains the private
+    /// key.
     fn contents(&self, leaf: &Leaf, roots: &str) -> CommandResult<Vec<(String, Vec<u8>, bool)>> {
         let name = |end: &str| format!("{}.{end}", self.service);
         let both = format!("{}{}", leaf.key, leaf.certificate);
@@ -100,15 +102,17 @@ impl CertificateFiles {
         ])
     }
 
-    /// For Java: the key with its certificates, and the CAs.
+    /// Builds the PKCS#12 keystore for Java, with the private key, its certificate chain and the
+    /// CAs.
     fn keystore(&self, leaf: &Leaf, roots: &str) -> CommandResult<Vec<u8>> {
         let step = "cannot make a file for Java";
         let certificates = |pem: &str| -> CommandResult<Vec<Certificate>> {
             ders(pem).iter().map(|der| Certificate::from_der(der).context(step)).collect()
         };
         let chain = certificates(&leaf.certificate)?;
-        // Java rebuilds the chain from all certificates in the file, and would prefer a CA's own
-        // one to its cross-certificate. As a trust anchor, either will do.
+        // If the chain has a cross-signed certificate of a CA, store that one as the trust anchor,
+        // too. Java rebuilds the chain from the whole keystore, and would otherwise send the CA's
+        // self-signed certificate instead.
         let as_in_chain = |root: Certificate| {
             let same = chain.iter().find(|sent| is_same_ca(sent.as_der(), root.as_der()));
             same.cloned().unwrap_or(root)
@@ -125,7 +129,7 @@ impl CertificateFiles {
         store.writer(&self.password.0).write().context(step)
     }
 
-    /// Replaces all files at once. It waits for the disk.
+    /// Replaces all certificate files atomically. Blocks on disk I/O.
     fn write(&self, leaf: &Leaf, roots: &str) -> CommandResult<()> {
         let owner = Owner::parse(&self.owner)?;
         let contents = self.contents(leaf, roots)?;

@@ -49,7 +49,7 @@ pub(super) async fn examine(
     client.get_raw(&p.with_query("/v1/quorate/doctor", parameters)).await
 }
 
-/// A finding in a line, and its repair in another one.
+/// Formats a finding as two lines: its cause, and the suggested fix.
 pub(super) fn describe(f: &Finding) -> String {
     describe_as(if f.severity == Severity::Fault { "fault" } else { "advice" }, f)
 }
@@ -143,7 +143,7 @@ fn summary(examined: &Examination) -> String {
     }
 }
 
-/// Whether Consul answers: it lacks even a route that older versions of quorate have.
+/// Whether the agent is Consul, which lacks a route that even old versions of quorate have.
 async fn is_consul(client: &Client) -> bool {
     let answer = client.get_raw::<IgnoredAny>("/v1/quorate/problems").await;
     matches!(answer, Err(HttpError::Status { code: 404, .. }))
@@ -212,7 +212,7 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     }
     let dir = dir.or(is_packaged.then_some(CONFIG_DIR));
     let obstacle = match dir.map(|dir| validate(&[dir], None, &Host::current())) {
-        // The agent may run as another user, who can read the file.
+        // This is no fault: the agent may run as another user, who can read the file.
         Some(Err(ConfigError::Read { cause, .. })) if cause.kind() == PermissionDenied => None,
         Some(Err(e)) => Some(e.without_values()),
         Some(Ok(warnings)) => warnings.into_iter().find_map(|warning| match warning {
@@ -246,7 +246,7 @@ async fn journal() -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Why the last run in a journal has ended, or does not answer yet.
+/// Searches the systemd journal for the reason why the agent has stopped, or does not answer yet.
 fn last_run(journal: &str) -> Option<Finding> {
     let (cause, fix) = match journal.lines().rev().find_map(RunState::decode)? {
         RunState::Running => return None,
@@ -264,7 +264,8 @@ fn last_run(journal: &str) -> Option<Finding> {
     Some(Finding::fault("agent-down", cause, fix))
 }
 
-/// [`ConfigError::without_values`] for an error of which only the text is left.
+/// Removes possible secrets from an error message in the journal, as
+/// [`ConfigError::without_values`] does for a typed error.
 fn without_values(why: &str) -> Option<String> {
     let place = Regex::new(r"[^\s(]+: line \d+, column \d+").ok()?;
     // Matches what may be a secret in a flag: the value after `secret=`, `token=` or `password=`,

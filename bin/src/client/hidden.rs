@@ -26,7 +26,7 @@ fn warn(verb: &str, why: &str) {
     output::note(&format!("ACLs {verb} entries: {why}. Set -token or CONSUL_HTTP_TOKEN.\n"));
 }
 
-/// Warns if the agent has said that it has filtered an answer. Returns whether it has.
+/// Warns if the agent has marked a response as filtered by ACLs. Returns whether it has warned.
 fn warn_if_filtered(client: &Client) -> bool {
     let is_filtered = client.take_filtered();
     if is_filtered {
@@ -80,7 +80,7 @@ async fn warn_about_catalog(p: &Parsed, client: &Client) -> bool {
     let Some(seen) = hidden.and_then(|problem| problem["Reasons"][0]["Text"].as_str()) else {
         return warn_if_filtered(client);
     };
-    // Clear the mark, so that `warn_at_exit` does not warn a second time.
+    // Reset the client's "filtered" flag, so that `warn_at_exit` does not warn a second time.
     client.take_filtered();
     warn("hide", seen);
     true

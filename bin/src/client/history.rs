@@ -50,7 +50,7 @@ pub(super) fn flag(p: &Parsed, name: &str) -> CommandResult<Option<i64>> {
     let Some(text) = p.given(name) else { return Ok(None) };
     let now = Zoned::now();
     match moment(text, &now) {
-        // Allow a minute, because the agent's clock may be a little ahead.
+        // Refuse a time in the future, but allow a minute, because the agent's clock may be ahead.
         Some(second) if name != "until" && second > now.timestamp().as_second() + 60 => {
             refuse(format!("'{text}' in -{name} is in the future."))
         }

@@ -408,7 +408,7 @@ struct FileBody {
     file: File,
     /// The size of the file in bytes. `None` for a pipe.
     size: Option<u64>,
-    /// Number of bytes that were read.
+    /// Number of bytes read from the file so far, which shows whether the upload makes progress.
     sent: Arc<AtomicU64>,
 }
 

@@ -140,7 +140,8 @@ fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
         "" => key,
         prefix => format!("{prefix}/{}", key.trim_start_matches('/')),
     };
-    // Unlike `kv put`, this accepts a slash in front: transactions can write such keys.
+    // Only an empty key is refused. Unlike in `kv put`, a leading slash is fine, because an export
+    // may have such keys from transactions.
     if key.is_empty() {
         return refuse(format!("Error! Failed writing data: the key of entry {place} is empty"));
     }
@@ -181,7 +182,8 @@ fn fitting(all: &[Import]) -> usize {
     fits.count().max(1)
 }
 
-/// Writes some keys. Returns how many are written, and why the next one is not.
+/// Writes one batch of keys. Returns how many were written, and the error that has stopped the
+/// rest.
 async fn write(keys: Keys<'_>, all: &[Import]) -> (usize, Option<String>) {
     if all.len() > 1 {
         match write_together(keys, all).await {

@@ -56,7 +56,8 @@ impl Intention {
         Ok(Self { source_name, destination_name, ..self })
     }
 
-    /// Whether a name has a slash. No such service gets a certificate, so nothing matches.
+    /// Whether the intention can never match, because a service name in it has a slash. No such
+    /// service gets a certificate.
     fn is_void(&self) -> bool {
         self.source_name.contains('/') || self.destination_name.contains('/')
     }
@@ -140,7 +141,8 @@ fn path(p: &Parsed, id: &str) -> String {
     p.with_query(&format!("{PATH}/{}", escape(id)), &[])
 }
 
-/// The intention with an ID, or with two names. `None`: there is none with these names.
+/// Finds an intention by its ID, or by its source and destination. `None` if that pair has no
+/// intention.
 async fn find(p: &Parsed, client: &Client, operands: &[&str]) -> CommandResult<Option<Intention>> {
     let found = match *operands {
         [id] => client.get_raw(&path(p, id)).await,

@@ -20,7 +20,7 @@ pub(super) struct Entry {
     /// The value. The agent sends it in Base64, or `null` if it is empty.
     #[serde(deserialize_with = "from_base64")]
     pub(super) value: Vec<u8>,
-    /// A number that belongs to the value.
+    /// An opaque number that applications can store with the value.
     pub(super) flags: u64,
     /// The session that holds the lock.
     pub(super) session: Option<String>,
@@ -102,7 +102,7 @@ impl Keys<'_> {
         self.read(prefix, &parameters, CHANGE_TIMEOUT).await.map(|(_, names)| names)
     }
 
-    /// Writes a key. Returns whether the condition in the parameters was met.
+    /// Writes a key. Returns `false` if a condition such as `cas` or `acquire` was not met.
     pub(super) async fn put(
         &self,
         key: &str,
@@ -125,7 +125,7 @@ impl Keys<'_> {
         }
     }
 
-    /// Deletes a key. Returns whether the condition in the parameters was met.
+    /// Deletes a key. Returns `false` if the `cas` index did not match.
     pub(super) async fn delete(
         &self,
         key: &str,
@@ -135,7 +135,7 @@ impl Keys<'_> {
     }
 }
 
-/// Says why a file cannot be used, in Go's words.
+/// The error for a file that cannot be opened, worded as Consul's CLI prints it.
 pub(super) fn cannot_open(path: &str, e: &io::Error) -> String {
     format!("open {path}: {}", super::http::reason(e))
 }

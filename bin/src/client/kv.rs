@@ -21,7 +21,8 @@ pub(super) const NO_KEY: &str = "Error! Missing KEY argument";
 pub(super) const QUERY_FAILED: &str = "Error querying Consul agent";
 const NO_TTL: &str = "this agent would keep the key for ever; upgrade it, or leave out -ttl";
 
-/// Maximum size of the input of `kv put`: the largest value fits in Base64.
+/// Maximum size of the input of `kv put`. It leaves room for the largest KV value encoded in
+/// Base64.
 const MAX_VALUE_INPUT_BYTES: u64 = 2 * MAX_INPUT_BYTES;
 
 /// The only argument: a key, or a prefix if `is_tree`. As in Consul, a leading slash is dropped,
@@ -69,7 +70,7 @@ fn number(p: &Parsed, name: &str) -> CommandResult<Option<u64>> {
     p.one(name).map(|text| parse(text).map_err(|_| wrong(text).into())).transpose()
 }
 
-/// Checks that `-cas` and the index for it come together.
+/// Fails if only one of `-cas` and `-modify-index` is given.
 fn cas_index(p: &Parsed, index: Option<u64>) -> CommandResult<Option<u64>> {
     match (p.is_on("cas"), index) {
         (true, None) => refuse("Must specify -modify-index with -cas!"),
@@ -137,7 +138,7 @@ fn details(e: &Entry) -> String {
     lines.chain([format!("{:<17}", "Value")]).collect()
 }
 
-/// A write, and the texts that say how it went.
+/// The request of `kv put`, and the message for each of its outcomes.
 struct Write<'a> {
     key: &'a str,
     value: Vec<u8>,

@@ -39,7 +39,7 @@ pub(super) struct Table {
 pub(super) struct Row {
     /// The text of each column.
     pub(super) cells: Vec<String>,
-    /// Whether the row needs attention. It is shown before others if there is no space for all.
+    /// Whether the row shows a problem. Such rows are preferred if the screen is too small for all.
     pub(super) is_problem: bool,
 }
 
@@ -67,9 +67,9 @@ struct Live {
     problem: Option<String>,
 }
 
-/// Shows the table that `read` finds in the answers to `path`, which has a `?`, until Ctrl-C. The
-/// first failure ends the command with a message that begins with `failure`. Later ones are shown,
-/// and the command goes on when the agent answers again.
+/// Follows `path` with blocking queries until Ctrl-C, and shows the table that `read` builds from
+/// each response. `path` must contain a `?`. If the first request fails, the command ends with a
+/// message that begins with `failure`. Later failures are shown and retried.
 pub(super) async fn run<E: ToString>(
     client: &Client,
     path: &str,
@@ -154,7 +154,7 @@ impl Live {
         ControlFlow::Continue(())
     }
 
-    /// Fills the screen, if there is one.
+    /// Redraws the table. Does nothing if the output is not a terminal.
     fn draw(&mut self) {
         let (Output::Terminal(screen, history), Some(at)) = (&mut self.output, &self.answered)
         else {

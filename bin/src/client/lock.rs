@@ -1,4 +1,4 @@
-//! `lock`: runs a program while it holds a lock, or one of several slots.
+//! `lock`: runs a program while it holds a lock, or a slot of a semaphore.
 //!
 //! Invariant: the lock is released only after the program has ended.
 
@@ -84,7 +84,8 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Removes empty parts and `.` from a path, and resolves `..`. Consul uses the same keys.
+/// Removes empty parts and `.` from a KV prefix, and resolves `..`. `consul lock` does that too, so
+/// both lock the same key.
 fn clean(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {

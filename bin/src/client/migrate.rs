@@ -45,12 +45,13 @@ use record::Record;
 const PATH: &str = "/v1/quorate/migration";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HOST_PATH: &str = "/v1/agent/migration";
-/// Like [`HOST_PATH`], but takes a new snapshot of Consul if the last one shows losses, because the
-/// operator may have removed their causes since.
+/// Like [`HOST_PATH`], but takes a new snapshot of Consul if the last one has data or features that
+/// the migration would lose. The operator may have removed them since.
 const FRESH_HOST_PATH: &str = "/v1/agent/migration?fresh";
-/// Time for a step that needs a snapshot of Consul.
+/// Timeout for a migration step that needs a snapshot of Consul.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(660);
-/// Time for which the first copy may fail, such as during an election in Consul.
+/// How long `migrate start` tolerates errors in copying Consul's data, such as during an election
+/// in Consul.
 const START_PATIENCE: Duration = Duration::from_secs(15);
 /// Time for which `prepare` waits for a leader. Most hosts start before there is one.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
@@ -197,7 +198,8 @@ async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> CommandResult<
     read.map_err(|e| HttpError::Body(e).into())
 }
 
-/// The number of lasting differences between the catalogs, and a line for each.
+/// Compares the catalogs of Consul and quorate several times. Returns the number of differences
+/// that persist, and a line for each.
 async fn differences(client: &Client) -> CommandResult<(usize, String)> {
     let path = &format!("{HOST_PATH}/differences");
     let mut lasting: BTreeSet<String> = get(client, path).await?;
@@ -223,7 +225,7 @@ async fn status(client: &Client, previews: bool) -> CommandResult<String> {
             status.snapshot = get(client, &format!("{HOST_PATH}/preview")).await?
         }
         "forwarding" if previews && has_losses => {
-            // `add_host` reports why this fails.
+            // Ignore an error here, because `add_host` below reports it.
             let _ = get::<HostStatus>(client, FRESH_HOST_PATH).await;
             status = get(client, PATH).await?;
         }
@@ -378,8 +380,8 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
         // Check first that the agent reaches Consul. After the start, KV requests are forwarded to
         // Consul, and would all fail.
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
-            // Go on with an unknown token: if the copying of Consul's ACLs has stalled, quorate
-            // learns a new token only through a start.
+            // Go on if quorate does not know the operator's token. If the copying of Consul's ACLs
+            // has stalled, only `migrate start` brings that token over.
             Err(CommandError::Http(e)) if Refusal::of(&e) == Refusal::UnknownToken => {}
             other => drop(other?),
         }

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{cli::parse::Parsed, output, text::escape};
 
-/// Prints lines until the agent stops, the token ends, or the output is closed.
+/// Prints log lines until the agent stops, the ACL token becomes invalid, or the output is closed.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let level = p.one("log-level").unwrap_or("INFO");
     let json = if p.is_on("log-json") { "&logjson=true" } else { "" };

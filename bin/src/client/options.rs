@@ -69,14 +69,14 @@ pub(crate) fn client(
     let headers = [
         ("x-consul-token", token),
         ("authorization", login.or_else(|| var("AUTH").map(String::into_bytes)).map(basic)),
-        // The agent refuses a namespace that it does not have.
+        // Pass the namespace and partition on, so that the agent can refuse unknown ones.
         ("x-consul-namespace", option("namespace", "NAMESPACE")),
         ("x-consul-partition", option("partition", "PARTITION")),
     ];
     let headers = headers.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let client = Client::new(endpoint, headers.collect());
     let client = if own.is_some() { client.with_port_owners(Arc::default()) } else { client };
-    // The socket of an agent never has TLS.
+    // An agent's Unix socket never has TLS.
     if !is_tls || is_socket {
         return Ok(client);
     }
@@ -99,8 +99,8 @@ pub(crate) fn client(
     Ok(client.with_tls(certificates, option("tls-server-name", "TLS_SERVER_NAME")))
 }
 
-/// The token that `init` or `join` has left on this host, if this user can read it. Only the local
-/// agent gets it.
+/// The token that `init` or `join` has saved on this host, if this user can read it. It is sent
+/// only to the local agent.
 fn token_of_host(
     p: &Parsed,
     endpoint: &Endpoint,

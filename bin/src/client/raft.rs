@@ -1,4 +1,5 @@
-//! `operator raft`: the servers that keep the keys and sessions.
+//! `operator raft`: lists and removes Raft peers, transfers leadership, and recovers from a lost
+//! quorum.
 
 use std::{
     fmt::Write as _,
@@ -77,15 +78,15 @@ pub(super) async fn stays_voter(client: &Client, name: &str) -> Option<String> {
     ))
 }
 
-/// Lets the server that is asked continue without the others.
+/// Recovers from a lost quorum: the addressed server continues without the other voters.
 pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
-    // This waits for an election that is in progress.
+    // If an election is in progress, the agent waits for its result before it answers.
     let current = client.get::<Configuration>(CONFIGURATION).await;
     if let Some(leader) = current.iter().flat_map(|found| &found.servers).find(|s| s.leader) {
         let name = &leader.node;
         return refuse(format!("Error: {name} leads the servers, so there is nothing to recover"));
     }
-    // Servers without data are alive, so the member list does not show what is wrong.
+    // Take from the error which servers have lost their data. The member list shows them as alive.
     let reason = match current.as_ref().map_err(Refusal::of) {
         Err(Refusal::LostData(servers)) => Some(servers),
         _ => None,

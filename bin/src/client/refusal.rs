@@ -1,4 +1,4 @@
-//! Decodes the refusals on which commands act.
+//! Recognizes those error responses of the agent that commands handle specially.
 //!
 //! The HTTP API sends errors as plain text, as Consul does, and gives many of them the same status.
 //! The words below are therefore part of its format: they must match agents of all released
@@ -38,7 +38,8 @@ impl<'a> Refusal<'a> {
         }
     }
 
-    /// `force-leave` refuses with the status 200, and with a body.
+    /// Decodes the response to `force-leave`, which reports a refusal in the body of a 200
+    /// response.
     pub(super) fn of_force_leave(body: &[u8]) -> Option<Self> {
         let refusal = if body.starts_with(b"Warning: ") { Self::MemberAlive } else { Self::Other };
         (!body.is_empty()).then_some(refusal)

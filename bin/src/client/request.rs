@@ -27,7 +27,7 @@ impl Client {
         Ok(serde_json::from_value(text::escape_all(self.get_raw(path).await?))?)
     }
 
-    /// Reads JSON as it is.
+    /// Reads JSON without escaping control characters, so its strings are not safe to print.
     pub(super) async fn get_raw<T: DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
         Ok(serde_json::from_slice(&self.send(Method::GET, path, READ_TIMEOUT).await?)?)
     }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{cli::parse::Parsed, output, text};
 
-/// The keys that are wanted back.
+/// The KV keys that the user wants to restore.
 struct Wanted {
     /// A key, or a prefix.
     name: String,
@@ -23,7 +23,7 @@ struct Wanted {
     /// Whether existing keys get their old value. Under a prefix, some keys were probably changed
     /// on purpose, so they are overwritten only if the user has chosen the snapshot.
     overwrites: bool,
-    /// What the cluster has now.
+    /// The selected keys with their current entries in the KV store.
     current: BTreeMap<String, Entry>,
 }
 
@@ -39,7 +39,8 @@ impl Wanted {
         let is_locked = old.session.is_some() || now.is_some_and(|now| now.session.is_some());
         let stays = now.is_some_and(|now| !self.overwrites || is_same(now, &old));
         let left_ms = end.map(|end| end.saturating_sub(now_ms()));
-        // Skip expired keys, and locks under a prefix: they come and go by themselves.
+        // Do not restore expired keys. In a prefix, skip locks too, because their holders create
+        // and delete them.
         if stays || self.is_tree && is_locked || left_ms == Some(0) {
             return None;
         }
@@ -78,7 +79,7 @@ impl Wanted {
         })
     }
 
-    /// The error if no snapshot has anything to write.
+    /// The error message for the case that no snapshot has a key to restore.
     fn not_found(&self, all: &[Saved]) -> String {
         let what = match (self.is_tree, self.overwrites) {
             (false, _) if self.current.is_empty() => "the key",

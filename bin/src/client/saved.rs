@@ -149,7 +149,7 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
     }
 }
 
-/// Where the configuration of this host lets its server save snapshots.
+/// The directory for scheduled snapshots, according to this host's configuration.
 fn own_directory() -> CommandResult<PathBuf> {
     let mut paths = layout::own_paths();
     let mut settings = Settings::default();
@@ -169,8 +169,8 @@ fn unreadable(path: &Path, e: &io::Error) -> String {
     format!("Error! {}{only}; {WHERE}", cannot_open(&path.display().to_string(), e))
 }
 
-/// The files of the current Raft log in a directory, the newest one first. Those of an earlier log
-/// have data that the cluster may never have had.
+/// The scheduled snapshots in a directory, the newest first. Only those of the same Raft cluster as
+/// the newest file count, because others have data that this cluster may never have had.
 fn scheduled(dir: &Path, datacenter: &str, node: Option<&str>) -> CommandResult<Vec<Saved>> {
     let paths = fs::read_dir(dir).map_err(|e| unreadable(dir, &e))?;
     let mut all: Vec<_> = paths.iter().filter_map(|p| Some((SnapshotName::parse(p)?, p))).collect();

@@ -67,7 +67,7 @@ fn from_files(files: &[&str]) -> CommandResult<Settings> {
     Ok(settings)
 }
 
-/// What to do if somebody has written the ID of a service instead of a file.
+/// A hint for a user who has passed a service ID where a file name is expected.
 fn advice(files: &[&str]) -> String {
     let missing = files.iter().find(|file| !Path::new(file).exists());
     missing.map_or_else(String::new, |id| format!("; if this is the ID of a service, use -id={id}"))

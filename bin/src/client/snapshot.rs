@@ -1,5 +1,4 @@
-//! `snapshot inspect`, `snapshot restore` and `snapshot save`: copies of what servers
-//! keep.
+//! `snapshot inspect`, `snapshot restore` and `snapshot save`: backups of the servers' state.
 
 mod usage;
 
@@ -62,12 +61,12 @@ const KINDS: [(&str, &str, &str); 11] = [
 struct Inventory {
     index: u64,
     contents: Contents,
-    /// The number of the cluster's own records, by kind.
+    /// The number of records other than KV keys and sessions, such as ACL tokens, by kind.
     kinds: BTreeMap<String, usize>,
     extras: Option<Extras>,
     /// For a snapshot of Consul: what a restore leaves out or changes.
     notes: Vec<String>,
-    /// The names under which `-accept` takes the losses in `notes`.
+    /// The names that the operator passes to `-accept`, to agree to the losses in `notes`.
     losses: Vec<&'static str>,
 }
 
@@ -96,7 +95,7 @@ impl Inventory {
         })
     }
 
-    /// A line for each kind of thing besides keys and sessions.
+    /// A line for each kind of record other than KV keys and sessions.
     fn details(&self) -> String {
         let own = KINDS.map(|(kind, name, _)| (name, Some(self.count(kind))));
         let extras = self.extras.as_ref();
@@ -125,7 +124,7 @@ fn differences(notes: impl IntoIterator<Item = impl std::fmt::Display>) -> Strin
     }
 }
 
-/// The only argument.
+/// The path of the snapshot file, which is the command's only argument.
 fn file(p: &Parsed) -> CommandResult<&str> {
     Ok(p.operand()?.ok_or("Missing FILE argument")?)
 }
@@ -136,8 +135,8 @@ fn open(p: &Parsed) -> CommandResult<File> {
     user_file::open(path).map_err(|e| cannot_open(path, &e)).context("Error opening snapshot file")
 }
 
-/// Lets `look` go through the parts of a snapshot, which is read to its end. Returns the index and
-/// the origin of an intact one, and what `look` has found.
+/// Reads and verifies a whole snapshot, and passes its unpacked chunks to `look`. Returns its Raft
+/// index, whether it is from Consul or quorate, and the result of `look`.
 pub(super) fn scan<T>(
     input: impl Read + Send,
     look: impl FnOnce(Iter<'_, Bytes>) -> T,
@@ -174,7 +173,7 @@ fn measure(
     })
 }
 
-/// What a snapshot contains.
+/// Verifies a snapshot, and counts its contents.
 fn verified(input: impl Read + Send) -> CommandResult<Inventory> {
     verified_with(input, None)
 }
@@ -232,7 +231,7 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
     )))
 }
 
-/// Replaces everything that servers keep.
+/// Replaces the servers' whole state with a snapshot.
 pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
     // Check `-accept` first, so that a typing error does not use up the one-time ACL bootstrap.
     parse_losses(&p.many("accept").join(",")).context("Error")?;
@@ -290,7 +289,7 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
         verified(BufReader::new(&mut file))?;
         file.rewind().context("Error reading snapshot file")?;
     }
-    // The token is shown before it exists, so that nothing can lose it.
+    // Print the secret before the token is created, so that no interruption can lose it.
     let secret = random_id().context("Error creating a token")?.to_string();
     let shown = quorate_host::process::write_stderr(&format!(
         "Creating the first token.\nIf this is interrupted, repeat it with -token={secret} instead \
@@ -353,7 +352,8 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&format!("Saved and verified snapshot to index {index}\n")))
 }
 
-/// A file that only its owner can read. The old one stays as it is until [`SnapshotFile::finish`].
+/// A snapshot file that is being written, readable only by its owner. An existing file is not
+/// replaced until [`SnapshotFile::finish`].
 struct SnapshotFile {
     file: File,
     /// The temporary path and the final path. `None` for a pipe or a device, such as /dev/stdout.

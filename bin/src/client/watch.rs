@@ -37,7 +37,7 @@ pub(crate) const WAIT: Duration = Duration::from_secs(330);
 const RETRY_STEP: Duration = Duration::from_secs(1);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
-/// What to do about a result that ACLs have filtered.
+/// The advice in the warning that ACLs have filtered a watch's result.
 pub(crate) const FILTERED_ADVICE: &str = "give the watch a token that may read all of it";
 
 /// Prints the current state, or waits for changes if a program is given.
@@ -110,8 +110,8 @@ fn subject(p: &Parsed) -> CommandResult<Subject> {
     })
 }
 
-/// The path to ask for. As for `kv get`, a slash in front of a key or prefix belongs to its name
-/// only if there is such a key.
+/// Resolves the API path of a watch. As in `kv get`, a leading slash of a KV key or prefix is
+/// dropped, unless a key with that slash exists.
 async fn located(client: &Client, path: &str) -> Result<String, HttpError> {
     let Some(rest) = path.strip_prefix(KEYS).and_then(|key| key.strip_prefix("%2F")) else {
         return Ok(path.to_owned());
@@ -179,7 +179,8 @@ impl<'a> States<'a> {
         if is_filtered && let Some(warn) = self.on_filtered.take() {
             warn();
         }
-        // A lower index comes from another agent, so start again without one.
+        // If the index goes backwards, as it can with another agent, restart the blocking query
+        // from 0.
         self.index = if index < self.index { 0 } else { index };
         // `/v1/agent/service/ID` blocks on a content hash instead of an index.
         self.known = match header("x-consul-contenthash") {
@@ -189,8 +190,8 @@ impl<'a> States<'a> {
         Ok((index, shown(self.path, state)))
     }
 
-    /// Waits until the state differs from the last one. `failed` gets the error of each request
-    /// that fails in the meantime, and decides whether to go on. `None` if not.
+    /// Waits until the watched result changes. `failed` gets the error of each failed request, and
+    /// returns whether to retry. Returns `None` if it declines.
     pub(crate) async fn changed(
         &mut self,
         mut failed: impl FnMut(&HttpError) -> bool,
@@ -223,8 +224,8 @@ impl<'a> States<'a> {
 /// changes with each write to any key.
 const UNCHANGED_PAUSE: Duration = Duration::from_millis(100);
 
-/// The state as Consul's `watch` shows it: a single key is no list, and every key has a session.
-/// Programs get it in one line, because some read no more.
+/// Formats a result as `consul watch` does: a single key is an object instead of a list, and every
+/// key has a `Session` field. The JSON is one line, because some handlers read no more.
 fn shown(path: &str, state: Option<Bytes>) -> Bytes {
     let is_pretty = path.ends_with("&pretty");
     let Some(state) = state else {
@@ -271,16 +272,16 @@ async fn run(
     Ok(ControlFlow::Break(()))
 }
 
-/// Starts a program that gets a state, in a process group of its own.
+/// Starts a watch handler in a process group of its own.
 pub(crate) fn start(mut command: Command, index: u64) -> io::Result<Child> {
     command.env("CONSUL_INDEX", index.to_string()).stdin(Stdio::piped());
     Child::start(command, true)
 }
 
-/// Writes a state to the input of a program, and closes it.
+/// Writes the watch's result to the handler's standard input, and closes it.
 pub(crate) async fn feed(child: &mut Child, state: &[u8]) {
     if let Some(mut input) = child.child.stdin.take() {
-        // The program does not have to read its input.
+        // Ignore write errors, because a handler need not read its input.
         let _ = input.write_all(state).await;
         let _ = input.write_all(b"\n").await;
     }

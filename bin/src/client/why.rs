@@ -36,7 +36,7 @@ use crate::{
     text::{self, escape, printable},
 };
 
-/// Number of services of a node that are named.
+/// Maximum number of service names that are listed for one node.
 const MAX_LISTED_SERVICES: usize = 5;
 
 /// An instance, as returned by `/v1/health/service`.
@@ -131,7 +131,7 @@ async fn quick_findings(cx: Inquiry<'_>) -> Diagnosis {
     found
 }
 
-/// The faults in full, and half a sentence about the advice, if there is any.
+/// Formats `doctor`'s findings: the full text of all faults, and a short mention of any advice.
 fn faults_and_advice(found: &[Finding]) -> (String, Option<String>) {
     let of = |severity| found.iter().filter(move |f| f.severity == severity);
     let ids: BTreeSet<_> = of(Severity::Advice).map(|f| &f.id).collect();
@@ -195,8 +195,8 @@ async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
     })
 }
 
-/// What the instances of a service do not show: that its certificates cannot be renewed, or that
-/// the agent may be cut off. Older agents do not know that.
+/// Problems of a service that its instances do not show: certificates that cannot be renewed, or an
+/// agent that may be cut off. Empty if the agent is too old to report them.
 async fn related_problems(cx: Inquiry<'_>, name: &str) -> String {
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await.unwrap_or_default();
     let is_meant = |p: &&Problem| {
@@ -220,7 +220,7 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
             None => without_trace(cx.client, name).await,
         };
     }
-    // A problem of all instances of a service is one of this node, too.
+    // Include a service-wide problem if that service has a critical check on this node.
     let is_bad = |problem: &Problem| {
         let is_of = |check: &&Value| check["ServiceName"].as_str() == Some(&problem.service);
         checks.iter().filter(is_of).any(|check| check["Status"] == "critical")
@@ -275,7 +275,7 @@ fn age(now: Duration, since: Duration) -> SignedDuration {
     SignedDuration::from_secs(i64::try_from(age).unwrap_or(i64::MAX))
 }
 
-/// A problem in a line.
+/// Formats a problem for the output of `why`.
 fn summary(p: &Problem, now: Duration) -> String {
     let Problem { service, service_id, node, instances, .. } = p;
     if p.kind == Kind::Hidden {

@@ -144,7 +144,8 @@ impl Host {
     /// Reads name and addresses from the system. Anything that cannot be read stays empty.
     pub(crate) fn current() -> Self {
         let name = process::host_name();
-        // The system lists all interfaces, then IPv4 addresses, then IPv6 addresses.
+        // The system groups addresses by family, so remember the order of the interfaces to sort by
+        // it.
         let mut interfaces: Vec<String> = Vec::new();
         let mut addrs = Vec::new();
         for Interface { name, flags, address } in net::interfaces() {
@@ -277,7 +278,7 @@ fn outbound() -> Option<IpAddr> {
 }
 
 pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// The address that stands for all addresses.
+/// The wildcard address, `0.0.0.0`.
 pub(crate) const ANY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Reads `config_entries.bootstrap`: what a new cluster knows about services and their connections.
+//! Reads `config_entries.bootstrap`: the config entries with which a cluster starts.
 
 use store::{manage::check_entry, mesh::ENTRY_LISTS, text::Tree};
 

@@ -63,7 +63,8 @@ pub(crate) enum ConfigError {
          it; set a different 'id' in each"
     )]
     SameId { place: Place, what: &'static str, id: String, first: Place },
-    /// An error that a skipped file may have caused.
+    /// An error that may be due to configuration files that were skipped because of their
+    /// extensions.
     #[error(
         "{cause} (files skipped: {}; their names must end in .json or .hcl, unless you set \
          -config-format)",
@@ -130,7 +131,7 @@ pub(crate) enum ConfigError {
     NotAllowed { key: &'static str, own: IpAddr },
     #[error("protocol cannot be {value}; this agent supports versions {min} to {max}")]
     Protocol { value: i64, min: u8, max: u8 },
-    /// Certificates that the cluster cannot issue.
+    /// Invalid settings for `auto_encrypt`, the CA or enrollment. The string is the whole message.
     #[error("{0}")]
     Issuing(&'static str),
     /// An invitation that cannot be read.

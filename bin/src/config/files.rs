@@ -58,7 +58,8 @@ impl Format {
 }
 
 impl ConfigPath {
-    /// A file or directory that is about to be read.
+    /// Records a configuration path with the current metadata of its files. Call it before reading
+    /// them, so that no change is missed.
     pub(crate) fn new(path: &Path, has_any_name: bool) -> Self {
         let given = Self { path: path.to_owned(), has_any_name, stamps: Vec::new() };
         Self { stamps: given.look(), ..given }
@@ -285,7 +286,7 @@ impl Settings {
             }
             KeyBinding::List(at) => at(self).push(value.to_owned()),
             KeyBinding::Map(at) => {
-                // As in Consul, a key can stand alone.
+                // As in Consul, `key` without `:value` means an empty value.
                 let (k, v) = value.split_once(':').unwrap_or((value, ""));
                 if !is_plain_name(k) {
                     return Err(wrong());

@@ -5,13 +5,13 @@
 
 use store::text::Tree;
 
-/// Keys with the same purpose.
+/// A group of ignored keys that belong to one feature of Consul.
 pub(crate) struct Ignored {
     /// What Consul would do, for the warning.
     pub(crate) would: &'static str,
     /// Whether this value makes Consul behave as quorate does anyway, so that it needs no warning.
     pub(crate) is_same: fn(&Tree) -> bool,
-    /// Full names, without those in [`INSIDE`].
+    /// The full names of the keys. Keys nested in their values are listed in [`INSIDE`].
     pub(crate) keys: &'static [&'static str],
 }
 
@@ -198,7 +198,7 @@ const INSIDE: &[(&str, &[&str])] = &[
         "local_bind_socket_path", "mesh_gateway"]),
 ];
 
-/// Sections with the same keys as another one.
+/// Pairs of a section and the section in `INSIDE` whose keys it also allows.
 const SAME: &[(&str, &str)] =
     &[("service.proxy.upstreams.mesh_gateway", "service.proxy.mesh_gateway")];
 

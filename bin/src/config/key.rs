@@ -12,7 +12,7 @@ use super::{
 };
 use crate::flag::{Flag, many, one, switch};
 
-/// Returns the field of a key.
+/// An accessor for the field of `S` in which a configuration key is stored.
 type Field<S, T> = fn(&mut S) -> &mut T;
 
 /// Reads a value that has its own table of keys.
@@ -81,7 +81,7 @@ impl<S: Default> KeyBinding<S> {
     }
 }
 
-/// A key of the table that describes `S`.
+/// A configuration key whose value is stored in the struct `S`.
 pub(crate) struct Key<S: 'static> {
     /// The full name, such as `ports.http`.
     pub(crate) path: &'static str,
@@ -143,7 +143,7 @@ pub(crate) struct Found<'a> {
     pub(super) value: Tree,
 }
 
-/// A string in a list or an object, as it is.
+/// Reads an element of a list or object that must be a string. Other types are not converted.
 fn text(source: &Source<'_>, at: usize, name: &str, value: Tree) -> Result<String, ConfigError> {
     let Tree::Text(text) = value else {
         return Err(source.wrong(at, name, "a string", value.kind()));
@@ -210,7 +210,7 @@ impl Found<'_> {
         Ok(())
     }
 
-    /// Reads the members of an object that can have any names.
+    /// Reads an object with arbitrary keys, such as `node_meta`, into name-value pairs.
     fn members<T: Default>(
         self,
         to: &mut Vec<(String, T)>,

@@ -71,7 +71,7 @@ pub(crate) fn nearest(section: &str, path: &str) -> Option<&'static str> {
         .or_else(|| all().filter(|p| split(p).1 == name).last())
 }
 
-/// The values of all settings that need a restart, to see which ones differ.
+/// The values of all settings that need a restart, so that a reload can report which have changed.
 pub(super) fn values_until_restart(s: &mut Settings) -> Vec<(&'static str, String)> {
     let mut value = |key: &Key<Settings>| match key.target {
         KeyBinding::One(at) => Some(format!("{:?}", at(s))),

@@ -50,7 +50,8 @@ pub(crate) const RESTART_PENDING: &str = "cluster/restart-pending";
 pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
 /// In the data directory: `init` has created a cluster here.
 pub(crate) const FOUNDER: &str = "founder";
-/// In the data directory: the tag of a host token whose host was removed.
+/// A marker in the data directory: the cluster has removed this host. Its content identifies the
+/// host token, so it does not apply after a new enrollment.
 pub(crate) const REMOVED: &str = "removed";
 /// In the data directory: the IP addresses that an enrolled agent has advertised, oldest first.
 const ADDRESS: &str = "address";
@@ -88,8 +89,8 @@ pub(crate) fn own_dir() -> PathBuf {
     named.or_else(enrolled).unwrap_or_else(|| CONFIG_DIR.into())
 }
 
-/// The path of [`RESTORE_PENDING`], if this host waits for its snapshot and has this token. Another
-/// token may be for another cluster.
+/// The path of the [`RESTORE_PENDING`] marker, if a restore is pending and `token` is this host's
+/// management token. Another token may be for another cluster.
 pub(crate) fn pending_restore(token: &str) -> Option<PathBuf> {
     let dir = own_dir();
     let path = dir.join(RESTORE_PENDING);
@@ -125,13 +126,14 @@ fn text_of(file: File) -> io::Result<String> {
     text.map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
 }
 
-/// Like [`read_text`], for a file that this module names. The agent's user may own its directory,
-/// so root follows no link of that user.
+/// Like [`read_text`], for the files that this module's constants name. The agent's user may own
+/// their directory, so root does not follow that user's symlinks.
 pub(crate) fn read_own(path: &Path) -> io::Result<String> {
     text_of(fs::open_guarded(path)?)
 }
 
-/// Replaces a file that this module names. With `is_secret`, only this user can read it.
+/// Replaces one of the files that this module's constants name. With `is_secret`, only its owner
+/// can read it.
 pub(crate) fn write_own(
     dir: &Path,
     name: &str,

@@ -65,7 +65,8 @@ pub(crate) struct Plan {
     pub(crate) watches: Vec<Watch>,
     /// The tokens in service definitions. Only an enrolled host needs them.
     pub(crate) service_tokens: Vec<Secret>,
-    /// The invitation in the settings, and its file. They are read at startup.
+    /// The enrollment invitation, given directly or as the path of a file. It is read only at
+    /// startup.
     invitation: (Option<Secret>, Option<PathBuf>),
     /// The files and directories that were read.
     pub(crate) paths: Vec<ConfigPath>,
@@ -172,7 +173,7 @@ impl Plan {
         self.service_tokens.iter().map(|secret| secret.0.clone()).collect()
     }
 
-    /// Whether an agent with the other plan would do the same.
+    /// Whether both configurations make an agent behave in the same way.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         let shown = |p: &Self| format!("{:?}", (&p.agent, p.leave_on, &p.log, &p.pid_file));
         // The `Debug` text hides secrets, so the parts with secrets are compared directly.
@@ -205,7 +206,7 @@ fn check_settings(s: &Settings, checks: &mut CheckSettings) -> Result {
     Ok(())
 }
 
-/// The first and the last port for proxies that are registered with a service. 0: none.
+/// The range from which sidecar proxies get their ports automatically. 0 turns that off.
 fn sidecar_ports(s: &Settings, (first, last): (u16, u16)) -> Result<(u16, u16)> {
     let port = |key, given: Option<i64>, default| {
         let value = given.unwrap_or(i64::from(default)).max(0);
@@ -299,7 +300,8 @@ fn client_addrs(s: &Settings, host: &Host, agent: &mut AgentConfig) -> Result {
     Ok(())
 }
 
-/// Two parts of the agent cannot listen on the same port of an address. Returns the ports in use.
+/// Fails if two listeners of the agent have the same address and port. Returns all listen
+/// addresses.
 fn check_ports(agent: &AgentConfig) -> Result<Vec<(&'static str, SocketAddr)>> {
     let mut used = vec![("ports.serf_lan", agent.pool.bind)];
     if let Role::Server { port, .. } = agent.role {

@@ -12,7 +12,7 @@ use super::{
     table::OTHER_NAMES,
 };
 
-/// The setting that a name stands for.
+/// Maps an alias of a setting to the key under which the table lists it.
 pub(super) fn setting(name: &'static str) -> &'static str {
     OTHER_NAMES.iter().find(|(other, _)| *other == name).map_or(name, |(_, setting)| setting)
 }
@@ -23,7 +23,7 @@ fn rank(name: &'static str) -> (usize, bool) {
     (name.matches('.').count(), setting(name) == name)
 }
 
-/// Notes a single value in a file. Returns whether it replaces the one before.
+/// Records that a file assigns a single-valued setting. Returns whether this value takes effect.
 pub(super) fn assign(
     defined: &mut Defined,
     name: &'static str,
@@ -48,7 +48,7 @@ pub(super) fn assign(
     true
 }
 
-/// Whether a value counts in spite of a later one.
+/// Whether the earlier assignment `old` wins over the later assignment `new` of the same setting.
 fn stays(old: &Assignment, new: &Assignment) -> bool {
     let is_newer = rank(old.name) > rank(new.name);
     if old.place.path == new.place.path {

@@ -37,7 +37,8 @@ struct Service {
     tokens: Vec<Secret>,
     /// The byte offsets of the service's checks in the file.
     checks_at: Vec<usize>,
-    /// Settings without effect: purpose, name and value.
+    /// The ignored keys of this service, each with its group in the table of ignored keys, its name
+    /// and its value.
     idle: Vec<(&'static Ignored, String, Tree)>,
 }
 
@@ -58,7 +59,7 @@ const SERVICE: Keys<Service> = (&[
     key("token", Objects(add_token)),
 ], |service| Some(&mut service.fields));
 
-/// What is in `connect`.
+/// The `connect` block of a service definition.
 #[derive(Default)]
 struct Connect {
     native: Option<bool>,
@@ -233,7 +234,7 @@ fn refuse<S>(_: &mut S, found: Found<'_>) -> Result<(), ConfigError> {
     Err(ConfigError::Protection(vec![format!("{name} ({place})")]))
 }
 
-/// Adds a command for the shell.
+/// Reads the old `script` key of a check: a command line that a shell runs.
 fn add_script(check: &mut CheckFields, found: Found<'_>) -> Result<(), ConfigError> {
     let mut script = None::<String>;
     found.store(One(|script| script), &mut script)?;
@@ -248,7 +249,7 @@ fn add_script(check: &mut CheckFields, found: Found<'_>) -> Result<(), ConfigErr
 fn add_proxy(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
     check_inside(found.source, "service.proxy", found.at, &found.value)?;
     let settings = proxy_settings(found.value.single().json(&["upstreams", "paths"]));
-    // As in Consul, a file may have a port in quotes.
+    // Convert quoted numbers, because Consul accepts a port such as `"8080"` in files.
     let mut typed = settings.clone();
     let is_whole = shape::PROXY.repair("", &mut typed).is_none_or(|found| found.is_converted);
     let settings = if is_whole { typed } else { settings };
@@ -281,7 +282,7 @@ fn add_managed(connect: &mut Connect, _: Found<'_>) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Reads the proxy that comes with a service. An empty object means one with all defaults.
+/// Reads `sidecar_service`. An empty object means a sidecar proxy with all defaults.
 fn add_sidecar(connect: &mut Connect, found: Found<'_>) -> Result<(), ConfigError> {
     let mut sidecar = Service::default();
     Found { name: "service.connect.sidecar_service", ..found }.read(SERVICE, &mut sidecar)?;
@@ -290,7 +291,7 @@ fn add_sidecar(connect: &mut Connect, found: Found<'_>) -> Result<(), ConfigErro
 }
 
 impl Service {
-    /// Adds what was given under names of older versions of Consul.
+    /// Moves the values of Consul's old keys `tag` and `proxy_destination` into today's fields.
     fn complete(mut self) -> Self {
         if self.fields.tags.is_empty() {
             self.fields.tags.extend(self.tag.take());

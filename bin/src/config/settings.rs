@@ -25,7 +25,8 @@ use crate::text::escape;
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs, reason = "the table in `table` names and explains them")]
 pub(crate) struct Settings {
-    /// Settings that go to the agent as they are. The plan sets its other fields.
+    /// The settings that need no conversion are stored here directly. `Plan::new` fills in the
+    /// other fields.
     pub(crate) agent: AgentConfig,
     pub(crate) server: bool,
     pub(crate) bootstrap: bool,
@@ -69,9 +70,10 @@ pub(crate) struct Settings {
     pub(crate) grpc_port: Option<i64>,
     pub(crate) grpc_tls_addr: Option<String>,
     pub(crate) grpc_tls_port: Option<i64>,
-    /// `tls.grpc.use_auto_cert`.
+    /// Whether gRPC uses the certificate from `auto_encrypt` (`tls.grpc.use_auto_cert`).
     pub(crate) grpc_has_issued: Option<bool>,
-    /// The sections `tls.defaults`, `tls.grpc`, `tls.https` and `tls.internal_rpc`, in this order.
+    /// The section `tls.defaults`. The next three fields are `tls.grpc`, `tls.https` and
+    /// `tls.internal_rpc`.
     pub(crate) tls: TlsLayer,
     pub(crate) tls_grpc: TlsLayer,
     pub(crate) tls_https: TlsLayer,
@@ -83,7 +85,7 @@ pub(crate) struct Settings {
     pub(crate) acl_default_policy: Option<String>,
     pub(crate) default_intention_policy: Option<String>,
     pub(crate) lists_need_rule: bool,
-    /// `auto_encrypt.allow_tls` and `auto_encrypt.tls`.
+    /// The setting `auto_encrypt.allow_tls`. The next field is `auto_encrypt.tls`.
     pub(crate) issues_certificates: bool,
     pub(crate) wants_certificate: bool,
     pub(crate) dns_san: Vec<String>,
@@ -134,8 +136,8 @@ pub(crate) struct Settings {
     /// Where services and checks are defined.
     pub(crate) defined: Defined,
     pub(crate) watches: Vec<Watch>,
-    /// Settings that restrict access in Consul: where they are turned on, or `None` if the last
-    /// value turns them off.
+    /// Security settings of Consul that quorate lacks. Each has the place where it is turned on, or
+    /// `None` if its last value turns it off.
     pub(crate) protections: BTreeMap<&'static str, Option<String>>,
     /// Names of the settings without effect, by what Consul would do with them.
     pub(crate) idle: Vec<(&'static str, Vec<String>)>,
@@ -193,7 +195,7 @@ pub(crate) struct CaSettings {
 /// A watch that a configuration file defines.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Watch {
-    /// The path of the request, with a `?`.
+    /// The API path to watch. It contains a `?`, so that parameters can be appended.
     pub(crate) path: String,
     pub(crate) token: Option<String>,
     pub(crate) handler: Handler,
@@ -239,7 +241,7 @@ pub(crate) struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// The files of a service in a directory, for the user who writes them.
+    /// The certificate files of `service` in `dir`, with the default owner and password.
     pub(crate) fn new(service: &str, dir: PathBuf) -> Result<Self, InvalidFileName> {
         if service.contains('/') || service.starts_with('.') {
             return Err(InvalidFileName(service.to_owned()));
@@ -249,7 +251,8 @@ impl CertificateFiles {
         Ok(Self { service: service.to_owned(), dir, owner, password: PASSWORD.into(), reload })
     }
 
-    /// The path of the request that waits for the next certificate, with a `?`.
+    /// The API path of the service's leaf certificate. It contains a `?`, so that parameters can be
+    /// appended.
     pub(crate) fn path(&self) -> String {
         format!("/v1/agent/connect/ca/leaf/{}?", escape(&self.service))
     }
@@ -272,7 +275,7 @@ pub(crate) struct Defined {
     pub(super) warnings: Vec<String>,
 }
 
-/// A single value in a file.
+/// One assignment of a single-valued setting in a configuration file.
 #[derive(Clone, PartialEq)]
 pub(super) struct Assignment {
     /// Its key, which can be an older name of the setting.
@@ -332,7 +335,8 @@ impl Settings {
         enabled.get_or_insert(true);
     }
 
-    /// Records whether a setting restricts access in Consul. `shown` is its name for messages.
+    /// Records whether `value` turns on a security setting of Consul that quorate lacks. `shown` is
+    /// its name for messages.
     pub(super) fn protect(&mut self, key: &'static str, value: &Tree, shown: String) {
         let is_default = key == "partition" && matches!(value, Tree::Text(t) if t == "default");
         let place = self.protections.entry(key).or_default();
@@ -343,7 +347,8 @@ impl Settings {
         }
     }
 
-    /// Records a setting without effect, unless it is what quorate does anyway.
+    /// Records an ignored setting for the warning, unless its value asks for what quorate does
+    /// anyway.
     pub(super) fn ignore(&mut self, idle: &Ignored, name: String, value: &Tree) {
         if (idle.is_same)(value) {
             return;

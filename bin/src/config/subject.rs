@@ -1,10 +1,10 @@
-//! What a watch looks at, and the request for it.
+//! The target of a watch, such as a key or a service, and the API path that queries it.
 
 use crate::text::{escape, query};
 
-/// The path of all keys.
+/// The prefix of the API paths of KV keys.
 pub(crate) const KEYS: &str = "/v1/kv/";
-/// The path of all events.
+/// The API path that lists user events.
 pub(crate) const EVENTS: &str = "/v1/event/list";
 
 /// Why a watch is invalid, in Consul's words.
@@ -39,7 +39,7 @@ pub(crate) struct Subject {
 }
 
 impl Subject {
-    /// The path of the request, with a `?`.
+    /// The API path to watch. It contains a `?`, so that parameters can be appended.
     ///
     /// # Errors
     /// Fails if the type is missing or unknown, or if its parameters are missing or in conflict.

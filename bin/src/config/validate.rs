@@ -89,7 +89,7 @@ pub(crate) fn validate(
     Ok(warnings)
 }
 
-/// What clients notice if Consul has run with these settings so far.
+/// Warnings about what changes for clients if quorate replaces a Consul agent with these settings.
 fn changes_from_consul(settings: &Settings, agent: &AgentConfig) -> Vec<String> {
     // The files of `init` and `join` were never Consul's.
     if agent.enrollment.is_on() || is_settled(agent) {
@@ -106,7 +106,8 @@ fn changes_from_consul(settings: &Settings, agent: &AgentConfig) -> Vec<String> 
     changes
 }
 
-/// Reads the files with certificates. Returns warnings. `or_else` decides what is only a warning.
+/// Checks the configured TLS files, and returns warnings. `or_else` turns each TLS error into
+/// either a warning or a failure.
 pub(crate) fn check_certificates(
     plan: &Plan,
     or_else: impl Fn(TlsError) -> Result<String, ConfigError>,
@@ -145,7 +146,8 @@ fn plan_anywhere(
             let bind_addr = here.clone();
             let client_addr = here;
             let gossip = Settings { bind_addr, serf_lan: None, advertise_addr: None, ..settings };
-            // Warnings depend on the addresses for clients, so those stay if they can.
+            // Replace the HTTP and DNS addresses only if necessary, because security warnings
+            // depend on them.
             let plan = Plan::new(Mode::Normal, gossip.clone(), host).or_else(|_| {
                 let rest = Settings { client_addr, http_addr: None, dns_addr: None, ..gossip };
                 Plan::new(Mode::Normal, rest, host)
@@ -252,7 +254,8 @@ fn unreadable(plan: &Plan, has_any_name: bool) -> Vec<Warning> {
     let tokens = host_token_files(plan).into_iter().filter_map(|p| user::closed_to(agent, &p));
     let tokens = tokens.filter(|path| !closed.contains(path));
     let tokens = tokens.map(|p| Warning::Other(warning(&p, "the proxy starts without a token")));
-    // Never advise opening `/root` to the agent. Files there are drafts.
+    // Never advise opening `/root` to the agent's user. A file there is a draft that is not
+    // installed yet.
     let files = closed.iter().filter(|path| *path != Path::new("/root"));
     let files = files.map(|path| Warning::Obstacle(warning(path, "a reload or a start will fail")));
     files.chain(tokens).collect()

@@ -97,7 +97,7 @@ impl Kind for i64 {
     }
 }
 
-/// A number that cannot be negative.
+/// Implements `Kind` for unsigned integer types.
 macro_rules! positive {
     ($($kind:ty),*) => {$(
         impl Kind for $kind {
@@ -133,7 +133,7 @@ impl Kind for String {
     }
 }
 
-/// A text that no message shows.
+/// A string setting, such as a token, that must not appear in messages.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(pub(crate) String);
 
@@ -224,7 +224,7 @@ impl<'a> Source<'a> {
         Self { path, text, last: Cell::new((0, 1, 1)) }
     }
 
-    /// The position of an offset in bytes.
+    /// Converts a byte offset in the file to a line and a column.
     pub(super) fn place(&self, at: usize) -> Place {
         let last = Some(self.last.get()).filter(|(offset, ..)| *offset <= at);
         let (offset, mut line, mut column) = last.unwrap_or((0, 1, 1));

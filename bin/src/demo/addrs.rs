@@ -37,7 +37,7 @@ impl AgentAddrs {
         client(self.http)
     }
 
-    /// Sends a request about the web service.
+    /// Sends an API request to this agent, such as the registration of the demo's web service.
     pub(super) async fn send(
         &self,
         method: Method,

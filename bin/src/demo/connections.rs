@@ -23,7 +23,7 @@ use super::{
 use crate::cli::table::VIRTUAL_STATUS_FILE;
 
 const NAME: &str = "web.virtual.consul";
-/// Number of requests for each step.
+/// How many HTTP requests are sent through the proxies to show the effect of each step.
 const REQUESTS: usize = 6;
 
 /// Runs the mesh part of the demo. `last` is the instance of `web` on the last agent.

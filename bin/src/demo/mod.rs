@@ -35,9 +35,9 @@ use addrs::{AgentAddrs, Cluster};
 use agents::Agents;
 use screen::Screen;
 
-/// Longest wait for each condition. An emulated machine needs much of it.
+/// Timeout for each step of the demo. It is long, because emulated machines are slow.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time between two looks at something that is about to happen.
+/// Time between two checks of a condition that the demo waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time between two updates of the table.
 const REFRESH: Duration = Duration::from_millis(500);
@@ -70,7 +70,7 @@ fn system(what: &'static str) -> impl Fn(io::Error) -> DemoError + Copy {
     move |cause| DemoError::System { what, cause }
 }
 
-/// Repeats `look` until it succeeds. After [`READY_TIMEOUT`], its last error counts.
+/// Repeats `look` until it succeeds. After [`READY_TIMEOUT`], returns its last error.
 async fn poll<T>(look: impl AsyncFn() -> Result<T, DemoError>) -> Result<T, DemoError> {
     let started = Instant::now();
     loop {

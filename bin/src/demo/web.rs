@@ -28,11 +28,13 @@ use crate::client::http::HttpError;
 
 /// The name in DNS.
 const NAME: &str = "web.service.consul";
-/// Time that a new agent must run before the others notice its death at once.
+/// The pause before the demo kills an agent. The others detect a crash immediately only if the
+/// agent has run for this long.
 const LIVENESS_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of a DNS query.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a request. A slow answer must not look like a denied one.
+/// Timeout of an HTTP request. It is long, so that a slow response is not mistaken for one that an
+/// intention denies.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An instance of the service.
@@ -43,7 +45,7 @@ pub(super) struct Web {
 }
 
 impl Web {
-    /// Listens, on the same port as before.
+    /// Starts the HTTP server of this instance. After a stop, it reuses its port.
     pub(super) async fn start(&mut self) -> Result<(), DemoError> {
         let system = system("cannot start a web service");
         let listener = TcpListener::bind(self.at).await.map_err(system)?;
@@ -160,7 +162,7 @@ async fn lookup(dns: SocketAddr) -> io::Result<Vec<(String, SocketAddr)>> {
     Ok(found.collect())
 }
 
-/// The answer at an address over HTTP.
+/// Sends an HTTP GET request to an address, and returns the body.
 pub(super) async fn get(at: SocketAddr) -> Result<String, HttpError> {
     let answer = client(at).send(Method::GET, "/", HTTP_TIMEOUT).await?;
     Ok(String::from_utf8_lossy(&answer).into())

@@ -1,4 +1,5 @@
-//! What a proxy knows from its agent. While the agent does not answer, the last state counts.
+//! Streams a proxy's configuration from its agent. While the agent is down, the proxy keeps using
+//! what it received last.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -27,8 +28,8 @@ const DESTINATIONS_PER_INTERVAL: usize = 100;
 /// Calls `each` with the state at a path, and again after each change, or with the reason why the
 /// state is not known. Never returns. `what` names the state in the log.
 ///
-/// A proxy follows each destination separately, and all these streams fail together. For them,
-/// `many` has the proxy, which limits the warnings, and the number of streams, which slows the
+/// A proxy has one stream for each destination, and all of them fail together. For these streams,
+/// `many` gives the proxy, to rate-limit the warnings, and the number of streams, to spread out the
 /// reconnects.
 pub(super) async fn follow<T: DeserializeOwned>(
     client: &Client,
@@ -104,7 +105,7 @@ pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Cou
     }
 }
 
-/// Follows the instances of destinations at the agent.
+/// Returns the callback with which the proxy subscribes to the instances of a destination service.
 pub(super) fn subscriber(client: Arc<Client>, proxy: Arc<Proxy>) -> Subscribe {
     let all = ConnectionCount::default();
     Box::new(move |to, own| {

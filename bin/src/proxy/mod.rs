@@ -68,7 +68,7 @@ fn start(level: &str, log_json: bool, options: Result<Options, ProxyError>) -> E
     output::finish(log.and(options).and_then(run::run))
 }
 
-/// `connect prepare`: does for virtual addresses what needs root.
+/// `connect prepare`: sets up the host's network for virtual IPs, which needs root.
 pub(crate) fn prepare(p: &Parsed) -> ExitCode {
     let find = |name: &str| name.parse().ok().or_else(|| process::user_id(name));
     let (done, what) = match (p.switch("remove"), p.given("user").map(|name| (name, find(name)))) {

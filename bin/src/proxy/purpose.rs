@@ -1,4 +1,5 @@
-//! What a proxy is for: the whole host, a registration, or what its flags say.
+//! Which services a proxy serves: all on its host, that of a registered sidecar, or one named by
+//! flags.
 
 use std::time::Duration;
 
@@ -33,7 +34,8 @@ pub(super) enum Purpose {
     Registered(String),
     /// The registered proxy of the service with this ID.
     SidecarFor(String),
-    /// A service with these ports. With an ID, the proxy registers itself.
+    /// The service and ports that the flags describe. With an ID, the proxy registers itself under
+    /// it.
     Given(Box<Sidecar>, Option<String>),
 }
 
@@ -45,7 +47,7 @@ pub(super) struct Options {
     /// Whether the proxy of a host takes the connections to virtual addresses.
     pub(super) is_virtual: bool,
     pub(super) allows_plain_text: bool,
-    /// Networks of containers.
+    /// The networks of this host's containers, from `-containers`.
     pub(super) containers: Vec<IpNet>,
     /// Number of threads for connections. `None`: one for each processor.
     pub(super) threads: Option<usize>,
@@ -177,7 +179,7 @@ impl Purpose {
         Ok((Method::GET, format!("/v1/quorate/proxy/setup?{asked}")))
     }
 
-    /// Removes what `-register` has made.
+    /// Deregisters the proxy, if it has registered itself because of `-register`.
     pub(super) async fn end(&self, client: &Client) {
         let Self::Given(_, Some(id)) = self else { return };
         let path = format!("/v1/agent/service/deregister/{}", escape(id));

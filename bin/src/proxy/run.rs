@@ -36,9 +36,10 @@ use super::{
 };
 use crate::agent::{run::watch_stdin, systemd::notify};
 
-/// Time between two reports to the agent, and two attempts to use an address that is taken.
+/// How often the proxy reports its connection counts to the agent, and retries binding addresses
+/// that are in use.
 const TICK: Duration = Duration::from_secs(1);
-/// Most threads for connections, unless an operator wants more.
+/// The default maximum number of threads that carry connections.
 const DEFAULT_MAX_THREADS: usize = 8;
 
 pub(super) fn run(options: Options) -> Result<(), ProxyError> {
@@ -142,7 +143,8 @@ async fn serve(
     Ok(())
 }
 
-/// Uses a new setup. Returns the listeners that it needs.
+/// Applies a new configuration from the agent. Returns the addresses on which the proxy has to
+/// listen.
 fn take(mut setup: Setup, options: &Options, proxy: &Proxy) -> BTreeMap<Address, Role> {
     let old = proxy.setup();
     for (name, why) in &setup.problems {
@@ -182,7 +184,8 @@ struct RunningProxy<'a> {
     program: &'a Path,
     /// [`Options::status_file`], until it is written.
     status_file: Option<&'a str>,
-    /// Whether new connections come to this process, not to an older or a newer one.
+    /// Whether this process accepts the new connections, rather than its predecessor or successor
+    /// in a reload.
     is_in_charge: bool,
 }
 

@@ -28,7 +28,7 @@ const DELETED: &str = "66666666-2222-3333-4444-555555555555";
 /// A token with the templated policy `builtin/metrics`.
 const METRICS: &str = "88888888-2222-3333-4444-555555555555";
 
-/// The example with this name, of each release that has one.
+/// The example data directory with this name, from each release that has one.
 fn examples(name: &str) -> Vec<PathBuf> {
     let all = releases().into_iter().map(|release| release.join(name));
     let all: Vec<PathBuf> = all.filter(|path| path.exists()).collect();
@@ -119,7 +119,8 @@ fn an_enrolled_cluster_keeps_its_hosts_invitations_and_external_nodes() {
         c1.fails("services register -name=web", "403");
         assert!(s1.ok("init").contains("has created its cluster already"));
 
-        // The new host gets the rotated gossip key, and the terms of its invitation.
+        // A host that joins with the old invitation gets the rotated gossip key, and the
+        // invitation's restrictions.
         let new = fresh(&lab, "new", 15);
         let invitation = text(&example.join("invitation"));
         let agent = new.set_up(&format!("join {invitation}"));
@@ -187,7 +188,8 @@ fn a_restored_cluster_keeps_its_transactions_and_its_floor_of_lock_indexes() {
         let held = read("lock");
         let session = held[0]["Session"].as_str().expect("a session");
         gets(&agent, &token, ("PUT", &format!("kv/new?acquire={session}"), ""), 200);
-        // Each key was acquired once, so both indexes are just above the floor.
+        // Both keys were acquired once, so their `LockIndex` is equal if its stored starting value
+        // has been kept.
         assert_eq!(read("new")[0]["LockIndex"], held[0]["LockIndex"]);
     }
 }
@@ -226,7 +228,8 @@ fn a_host_with_an_unknown_token_announces_only_the_services_that_were_allowed() 
     let Some(lab) = lab!() else { return };
     for example in examples("restored") {
         let host = installed(&lab, &example, "limited", 32);
-        // With a token that the ACL replica lacks, only `allowed-services` withholds `web`.
+        // Give the host a token that its ACL replica lacks. Then only the saved `allowed-services`
+        // file keeps it from announcing `web`.
         let token = text(&host.file("cluster/host-token"));
         let settings = text(&host.file("cluster.hcl")).replace(&token, DELETED);
         fs::write(host.file("cluster.hcl"), settings).expect("the settings");
@@ -246,15 +249,16 @@ fn a_ttl_check_expires_while_its_agent_is_stopped() {
         install(&example, &host.dir);
         let mut agent = host.start();
         agent.ready();
-        // The check was passing. A TTL that began again would last an hour.
+        // The check was saved as passing, and its TTL has expired since. Restarting the TTL would
+        // keep it passing for an hour.
         eventually("the check is critical", SOON, || {
             agent.get("/v1/agent/checks").json()["ttl"]["Status"] == "critical"
         });
     }
 }
 
-/// Starts the server of a migration. Consul is gone, with its data directory: an agent that had
-/// forgotten its adoption would not start.
+/// Starts a server that has migrated from Consul. Consul's data directory is gone, so the agent
+/// starts only if it remembers that it has already taken over that data.
 fn start_without_consul(lab: &Lab, example: &Path) -> Agent {
     let host = Host::new(lab, "one", 21);
     install(example, &host.dir);
@@ -271,7 +275,7 @@ fn a_live_migration_goes_on() {
     let Some(lab) = lab!() else { return };
     for example in examples("migrating") {
         let agent = start_without_consul(&lab, &example);
-        // This token is a copy of Consul's.
+        // `READER` is a management token here, which the migration has copied from Consul.
         answers_as(&agent, READER, &example.with_extension("json"));
     }
 }

@@ -61,7 +61,7 @@ pub(crate) fn info(record: &Record) -> AgentInfo {
     }
 }
 
-/// The doctor of the first member, on its real port, but without gossip.
+/// Serves `doctor` requests for the first member on its gossip port, without running gossip.
 fn doctor(members: &[Member]) -> Arc<Doctor> {
     let info = info(&members[0].record);
     let addr = members[0].record.addr;
@@ -138,7 +138,8 @@ fn a_wrong_clock_is_the_repair_of_connections_that_no_proxy_takes() {
     }
 }
 
-/// The repairs of `host-token` that the first member names, if each sends one of these reports.
+/// The fixes that `doctor` suggests for `host-token`, in a cluster with one member for each list of
+/// `notices`.
 fn token_repairs(role: Role, notices: &[Value]) -> Vec<String> {
     let reports = notices.iter().map(|notices| json!({"is_enrolled": true, "notices": notices}));
     repairs_of("host-token", role, &Vec::from_iter(reports))
@@ -159,14 +160,14 @@ fn repairs_of(id: &str, role: Role, reports: &[Value]) -> Vec<String> {
 fn a_restore_comes_before_join() {
     let refused = json!({"kind": "ProxyToken", "subject": "host-token", "detail": ""});
     let starting = json!({"kind": "Unknown", "subject": "starting", "detail": ""});
-    // Another client has asked the new server first.
+    // The new server has refused the token of another client, but not yet that of this one.
     let repairs = token_repairs(Role::Client, &[json!([]), json!([refused])]);
     assert!(repairs[0].starts_with("after 'init -restore'"), "{repairs:?}");
     // No client has contacted the new server yet, so the only symptom is a failed join.
     let alone = json!({"is_enrolled": true, "join_error": "encryption keys differ"});
     let repairs = repairs_of("join-failed", Role::Client, &[alone]);
     assert!(repairs[0].ends_with("restore a snapshot first"), "{repairs:?}");
-    // The new server creates its own token, unless that keeps failing.
+    // A starting server needs no fix, because it recreates its own token.
     let server = Role::Server { port: 8300, expect: 1, bootstrap: false };
     assert_eq!(token_repairs(server, &[json!([refused, starting])]), [""; 0]);
     assert_eq!(token_repairs(server, &[json!([refused])]).len(), 1);

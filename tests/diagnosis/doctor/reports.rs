@@ -61,8 +61,8 @@ fn a_replaced_server_still_counts() {
     all[2].kill();
     let _new = server(&lab, 4, 3).arg(JOIN).arg(old).start();
     has_voters(&all[0], 4);
-    // A write commits the new voter. The test then spares the leader, which may not have gossiped
-    // the new voter yet.
+    // A successful write shows that the new voter is committed. Then kill a follower, because only
+    // the leader is sure to know the new voter.
     let put = ["kv", "put", "-http-addr=127.0.0.11:8500", "a", "b"];
     eventually("a write", SOON, || quorate(&put).code == Some(0));
     let peers = prints(&all[0], &["operator", "raft", "list-peers"], "leader");

@@ -9,7 +9,8 @@ use crate::support::{Lab, Spec, eventually, http, lab};
 
 pub(super) const FILE: &str = "docker-services.json";
 
-/// An engine without containers, and an agent for it. `more`: settings in `docker`.
+/// A mock Docker engine without containers, and an agent for it. `more` is added to the agent's
+/// `docker` section.
 pub(super) fn engine(lab: &Lab, more: &str) -> (Mock, Spec) {
     let mock = Mock::start(&lab.path("docker.sock"));
     mock.set("/containers/json", &json!([]));
@@ -35,7 +36,7 @@ pub(super) fn event(mock: &Mock, action: &str, name: &str, signal: &str) {
     mock.send(&json!({"Action": action, "Actor": {"ID": name, "Attributes": {"signal": signal}}}));
 }
 
-/// Replaces the containers, without events.
+/// Sets the containers that the mock lists, without sending Docker events.
 pub(super) fn run(mock: &Mock, all: &[&Value]) {
     let mut state = mock.state();
     state.answers.clear();
@@ -116,7 +117,7 @@ fn restarts_change_nothing_for_containers_that_still_run() {
     assert_eq!(one.run(&["reload"]).code, Some(0));
     assert_eq!(ports(&one, "web"), [8001, 8002]);
 
-    // Without the engine, a closed port is the sign of a dead container.
+    // While Docker is down, the agent takes a closed port as the sign that a container has died.
     mock.set_down(true);
     one.line("cannot ask docker", SOON);
     has(&one, "web", &[8001]);
@@ -180,7 +181,8 @@ fn an_event_does_not_wait_for_a_slow_round() {
     event(&mock, "start", "z", "");
     has(&one, "web", &[8001]);
     assert_eq!(asked("c199"), 0);
-    // The next resync is due before the fifth batch of containers, and must wait for this one.
+    // The next resync is due before the fifth batch of containers is inspected. It must not restart
+    // the running resync.
     eventually("the round goes on", 4 * SOON, || asked("c135") == 1);
     assert_eq!((asked("c100"), asked("/containers/json")), (1, 1));
 }

@@ -43,7 +43,8 @@ fn the_first_container_keeps_a_service_id_also_across_restarts() {
     assert_eq!((port_of(&one, "pay"), port_of(&one, "one:a:80")), (Some(8001), Some(8002)));
     assert_eq!(port_of(&one, "quorate-proxy"), None);
 
-    // A rolling update hands the ID over. The old container can still come back.
+    // When the first container dies, the second gets its service ID. If the first returns, it gets
+    // a generated ID.
     run(&mock, &[&second]);
     event(&mock, "die", "z", "");
     one.line("service registered: web id=pay", SOON);

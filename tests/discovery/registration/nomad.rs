@@ -9,7 +9,8 @@ use crate::support::{Lab, Spec, eventually, lab};
 
 const ALLOCATIONS: &str = "/v1/node/n1/allocations";
 
-/// A client without allocations, and an agent for it. `more`: settings in `nomad`.
+/// A mock Nomad client without allocations, and an agent for it. `more` is added to the agent's
+/// `nomad` section.
 fn client(lab: &Lab, more: &str) -> (Mock, Spec) {
     let socket = lab.path("nomad.sock");
     let mock = Mock::start(&socket);
@@ -41,7 +42,8 @@ fn check(mock: &Mock, id: &str, status: &str) {
     mock.set(&format!("/v1/client/allocation/{id}/checks"), &json!({"0123456789": result}));
 }
 
-/// Waits until the agent has used the current answers for a whole round.
+/// Waits until the agent has polled the checks of an allocation twice, and so has applied the
+/// mock's current answers.
 fn next_round(mock: &Mock, id: &str) {
     mock.state().asked.clear();
     let path = format!("/v1/client/allocation/{id}/checks");
@@ -69,7 +71,8 @@ fn services_are_in_dns_of_all_agents_with_their_checks() {
     assert_eq!(service["Meta"]["nomad_job"], "shop");
     check(&mock, "a", "failure");
     has(&two, "web", &[]);
-    // An upgrade of Nomad leaves the last result under an old ID.
+    // After an upgrade, Nomad lists a check under both its old and its new ID. The newer result
+    // must win.
     let at = |time, is| json!({"Check": "up", "Service": "web", "Status": is, "Timestamp": time});
     let results = json!({"old": at(1, "failure"), "new": at(2, "success")});
     mock.set("/v1/client/allocation/a/checks", &results);
@@ -78,7 +81,7 @@ fn services_are_in_dns_of_all_agents_with_their_checks() {
     has(&two, "web", &[]);
     assert!(two.get("/v1/health/service/web").body.contains("it said so"));
 
-    // The check of the group is not about a task's service with the same name.
+    // The group's failing check must not affect a task's service with the same name.
     let both = json!([entry("a", "group-g", 8001), entry("a", "task", 8003)]);
     mock.set("/v1/allocation/a/services", &both);
     a["ModifyIndex"] = json!(2);
@@ -111,13 +114,13 @@ fn restarts_change_nothing_for_services_that_still_run() {
     let mut one = spec.start();
     has(&one, "web", &[8001, 8002]);
 
-    // A client that starts has no results at first.
+    // A restarted Nomad client has no check results at first. The services must stay in DNS.
     mock.set("/v1/client/allocation/a/checks", &Value::Null);
     check(&mock, "b", "pending");
     next_round(&mock, "b");
     assert_eq!(ports(&one, "web"), [8001, 8002]);
 
-    // Checks count while the servers are down.
+    // Check results still take effect while Nomad's servers are down.
     mock.state().answers.insert(ALLOCATIONS.into(), (500, "No cluster leader".into()));
     one.line("No cluster leader", SOON);
     check(&mock, "b", "failure");
@@ -127,7 +130,8 @@ fn restarts_change_nothing_for_services_that_still_run() {
     saves(&spec, "nomad-services.json", "nomad-b");
     assert_eq!(one.run(&["reload"]).code, Some(0));
 
-    // This is how a client answers while it shuts down.
+    // A Nomad client that shuts down lists no allocations and knows no leader. The services must
+    // stay.
     mock.state().headers = "X-Nomad-Knownleader: false\r\n";
     mock.set(ALLOCATIONS, &json!([]));
     one.line("no answer from Nomad's servers", SOON);
@@ -138,7 +142,8 @@ fn restarts_change_nothing_for_services_that_still_run() {
     let one = spec.start();
     assert_eq!(ports(&one, "web"), [8001, 8002]);
 
-    // A port that closes is a dead service. One that was never open may be for UDP.
+    // While Nomad is down, a service whose TCP port closes counts as dead. A port that was never
+    // open may be for UDP, so its service stays.
     let listener = TcpListener::bind("127.0.0.10:8002").unwrap();
     listener.set_nonblocking(true).unwrap();
     eventually("the agent tests the port", SOON, || listener.accept().is_ok());

@@ -15,7 +15,8 @@ const UNITS: [&[(&str, u64)]; 3] = [
     &[("h", 3600), ("hours", 3600), ("minutes", 60), ("s", 1)],
     &[("", 1)],
 ];
-/// A number with its unit. Code, status codes, fractions and names are matched to skip them.
+/// A regex for a number with its unit. It also matches code spans, status codes, fractions and
+/// names, so that their digits are skipped.
 const NUMBER: &str = concat!(
     r"`[^`]*`|status (?:is )?\d+|\d+/\d+|[A-Za-z]-?\d+",
     r"|(\d+(?:,\d{3})*)(?: ([KMG]iB|bytes|hours|h|minutes|s)(?-u:\b))?",
@@ -127,7 +128,7 @@ fn values(line: &str, code: &Code) -> Result<Vec<Option<u64>>, String> {
     list.split("; ").map(value).collect()
 }
 
-/// A value as the page shows it. An unchanged one keeps its unit.
+/// Formats a value for the page. If it equals the old number, the old unit is kept.
 fn shown(old: &Captures<'_>, value: u64) -> String {
     let unit = old.get(2).map_or("", |unit| unit.as_str());
     let units = UNITS.iter().find(|all| all.iter().any(|(name, _)| *name == unit)).unwrap();
@@ -143,7 +144,8 @@ fn shown(old: &Captures<'_>, value: u64) -> String {
     format!("{digits} {unit}").trim_end().to_owned()
 }
 
-/// The page with the values of the code, or all mistakes in `owners`.
+/// The page with its numbers updated from the code, or all errors in `owners`, which names the
+/// constant for each number.
 pub(super) fn render(page: &str, owners: &str, code: &Code) -> Result<String, String> {
     let number = Regex::new(NUMBER).unwrap();
     let count = |line: &str| number.captures_iter(line).filter(|c| c.get(1).is_some()).count();

@@ -70,7 +70,7 @@ fn format(same: &[&Row], by_hand: &[String]) -> String {
 /// longer has the name. A new name follows the one before it in `rows`.
 pub(super) fn render(page: &str, table: &str, rows: &[Row]) -> String {
     let facts = rows.first().map_or(0, |(_, facts)| facts.len());
-    // Each line with the names in it.
+    // Each output line, with the generated rows that it shows.
     let mut out: Vec<(String, Vec<&Row>)> = Vec::new();
     let mut listed = BTreeSet::new();
     let mut start = None;

@@ -1,4 +1,4 @@
-//! What changes in the mock of Consul, or through a moved host, while a migration runs.
+//! Tests that quorate and the mock of Consul stay in sync while a migration runs.
 
 use std::fs;
 
@@ -103,7 +103,7 @@ fn going_back_and_moving_again_repeats_no_event() {
     let (_consul, agent) = Consul::start(&lab);
     succeeds(&agent, "start");
     succeeds(&agent, "host");
-    // A watch comes with the index of Consul's last event.
+    // A watch that began on Consul still sends the index of Consul's last event.
     let watch = || agent.get("/v1/event/list?index=77&wait=1ms");
     assert_eq!((watch().index(), watch().json()), (77, json!([])));
     put(&agent, "/v1/event/fire/deploy", &json!(1));

@@ -1,4 +1,4 @@
-//! Neither a live migration nor a move by snapshot loses a protection silently.
+//! Tests that no migration, live or by snapshot, drops a security feature of Consul silently.
 
 use std::{
     fs,
@@ -98,7 +98,8 @@ fn both_routes_name_the_same_losses() {
     ] {
         let records = match place {
             "sidecar" => host("one", settings),
-            // Jobs that are stopped for the move have no sidecars.
+            // A config entry must count even without a sidecar, because jobs may be stopped for the
+            // migration.
             kind => vec![entry(kind, settings)],
         };
         let saved = inspect(&save(&lab, &records));
@@ -189,7 +190,7 @@ fn a_sidecar_that_is_newer_than_the_last_snapshot_stops_the_move_of_its_host() {
     succeeds(&agent, "start");
     consul.register(sidecar(json!({})));
     has_service(&agent, "p");
-    // Consul's file lacks what comes from config entries.
+    // Settings from config entries appear only in Consul's catalog, and not in the service's file.
     consul.state().services = vec![sidecar(json!({ "Config": { "protocol": "http" } }))];
     let why = refusal(&agent, "host");
     assert!(why.contains("with -accept=caller-identity, or") && why.contains(HEADER), "{why}");

@@ -1,4 +1,4 @@
-//! An ACME client that can also get its requests wrong.
+//! An ACME client for tests, which can also send invalid requests.
 
 use std::{
     io::Write as _,
@@ -39,7 +39,7 @@ pub(super) fn csr(names: &[&str], key: &KeyPair) -> Vec<u8> {
     params.serialize_request(key).unwrap().der().to_vec()
 }
 
-/// A program that wants certificates.
+/// An ACME client with its account key.
 pub(super) struct Client<'a> {
     pub(super) agent: &'a Agent,
     pub(super) key: KeyPair,

@@ -18,7 +18,7 @@ pub(crate) enum AclKind {
     Rule,
 }
 
-/// What a command does.
+/// The operation of an ACL command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Acl {
     Bootstrap,

@@ -1,4 +1,4 @@
-//! Tests of the table.
+//! Tests of the table of commands and flags.
 
 use super::*;
 use std::collections::BTreeSet;

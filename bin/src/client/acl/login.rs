@@ -19,7 +19,7 @@ use crate::{
     text::{escape, printable},
 };
 
-/// Flags with the fields of the configuration for Kubernetes.
+/// Each `-kubernetes-*` flag with the field that it sets in the auth method's configuration.
 const KUBERNETES: &[(&str, &str)] = &[
     ("kubernetes-host", "Host"),
     ("kubernetes-ca-cert", "CACert"),

@@ -85,7 +85,7 @@ fn fields(kind: AclKind, object: &Object, with_meta: bool) -> Vec<(&'static str,
     all.filter(|(title, value)| !value.is_empty() || !OPTIONAL.contains(title)).collect()
 }
 
-/// The lists of what a token or role may do. `indent`: before each line.
+/// Formats the policies, roles and identities of a token or role, with `indent` before each line.
 fn grants(object: &Object, indent: &str) -> String {
     let mut out = String::new();
     for title in

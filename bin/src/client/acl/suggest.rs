@@ -15,7 +15,7 @@ use crate::{
 /// The accessor ID of the anonymous token, which requests without a token use.
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
-/// A policy for a token.
+/// A policy that the agent suggests for one token, based on that token's requests.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Suggestion {

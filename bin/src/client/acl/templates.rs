@@ -53,7 +53,8 @@ impl Requests<'_> {
 
     /// Changes the templated policies of a token or role as the flags say.
     pub(super) fn fill_templates(&self, kind: AclKind, object: &mut Object) -> CommandResult<()> {
-        // Like `-policy-name`, the plain flags add to a role, and replace what a token has.
+        // Like `-policy-name`, `-templated-policy` adds to the list of a role, but replaces the
+        // list of a token.
         let plain_replaces = kind == AclKind::Token && !self.p.is_on("merge-policies");
         let known = object.get(FIELD).and_then(Value::as_array);
         let mut all = known.cloned().unwrap_or_default();
@@ -106,7 +107,8 @@ fn path(action: &str, name: &str) -> String {
     format!("/v1/acl/templated-policy/{action}/{}", escape(name))
 }
 
-/// A templated policy as the agent returns it, so that a repeated one is recognized.
+/// Builds a templated policy in the JSON form that the agent returns, so that duplicates compare
+/// equal.
 fn templated_policy(name: &str, variables: &Value) -> Value {
     let mut policy = json!({ "TemplateName": name });
     for (variable, value) in variables.as_object().into_iter().flatten() {

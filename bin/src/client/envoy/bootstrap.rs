@@ -132,7 +132,7 @@ impl Proxy {
         self.config.get(name)?.as_str().filter(|text| !text.is_empty())
     }
 
-    /// The objects in a setting that has JSON as text, separated by commas.
+    /// Parses a proxy setting whose value is a string of JSON objects, separated by commas.
     fn objects(&self, name: &str) -> CommandResult<Vec<Value>> {
         let text = self.text(name).unwrap_or_default().trim().trim_end_matches(',');
         serde_json::from_str(&format!("[{text}]")).context(format!("{name} is not JSON"))
@@ -197,7 +197,8 @@ fn agent(xds: &XdsEndpoint) -> CommandResult<Value> {
     Ok(cluster)
 }
 
-/// The listeners that show single pages of the admin interface.
+/// The Envoy listeners that each expose one part of the admin interface: readiness, Prometheus
+/// metrics or statistics.
 fn admin_listeners(p: &Parsed, proxy: &Proxy) -> CommandResult<Vec<Value>> {
     let ready = p.given("envoy-ready-bind-port").map(|port| {
         let host = p.given("envoy-ready-bind-address").unwrap_or("127.0.0.1");
@@ -275,7 +276,7 @@ fn sinks(proxy: &Proxy) -> CommandResult<Vec<Value>> {
 fn tags(proxy: &Proxy) -> Value {
     let given = match proxy.config.get("envoy_stats_tags") {
         Some(Value::Array(tags)) => tags.as_slice(),
-        // Consul stores a list of one tag as a string.
+        // Accept a single string, which is how Consul stores a list of one tag.
         Some(tag) => std::slice::from_ref(tag),
         None => &[],
     };

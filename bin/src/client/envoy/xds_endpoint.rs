@@ -13,7 +13,7 @@ use crate::{
 };
 use net_tokio::base::input::{read_file, read_text};
 
-/// The address if the agent was not asked.
+/// The gRPC address to use if none is given, and the agent's ports are unknown.
 const DEFAULT: &str = "127.0.0.1:8502";
 const HTTPS: &str = "https://";
 

@@ -1,4 +1,5 @@
-//! `intention suggest`: rules that allow what proxies have seen, as a script for a shell.
+//! `intention suggest`: prints a shell script that creates intentions for the connections that
+//! proxies have seen.
 
 use net_tokio::http::responses::{SuggestedIntention, Suggestion};
 use serde::Deserialize as _;
@@ -36,7 +37,7 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// The command that writes a rule.
+/// The command line that creates a suggested intention.
 fn create(rule: &SuggestedIntention, datacenter: Option<&str>) -> String {
     let mut words = Vec::from_iter(datacenter.map(|name| format!("-datacenter={name}")));
     if rule.action == "deny" {
@@ -51,7 +52,8 @@ fn create(rule: &SuggestedIntention, datacenter: Option<&str>) -> String {
     format!("quorate intention create {}", words.join(" "))
 }
 
-/// The commands, and all else as comments. `has_others`: whether there are other datacenters.
+/// The shell script that creates the suggested intentions, with explanations as comments.
+/// `has_others` says whether there are other datacenters.
 fn script(found: &Suggestion, datacenter: Option<&str>, has_others: bool) -> String {
     let Suggestion { days, incomplete, .. } = found;
     if found.pairs == 0 && incomplete.is_empty() {

@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Zoned};
 
 use super::{Row, Table};
 
-/// How long a change is shown.
+/// How long a changed row stays marked as changed.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// A changed cell shows its old text only up to this many characters.
 const OLD_TEXT: usize = 24;
@@ -151,7 +151,7 @@ mod tests {
         let later = at(1) + RECENT;
         update(&mut history, 4, &[("a", "alive"), ("b", "failed"), ("d", "alive")]);
         assert!(history.rows(&later, 9).iter().all(|row| !row.1));
-        // A row that comes back as it was has not changed.
+        // Row "c" disappeared and returns with the same cells, so it is not marked as changed.
         update(&mut history, 5, &[("a", "alive"), ("b", "failed"), ("c", "alive"), ("d", "x")]);
         insta::assert_snapshot!(shown(&history, &at(5), 9), @r"
         Changed   Node  Status

@@ -1,4 +1,5 @@
-//! A terminal that a table fills. What was on it before comes back at the end.
+//! Shows a table on the terminal's alternate screen, so that the earlier content returns at the
+//! end.
 
 use jiff::Zoned;
 use quorate_host::terminal::Terminal;

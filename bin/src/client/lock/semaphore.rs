@@ -28,8 +28,8 @@ struct Holders {
 }
 
 impl Holders {
-    /// Reads the list from the keys. Returns the index of its last change, too, which is 0 if there
-    /// is no list yet. Holders without a session are left out.
+    /// Parses the semaphore's holders from its KV entries, without those whose session has ended.
+    /// Also returns the `ModifyIndex` of `PREFIX/.lock`, or 0 if that key does not exist.
     fn find(slot: &Slot<'_>, entries: &[Entry]) -> CommandResult<(Self, u64)> {
         let lock_key = slot.lock_key();
         let Some(entry) = entries.iter().find(|e| e.key == lock_key) else {
@@ -75,7 +75,8 @@ impl Slot<'_> {
         Ok(if is_held { Attempt::Held } else { Attempt::Raced })
     }
 
-    /// Writes the list if it has not changed since the index.
+    /// Writes the list of holders with check-and-set. Returns `false` if it has changed since
+    /// `index`.
     async fn write(&self, list: &Holders, index: u64) -> Result<bool, HttpError> {
         let value = serde_json::to_vec(list)?;
         let index = index.to_string();

@@ -20,7 +20,7 @@ use crate::{
     text::escape,
 };
 
-/// The flags of a key that is a lock for one holder.
+/// The KV flags with which Consul's client marks a key as a lock for one holder.
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// A session ends if it is not renewed for this time.
 const SESSION_TTL: Duration = Duration::from_secs(15);
@@ -36,7 +36,7 @@ pub(super) struct Settings {
     pub(super) prefix: String,
     /// The name of the session.
     pub(super) name: String,
-    /// Number of holders at the same time.
+    /// How many processes may hold the lock at the same time.
     pub(super) limit: u32,
     /// Number of consecutive failed requests that are tolerated (`-monitor-retry`).
     pub(super) retries: u32,
@@ -65,7 +65,7 @@ pub(super) enum Attempt {
     Delayed,
 }
 
-/// The place of this process among the holders of a lock, or among those that wait for it.
+/// This process as a holder of a lock, or as a contender for it.
 pub(super) struct Slot<'a> {
     pub(super) keys: Keys<'a>,
     pub(super) settings: Settings,
@@ -145,7 +145,8 @@ impl<'a> Slot<'a> {
         loop {
             match self.read(*known).await {
                 Ok((index, entries)) => {
-                    // A lower index comes from another cluster, so start again without one.
+                    // If the index goes backwards, as with a new cluster, restart the blocking
+                    // query from 0.
                     *known = if index < *known { 0 } else { index };
                     return Ok(entries);
                 }

@@ -30,7 +30,8 @@ pub(super) enum Change {
         shown: String,
         user: u32,
     },
-    /// The new text of somebody else's unit. It keeps the permissions of the `original`.
+    /// Rewrites a systemd unit that depends on Consul, so that it depends on quorate. The file gets
+    /// the permissions of `original`.
     Repoint {
         original: PathBuf,
         path: PathBuf,

@@ -24,7 +24,7 @@ pub(super) struct Consul {
     pub(super) group: u32,
     /// The working directory of the Consul process.
     pub(super) dir: PathBuf,
-    /// What follows `agent`, each as `-name` or `-name=value`.
+    /// Consul's command-line flags after `agent`, each as `-name` or `-name=value`.
     pub(super) flags: Vec<String>,
     /// The environment of the Consul process, as in `/proc/PID/environ`.
     pub(super) environ: Vec<u8>,
@@ -82,7 +82,7 @@ fn without_format(mut flags: Vec<String>) -> CommandResult<Vec<String>> {
     Ok(flags)
 }
 
-/// The system service in the control groups of a process.
+/// Finds the systemd service of a process in the text of its `/proc/PID/cgroup`.
 fn service(groups: &str) -> Option<&str> {
     let paths = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let (_, path) =

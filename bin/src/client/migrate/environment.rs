@@ -7,7 +7,8 @@ use super::changes::{Change, HIDDEN};
 /// The environment file of quorate's unit. systemd reads it as root, and does not show its content
 /// to other users, as it would for variables in the unit itself.
 pub(super) const FILE: &str = "/etc/systemd/system/quorate.service.d/consul.env";
-/// What systemd and shells set for one run of one process.
+/// Environment variables that are not copied, because systemd or a shell sets them anew for each
+/// process.
 #[rustfmt::skip]
 const OF_ONE_RUN: [&str; 23] = [
     "CREDENTIALS_DIRECTORY", "FDSTORE", "INVOCATION_ID", "JOURNAL_STREAM", "LISTEN_FDNAMES",
@@ -29,7 +30,7 @@ fn assignment(text: &str) -> Option<(String, String)> {
 pub(super) fn given(defaults: &str, settings: &[(String, String)]) -> Variables {
     let values = |wanted: &str| {
         let all = Vec::from_iter(settings.iter().filter(|s| s.0 == wanted).map(|s| &*s.1));
-        // An empty value resets the list.
+        // In systemd, an empty assignment resets a list, so keep only what follows the last one.
         all.rsplit(|value| value.is_empty()).next().unwrap_or_default().to_vec()
     };
     let mut all = Variables::from_iter(defaults.lines().filter_map(assignment));

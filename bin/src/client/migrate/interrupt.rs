@@ -1,4 +1,4 @@
-//! Says what a command has left behind when a signal ends it.
+//! Tells the operator in which state the migration is if a signal interrupts a `migrate` command.
 
 use std::{future::pending, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The preflight check of a host, and the losses that an operator accepts by their names.
+//! The preflight check of a host. It lists the losses: features of Consul that will stop working,
+//! and that the operator has to name in `-accept`.
 
 use std::{collections::BTreeMap, fmt::Write as _, process::Stdio, time::Duration};
 
@@ -20,7 +21,7 @@ use crate::{
 /// Time for Envoy to print its version.
 const ENVOY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What an agent has found about its host.
+/// The result of the agent's preflight check of its host.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Findings {
@@ -69,7 +70,8 @@ impl Findings {
         installed_envoy().await
     }
 
-    /// Why clients may notice the move, by the names of the losses.
+    /// Describes what this host's clients would lose by moving to quorate, keyed by the names for
+    /// `-accept`.
     fn losses(&self, envoy: Option<(u32, u32)>) -> BTreeMap<String, String> {
         let unnamed = (!self.risks.is_empty()).then(|| ("other".into(), self.risks.join("; ")));
         let mut all = self.losses.clone().unwrap_or_else(|| BTreeMap::from_iter(unnamed));
@@ -81,7 +83,7 @@ impl Findings {
         all
     }
 
-    /// Whether the agent has found a loss that is not accepted.
+    /// Whether the migration would lose a feature that the operator has not named in `-accept`.
     pub(super) fn has_other_losses(&self, accepted: &[&str]) -> bool {
         self.losses(None).keys().any(|name| !accepted.contains(&name.as_str()))
     }

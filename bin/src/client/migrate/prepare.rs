@@ -51,7 +51,8 @@ const REPLACED_FLAGS: [&str; 10] = [
 ];
 const HEAD: &str = "# Written by 'quorate migrate prepare'.";
 
-/// Reads settings as the agent will. `own`: the texts that this command is about to write.
+/// Reads the configuration as the agent will. `own` has the contents of the files that `prepare`
+/// has yet to write.
 fn read(flags: &[String], own: &[&str]) -> CommandResult<(Settings, Plan)> {
     let p = consul::parse_flags(flags)?;
     let mut s = Settings::default();
@@ -92,7 +93,7 @@ fn locate(consul: &Consul, agent: &AgentConfig) -> CommandResult<Record> {
         let file = consul.dir.join(file);
         let names = names_in(&read_text(&file).context(file.display().to_string())?);
         hosts.retain(|host| names.contains(host));
-        // A name that only Consul resolves would lead back to quorate.
+        // Skip names in Consul's DNS domain, because resolving them would depend on quorate itself.
         hosts.extend(names.into_iter().filter(|name| !name.ends_with(&agent.domain)));
     }
     let is_here = |at: &SocketAddr| accepts(at) && quorate_host::net::check_local(at.ip()).is_ok();
@@ -118,7 +119,8 @@ fn locate(consul: &Consul, agent: &AgentConfig) -> CommandResult<Record> {
     Ok(Record { unit, user, is_server, addr, host, tls, config_paths, is_complete: false })
 }
 
-/// The settings that stay after the migration. `api`: a client for Consul.
+/// The text of the configuration file that quorate keeps after the migration. `api` is a client for
+/// Consul.
 async fn lasting_settings(
     s: &Settings,
     agent: &AgentConfig,
@@ -195,7 +197,8 @@ async fn management_token(agent: &AgentConfig, api: &Client) -> CommandResult<Op
     }
 }
 
-/// The path of this program, if a service can rely on it.
+/// The path of this binary, for the systemd unit. Fails unless root owns the whole path, and it
+/// lies outside of home and temporary directories.
 fn program() -> CommandResult<String> {
     let path = std::env::current_exe()?;
     let is_roots = |path: &Path| quorate_host::fs::owner(path).is_ok_and(|(user, _)| user == 0);
@@ -238,7 +241,7 @@ fn check_start(agent: &AgentConfig, is_active: bool) -> CommandResult<()> {
         return refuse(format!("-hcl or a file in {SETTINGS_DIR} sets data_dir; {BY_HAND}"));
     }
     if is_active {
-        // The running agent holds the ports itself.
+        // Do not test whether the ports are free, because the running agent holds them.
         return Ok(());
     }
     let server = match agent.role {
@@ -290,7 +293,8 @@ async fn service(
     Ok(service.write())
 }
 
-/// The files of this host. The record comes first, so that `abort` removes whatever follows.
+/// The files that `prepare` writes. The migration record comes first, so that `abort` can clean up
+/// after an interruption.
 async fn files(
     p: &Parsed,
     consul: &Consul,

@@ -1,4 +1,5 @@
-//! What `prepare` has found on this host. With it, the other commands need no address.
+//! The migration record: a file with what `migrate prepare` has found out about this host's Consul.
+//! Later `migrate` commands read it, so they need no `-http-addr`.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,8 @@ pub(super) const FILE: &str = layout::MIGRATION_RECORD;
 /// The directory that the agent reads after Consul's files. The package's directory is not used:
 /// Consul's user cannot read it, and its files would replace Consul's DNS addresses.
 pub(super) const SETTINGS_DIR: &str = layout::OVERRIDES_DIR;
-/// The settings that stay, and those that `cleanup` removes. The operator's files come after them.
+/// This file has the permanent settings, and the next one those that `cleanup` removes. Their names
+/// sort first, so that the operator's files override them.
 pub(super) const SETTINGS: &str = "/etc/quorate-consul.d/00-agent.hcl";
 pub(super) const MIGRATION_SETTINGS: &str = "/etc/quorate-consul.d/00-migration.hcl";
 /// While this marker file exists, the agent leaves Consul's ports free, so that Consul can restart.
@@ -36,11 +38,11 @@ pub(super) const KEEPS_PORTS: &str = "/var/lib/quorate/consul-keeps-ports";
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Record {
-    /// Consul's unit, and the ID of its user.
+    /// The name of Consul's systemd unit. `user` is the UID under which Consul runs.
     pub(super) unit: String,
     pub(super) user: u32,
     pub(super) is_server: bool,
-    /// Consul's HTTP API, and the host in its URL.
+    /// The address of Consul's HTTP API. `host` is the name or IP to use for it in URLs.
     pub(super) addr: SocketAddr,
     pub(super) host: String,
     /// For HTTPS: defaults for variables such as `CONSUL_CACERT`.
@@ -52,7 +54,7 @@ pub(super) struct Record {
     pub(super) is_complete: bool,
 }
 
-/// Whether clients may be redirected to quorate.
+/// Whether `migrate host` may have redirected this host's clients to quorate.
 pub(super) fn has_moved() -> bool {
     fs::exists(RULES_FILE)
 }
@@ -62,7 +64,8 @@ pub(super) fn has_finished() -> bool {
     fs::exists(Path::new(DATA_DIR).join("consul-migrated"))
 }
 
-/// Whether only the saved redirect can serve Consul's ports, because neither agent listens there.
+/// Whether Consul has stopped before `migrate cleanup`. Nobody listens on its ports then, so
+/// clients depend on the nftables redirect.
 pub(super) fn awaits_cleanup_without_consul(ports: Option<&Redirect>) -> CommandResult<bool> {
     match ports.and_then(|ports| ports.api.first()) {
         Some(addr) if fs::exists(KEEPS_PORTS) && has_moved() => Ok(listeners(*addr)?.is_empty()),
@@ -70,7 +73,7 @@ pub(super) fn awaits_cleanup_without_consul(ports: Option<&Redirect>) -> Command
     }
 }
 
-/// What is in the data directory, apart from the files of its file system and of the packages.
+/// The agent's files in the data directory: all but `lost+found` and a marker file of the packages.
 pub(super) fn agents_files() -> io::Result<Vec<PathBuf>> {
     let is_others = |path: &Path| ["lost+found", "names-removed"].iter().any(|n| path.ends_with(n));
     match fs::read_dir(DATA_DIR) {

@@ -21,7 +21,8 @@ const TABLE: &str = "table inet quorate_migration";
 const UNIT: &str = "quorate-redirect.service";
 const UNIT_FILE: &str = "/etc/systemd/system/quorate-redirect.service";
 pub(super) const RULES_FILE: &str = "/etc/quorate-redirect.nft";
-/// Time in which short connections end by themselves.
+/// How long to wait after a change of the rules before old connections are closed, so that short
+/// requests can finish.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long a connection must be silent before it is closed. By then, its last request has been
 /// answered or is a blocking query. Busy connections get the next shorter time after [`LOOKS`]
@@ -36,7 +37,8 @@ enum Stage {
     /// rule, open redirected connections would break.
     Off,
     NewConnections,
-    /// Connections that bypass quorate are refused, such as those from a gap in a firewall reload.
+    /// Clients are redirected, and connections that still lead to Consul are refused. Those can
+    /// arise while a firewall reload has removed the rules.
     Complete,
 }
 
@@ -150,7 +152,8 @@ pub(super) async fn check() -> io::Result<()> {
     run("nft", &["list tables"]).await.map(drop)
 }
 
-/// Fails if a port would lead to another user. Drops the addresses at which nobody listens.
+/// Fails unless root or Consul's user listens at each target of the redirect, so that no other user
+/// gets the clients' requests. Drops those of Consul's addresses at which nobody listens.
 pub(super) fn check_owners(redirect: &mut Redirect) -> io::Result<()> {
     let tcp = listening_sockets(true)?;
     let udp = listening_sockets(false)?;

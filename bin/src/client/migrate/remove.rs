@@ -51,7 +51,7 @@ pub(super) async fn cleanup(
     let unit = record.unit.clone();
     let is_dry = p.is_on("dry-run");
     redirect::check().await?;
-    // If the file is gone, an earlier `cleanup` was interrupted near its end.
+    // If the migration's settings are gone, an earlier `cleanup` was interrupted near its end.
     let is_bridged = fs::exists(MIGRATION_SETTINGS);
     let is_early = is_bridged && !get::<HostStatus>(client, HOST_PATH).await?.is_finished;
     if is_early && !is_dry {
@@ -126,7 +126,8 @@ async fn retire(unit: &str, is_dry: bool, is_forced: bool) -> CommandResult<()> 
     if is_dry { Ok(()) } else { check(units::show(unit, units::BOUND).await?) }
 }
 
-/// Ends the migration in the cluster. That fails unless the other hosts go back in time.
+/// Aborts the migration for the whole cluster. That fails unless the other hosts return to Consul
+/// in time.
 async fn end_migration(client: &Client, is_forced: bool) -> CommandResult<()> {
     let end = Instant::now() + OTHERS_TIMEOUT;
     let mut moved = get::<MigrationStatus>(client, PATH).await?.moved;

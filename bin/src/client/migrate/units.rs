@@ -23,7 +23,7 @@ pub(super) const BARE_UNIT: &str = "# Written by 'quorate migrate prepare'. The 
     WantedBy=multi-user.target\n";
 /// All settings are in a drop-in, which an upgrade of quorate does not replace.
 pub(super) const DROP_IN: &str = "/etc/systemd/system/quorate.service.d/consul.conf";
-/// Where units are, by precedence. Only the first belongs to the operator.
+/// The directories of systemd units, by precedence. Only the first has the operator's own files.
 const DIRS: [&str; 4] = [
     "/etc/systemd/system",
     "/usr/local/lib/systemd/system",
@@ -54,7 +54,8 @@ const CONSULS_OWN: [&str; 26] = [
     "RuntimeDirectoryPreserve", "RuntimeMax", "RuntimeRandom", "SendSIG", "Sockets", "Standard",
     "StartLimit", "StateDirectory", "SuccessExitStatus", "Syslog", "Timeout", "Type", "Watchdog",
 ];
-/// The keys that reach quorate in another way, or have no effect.
+/// Keys of Consul's unit that are dropped without a warning, because quorate gets their values in
+/// another way, or they have no effect.
 #[rustfmt::skip]
 const REPLACED: [&str; 8] = [
     "Description", "Documentation", "ExecStart", "Group", "RequiredBy", "StateDirectory", "User",
@@ -62,7 +63,7 @@ const REPLACED: [&str; 8] = [
 ];
 /// The keys whose values may be secrets.
 const SECRET_KEYS: [&str; 3] = ["Environment", "SetCredential", "SetCredentialEncrypted"];
-/// The keys in `[Unit]` that quorate gets.
+/// The keys in `[Unit]` that are copied from Consul's unit to quorate's.
 const INHERITED: [&str; 5] = ["After", "Before", "Requires", "RequiresMountsFor", "Wants"];
 #[rustfmt::skip]
 const DEPENDENCIES: [&str; 14] = [
@@ -78,7 +79,8 @@ pub(super) const BOUND: &str = "RequiredBy,RequisiteOf,BoundBy,ConsistsOf";
 /// last.
 const FOREIGN_DIRS: [&str; 4] = ["/lib", "/nix", "/run", "/usr"];
 
-/// The values of properties of a unit, which are separated by commas.
+/// Runs `systemctl show` for the comma-separated `properties`. Returns their values, separated by
+/// spaces.
 pub(super) async fn show(unit: &str, properties: &str) -> io::Result<String> {
     let shown = run("systemctl", &["show", &format!("--property={properties}"), unit]).await?;
     let values = shown.lines().filter_map(|line| Some(line.split_once('=')?.1));
@@ -148,8 +150,8 @@ fn is_secret(flag: &str) -> bool {
     })
 }
 
-/// The variable for a word of the command that may have a secret. `systemctl show` shows the
-/// command to every user.
+/// The name of the environment variable that carries a secret flag. The flag must stay out of
+/// `ExecStart`, which `systemctl show` reveals to every user.
 fn flag_variable(position: usize) -> String {
     format!("QUORATE_FLAG_{position}")
 }
@@ -247,8 +249,9 @@ impl Service<'_> {
         )
     }
 
-    /// What quorate does not get of Consul's unit: each program around Consul's start, which nobody
-    /// runs after `cleanup`, and then a list of the other keys. Values may be secrets.
+    /// Describes what is not copied from Consul's unit: each hook such as `ExecStartPre`, which no
+    /// longer runs after `cleanup`, and then the other keys. Their values are omitted, as they may
+    /// be secrets.
     pub(super) fn left_out(&self) -> Vec<String> {
         let mut all = Vec::<(String, String)>::new();
         for (section, key, value) in settings(self.consul.1) {
@@ -374,8 +377,8 @@ pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
     edits.chain(links.into_iter().map(Change::Systemctl)).collect()
 }
 
-/// How templates name Consul's unit, such as `consul@%i.service`. Nothing if that can also mean
-/// another instance.
+/// The names under which template units may refer to Consul's unit, such as `consul@%i.service`.
+/// Empty if such a name could also mean another instance.
 pub(super) async fn patterns(unit: &str) -> io::Result<Vec<String>> {
     let Some((prefix, _)) = unit.split_once('@') else { return Ok(Vec::new()) };
     let all = format!("{prefix}@*.service");

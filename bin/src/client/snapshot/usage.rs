@@ -10,7 +10,7 @@ use crate::{cli::parse::Parsed, client::error::CommandResult, text};
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Group {
     name: String,
-    /// Size of the names and values of its keys, in bytes.
+    /// Total size of the keys and values below this prefix, in bytes.
     sum: usize,
     count: usize,
 }

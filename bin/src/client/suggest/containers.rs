@@ -52,7 +52,8 @@ struct Published {
     protocol: String,
 }
 
-/// Gives published ports their containers as owners, and adds those without a socket.
+/// Adds the ports that containers publish. They replace the entries in `ports` for the engine's own
+/// forwarding sockets.
 pub(super) async fn add(ports: &mut Vec<Port>, warnings: &mut Vec<String>) {
     let mut published = BTreeMap::new();
     for path in engines(warnings) {
@@ -143,8 +144,8 @@ impl Container {
         }
     }
 
-    /// The owner of a port inside the container. A port with labels of its own is a service of its
-    /// own, and the others are one service together.
+    /// Describes the container as the owner of one of its ports. A port with labels of its own
+    /// becomes a separate service, and all other ports form one service.
     fn owner(&self, labels: &Labels<'_>, port: u16, has_several: bool) -> Owner {
         let label = |name: &str| self.labels.as_ref()?.get(name).map(String::as_str);
         let own = self.names.iter().flatten().next().map(|name| name.trim_start_matches('/'));

@@ -13,9 +13,11 @@ use quorate_host::user::name_of;
 
 use super::programs::{self, KnownProgram};
 
-/// Number of bytes that are read of a file about a process. Java has long command lines.
+/// Maximum number of bytes to read from a file in `/proc/PID`. It is large, because Java has long
+/// command lines.
 const FILE_BYTES: u64 = 256 << 10;
-/// Programs whose name says nothing about the service, without their versions.
+/// Interpreters and other runtimes, whose names say nothing about the service. They are listed
+/// without version suffixes.
 #[rustfmt::skip]
 const RUNNERS: [&str; 16] = [
     "beam.smp", "bun", "daphne", "deno", "dotnet", "gunicorn", "java", "master", "node", "perl",
@@ -42,7 +44,7 @@ const SHARED: [&str; 11] = [
     "user",
 ];
 
-/// A port with all addresses on which one owner has it.
+/// A listening port of one process or container, with all IP addresses on which it is bound.
 #[derive(Clone, Debug)]
 pub(super) struct Port {
     pub(super) protocol: Protocol,
@@ -68,13 +70,14 @@ pub(super) struct Owner {
     /// The suggested service name. `None` if only the port is known.
     pub(super) name: Option<String>,
     pub(super) known: Option<&'static KnownProgram>,
-    /// Whether connections are passed on, so that the program sees another client address.
+    /// Whether a forwarder, such as Docker's proxy, is in front of the program, which then sees
+    /// another client address.
     pub(super) is_forwarded: bool,
     /// Whether the container opts out of registration with `SERVICE_IGNORE`.
     pub(super) is_ignored: bool,
     /// What the labels of its container say.
     pub(super) labeled: Labeled,
-    /// A description for people.
+    /// A description of the process or container, for comments in the output.
     pub(super) about: String,
 }
 
@@ -98,7 +101,8 @@ pub(super) fn ports() -> io::Result<Vec<Port>> {
         all.extend(sockets(protocol)?.into_iter().map(|socket| (protocol, socket)));
     }
     let holders = holders(&all.iter().map(|(_, socket)| socket.inode).collect());
-    // Workers can each have a socket on the same address. The first process stands for them.
+    // Several worker processes can listen on one address. Sort by PID, so that the lowest becomes
+    // the owner.
     all.sort_by_key(|(_, socket)| holders.get(&socket.inode).copied().unwrap_or(u32::MAX));
     let own_unit = unit(&read("self", "cgroup"));
     let mut ports = BTreeMap::new();
@@ -159,7 +163,8 @@ fn read(process: &str, name: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Describes a process. Also returns the port to which it forwards, if it says that.
+/// Describes the process that owns a socket. For a forwarder, also returns the target port in its
+/// command line.
 fn owner(pid: Option<u32>, user: u32, own_unit: Option<&str>) -> (Owner, Option<u16>) {
     let user = name_of(user).unwrap_or_else(|| user.to_string());
     let Some(pid) = pid else {

@@ -99,7 +99,8 @@ pub(super) async fn make(ports: Vec<Port>, registered: &Registered, loopback: bo
     plan
 }
 
-/// The address for a port that can become a service, or why it cannot.
+/// Decides whether to suggest a port as a service. Returns its IP address, or the reason to leave
+/// it out.
 fn admit(
     port: &Port,
     registered: &Registered,
@@ -142,9 +143,9 @@ fn admit(
 /// already count, too, so that a second run comes to the same result.
 struct Owners {
     random: RangeInclusive<u16>,
-    /// The ports of each group.
+    /// The ports of each process or container, the main port first. The key is `Owner::group`.
     ranks: BTreeMap<String, BTreeSet<Rank>>,
-    /// The groups that offer other hosts a port that is not random.
+    /// The processes and containers that listen on a fixed port at an address other than loopback.
     fixed: BTreeSet<String>,
 }
 
@@ -168,7 +169,7 @@ impl Owners {
         self.random.contains(&port.number) && !is_meant
     }
 
-    /// Whether a port is one of the first `count` of its owner.
+    /// Whether a port is among the `count` highest-ranked ports of its process or container.
     fn is_among_first(&self, port: &Port, count: usize) -> bool {
         let before = |all: &BTreeSet<Rank>| all.range(..rank(port)).take(count).count();
         self.ranks.get(&port.owner.group).map_or(0, before) < count
@@ -190,7 +191,8 @@ fn rank(port: &Port) -> Rank {
     (port.protocol, at, port.inner)
 }
 
-/// The address under which most clients reach a port. `node`: that of this host in the cluster.
+/// The IP address at which most clients reach a port. `node` is the address that the agent
+/// advertises.
 fn best_ip(port: &Port, node: Option<IpAddr>) -> Option<IpAddr> {
     let is_usable = |ip: &&IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_link_local() && !ip.is_multicast() && !ip.is_broadcast(),
@@ -261,23 +263,23 @@ fn expect(port: &Port, is_main: bool) -> (Option<&'static KnownProgram>, Option<
         let moved_main = if is_main { known.main() } else { None };
         return (Some(known), known.usual(port.inner).or(moved_main));
     }
-    // Guess by the port number only if the program is hidden. A visible program that is not in the
-    // table is not the one that usually has this port.
+    // Guess by the port number only if the process cannot be inspected, or is a forwarder.
+    // Otherwise its name has already shown that it is no known program.
     let is_unseen = owner.program.is_none() || owner.is_forwarded;
     let guess = if is_unseen { programs::by_port(port.inner, &owner.user) } else { None };
     (guess, usual(guess, port).or(programs::web(port.inner)))
 }
 
-/// The project and the service in Compose, and a port inside their containers.
+/// Identifies the replicas of a container: their Compose project and service, and the port inside.
 type ReplicaKey = ((String, String), u16);
 
 fn replica_key(port: &Port) -> Option<ReplicaKey> {
     Some((port.owner.labeled.compose.clone()?, port.inner))
 }
 
-/// Gives each service an ID of its own, and a name that is valid in DNS. Two programs with the same
-/// name would share their clients, so only replicas and containers with a label for it get a name
-/// that is taken. `replicas`: the names of those that are registered.
+/// Gives each service a unique ID, and a name that is valid in DNS. Services with the same name
+/// would get each other's traffic, so only Compose replicas and containers named by a label may
+/// share one. `replicas` has the service names of replicas that are already registered.
 fn name_uniquely(
     services: &mut [Service],
     mut taken: BTreeSet<String>,

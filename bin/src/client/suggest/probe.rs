@@ -21,9 +21,9 @@ use super::{host::Port, programs::Handshake};
 
 /// Timeout for each step of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of bytes that are read of an answer.
+/// How many bytes of a port's reply are needed to recognize its protocol.
 const ANSWER_BYTES: usize = 16;
-/// `OP_QUERY` with the ID 1: `{isMaster: 1}` for `admin.$cmd`.
+/// MongoDB's handshake: an `OP_QUERY` with request ID 1 and `{isMaster: 1}` for `admin.$cmd`.
 const IS_MASTER: &[u8] = b"\x3a\0\0\0\x01\0\0\0\0\0\0\0\xd4\x07\0\0\0\0\0\0admin.$cmd\0\
     \0\0\0\0\xff\xff\xff\xff\x13\0\0\0\x10isMaster\0\x01\0\0\0\0";
 
@@ -61,8 +61,9 @@ pub(super) async fn examine(port: &Port, ip: IpAddr, handshake: Handshake) -> Pr
         };
         ProbeResult { is_likely, check, note: format!("{note} {end}") }
     };
-    // MySQL is probed only if it sees the connection come from loopback. A hidden program may be a
-    // forwarder, unless it runs as the user `mysql`.
+    // MySQL blocks a remote address after too many aborted handshakes, so probe it only if no
+    // forwarder hides that we connect from loopback. A process that cannot be inspected may be a
+    // forwarder, unless it runs as `mysql`.
     let is_direct = port.owner.program.is_some() || port.owner.user == "mysql";
     let is_direct = is_direct && !port.owner.is_forwarded;
     let is_local = is_direct && targets.iter().all(|to| own.contains(&to.ip()));
@@ -98,13 +99,15 @@ pub(super) async fn examine(port: &Port, ip: IpAddr, handshake: Handshake) -> Pr
 }
 
 enum Answer {
-    /// There is no connection.
+    /// The connection attempt has failed.
     Refused,
-    /// Nothing, or something in another protocol.
+    /// The port has sent no reply, or one in another protocol.
     Other,
-    /// The expected protocol, but a check that connects would fail or do harm. With a note.
+    /// The port speaks the expected protocol, but a check that connects would fail or do harm. The
+    /// string explains that in the output.
     Passive(String),
-    /// The expected protocol, with a check and a note.
+    /// The port speaks the expected protocol, and gets this check. The string is a comment for the
+    /// output.
     Active(Check, String),
 }
 
@@ -195,7 +198,7 @@ fn fits(handshake: Handshake, answer: &[u8]) -> bool {
         Handshake::Amqp => {
             matches!(answer, [1, 0, 0, _, _, _, _, 0, 10, 0, 10, ..]) || begins(&["AMQP"])
         }
-        // `OP_REPLY` for the ID 1.
+        // MongoDB's `OP_REPLY` to the probe, whose request ID is 1.
         Handshake::Mongo => answer.get(8..16) == Some(&[1, 0, 0, 0, 1, 0, 0, 0][..]),
         Handshake::Silent | Handshake::Web(_) | Handshake::Health(_) => false,
     }

@@ -9,17 +9,18 @@ pub(super) enum Handshake {
     Silent,
     /// Sends nothing, and expects the server's greeting to begin with this text.
     Greeting(&'static str),
-    /// Waits for MySQL's greeting. MySQL counts each such connection against the client's address.
+    /// Waits for MySQL's greeting. MySQL counts this as a connection error, and blocks a remote
+    /// address after too many.
     Mysql,
     /// PostgreSQL's `SSLRequest`, which asks whether the server has TLS.
     Postgres,
-    /// `PING`.
+    /// Sends Redis's `PING` command.
     Redis,
-    /// `version`.
+    /// Sends Memcached's `version` command.
     Memcached,
     /// The header of AMQP 0-9-1.
     Amqp,
-    /// `isMaster`, with which all drivers begin.
+    /// Sends MongoDB's `isMaster` command, as its drivers do first.
     Mongo,
     /// `GET /` with this scheme.
     Web(&'static str),
@@ -54,8 +55,8 @@ const fn known(
 const WEB: &[DefaultPort] =
     &[(80, "http", Web("http")), (443, "https", Web("https")), (8080, "http-alt", Web("http"))];
 
-/// Ports whose number alone identifies the protocol, if the program is hidden. Guessing is unsafe
-/// for other ports: a printer, for example, prints whatever is sent to 9100.
+/// Ports whose number alone identifies the protocol, for processes that cannot be inspected.
+/// Guessing is unsafe for other ports: a printer, for example, prints whatever is sent to 9100.
 const TELLING: [u16; 8] = [22, 25, 3306, 5432, 5672, 6379, 11211, 27017];
 
 #[rustfmt::skip]
@@ -101,7 +102,7 @@ pub(super) fn by_name(name: &str) -> Option<&'static KnownProgram> {
 
 /// The program that probably has this TCP port. `user`: the owner of its socket.
 pub(super) fn by_port(port: u16, user: &str) -> Option<&'static KnownProgram> {
-    // Nothing is sent to a port that is silent, so nothing could confirm the guess.
+    // Skip `Silent` ports: they are never probed, so nothing could confirm the guess.
     let has_port = |known: &&KnownProgram| known.usual(port).is_some_and(|usual| usual.2 != Silent);
     let by_number = || if TELLING.contains(&port) { KNOWN.iter().find(has_port) } else { None };
     by_name(user).filter(has_port).or_else(by_number)
@@ -118,13 +119,15 @@ impl KnownProgram {
         self.ports.iter().find(|usual| usual.0 == port).copied()
     }
 
-    /// The program's main port, which is also assumed under another number. Web servers have none.
+    /// The program's main port. Its protocol is also assumed if the program listens on an unusual
+    /// port. Web servers have none.
     pub(super) fn main(&self) -> Option<DefaultPort> {
         if self.ports == WEB { None } else { self.ports.first().copied() }
     }
 }
 
-/// What a program does, if no client would look for it in DNS.
+/// Describes a program that is not worth registering, because no client would look it up in DNS.
+/// `None` for all others.
 pub(super) fn purpose(program: &str) -> Option<&'static str> {
     Some(match program {
         "quorate" | "consul" => "it belongs to an agent or its proxy",

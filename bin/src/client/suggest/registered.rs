@@ -24,7 +24,7 @@ use crate::{
     text::{escape, query},
 };
 
-/// The ports of an agent that has not said which ones it has.
+/// The agent's default ports. They count as the agent's even if it cannot be asked for its ports.
 const USUAL_PORTS: [u16; 5] = [8300, 8301, 8302, 8500, 8600];
 
 /// The services and ports that are known already, and must not be suggested again.
@@ -40,9 +40,9 @@ pub(super) struct Registered {
     ports: BTreeMap<u16, Vec<(String, Option<IpAddr>)>>,
     /// The names of the services, by their IDs.
     by_id: BTreeMap<String, String>,
-    /// The ports that the agent has named.
+    /// The ports on which the agent itself listens, as it has reported them.
     agent: BTreeSet<u16>,
-    /// Whether the token may not read everything.
+    /// Whether ACLs may have hidden some registrations from this command.
     is_filtered: bool,
 }
 
@@ -156,13 +156,14 @@ impl Registered {
         self.by_id.get(self.service(port)?)
     }
 
-    /// Whether a port whose program cannot be seen is one of the agent.
+    /// Whether a port probably belongs to the agent. This is for ports whose process cannot be
+    /// inspected.
     pub(super) fn is_agent(&self, port: u16) -> bool {
         self.agent.contains(&port) || USUAL_PORTS.contains(&port)
     }
 }
 
-/// Whether this host has an address.
+/// Whether `ip` is one of this host's addresses.
 fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || interfaces().iter().any(|own| own.address.is_some_and(|own| own.0 == ip))
 }

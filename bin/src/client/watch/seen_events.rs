@@ -7,11 +7,12 @@ use serde_json::Value;
 
 use crate::config::subject::EVENTS;
 
-/// Number of events to remember. An agent lists fewer, but the next answer may come from another
-/// one.
+/// Number of event IDs to remember. It is more than one agent lists, because successive responses
+/// may come from different agents.
 const MAX_SEEN_EVENTS: usize = 1024;
 
-/// Keeps the events that a handler has had, or that are older than its watch.
+/// Remembers the events to withhold from a handler: those it has received, and those from before
+/// its watch began.
 #[derive(Debug)]
 pub(crate) enum SeenEvents {
     /// The watch is not about events, so each state is passed on unchanged.
@@ -20,7 +21,7 @@ pub(crate) enum SeenEvents {
     Events {
         /// The IDs of the events seen so far, the latest last.
         known: VecDeque<String>,
-        /// Whether all events of the next list are old.
+        /// Whether the events in the next response predate the watch, and so are only remembered.
         are_old: bool,
     },
 }
@@ -45,7 +46,7 @@ impl SeenEvents {
         }
     }
 
-    /// The part of a state that is new. `None` if there is none.
+    /// Removes the events already seen from a watch's result. `None` if no event is left.
     pub(crate) fn of(&mut self, state: Bytes) -> Option<Bytes> {
         let Self::Events { known, are_old } = self else { return Some(state) };
         // An answer that is not a list has no event IDs, so it is passed on unchanged.
@@ -80,7 +81,8 @@ mod tests {
         let mut news = SeenEvents::new("/v1/event/list?");
         assert_eq!(news.of(list(&[1, 2])), None);
         assert_eq!(news.of(list(&[1, 2, 3, 4])), Some(list(&[3, 4])));
-        // This agent was restarted, and the next answer comes from one that was not.
+        // A restarted agent lists no events. If another agent then lists the old ones, they are not
+        // new.
         assert_eq!(news.of(list(&[])), None);
         assert_eq!(news.of(list(&[1, 2, 3, 4])), None);
         assert_eq!(news.of(list(&[2, 3, 4, 5])), Some(list(&[5])));

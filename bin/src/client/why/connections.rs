@@ -1,5 +1,5 @@
-//! What `why` says about the connections of a service: rules, refusals, ways around its proxy, and
-//! what depends on it.
+//! What `why` says about a service in the mesh: its intentions, refused connections, ports that
+//! bypass its proxy, and the services that depend on it.
 
 use std::{
     collections::BTreeSet,
@@ -17,9 +17,9 @@ use crate::{
     text::{self, escape},
 };
 
-/// Most instances whose ports are tried.
+/// Maximum number of instances that are probed for a port that bypasses their proxy.
 const MAX_PROBED_INSTANCES: usize = 32;
-/// Longest time until a port answers. A firewall may drop the packets.
+/// Timeout for connecting to an instance, because a firewall may drop the packets silently.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many refusals, and how many dependent services, are shown.
 const MAX_LISTED: usize = 20;
@@ -66,14 +66,15 @@ pub(super) async fn explain(
     text::lines(lines)
 }
 
-/// The first of these texts, and how many more there are.
+/// Joins up to `most` texts into a list, and says how many were left out.
 pub(super) fn listed(all: impl ExactSizeIterator<Item = String>, most: usize) -> String {
     let more = all.len().saturating_sub(most);
     let first = all.take(most).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{first} and {more} more") } else { first }
 }
 
-/// The connections to and from a service that were refused, and would be again.
+/// Describes the refused connections to and from a service, unless the intentions allow them by
+/// now.
 fn refusals(found: &Connections, name: &str, now: u64) -> Vec<String> {
     let to = found.sources.iter().map(|other| (other.name.as_str(), name, other));
     let from = found.destinations.iter().filter(|other| !other.name.eq_ignore_ascii_case(name));
@@ -97,8 +98,8 @@ fn refusals(found: &Connections, name: &str, now: u64) -> Vec<String> {
     lines
 }
 
-/// Where other hosts would reach an instance without its proxy. `None`: nowhere, or it checks
-/// certificates itself.
+/// The address at which other hosts could bypass an instance's proxy. `None` if there is none, or
+/// if the instance verifies mesh certificates itself.
 fn outside(i: &Instance) -> Option<SocketAddr> {
     if i.service.port == 0 || !i.service.kind.is_empty() || i.service.connect["Native"] == true {
         return None;

@@ -33,7 +33,7 @@ impl<'a> DnsName<'a> {
         (!name.is_empty()).then_some(Self { name, tags, datacenter: datacenter.map(|(dc, _)| dc) })
     }
 
-    /// Whether an instance with these tags is meant.
+    /// Whether an instance with these tags matches the tags in the DNS name.
     pub(super) fn selects(&self, tags: &[String]) -> bool {
         let has = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
         self.tags.is_empty() || has(self.tags) || self.tags.split('.').all(has)

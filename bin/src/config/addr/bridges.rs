@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_host::fs;
 
-/// How engines and CNI plugins begin the names of their interfaces.
+/// Name prefixes of the interfaces that container engines, hypervisors and CNI plugins create.
 #[rustfmt::skip]
 const PREFIXES: &[&str] = &[
     "docker", "podman", "cni", "nerdctl", "nomad", "virbr", "lxcbr", "lxdbr", "incusbr", "mpqemubr",

@@ -183,7 +183,7 @@ fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, AddrTemplateError> {
     if all.iter().any(Vec::is_empty) { Err(AddrTemplateError::NoFunction) } else { Ok(all) }
 }
 
-/// The rest of a quoted text.
+/// Reads a quoted string after its opening quote.
 fn quoted(
     chars: &mut impl Iterator<Item = char>,
     quote: char,
@@ -206,7 +206,7 @@ fn quoted(
     Err(AddrTemplateError::UnclosedQuote)
 }
 
-/// The first function of a pipeline.
+/// Evaluates the first function of a pipeline, such as `GetPrivateInterfaces`.
 fn source(host: &Host, args: &[&str]) -> Result<Value, AddrTemplateError> {
     let all = |fits: &dyn Fn(&HostAddr) -> bool| {
         Vec::from_iter(host.addrs.iter().filter(|a| fits(a)).cloned())
@@ -250,7 +250,7 @@ fn source(host: &Host, args: &[&str]) -> Result<Value, AddrTemplateError> {
     })
 }
 
-/// A function that gets a list of addresses.
+/// Applies a later function of a pipeline, such as `include` or `sort`, to the addresses so far.
 fn pipe(host: &Host, args: &[&str], mut addrs: Vec<HostAddr>) -> Result<Value, AddrTemplateError> {
     match args {
         [which @ ("include" | "exclude"), selector, value] => {

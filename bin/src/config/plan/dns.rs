@@ -11,7 +11,7 @@ use quorate_host::net::lookup_host_blocking;
 use super::values::{Context, Result};
 use crate::config::{error::ConfigError, settings::Settings, value::is_plain_name};
 
-/// Computes those settings of the DNS server that do not come from the files as they are.
+/// Checks and converts the DNS settings: TTLs, recursors and domains.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     let dns = &mut agent.dns;
     dns.node_ttl_s = ttl_s(s.node_ttl);
@@ -28,7 +28,7 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     Ok(())
 }
 
-/// Whole seconds. Longer times than a TTL can express become the largest TTL.
+/// Converts a duration to a DNS TTL in seconds, capped at the largest TTL.
 fn ttl_s(time: Duration) -> u32 {
     u32::try_from(time.as_secs()).unwrap_or(u32::MAX)
 }
@@ -60,7 +60,7 @@ fn recursors(given: &[String], cx: &mut Context<'_>) -> Result<Vec<SocketAddr>> 
 fn domain(key: &'static str, value: &str) -> Result<String> {
     let name = value.trim_matches('.').to_ascii_lowercase();
     let label_fits = |l: &str| (1..=63).contains(&l.len()) && is_plain_name(l);
-    // A DNS name has at most 255 octets. It must hold a node name and a datacenter as well.
+    // Limit the domain, so that a node name and a datacenter still fit into DNS's 255 octets.
     if name.len() <= 128 && name.split('.').all(label_fits) {
         Ok(name)
     } else {

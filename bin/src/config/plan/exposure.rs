@@ -3,12 +3,12 @@
 
 use net_tokio::{services::Scripts, start::AgentConfig};
 
-/// The warnings for an agent whose addresses are set.
+/// The warnings about too much access. The listen addresses in `agent` must be set already.
 pub(super) fn warnings(agent: &AgentConfig) -> Vec<String> {
     let unless = match agent.access.switch {
         Some(switch) if switch.is_on && switch.denies => return unrestricted_sources(agent),
         Some(_) => "",
-        // The agent follows its servers, whose configuration is not known here.
+        // Without ACL settings, the agent adopts those of its servers, which are not known here.
         None => ", unless the servers enforce ACLs",
     };
     let [http, grpc] = agent.open_addrs();

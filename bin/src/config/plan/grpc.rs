@@ -1,4 +1,4 @@
-//! The ports for proxies.
+//! The settings of the gRPC ports, from which proxies such as Envoy get their configuration.
 //!
 //! Version 0.3.0 accepted any value of these settings, and an upgrade must not stop an agent. An
 //! unusable address therefore only causes a warning, and its port stays closed.

@@ -9,7 +9,7 @@ use quorate_host::{process::user_id, user::group_id};
 use super::values::{Mode, Result, invalid, networks};
 use crate::config::{settings::Settings, value::is_plain_name};
 
-/// The start of a Unix socket in `addresses.http`.
+/// The prefix that marks an address in `addresses.http` as a Unix socket.
 pub(super) const UNIX: &str = "unix://";
 
 /// Upper bound of `limits.kv_max_value_size`. A KV value passes through the Raft log in one entry.

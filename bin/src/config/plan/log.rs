@@ -24,9 +24,9 @@ pub(crate) struct LogPlan {
 /// When a new log file is started, and how many old ones are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rotation {
-    /// Size of a full file in bytes. `None` means no limit.
+    /// The size in bytes at which the log file is rotated. `None` means no limit.
     pub(crate) bytes: Option<u64>,
-    /// Greatest age of a file.
+    /// The age at which the log file is rotated.
     pub(crate) after: Duration,
     /// Number of old files to keep. `None` means all.
     pub(crate) keep: Option<usize>,

@@ -77,7 +77,7 @@ fn join_addrs(key: &'static str, given: &[String], cx: &mut Context<'_>) -> Resu
     Ok(out)
 }
 
-/// Why this host cannot ask a cloud for addresses. `None`: it can.
+/// Why a cloud auto-join address (`provider=...`) cannot work on this host, or `None` if it can.
 fn without_cloud(text: &str, host: &Host) -> Option<String> {
     let provider = text.split_whitespace().find(|word| word.starts_with("provider="));
     let provider = provider.unwrap_or("provider");
@@ -124,8 +124,8 @@ fn published_port(s: &Settings) -> Result<Option<u16>> {
     port.map(Some).ok_or(ConfigError::Addr { key: "advertise_addr", cause })
 }
 
-/// The networks of hosts with which this agent may talk. They have to contain its own address,
-/// because others have the same setting.
+/// Parses the CIDRs from which gossip is allowed. They must contain this agent's own address, or
+/// agents with the same setting would refuse it.
 fn allowed(key: &'static str, given: &[String], own: IpAddr) -> Result<Vec<IpNet>> {
     let networks = networks(key, given)?;
     match networks.is_empty() || networks.iter().any(|network| network.contains(&own)) {
@@ -134,7 +134,8 @@ fn allowed(key: &'static str, given: &[String], own: IpAddr) -> Result<Vec<IpNet
     }
 }
 
-/// The IP addresses for clients that need IPv4 or IPv6.
+/// The addresses in `advertise_addr_ipv4` and `advertise_addr_ipv6`. One of the wrong family only
+/// causes a warning.
 fn versions(s: &Settings, cx: &mut Context<'_>) -> Result<Vec<IpAddr>> {
     let mut all = Vec::new();
     for (key, text, is_v4) in [
@@ -190,8 +191,8 @@ fn wan(
     }))
 }
 
-/// Whether the agent may run beside Consul, which does not start without port 8302. Then only a
-/// setting for other datacenters lets the agent take that port.
+/// Whether to leave the WAN port 8302 free, because the agent may run beside a Consul that needs it
+/// to start. Explicit WAN settings make the agent take the port anyway.
 fn leaves_port_to_consul(s: &Settings, wan: &PoolConfig) -> bool {
     let asks = s.serf_wan_port.is_some()
         || s.serf_wan.is_some()
@@ -204,7 +205,7 @@ fn leaves_port_to_consul(s: &Settings, wan: &PoolConfig) -> bool {
 /// The settings that determine the gossip addresses, together with the addresses of the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct GossipAddrs {
-    /// Used without `bind_addr`.
+    /// The address to bind if `bind_addr` is not set.
     default: IpAddr,
     bind: Option<String>,
     /// Replaces `bind_addr` for gossip.
@@ -217,7 +218,8 @@ struct GossipAddrs {
 }
 
 impl GossipAddrs {
-    /// `advertise_addr` does not count if no address matches its template now.
+    /// Collects the LAN settings. An `advertise_addr` whose template matches no address counts as
+    /// not set.
     fn new(s: &Settings, cx: &mut Context<'_>) -> Result<Self> {
         let advertise = match s.advertise_addr.as_deref().map(|text| addr::split_port(text).0) {
             Some(text) if cx.addrs("advertise_addr", text)?.is_empty() => None,
@@ -253,8 +255,8 @@ impl GossipAddrs {
         })
     }
 
-    /// The address to listen on, the one to advertise, and the one for the server port and for
-    /// other datacenters.
+    /// Returns the bind address for gossip, the advertise address, and the bind address for the
+    /// server port and WAN gossip.
     fn find(&self, host: &Host) -> Result<(IpAddr, IpAddr, IpAddr)> {
         let ip = |key, text: &Option<String>| {
             let found = text.as_deref().map(|text| host.one(text)).transpose();
@@ -290,7 +292,8 @@ impl GossipAddrs {
         if listen.is_ipv4() != advertise.is_ipv4() {
             return Err(ConfigError::Families { bind: listen, advertise });
         }
-        // Nobody would find the server at `bind_addr` if it advertises that of `serf_lan`.
+        // If `bind_addr` is not the advertised address, nobody would look for the server port
+        // there. Bind it to the gossip address then.
         let is_elsewhere = !bind.is_unspecified() && advertise != bind;
         Ok((listen, advertise, if is_elsewhere { listen } else { bind }))
     }

@@ -1,4 +1,4 @@
-//! The objects `docker` and `nomad`.
+//! Checks the sections `docker` and `nomad`, which make the agent register their services.
 
 use net_tokio::{registration::Address, services::Scripts, start::AgentConfig};
 

@@ -1,4 +1,5 @@
-//! Finding other agents by a name and a token, and helping others to do so.
+//! The settings for rendezvous points, at which agents with the same cluster name and token learn
+//! each other's addresses.
 
 use std::net::SocketAddr;
 

@@ -15,7 +15,8 @@ use store::{
 use super::values::{Context, Mode, Result, invalid, port};
 use crate::config::{error::ConfigError, settings::Settings};
 
-/// Refuses limits with which no cluster works. 0 does not turn them off.
+/// Refuses `limits` that are too low for any cluster. That includes 0, which does not mean
+/// unlimited.
 pub(super) fn check_limits(agent: &AgentConfig) -> Result {
     for (key, value, least, allowed) in [
         ("limits.max_members", agent.limits.members, 2, "at least 2"),
@@ -117,7 +118,7 @@ pub(super) fn check_snapshots(agent: &AgentConfig, cx: &mut Context<'_>) -> Resu
     Ok(())
 }
 
-/// Whether a policy allows or denies.
+/// Parses a default policy: `true` for `allow`, and `false` for `deny`.
 fn allows(key: &'static str, policy: Option<&str>) -> Result<Option<bool>> {
     match policy.filter(|policy| !policy.is_empty()) {
         None => Ok(None),

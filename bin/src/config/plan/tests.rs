@@ -411,8 +411,8 @@ fn join_addresses_can_be_templates_and_programs_of_clouds() {
     assert!(p.warnings[1].starts_with(&format!("{start}provider=aws needs tag_key")));
 }
 
-/// Addresses to listen on are the exception: falling back to a default would accept connections on
-/// other addresses than intended.
+/// For listen addresses, an empty template is an error instead, because a default would accept
+/// connections on other addresses than intended.
 #[test]
 fn a_template_without_a_result_counts_as_not_given() {
     let none = r#""{{ GetInterfaceIP \"none\" }}""#;
@@ -453,7 +453,8 @@ fn protocol_versions_of_consul_are_accepted() {
     }
 }
 
-/// Version 0.2 ignored these settings, so a file with them started. Consul accepts them, too.
+/// Version 0.2 ignored the WAN settings, so their values must not stop an upgraded agent. Consul
+/// accepts them, too.
 #[test]
 fn settings_for_other_datacenters_do_not_end_the_start() {
     let wan = |json: &str| {
@@ -477,7 +478,7 @@ fn settings_for_other_datacenters_do_not_end_the_start() {
     }
 }
 
-/// `serf_lan` limits gossip in the own datacenter only.
+/// `serf_lan` sets the bind address of LAN gossip only, and not that of WAN gossip.
 #[test]
 fn other_datacenters_reach_a_server_at_its_bind_address() {
     for (json, want) in [
@@ -499,7 +500,8 @@ fn other_datacenters_reach_a_server_at_its_bind_address() {
     }
 }
 
-/// Each key that works has an example in `tests/settings.txt`, which changes the configuration.
+/// Each supported key must have an example in `tests/settings.txt` that changes the resulting
+/// configuration.
 #[test]
 fn each_key_takes_effect() {
     let mut listed = Vec::new();

@@ -19,10 +19,11 @@ use crate::config::{
     settings::{CaSettings, Settings, TlsLayer},
 };
 
-/// Shortest lifetime of a certificate. Agents look every second whether they need another one.
+/// Shortest allowed lifetime of a certificate. Agents check only once a second whether to renew
+/// theirs.
 const MIN_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Sets what protects HTTPS, gRPC and the server port.
+/// Computes the TLS settings of HTTPS, gRPC and the server port.
 ///
 /// # Errors
 /// Fails for an unknown TLS version, or if `auto_encrypt` cannot issue certificates safely with
@@ -35,7 +36,7 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     auto_encrypt(s, cx, agent)?;
     agent.tls.grpc.issued =
         if s.grpc_has_issued == Some(false) { None } else { agent.tls.https.issued.clone() };
-    // As in Consul, the old key `verify_incoming` does not concern proxies.
+    // As in Consul, the old top-level key `verify_incoming` does not apply to the gRPC port.
     if s.tls_grpc.verify_incoming.is_none()
         && !s.defined.settings.contains_key("tls.defaults.verify_incoming")
     {
@@ -119,7 +120,7 @@ fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
     }
 }
 
-/// Lets the cluster issue certificates.
+/// Checks and applies `auto_encrypt`, with which the servers issue the agents' TLS certificates.
 fn auto_encrypt(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     let is_server = agent.role.is_server();
     let wrong = |why| Err(ConfigError::Issuing(why));

@@ -1,4 +1,4 @@
-//! Checks of values that several parts have: ports, addresses and networks.
+//! Parses the kinds of values that many settings share: ports, addresses and networks.
 
 use std::net::{IpAddr, SocketAddr};
 

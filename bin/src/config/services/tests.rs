@@ -203,7 +203,7 @@ fn definitions_with_the_same_id_are_refused() {
     ] {
         assert_eq!(read(text).unwrap_err(), want);
     }
-    // Copies harm nobody, and neither does a file that is read twice.
+    // Identical definitions are no conflict, so a file may also be read twice.
     let copy =
         "service { name = \"web\" check { ttl = \"1s\" } } check { name = \"a\" ttl = \"1s\" }\n";
     let s = read(&copy.repeat(2)).unwrap();
