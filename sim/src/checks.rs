@@ -1,7 +1,8 @@
 //! The names under which broken expectations are reported.
 //!
-//! The shrinker takes two failures of one name for the same failure. So an expectation that no node
-//! could observe has another name than one that a node saw broken.
+//! The shrinker treats two failures with the same name as the same bug. An expectation that no node
+//! could observe therefore gets its own name. Otherwise the shrinker could remove all observing
+//! nodes and believe that it had kept the failure.
 
 use crate::scenario::{Condition, Expect, Held};
 
@@ -61,8 +62,9 @@ pub(crate) fn check_of(e: &Expect) -> String {
     }
 }
 
-/// Can a live node tell whether the claim holds? It can for every other member. About itself it can
-/// only confirm that it is alive, or not failed.
+/// Whether a running node's view counts as evidence for an expectation about a member's state. For
+/// other members it always does. If the member is the node `itself`, its view counts only for
+/// `alive` and for negated expectations such as `not failed`.
 pub(crate) const fn is_asked(itself: bool, held: Held, not: bool) -> bool {
     !itself || not || matches!(held, Held::Alive)
 }

@@ -19,7 +19,7 @@ pub struct Clock {
     /// How much too fast the clock runs, in parts per million.
     drift_ppm: i32,
     frozen: bool,
-    /// Wall clock minus (world time and drift), in nanoseconds.
+    /// How far the wall clock is ahead of the true time, in nanoseconds.
     wall_offset: i64,
 }
 
@@ -42,8 +42,8 @@ impl Clock {
         self.shown.saturating_add(u64::try_from(scaled).unwrap_or(u64::MAX))
     }
 
-    /// The first world time at which the monotonic clock shows `shown` or more, but not before the
-    /// last change. None while it is frozen.
+    /// The first world time at which the monotonic clock shows `shown` or more, but not before
+    /// `base`. `None` if the clock is frozen at a lower value.
     pub fn when(&self, shown: u64) -> Option<u64> {
         let ahead = i128::from(shown.saturating_sub(self.shown));
         if ahead == 0 {
@@ -77,7 +77,7 @@ impl Clock {
         self.drift_ppm = ppm;
     }
 
-    /// Stops at `t`, or resumes.
+    /// Freezes the monotonic clock at time `t`, or lets it run again.
     pub fn set_frozen(&mut self, t: u64, frozen: bool) {
         self.rebase(t);
         self.frozen = frozen;

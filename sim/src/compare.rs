@@ -67,7 +67,8 @@ pub const CASES: &[(&str, &str)] = &[
 /// The case for the interval experiment of the Lifeguard paper: eight members alternate between
 /// being paused and running.
 const BLOCKED: &str = "blocked-8";
-/// Start and end of the experiment, and ranges of one pause and one run, in milliseconds.
+/// Start and end of the `BLOCKED` experiment, in milliseconds. The next two constants are the
+/// shortest and longest times for which a member is paused, and for which it runs in between.
 const BLOCKED_FROM_TO: (u64, u64) = (30_000, 150_000);
 const BLOCKED_STANDS: (u64, u64) = (500, 4000);
 const BLOCKED_RUNS: (u64, u64) = (250, 4000);
@@ -76,7 +77,7 @@ const BLOCKED_RUNS: (u64, u64) = (250, 4000);
 pub const REST: &str = "rest";
 /// The last lines of the short and the long run of `REST`, whose difference is the result.
 const REST_TAILS: [&str; 2] = ["for 79s n1 not left on n1\n", "for 199s n1 not left on n1\n"];
-/// What every case waits for at its end.
+/// The scenario lines that end a case: the cluster converges, and then runs for another minute.
 const TAIL: &str = "within 120s converged\nfor 60s n1 not left on n1\n";
 
 /// What to compare.
@@ -99,7 +100,7 @@ pub struct Comparison {
 pub struct Row {
     /// Name of the case.
     pub case: &'static str,
-    /// Nodes.
+    /// Number of nodes in the cluster.
     pub size: u32,
     /// Name of the profile.
     pub profile: String,

@@ -46,7 +46,7 @@ impl Unit {
 /// One constant of the protocol.
 #[derive(Clone, Copy, Debug)]
 pub struct Constant {
-    /// Name of the field of [`Tuning`], with a dot before a part of it.
+    /// Name of the field of [`Tuning`]. Nested fields are joined by a dot: `unreachable.min`.
     pub name: &'static str,
     /// Unit of its value.
     pub unit: Unit,
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn constants_that_fit_each_other_are_set_in_any_order() {
-        // Each value alone would exceed the other one's default.
+        // The new minimum exceeds the default maximum, so the two must be validated together.
         let mut set = ["unreachable.min=50000".to_owned(), "unreachable.max=90000".to_owned()];
         for _ in 0..2 {
             let mut tuning = Tuning::default();

@@ -82,7 +82,7 @@ impl<T> Disk<T> {
             self.writing = Some(pending);
             return true;
         }
-        // A later request replaces an earlier one.
+        // Each write has the node's whole state, so a new one can replace the one that waits.
         self.waiting = Some(pending);
         false
     }
@@ -104,8 +104,8 @@ impl<T> Disk<T> {
         self.writing.is_some()
     }
 
-    /// Writes the older copy. If the identity or a promise changed, it writes both before it
-    /// acknowledges: then one damaged copy loses nothing.
+    /// Overwrites the older of the two copies. If the node's ID, generation or bootstrap state has
+    /// changed, overwrites both, so that one damaged copy cannot lose these.
     fn store(&mut self, state: Durable, readable: bool) {
         let vital = |s: &Durable| (s.id, s.generation, s.bootstrap.clone());
         let other = self.slots[self.newest()].as_ref();

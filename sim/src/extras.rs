@@ -24,7 +24,7 @@ pub const KINDS: &[(&str, &str)] = &[
 /// Number of leading entries of `KINDS` that share one random sequence. Each later kind has a
 /// sequence of its own.
 const TOGETHER: usize = 3;
-/// Queue length at which most clusters overflow now and then.
+/// A length for the nodes' datagram and event queues at which they overflow now and then.
 const SHORT: u32 = 4;
 
 struct Extras<'a> {
@@ -34,8 +34,8 @@ struct Extras<'a> {
     /// The highest node number so far.
     nodes: u32,
     calm: Time,
-    /// The only node that certainly runs in the calm phase, if its disk may be unreadable or is
-    /// empty.
+    /// Set if only one node is certain to run after the faults end, and its disk may be empty or
+    /// unreadable, so that it might not survive another restart.
     last: Option<u32>,
     lines: &'a mut Vec<Line>,
 }
@@ -112,7 +112,7 @@ impl Extras<'_> {
         NodeSet::one(self.one())
     }
 
-    /// The line at which the calm phase begins.
+    /// The index of the scenario line at which all faults end and the calm phase begins.
     fn end(&self) -> usize {
         let calm = |l: &Line| matches!(l, Line::At(t, _) if *t >= self.calm);
         self.lines.iter().position(calm).unwrap_or(self.lines.len())

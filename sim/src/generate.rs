@@ -22,7 +22,7 @@ const CHAOS_FROM_MS: u64 = 12_000;
 const CALM: Time = Time::from_secs(60);
 /// Time in the calm phase during which no live member may be declared failed.
 const QUIET: Time = Time::from_secs(30);
-/// Time within which an event of the calm phase reaches all members.
+/// Time within which a user event must reach all members, if it is sent after the faults end.
 const TOLD: Time = Time::from_secs(20);
 /// Longest duration of a fault, in milliseconds.
 const LONGEST_MS: u64 = 10_000;
@@ -308,7 +308,8 @@ impl Sketch {
         there
     }
 
-    /// Does the node certainly run in the calm phase?
+    /// Whether node `n` is certain to be able to run after the faults end. It may refuse to start
+    /// if its disk was damaged and its process has ended since.
     fn is_there(&self, n: u32) -> bool {
         !self.unsure[n as usize] || !self.ended[n as usize]
     }
@@ -501,8 +502,8 @@ mod tests {
         }
     }
 
-    /// In these seeds all nodes had stopped at the end or had unreadable disks. In the last one,
-    /// the only running node was started twice at once.
+    /// These seeds used to leave no running node for the final checks: all had stopped or had
+    /// unreadable disks. With the last seed, the only remaining node was started twice at once.
     #[test]
     fn some_node_runs_in_every_calm_phase() {
         for seed in [126, 516, 926, 1441, 9769] {

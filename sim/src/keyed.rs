@@ -1,12 +1,15 @@
-//! Random decisions without a shared stream: each is a keyed function of what it decides.
+//! Random decisions without a shared generator: each is a hash of the seed and of what it decides.
 //!
 //! Guarantee: a decision depends only on the seed, the purpose and two numbers. So adding a step to
 //! a scenario, or removing one, changes no decision about the rest.
+//!
+//! The shrinker relies on this. With one shared generator, removing a step would shift all later
+//! draws, other packets would be lost, and the failure would usually disappear.
 
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 
-/// What a random number is for. Two purposes never share a number.
+/// What a random number is for. Different purposes get independent numbers from the same seed.
 #[derive(Clone, Copy, Debug)]
 #[repr(u64)]
 pub enum Purpose {
@@ -46,7 +49,7 @@ pub enum Purpose {
     Draw,
     /// User events in a generated scenario.
     Traffic,
-    /// Additions to a generated scenario.
+    /// The further steps that `extras.rs` adds to a generated scenario.
     Extra,
     /// Everything in a run of the replicated store.
     Store,
@@ -107,7 +110,7 @@ pub fn scale(bits: u64, bound: u64) -> u64 {
     ((u128::from(bits) * u128::from(bound)) >> 64) as u64
 }
 
-/// One number for a link and its direction.
+/// Packs a directed link into one number, for use as the `subject` of a random decision.
 pub const fn link(from: u32, to: u32) -> u64 {
     (from as u64) << 32 | to as u64
 }
@@ -122,7 +125,7 @@ pub struct Draws {
 }
 
 impl Draws {
-    /// The sequence of one subject.
+    /// Starts a sequence. `subject` selects one of several independent sequences for `purpose`.
     pub const fn new(seed: u64, purpose: Purpose, subject: u64) -> Self {
         Self { keyed: Keyed::new(seed), purpose, subject, n: 0 }
     }

@@ -13,7 +13,7 @@ pub struct Profile {
     pub latency_max_ns: u64,
     /// Lost packets, parts per million.
     pub loss: u32,
-    /// Quarter seconds in which all packets are lost, parts per million.
+    /// Probability that the link loses all packets for a quarter second, in parts per million.
     pub burst: u32,
     /// Duplicated packets, parts per million.
     pub dup: u32,
@@ -99,7 +99,7 @@ pub enum Isolation {
     Flap = 2,
 }
 
-/// Links that nothing passes, except those of nodes that were mended since.
+/// Links that a `cut` step has blocked. A later `mend` step reopens those of the nodes it names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Cut {
     links: Links,
@@ -112,7 +112,7 @@ impl Cut {
         self.links.contains(from, to) && holds(from) && holds(to)
     }
 
-    /// Are all nodes of one side mended?
+    /// Whether the cut blocks nothing any more, because `mend` has named all nodes of one side.
     fn is_over(&self) -> bool {
         let over = |set: &NodeSet| {
             *set != NodeSet::All && set.numbers(0).iter().all(|n| self.mended.contains(n))
@@ -181,7 +181,7 @@ impl Network {
         self.any_block = true;
     }
 
-    /// Isolates the node for a reason, or ends that.
+    /// Adds (`on`) or removes one reason for isolating node `n`. It is isolated while any remains.
     pub fn isolate(&mut self, n: u32, why: Isolation, on: bool) {
         let n = n as usize;
         if self.isolated.len() <= n {

@@ -12,7 +12,7 @@ const KEPT_NS: u64 = 61_000_000_000;
 /// After this time without a disturbance, no node has a reason to mark a member failed.
 const GRACE_NS: u64 = 10_000_000_000;
 
-/// Earlier networks, each with the time at which it ended.
+/// Earlier states of the network, each with the time at which it ended.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     past: VecDeque<(u64, Network)>,
@@ -38,7 +38,7 @@ impl Paths {
         self.past.iter().rev().find(|p| !so(&p.1)).map_or(0, |p| p.0)
     }
 
-    /// Time since which nodes `a` and `b` can reach each other over fair links.
+    /// Time since which the links between `a` and `b` are good enough for the liveness bounds.
     pub(crate) fn fair_since(&self, now: u64, network: &Network, (a, b): (u32, u32)) -> u64 {
         self.since(now, network, |n| n.is_fair_between(a, b))
     }

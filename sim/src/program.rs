@@ -10,7 +10,7 @@ use crate::scenario::KeyNo;
 /// What a process handles first when it gets the CPU again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DueFirst {
-    /// Waiting packets, as our driver does.
+    /// Packets that have arrived meanwhile, as in the real agent.
     #[default]
     Inputs,
     /// Expired timers, as in memberlist: there each timer is a goroutine that does not wait until
@@ -27,7 +27,7 @@ pub struct Program {
     pub due_first: DueFirst,
     /// All packets and streams are encrypted.
     pub encrypted: bool,
-    /// Liveness bounds are not checked, because these constants promise other times.
+    /// Whether to skip the liveness bounds, which hold only for quorate's default constants.
     pub unbounded: bool,
 }
 

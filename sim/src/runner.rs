@@ -88,7 +88,7 @@ impl Written {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The complete lines.
+    /// Parses the trace events that were written completely.
     fn events(&self) -> Vec<Event> {
         let bytes = self.bytes();
         bytes.split(|b| *b == b'\n').filter_map(|l| serde_json::from_slice(l).ok()).collect()

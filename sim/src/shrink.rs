@@ -3,6 +3,11 @@
 //!
 //! Guarantee: the result was run and fails like the original ([`Failure::is_like`]: the same check,
 //! or a panic at the same place).
+//!
+//! The search is greedy. Each pass proposes simpler scenarios, runs them, and keeps any that still
+//! fails in the same way. Passes repeat until none makes progress or the budget of runs is spent.
+//! The danger is to slip into another failure: a cluster whose `join` step was removed fails to
+//! converge without any bug. `Reach` rejects such candidates.
 
 use crate::{
     program::Program,
@@ -221,7 +226,8 @@ impl<R: Fn(Scenario) -> Option<Failure>, F: FnMut(usize)> Shrinker<R, F> {
         }
     }
 
-    /// Moves every step from line `i` on towards the one before, by the whole gap or a part of it.
+    /// Shortens the wait before each step to `1 / divide` of it, rounded down to whole seconds. All
+    /// later steps move by the same amount.
     fn pull_forward(&mut self, divide: u64) {
         for i in 0..self.best.lines.len() {
             let Line::At(t, _) = self.best.lines[i] else { continue };
@@ -246,15 +252,16 @@ fn is_liveness(check: &str) -> bool {
     check.starts_with("within") || check.starts_with("sometimes")
 }
 
-/// Steps that let nodes find each other, or prevent it.
+/// Counts the steps that help or hinder nodes in finding each other. When shrinking a liveness
+/// failure, a candidate must not make that harder, or it would fail without any bug.
 struct Reach {
     /// Number of lines that tell nodes to join: at the start, and later.
     told: [usize; 2],
-    /// Starts without a join.
+    /// Number of start and restart steps that name no node to join.
     alone: usize,
-    /// Other steps before the cluster has formed.
+    /// Number of steps other than joins that come before the cluster has formed.
     early: usize,
-    /// Does a node change its address? Then others may have to be told.
+    /// Whether a node changes its address, in which case the later joins may be needed to find it.
     moves: bool,
 }
 
@@ -285,7 +292,8 @@ impl Reach {
     }
 }
 
-/// The scenario without node `n`; none if a line needs it.
+/// The scenario without node `n` and the lines that need it. `None` if `n` is the only initial
+/// node.
 fn without_node(s: &Scenario, n: u32) -> Option<Scenario> {
     let mut out = s.clone();
     if n <= out.cluster.nodes {
@@ -322,7 +330,8 @@ fn without_node(s: &Scenario, n: u32) -> Option<Scenario> {
     Some(out)
 }
 
-/// Removes `n`; false if the set does not have it, or would be empty.
+/// Removes `n` from `set`. Returns false if the set lacks `n` or would become empty. The set `all`
+/// stays as it is, which counts as success.
 fn remove_from(set: &mut NodeSet, n: u32) -> bool {
     if *set == NodeSet::All || !set.contains(n) {
         return *set == NodeSet::All;
@@ -498,7 +507,7 @@ mod tests {
         assert!(lines <= 3 && small.scenario.cluster.nodes <= 3, "{}", small.scenario);
     }
 
-    /// A scenario with a crash meets the first panic, one with a leave the other.
+    /// A fake run that panics in one place if the scenario has a crash, and in another for a leave.
     fn panics(s: Scenario) -> Option<Failure> {
         let has = |wanted: fn(&Action) -> bool| {
             s.lines.iter().any(|l| matches!(l, Line::At(_, a) if wanted(a)))

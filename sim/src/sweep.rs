@@ -110,8 +110,8 @@ fn not_loaded(e: &LoadError) -> Failure {
     Failure { check, t: 0, node: 0, message, cause: 0, place: None }
 }
 
-/// Ignores all seeds after the last failure that was asked for. How many of them were run depends
-/// on the threads.
+/// Builds the report of a sweep. Seeds after the one that reached `max_failures` are ignored,
+/// because how many of them ran depends on the timing of the threads.
 fn report(
     aim: Aim,
     max_failures: usize,

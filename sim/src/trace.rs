@@ -116,7 +116,7 @@ pub struct Event {
     pub node: u32,
     /// [`Kind::name`].
     pub event: String,
-    /// The other node.
+    /// The peer of a packet or stream, or the member that the event is about.
     pub to: Option<u32>,
     /// Messages in the packet.
     pub message: String,
@@ -137,7 +137,7 @@ pub struct Fact {
     pub node: u32,
     /// What happened.
     pub kind: Kind,
-    /// The other node.
+    /// The peer of a packet or stream, or the member that the event is about.
     pub to: Option<u32>,
     /// Bytes on the wire or disk.
     pub bytes: u32,
@@ -145,7 +145,7 @@ pub struct Fact {
     pub mark: u64,
 }
 
-/// What happens to the events.
+/// Where the events of a trace go.
 pub enum Sink {
     /// Events are only counted and hashed.
     Hash,
@@ -294,7 +294,7 @@ pub fn slice(events: &[Event], seq: u64) -> Vec<&Event> {
     while at > 0 {
         let Ok(i) = events.binary_search_by_key(&at, |e| e.seq) else { break };
         out.push(&events[i]);
-        // A cause is always older than its effect, so this ends.
+        // Follow only causes that are older than their effect, so that the loop always ends.
         at = if events[i].cause < at { events[i].cause } else { 0 };
     }
     out.reverse();

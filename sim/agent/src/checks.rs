@@ -88,7 +88,7 @@ const SET_TWICE: &str = "has no effect: snapshots.";
 /// One entry in the trace of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Virtual time since the start, without outages.
+    /// Virtual time since the start of the run, not counting the time that `outage` steps skip.
     pub at: Duration,
     /// The name of the process or host that the event belongs to, or `world` for the simulator.
     pub source: String,
@@ -115,7 +115,7 @@ pub struct Failure {
 /// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// Virtual time, without outages.
+    /// The virtual duration of the run, not counting the time that `outage` steps skip.
     pub elapsed: Duration,
     /// A hash of everything that clients have seen and when, which shows whether two runs were
     /// identical. Log lines are left out, because they name random keys.
@@ -159,7 +159,7 @@ pub(crate) struct Checks {
     /// The faults that `aim` steps have injected. They are recorded because the scenario does not
     /// show which host was the leader, and so was hit.
     pub(crate) leader_faults: Vec<Step>,
-    /// The time that has passed in jumps, on the monotonic clocks of all hosts.
+    /// The total time by which the simulator has fast-forwarded the monotonic clocks of all hosts.
     pub(crate) skipped: Duration,
     /// The total time for which `outage` steps have kept all hosts without power.
     pub(crate) outages: Duration,
@@ -167,13 +167,13 @@ pub(crate) struct Checks {
     pub(crate) has_restarted: bool,
     /// When an operator, or a leader with a blocked link or port, has last moved the leadership.
     pub(crate) transferred_at: Duration,
-    /// The tasks of the clients, which end before the cluster comes to rest.
+    /// The tasks of the simulated clients. They are aborted before the idle cluster is measured.
     pub(crate) programs: Vec<AbortHandle>,
     pub(crate) instances: Instances,
     /// The last `LockIndex` that a holder of the shared lock has read, and the `epoch` at that
     /// time.
     pub(crate) fencing_token: (u64, u32),
-    /// The hosts that have got an empty disk, once for each time.
+    /// The hosts whose disks were wiped, with one entry per wipe.
     emptied: Vec<usize>,
     /// The number of snapshot restores so far. A restore undoes later writes, so clients compare
     /// only results from the same epoch.
@@ -187,7 +187,8 @@ pub(crate) struct Checks {
     pub(crate) revoked: Option<bool>,
     /// The hosts whose agents have refused the deleted token, and so must never accept it again.
     refusing: BTreeSet<usize>,
-    /// Whether all steps so far leave services in DNS.
+    /// Whether the scenario has only harmless steps, such as reloads and rolling upgrades, so that
+    /// a service must never vanish from DNS.
     pub(crate) is_gentle: bool,
     /// Whether the host of the other cluster has booted from a copy of a member's disk.
     pub(crate) has_clone: bool,
@@ -207,7 +208,7 @@ pub(crate) struct Checks {
     pub(crate) has_expiring_token: bool,
     /// Whether `api` must be registered on a host. `None`: the last request has got no answer.
     pub(crate) registered: BTreeMap<usize, Option<bool>>,
-    /// What the blocking query of each host has returned last.
+    /// For each host, the ports of the healthy instances in its latest blocking query result.
     pub(crate) watched: BTreeMap<usize, BTreeSet<u16>>,
 }
 
@@ -251,7 +252,7 @@ impl Checks {
         self.log(source, text);
     }
 
-    /// Virtual time since the start, without outages and jumps.
+    /// Virtual time since the start, not counting the time that outages and clock jumps skip.
     pub(crate) const fn now(&self) -> Duration {
         self.outcome.elapsed
     }

@@ -27,12 +27,14 @@ pub(crate) const REVOCABLE: &str = "00000000-0000-4000-8000-000000000002";
 pub(crate) const ACCESSOR: &str = "00000000-0000-4000-8000-000000000003";
 /// The token that the step `expire` creates.
 pub(crate) const EXPIRING: &str = "00000000-0000-4000-8000-000000000004";
-/// The port of `web` on the first host. Each host has its own, so that an answer names it.
+/// The port of `web` on the first host. Each further host uses the next port, so the port in a DNS
+/// or HTTP answer identifies the host.
 pub(crate) const WEB_PORT: u16 = 7000;
 pub(crate) const CONSUL_PORT: u16 = 18500;
 pub(crate) const DB_PORT: u16 = 5432;
 pub(crate) const UPSTREAM_PORT: u16 = 9191;
-/// A service on each host, its instance ID and its check, which other tokens try to take.
+/// The name, instance ID and check of a service that runs on each host. The ACL workload tries to
+/// overwrite them with tokens that lack the permission.
 pub(crate) const GUARDED_SERVICE: &str = "acl-b";
 pub(crate) const GUARDED_ID: &str = "acl-guarded";
 pub(crate) const GUARDED_CHECK: &str = "acl-guarded-check";

@@ -33,7 +33,7 @@ pub(crate) struct HostState {
     pub(crate) address: Option<IpAddr>,
     pub(crate) faults: Faults,
     pub(crate) is_full: bool,
-    /// Whether its clock is so wrong that certificates are not valid.
+    /// Whether the host's clock is so wrong that it rejects valid certificates.
     pub(crate) has_wrong_clock: bool,
 }
 
@@ -98,7 +98,7 @@ impl Conditions {
         }
     }
 
-    /// Takes the state of all hosts, once in each tick.
+    /// Records the current state of all hosts, and updates the deadlines. Called once per tick.
     pub(crate) fn update(
         &mut self,
         now: Duration,
@@ -275,7 +275,7 @@ impl Conditions {
         if is_blocked { ", while one link or port is blocked" } else { "" }
     }
 
-    /// Since when the node of a host has been healthy, so that its sessions stay.
+    /// Since when the node of `host` has been healthy, so that no leader may end its sessions.
     pub(crate) fn healthy_since(&self, host: usize) -> Option<Duration> {
         self.healthy_from.get(host).copied().filter(|at| *at <= self.now && !self.is_suspended)
     }
@@ -303,7 +303,8 @@ impl Conditions {
             return None;
         }
         self.linked_since(host, host)?;
-        // An agent that hears nobody needs longer, because nobody confirms its suspicions.
+        // Require a link to another agent. Without one, nobody confirms this agent's suspicions,
+        // and detection takes longer than the bound.
         (0..self.hosts.len())
             .filter(|other| *other != host)
             .find_map(|o| self.linked_since(host, o))?;
@@ -368,7 +369,7 @@ impl Conditions {
 mod tests {
     use super::*;
 
-    /// Three servers and a client, a while after a change to a calm cluster.
+    /// The conditions of three servers and a client, `time` after `change` hit the healthy cluster.
     fn after(time: Duration, change: impl FnOnce(&mut [HostState])) -> Conditions {
         let address = Some([10, 0, 0, 1].into());
         let up = HostState { started_at: Some(Duration::ZERO), address, ..HostState::default() };

@@ -28,7 +28,7 @@ use crate::{
     scenario::Scenario,
 };
 
-/// Twice the TTL of the clients' sessions.
+/// How long a session lasts without a renewal: twice the clients' TTL, as in Consul.
 const SESSION_LIFETIME: Duration = Duration::from_secs(20);
 const GLOBAL_MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
@@ -89,14 +89,14 @@ impl Consul {
         record
     }
 
-    /// Replaces the management token of the migration, behind quorate's back.
+    /// Replaces the migration's management token directly in Consul, without telling quorate.
     pub(crate) fn replace_token(&mut self, old: &str, new: &str) {
         self.set(TOKEN, &format!("of-{old}"), Value::Null);
         let token = json!({"SecretID": new, "Policies": [{"ID": GLOBAL_MANAGEMENT}]});
         self.set(TOKEN, &format!("of-{new}"), token);
     }
 
-    /// The token of a request. The default one is the management token, as in quorate.
+    /// The record of the token that a request carries. An empty token means the management token.
     fn caller(&self, request: &Request<Bytes>) -> Option<&Value> {
         let sent = request.headers().get("x-consul-token")?.to_str().ok()?;
         let secret = if sent.is_empty() { MANAGEMENT } else { sent };
@@ -267,7 +267,7 @@ async fn respond(
     Ok(response.body(body.into()).expect("a valid response"))
 }
 
-/// The Consul agent of a host.
+/// Serves Consul's HTTP API on `listener`, as the Consul agent of `host` would.
 pub(crate) async fn serve(consul: Arc<Mutex<Consul>>, host: usize, listener: TcpListener) {
     while let Ok((stream, _)) = listener.accept().await {
         let consul = Arc::clone(&consul);

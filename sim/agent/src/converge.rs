@@ -31,7 +31,8 @@ impl User {
         Err((invariant, format!("at n{}: {why}", self.host() + 1)))
     }
 
-    /// Checks this host's agent. `listening`: the hosts on which `web` runs.
+    /// Checks that this host's agent gives all the answers of a healthy cluster. `listening` has
+    /// the hosts on which `web` runs.
     pub(crate) async fn converged(&self, listening: &BTreeSet<usize>) -> Result<(), Pending> {
         let client = &self.client;
         let primary = self.scenario.primary();
@@ -99,7 +100,7 @@ impl User {
         Ok(())
     }
 
-    /// Each server of the first datacenter votes, and nothing else does.
+    /// Checks that the Raft voters are exactly the servers of the first datacenter.
     async fn has_voters(&self) -> Result<(), Pending> {
         let listed = self.client.ask("GET /v1/operator/raft/configuration?dc=dc1", "").await;
         let voters = listed.map(|response| {
@@ -109,7 +110,7 @@ impl User {
         self.expect("voters", voters, vec![true; self.scenario.servers])
     }
 
-    /// A service gets a certificate that is valid now, from the CA that signs now.
+    /// Checks that a service gets a currently valid leaf certificate from the active CA.
     async fn has_certificate(&self) -> Result<(), String> {
         let leaf = self.client.ask("GET /v1/agent/connect/ca/leaf/web", "").await?.json();
         let dc = if self.scenario.shares_ca(self.host()) { "dc1" } else { "dc2" };

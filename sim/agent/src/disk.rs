@@ -62,7 +62,7 @@ pub(crate) struct Disk {
     synced_names: BTreeMap<PathBuf, usize>,
     directories: BTreeSet<PathBuf>,
     pub(crate) is_full: bool,
-    /// How often a file was synced.
+    /// Number of file syncs on this disk so far.
     pub(crate) syncs: u64,
     /// How many writes have found no space.
     pub(crate) refused: u64,
@@ -71,8 +71,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Counts an operation. After the last one, nothing reaches the disk, and the host is switched
-    /// off before it can send a packet.
+    /// Counts a disk operation towards a scheduled power failure, and returns false once that is
+    /// due. The host is then switched off before it can send another packet.
     pub(crate) fn has_power(&mut self) -> bool {
         self.operations_left = self.operations_left.map(|left| left.saturating_sub(1));
         self.operations_left != Some(0)
@@ -177,7 +177,7 @@ impl Disk {
         self.names.remove(path).map(drop).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Writes a file safely, as an installer does.
+    /// Writes a file that is durable at once, and creates its directory.
     pub(crate) fn install(&mut self, path: &Path, content: impl Into<Vec<u8>>) {
         self.create_dir_all(path.parent().unwrap_or(path));
         let current = content.into();
@@ -186,7 +186,7 @@ impl Disk {
         self.synced_names.insert(path.into(), self.inodes.len() - 1);
     }
 
-    /// Removes a file, or a directory with all that is in it, for good.
+    /// Removes a file or a directory tree, so that no power failure can bring it back.
     pub(crate) fn uninstall(&mut self, path: &Path) {
         self.names.retain(|name, _| !name.starts_with(path));
         self.synced_names.retain(|name, _| !name.starts_with(path));

@@ -142,7 +142,8 @@ fn aim_at_leader(scenario: &mut Scenario) {
     }
 }
 
-/// Ends a scenario with a loss of the quorum. Dense steps leave no time to notice one.
+/// Appends a loss of the quorum to a scenario. The random steps of a dense scenario follow each
+/// other too quickly for agents to notice such a loss.
 fn lose_quorum(scenario: &mut Scenario) {
     let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 1000;
     let crash = |host| Step::new(at_ms + 20_000, Kind::Crash, host, 0);
@@ -208,8 +209,9 @@ fn generate_migration(seed: u64) -> Scenario {
 /// The milliseconds since the previous step, followed by a step's kind, host and number.
 type Timed = (u64, (Kind, usize, i64));
 
-/// All hosts move, the handover is refused, some go back and move again, and the operator
-/// interrupts a handover. Starts are repeated at any time, and agents crash in between.
+/// The steps of a hesitant migration: all hosts move from Consul, the handover is refused, some
+/// hosts go back and move again, and the operator interrupts a handover. In between, the request to
+/// start the migration is repeated, and agents crash.
 fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     let first = random.bits() as usize % hosts;
     let order = Vec::from_iter((0..hosts).map(|n| (first + n) % hosts));
@@ -296,8 +298,8 @@ const LASTING: [(Kind, i64, Option<&str>); 15] = [
     (Kind::Clone, 0, Some("foreign")),
 ];
 
-/// A well-configured cluster for `doctor`. Consecutive seeds go through the lasting faults. Without
-/// a fault, odd seeds lose 5% of all packets.
+/// Generates a well-configured cluster for `doctor` to diagnose. With `has_fault`, consecutive
+/// seeds cycle through the faults in `LASTING`. Without it, odd seeds lose 5% of all packets.
 pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
     let mut random = Random::new(seed, "diagnosis");
     let servers = 3;
@@ -414,8 +416,8 @@ fn invites_stranger(scenario: &Scenario, index: usize) -> bool {
         && before.iter().any(|s| adds_agent(s) || is_open && has_moved(s))
 }
 
-/// A host cannot save a change of the ACLs at first, and later restarts without its servers. Random
-/// steps seldom have this order.
+/// Steps in which a full disk keeps `host` from saving an ACL change, and the host later restarts
+/// while it cannot reach the servers. Random steps seldom have this order.
 fn stale_copy(host: usize, stays_full: bool) -> Vec<Step> {
     let steps = [
         (0, Kind::Fill, host),

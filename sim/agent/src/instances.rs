@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 pub(crate) const PROPAGATION: Duration = Duration::from_secs(3);
 /// Time in which the status of a health check is on disk.
 pub(crate) const STATUS_SAVE_TIME: Duration = Duration::from_secs(2);
-/// An agent that is killed this soon after a write of an external node may not have saved its copy.
+/// For this long after a write to an external node, an agent may not have saved it to disk yet.
 const RECENT_WRITE: Duration = Duration::from_secs(10);
 
 /// The worst status of an instance's health checks.
@@ -122,7 +122,7 @@ impl Instances {
         });
     }
 
-    /// A host gets an empty disk. It keeps only the services of its configuration file.
+    /// Drops the expected instances that `host` loses with its disk: those not in its config file.
     pub(crate) fn disk_is_lost(&mut self, host: usize) {
         self.0.retain(|_, instance| {
             let is_involved = instance.host == host || instance.source == Some(host);

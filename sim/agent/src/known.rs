@@ -1,4 +1,4 @@
-//! The faults that seeds find, and that are not repaired yet.
+//! Known failures: bugs that the simulator finds, and that are not fixed yet.
 
 /// The list of known failures. The file's header describes its format.
 const LIST: &str = include_str!("../../../tests/known-failures.txt");

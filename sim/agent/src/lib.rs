@@ -21,7 +21,7 @@
 //! - `process` is a host as one program sees it, and `log` takes its log.
 //! - `socket` has the sockets of a process.
 //! - `network` and `disk` are the hardware.
-//! - `random` decides for all, and the function `lock` locks a mutex.
+//! - `random` makes all random decisions, and the function `lock` locks a mutex.
 #![forbid(unsafe_code)]
 
 mod checks;

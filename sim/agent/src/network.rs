@@ -52,7 +52,7 @@ pub(crate) struct Traffic {
 }
 
 impl Link {
-    /// An address as the processes of this host see it. The network has only public addresses.
+    /// Translates a public address to the one that this host's processes see behind its NAT.
     pub(crate) fn inside(&self, addr: SocketAddr) -> SocketAddr {
         let public = self.address.unwrap_or(PRIVATE_ADDRESS);
         self.translate(addr, (public, PRIVATE_ADDRESS), (PUBLISHED_PORT.1, PUBLISHED_PORT.0))
@@ -77,7 +77,7 @@ impl Link {
 /// What is wrong with a [`Link`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Faults {
-    /// Hosts reach only those on their side of a partition.
+    /// The host's side of a network partition. It reaches only hosts with the same value.
     pub(crate) side: bool,
     /// The agents' ports are closed between the hosts with a firewall and those without one.
     pub(crate) firewall: Option<Firewall>,

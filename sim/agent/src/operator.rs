@@ -27,7 +27,7 @@ fn intention(is_allowed: bool) -> String {
 }
 
 impl User {
-    /// Repeats a request until it succeeds. Otherwise the run fails.
+    /// Repeats a request until it succeeds. Fails the run if that takes too long.
     pub(crate) async fn insist(&self, line: &str, body: impl Into<Bytes>) -> Option<Response> {
         let body = body.into();
         let end = Instant::now() + PATIENCE;
@@ -57,8 +57,8 @@ impl User {
         Some(())
     }
 
-    /// Writes the first intention as soon as this agent takes it. It is the opposite of the
-    /// default, so that its loss shows.
+    /// Writes the intention from `web` to `db`, retrying until this agent accepts it. It says the
+    /// opposite of the default policy, so that clients notice if it is lost.
     pub(crate) async fn set_first_intention(&self) {
         let is_allowed = !connects_by_default(&self.scenario);
         if self.insist("PUT /v1/config", intention(is_allowed)).await.is_some() {
@@ -178,7 +178,7 @@ impl User {
         Some(())
     }
 
-    /// Installs and uses a key. Stops at the first error.
+    /// Installs gossip key `number` and makes it the primary key. Stops at the first error.
     pub(crate) async fn rotate_key(&self, number: u8) -> Result<(), String> {
         let body = json!({"Key": gossip_key(number)}).to_string();
         self.client.ask("POST /v1/operator/keyring", body.clone()).await?;

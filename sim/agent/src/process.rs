@@ -100,7 +100,7 @@ pub(crate) fn current() -> Arc<Process> {
 pub(crate) struct Installed;
 
 impl Installed {
-    /// `other`: the process for code that runs on no event loop of a process.
+    /// Installs the simulator. Code that runs outside any process's event loop acts as `other`.
     pub(crate) fn new(other: Arc<Process>) -> Self {
         OTHER.set(Some(other));
         simulated::install(Some(|| current()));

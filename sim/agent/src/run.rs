@@ -54,7 +54,8 @@ const LAST_STEP: Duration = Duration::from_secs(5);
 /// Time for which clients keep running after the final convergence, so that they check all that
 /// they have written.
 const AFTERMATH: Duration = Duration::from_secs(6);
-/// A restarted agent waits a little longer than this for others that were restarted, too.
+/// The longest downtime that a restarting agent bridges: it delays its first answers slightly
+/// longer than this, to wait for other agents that restart at the same time.
 const SHORT_RESTART: Duration = Duration::from_millis(1500);
 /// The largest clock skew at which a host still accepts a newly issued certificate.
 const MAX_SKEW_MS: i64 = 60_000;
@@ -109,7 +110,7 @@ struct World {
     tasks: mpsc::UnboundedSender<Task>,
     /// The hosts on which `web` listens. Dropping a host's sender closes its listener.
     listening: BTreeMap<usize, oneshot::Sender<()>>,
-    /// The hosts that start again at once after their next torn write.
+    /// The hosts that boot again at once when a scheduled power failure interrupts their writes.
     reboots: BTreeSet<usize>,
     /// The address that each host gets from DHCP.
     leases: Vec<IpAddr>,

@@ -6,7 +6,7 @@ use std::{fmt, ops::RangeInclusive};
 
 /// The maximum number of hosts in the first datacenter.
 const MAX_HOSTS: usize = 18;
-/// The empty machines that an operator can set up.
+/// Number of extra, empty machines on which the simulated operator can set up new hosts.
 const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;

@@ -37,7 +37,7 @@ pub(crate) fn saved(machine: &Machine) -> Result<Vec<SavedSnapshot>, String> {
     Ok(all)
 }
 
-/// A server has a recent snapshot, and no more than it retains.
+/// Checks that a server has a recent snapshot, and no more snapshots than `retain` allows.
 pub(crate) fn are_current(machine: &Machine) -> Result<(), String> {
     let ages: Vec<_> = saved(machine)?.iter().map(|snapshot| snapshot.age).collect();
     let is_recent = ages.iter().flatten().any(|age| *age <= 2 * SNAPSHOT_INTERVAL);

@@ -41,7 +41,7 @@ pub(crate) const SESSION_TTL: Duration = Duration::from_secs(10);
 /// The TTL of a health check that outlasts each run, with its outages.
 const FOREVER: &str = "87600h";
 
-/// The user of one host.
+/// The simulated applications on one host, which send requests to agents and check the answers.
 #[derive(Clone, Debug)]
 pub(crate) struct User {
     pub(crate) client: Client,

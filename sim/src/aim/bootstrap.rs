@@ -8,7 +8,7 @@ use crate::{
     },
 };
 
-/// Goals that a sweep must meet.
+/// The situations that a sweep of these scenarios must reach at least once, by goal name.
 pub(super) const REQUIRED: &[&str] =
     &["quorum", "bootstrap-asked", "bootstrap-released", "bootstrap-conflict"];
 
@@ -23,8 +23,8 @@ struct Sketch {
     draws: Draws,
     servers: u32,
     lines: Vec<(u64, Action)>,
-    /// Number of servers that may still be lost for good, with their disk or without a restart. It
-    /// is a minority: if more are lost during an attempt, its outcome cannot be known.
+    /// Number of servers that may still be lost for good, by losing their disk or never restarting.
+    /// Only a minority may be lost, or the others could not learn how a bootstrap attempt ended.
     losses: u32,
     lost: Vec<u32>,
     /// Lost servers that never come back.

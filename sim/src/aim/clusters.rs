@@ -6,7 +6,7 @@ use crate::{
     scenario::Scenario,
 };
 
-/// Goals that a sweep must meet.
+/// The situations that a sweep of these scenarios must reach at least once, by goal name.
 pub(super) const REQUIRED: &[&str] = &["drop-cluster", "drop-key", "join-refused", "merge"];
 
 /// A scenario that is being generated. Host 1 founds the first cluster, and host 2 the second one.
@@ -16,7 +16,7 @@ struct Sketch {
     at_ms: u64,
     /// The hosts of each cluster, founder first.
     hosts: [Vec<u64>; 2],
-    /// The option with the gossip key of each cluster.
+    /// For each cluster, the text that is appended to a start step to select its gossip key.
     keys: [&'static str; 2],
 }
 

@@ -6,7 +6,7 @@ use crate::{
     scenario::Scenario,
 };
 
-/// Goals that a sweep must meet.
+/// The situations that a sweep of these scenarios must reach at least once, by goal name.
 pub(super) const REQUIRED: &[&str] = &["suspected", "failed", "merge"];
 
 /// The servers of a datacenter, as `n4..n6`.

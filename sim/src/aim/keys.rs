@@ -9,11 +9,12 @@ use crate::{
     },
 };
 
-/// Goals that a sweep must meet.
+/// The situations that a sweep of these scenarios must reach at least once, by goal name.
 pub(super) const REQUIRED: &[&str] =
     &["refutation", "drop-replay", "keyring-done", "keyring-refused", "merge"];
 
-/// Time between two steps of a rotation. A member that was isolated for one is back for the next.
+/// Time between two steps of a key rotation. It is long enough for a member that was isolated
+/// during one step to rejoin before the next.
 const STEP_MS: u64 = 40_000;
 /// Duration of an isolation. It is longer than every suspicion timeout, so the member has failed.
 const CUT_MS: u64 = 8_000;

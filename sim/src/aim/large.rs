@@ -8,7 +8,7 @@ use crate::{
     scenario::Scenario,
 };
 
-/// Goals that a sweep must meet.
+/// The situations that a sweep of these scenarios must reach at least once, by goal name.
 pub(super) const REQUIRED: &[&str] =
     &["suspected", "failed", "left", "merge", "rejoin", "joins-referred"];
 

@@ -184,7 +184,8 @@ pub(super) fn sweep(flags: &AgentFlags) -> Result<bool, Error> {
     Ok(failures.into_inner() == 0 && !is_incomplete)
 }
 
-/// Adds the failures that the flags ask for. `needs_end`: the run must get to its last step.
+/// Turns a passing outcome into a failure if it met a known failure (with `is_strict`), or if the
+/// run stopped before its last step (with `needs_end`).
 fn judge(mut outcome: Outcome, is_strict: bool, needs_end: bool) -> Outcome {
     if is_strict {
         let first = outcome.all_failures().next().cloned();

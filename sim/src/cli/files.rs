@@ -1,4 +1,4 @@
-//! Checks of output files before the work begins.
+//! Checks that a command's output file would not overwrite one of its inputs.
 
 use std::{fs, path::Path};
 

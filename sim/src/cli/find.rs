@@ -154,7 +154,7 @@ pub(super) fn sweep(
         report.occurrences as f64 / wall.max(1e-9),
         report.hash
     );
-    // If one failure cannot be stored, the others are still printed.
+    // Defer errors from saving a failed scenario, so that all failures are still printed.
     let mut kept = Ok(());
     for failed in &report.failed {
         print_failed(aim, failed, program_flags);
@@ -187,7 +187,7 @@ fn print_failed(aim: Aim, f: &Failed, program_flags: &ProgramFlags) {
     println!("  scenario: {REPEAT} -- list {which}");
 }
 
-/// Shrinks a file or a seed. Returns true if it failed.
+/// Shrinks the scenario of a file or a seed. Returns true if there was a failure to shrink.
 pub(super) fn shrink(
     file: Option<&Path>,
     aim: Aim,
@@ -242,7 +242,7 @@ fn shrink_one(
     Ok(true)
 }
 
-/// The named profiles, then those of each `--set`.
+/// The sets of constants to compare: those in `names`, then one for each value of each `--set`.
 pub(super) fn profiles(names: &[String], set: &[String]) -> Result<Vec<compare::Profile>, Error> {
     let mut chosen = Vec::new();
     for name in names {

@@ -241,7 +241,7 @@ pub(crate) fn main() -> ExitCode {
     exit_code(for_others(command))
 }
 
-/// Runs the command if it is for the agent layer.
+/// Runs the command if it simulates whole agents. Returns `None` for any other command.
 #[cfg(feature = "turmoil")]
 fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
     let without = |has_other_flags: bool| match has_other_flags {

@@ -113,7 +113,7 @@ impl Tally {
         Ok(())
     }
 
-    /// Did all pass? Returns an error if some could not be run.
+    /// Whether all scenario files passed. Returns an error if some could not be run.
     pub(super) fn verdict(&self) -> Result<bool, Error> {
         match self.not_run {
             0 => Ok(self.failed == 0),

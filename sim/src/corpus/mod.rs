@@ -40,7 +40,7 @@ pub const TARGETS: &[(&str, usize, usize)] = &[
 /// The seeds of each target by file name.
 pub type Seeds = BTreeMap<&'static str, BTreeMap<String, Vec<u8>>>;
 
-/// Scenarios with more nodes are not recorded, because their inputs would not fit.
+/// Maximum number of nodes in a recorded scenario. With more, inputs would be too large for seeds.
 const NODES: u32 = 8;
 /// Virtual seconds that are recorded of each run.
 const RECORDED_S: u64 = 90;

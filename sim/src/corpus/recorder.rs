@@ -46,7 +46,7 @@ pub struct Recorder {
     streams: Vec<Vec<u8>>,
     /// Datagrams as they arrived, without duplicates.
     pub(super) datagrams: BTreeSet<Vec<u8>>,
-    /// Messages of streams.
+    /// The decoded messages that nodes have received on streams.
     pub(super) said: Vec<Message>,
 }
 
@@ -99,7 +99,8 @@ impl Recorder {
         }
     }
 
-    /// The recording of node `h`, if it is still running, after adding the time that has passed.
+    /// Returns the recording of node `h`, after adding a wait for the time since its last input.
+    /// `None` if the node never started, or if time `world` is past the end of the recording.
     fn node(&mut self, h: usize, world: u64, now: Instant) -> Option<&mut Node> {
         if world > self.until {
             return None;
@@ -211,7 +212,7 @@ impl Recorder {
         self.streams.iter().cloned()
     }
 
-    /// The recorded inputs.
+    /// One encoded recording per process, with all of its inputs.
     pub(super) fn tapes(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         self.tapes.iter().cloned()
     }
@@ -223,7 +224,7 @@ impl Recorder {
     }
 }
 
-/// Adds the complete messages in the received bytes.
+/// Decodes the messages that `bytes` complete on a stream, adds them to `tape` and returns them.
 fn hear(heard: &mut Heard, bytes: &[u8], tape: &mut Writer, on: Stream) -> Vec<Message> {
     if heard.bytes.len() + bytes.len() <= STREAM_BYTES {
         heard.cuts.push(u16::try_from(bytes.len()).unwrap_or(u16::MAX));

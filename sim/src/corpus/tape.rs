@@ -33,14 +33,14 @@ pub enum Step<'a> {
     Wait(u32),
     /// The next timer expires.
     Timeout,
-    /// Messages in a datagram from that host.
+    /// A datagram arrives. The fuzz target wraps its messages in a valid header.
     Datagram {
         /// Number of the host.
         from: u8,
         /// The messages, unencrypted.
         body: &'a [u8],
     },
-    /// A datagram that is passed on unchanged.
+    /// A datagram arrives exactly as recorded, so it may be invalid.
     Raw {
         /// Number of the host.
         from: u8,
@@ -63,7 +63,7 @@ pub enum Step<'a> {
         /// The message's body.
         body: &'a [u8],
     },
-    /// Bytes that are passed on unchanged.
+    /// Raw bytes arrive on a stream, without being framed as a message.
     Bytes {
         /// The stream.
         on: Stream,
@@ -76,7 +76,7 @@ pub enum Step<'a> {
     Failed(Stream, u8),
     /// All writes to disk are done.
     Persisted,
-    /// An operator joins that host.
+    /// An operator tells the node to join the host with this number.
     Join(u8),
     /// An operator makes the node leave.
     Leave,
@@ -85,7 +85,7 @@ pub enum Step<'a> {
     ForceLeave(u8, u8),
     /// An operator installs, uses or removes a key.
     Key(u8, u8),
-    /// One of the node's last requests is answered: which one, and how.
+    /// A peer answers a recent request of the node. The bytes select the request and the answer.
     Answer(u8, u8),
     /// A claim about a member: subject, sender, version and statement.
     Claim([u8; 6]),
@@ -197,7 +197,7 @@ impl Writer {
         let mut bytes = vec![u8::from(head.sealed), head.role, head.host];
         bytes.extend_from_slice(&head.seed);
         let disk = postcard::to_allocvec(&head.durable).unwrap_or_default();
-        // A disk that does not fit is left out. The recording is still valid.
+        // Leave out a disk state that is too large. The reader then assumes an empty disk.
         let disk = if disk.len() < MAX_BYTES / 2 { &disk[..] } else { &[] };
         put_blob(&mut bytes, disk);
         Self { bytes, full: false }

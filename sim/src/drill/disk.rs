@@ -1,4 +1,4 @@
-//! Drills for the file of a server and for saved snapshots, against a model in memory.
+//! Drills for a server's Raft storage file and for saved snapshots, against a model in memory.
 
 mod contents;
 
@@ -158,7 +158,7 @@ impl Server {
         Write { entries, ..Write::default() }
     }
 
-    /// Changes the model as Raft may, and returns the write for that.
+    /// Applies a random change that Raft could make to the model, and returns the matching write.
     fn change(&mut self) -> Write {
         let last = self.last();
         let count = self.draws.between(1, 4);
@@ -353,7 +353,8 @@ fn compact(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// Checks that a damaged write is reported if others were acknowledged after it.
+/// Checks that a flipped bit in the middle of the log is reported as damage. Later writes were
+/// acknowledged, so it must not pass for a write that a crash has torn.
 fn damage(s: &mut Server) -> Checked {
     let mut places = Vec::new();
     for _ in 0..4 {

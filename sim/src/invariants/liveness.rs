@@ -10,10 +10,10 @@ use quorate_core::{State, Version};
 
 use super::{Invariant, Violation};
 
-/// L1: time within which all list a member that joined.
+/// L1: time within which a new member must appear in the member lists of its cluster.
 pub const JOIN_NS: u64 = 5_000_000_000;
-/// Highest packet loss for L1, in parts per million. At 30%, one join in a few hundred clusters
-/// takes longer.
+/// Highest packet loss at which the join bound L1 is checked, in parts per million. At 30%, one
+/// join in a few hundred clusters misses the bound.
 pub const JOIN_LOSS_PPM: u32 = 200_000;
 /// L2: time until no list has a killed process as alive, if its host is up and nothing went wrong
 /// for a minute before.
@@ -29,11 +29,11 @@ pub const MERGE_NS: u64 = 15_000_000_000;
 /// L4: time until a running node is alive again in another node's list, if these two are
 /// undisturbed while faults go on elsewhere.
 pub const STAYS_NS: u64 = 60_000_000_000;
-/// L5: time after the last change until all lists are equal.
+/// L5: time after the last membership change within which all member lists must be equal.
 pub const DIGEST_NS: u64 = 5_000_000_000;
 /// L7: time after the last change until all catalogs have the services of all live members.
 pub const CATALOG_NS: u64 = 5_000_000_000;
-/// A member in a list.
+/// One entry of a node's member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Index of the member, assigned by the caller.
@@ -49,14 +49,14 @@ pub struct Entry {
 pub struct Viewer {
     /// The number of the node's host.
     pub node: u32,
-    /// Index of its member.
+    /// The index by which `Entry::subject` refers to this node.
     pub subject: u32,
-    /// Generation of its own record.
+    /// The generation of the node's own member record.
     pub generation: u64,
-    /// Digest of its list.
+    /// The digest of the node's member list.
     pub digest: u64,
-    /// Index of its list in [`Look::lists`], which includes the node itself. Equal digests may
-    /// share one.
+    /// Index in [`Look::lists`] of the node's member list, which includes the node itself. Nodes
+    /// with equal digests may share one list.
     pub list: usize,
 }
 
@@ -65,7 +65,7 @@ pub struct Viewer {
 pub struct Look {
     /// The nodes.
     pub viewers: Vec<Viewer>,
-    /// Their lists.
+    /// The member lists of the nodes, indexed by `Viewer::list`.
     pub lists: Vec<Vec<Entry>>,
 }
 
@@ -111,8 +111,8 @@ impl Look {
         (0..of.len()).map(|i| root(&of, i)).collect()
     }
 
-    /// Is any member suspected, or alive in some list although it does not run or was restarted?
-    /// Then some nodes may notice a failure before others.
+    /// Whether failure detection is still under way: some list has a member as suspect, or as alive
+    /// although it has stopped or restarted. Until that is settled, member lists may differ.
     pub fn is_open(&self) -> bool {
         let by_subject = self.by_subject();
         let open = |e: &Entry| {
@@ -167,8 +167,8 @@ impl Look {
         }
     }
 
-    /// Do all viewers in the cluster of member `subject`, which joined, list it? `owed` selects
-    /// those that had enough time.
+    /// Checks that every node in the cluster of the new member `subject` lists it as alive. `owed`
+    /// selects the nodes that have had enough time to hear of the join.
     ///
     /// # Errors
     ///
@@ -211,8 +211,8 @@ impl Look {
         })
     }
 
-    /// Pairs of viewers of which the first one lists the second one, but not as alive in its
-    /// current generation, with the entry.
+    /// Finds running nodes that another node wrongly lists as failed, left or in an old generation.
+    /// Each result has the node with the list, the misjudged node, and the wrong entry.
     pub fn missed(&self) -> Vec<(&Viewer, &Viewer, Entry)> {
         let by_subject = self.by_subject();
         let mut missed = Vec::new();

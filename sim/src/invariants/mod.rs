@@ -3,6 +3,12 @@
 //!
 //! The checker keeps its own record of what every member published and what every node lists, and
 //! compares them. It shares no logic with the protocol.
+//!
+//! A node reports changes in two ways: as events, and in its member list. The checker replays the
+//! events of each process into a list of its own, which must equal the real one (S7). It also
+//! remembers at which version each member failed or left, even after the node has reaped that
+//! member, so that it notices when old gossip brings a dead member back (S2). Here an observer is
+//! the process that holds a list, and a subject is a member in that list.
 
 pub mod liveness;
 mod outputs;
@@ -23,11 +29,11 @@ pub use user::{EventKey, Events};
 /// An invariant of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
-    /// A stored version never goes down until it is pruned.
+    /// The version that a node stores for a member never goes down, until the member is reaped.
     S1,
     /// A member that failed or left becomes alive only in a higher version, even after pruning.
     S2,
-    /// Only a member itself creates its versions.
+    /// No node knows a higher version of a member than that member has published itself.
     S3,
     /// Each version of a member has one content.
     S4,
@@ -35,17 +41,17 @@ pub enum Invariant {
     S5,
     /// A refutation has a higher version than the suspicion and never wraps.
     S6,
-    /// Events alternate, and replaying them gives the member list.
+    /// Membership events come in a valid order, and replaying them gives the member list.
     S7,
-    /// All limits hold.
+    /// Nodes keep their limits on datagram size, streams, queues and members.
     S8,
     /// With encryption, replayed, forged or damaged packets have no effect.
     S9,
     /// No input causes a panic.
     S10,
-    /// No two quorums share a voter, and no promise is forgotten.
+    /// No two bootstrap quorums share a voter, and no server forgets its promise to join one.
     S11,
-    /// An event is delivered once, and the event clock never goes back.
+    /// A user event is delivered at most once, and the events' Lamport clock never goes back.
     S12,
     /// A catalog has only services that their owners have registered.
     S13,
@@ -63,7 +69,7 @@ pub enum Invariant {
     L5,
     /// A graceful leave is not reported as a failure.
     L6,
-    /// All catalogs have the services of all live members in time, and no others of them.
+    /// In time, every catalog has exactly the services that each live member has registered.
     L7,
 }
 
@@ -172,9 +178,10 @@ impl View {
 struct Observer {
     itself: u32,
     views: Vec<View>,
-    /// Versions at which members failed or left here, even if they were removed since.
+    /// The version at which this process saw each member fail or leave. It is kept after reaping.
     gone: BTreeMap<u32, (Version, State)>,
-    /// Events were dropped, so the states are unknown until the next list.
+    /// Whether the node has dropped events. Until its member list is next checked, the states that
+    /// were derived from events are unreliable.
     lossy: bool,
     round: u8,
 }
@@ -229,9 +236,10 @@ struct Subject {
     published: Vec<(Version, u64)>,
     /// An older backup was restored to its disk, so it may repeat versions.
     restored: bool,
-    /// The generation of a refutation that waits for the disk.
+    /// The generation with which the member must refute a suspicion, once that is written to disk.
     owed: Option<u64>,
-    /// The highest version in a forged packet.
+    /// The highest version that a forged packet has claimed for this member. Others may know it
+    /// without breaking S3.
     forged: Option<Version>,
 }
 
@@ -253,7 +261,8 @@ pub struct Checker {
     pub quorums: Quorums,
     /// The state for checking S12, the delivery of user events.
     pub events: Events,
-    /// Not every list is checked, so a member may already be failed or left when it first appears.
+    /// Whether member lists are checked only now and then, as in large clusters. A node may then
+    /// report that a member left before the checker has seen that member in its list.
     rare_lists: bool,
     /// Number of members to reserve memory for.
     room: usize,
@@ -266,7 +275,7 @@ impl Checker {
         Self { rare_lists, room, ..Self::default() }
     }
 
-    /// A process of member `itself` starts at index `observer`.
+    /// Resets the records for host `observer`, on which a new process of member `itself` starts.
     pub fn starts(&mut self, observer: u32, itself: u32) {
         let i = observer as usize;
         if self.observers.len() <= i {
@@ -312,7 +321,7 @@ impl Checker {
         Ok(())
     }
 
-    /// A new process starts with this record, which must be above all earlier ones.
+    /// Checks the first member record that a new process publishes about itself.
     ///
     /// # Errors
     ///
@@ -394,11 +403,12 @@ impl Checker {
                 (now == Some(State::Alive), Some(State::Alive))
             }
             (Told::Failed, now) => (now == Some(State::Alive), Some(State::Failed)),
-            // An operator may turn failed into left.
+            // A failed member may still leave, through an operator's `force-leave`.
             (Told::Left, now) => {
                 (silent || matches!(now, Some(State::Alive | State::Failed)), Some(State::Left))
             }
-            // A member that was never alive here may be removed before its list is checked.
+            // An unknown member may be reaped too: a node can learn of a dead member without an
+            // event, and reap it before the checker sees the list.
             (Told::Reaped, now) => (now != Some(State::Alive), None),
             (Told::Alive, now) => (false, now),
         };
@@ -423,8 +433,8 @@ impl Checker {
         }
     }
 
-    /// The process at `observer` reached its limit of tombstones. It may not remember that members
-    /// failed which it no longer lists.
+    /// Notes that the process at `observer` has dropped tombstones to keep its limit. It may have
+    /// forgotten that reaped members had failed, so their return no longer breaks S2.
     pub fn drops_tombstones(&mut self, observer: u32) {
         if let Some(o) = self.observers.get_mut(observer as usize) {
             let listed = |m: u32| o.views.get(m as usize).is_some_and(|v| v.told.is_some());
@@ -468,7 +478,7 @@ impl Checker {
         }
     }
 
-    /// The member list of the process at `observer`.
+    /// Checks the complete member list of the process at `observer`.
     ///
     /// # Errors
     ///

@@ -5,7 +5,7 @@ use quorate_core::{Label, Limits, NodeId, State, wire};
 
 use super::{Invariant, Violation, broken};
 
-/// Number of datagrams that one input may cause besides a full queue.
+/// Number of datagrams that a node may send after one input, on top of a full transmit queue.
 pub const OUTPUTS_MAX: usize = 64;
 
 /// Checks the datagrams that one input caused.
@@ -50,8 +50,8 @@ pub fn held(limits: &Limits, streams: usize, open: usize, claims: usize) -> Resu
     Ok(())
 }
 
-/// Checks the effect of an encrypted datagram or a replayed stream. Only the first copy of
-/// something that a member sent may have one.
+/// Checks that a packet in an encrypted run left its receiver `unchanged`, unless the packet is
+/// `genuine`: really sent by a member, and delivered for the first time.
 ///
 /// # Errors
 ///

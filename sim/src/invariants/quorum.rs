@@ -6,12 +6,12 @@ use quorate_core::{Attempt, ClusterId, Memory, NodeId, Stage};
 
 use super::{Invariant, Violation, broken};
 
-/// The promises of all servers, and all quorums.
+/// The history of the bootstrap: which quorums each server has promised to join, and which formed.
 #[derive(Clone, Debug, Default)]
 pub struct Quorums {
     /// The last state on the disk of each server.
     last: BTreeMap<NodeId, Memory>,
-    /// All promises that were ever made.
+    /// Each proposed cluster ID with each server that has ever promised to join its quorum.
     promised: BTreeSet<(ClusterId, NodeId)>,
     finals: Vec<Attempt>,
 }
@@ -70,7 +70,7 @@ impl Quorums {
     }
 }
 
-/// May `now` follow `before` on one disk?
+/// Checks that a server's stored bootstrap state may change from `before` to `now`.
 fn follows(before: &Memory, now: &Memory) -> Result<(), Violation> {
     let cluster = |m: &Memory| match &m.stage {
         Stage::Promised { attempt, .. } | Stage::Final { attempt, .. } => Some(attempt.cluster),

@@ -12,7 +12,7 @@ use super::{Invariant, Violation, broken, outputs::own_message};
 pub struct StreamReader {
     opener: FrameReader,
     acceptor: FrameReader,
-    /// Both heads have been read, so the rest can be decrypted.
+    /// Whether the stream headers of both sides have been read, so that frames can be decrypted.
     is_open: bool,
 }
 
@@ -52,7 +52,8 @@ impl StreamReader {
         }
     }
 
-    /// Derives the keys of an encrypted stream from both heads. Returns false until both are there.
+    /// Derives the keys of an encrypted stream from the headers of both sides. Returns false while
+    /// a header is missing, or if `ring` lacks the gossip key.
     fn unlocks(&mut self, ring: Option<&wire::Keyring>) -> bool {
         if self.is_open {
             return true;

@@ -18,7 +18,7 @@ fn content(version: Version) -> u64 {
     version.generation << 32 | u64::from(version.incarnation)
 }
 
-/// Observer 0 is member 0; member 1 has published 1.0 to 3.0.
+/// A checker in which host 0 runs member 0, and member 1 has published versions 1.0 to 3.0.
 fn checker() -> Checker {
     let mut c = Checker::default();
     c.starts(0, 0);

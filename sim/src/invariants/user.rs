@@ -16,7 +16,7 @@ struct Hearer {
     clock: u64,
 }
 
-/// The record of all events of a run.
+/// Records which user events were sent in a run, and which each process has delivered.
 #[derive(Clone, Debug, Default)]
 pub struct Events {
     fired: BTreeSet<EventKey>,
@@ -63,7 +63,7 @@ impl Events {
         self.hearers.get(at as usize).is_some_and(|h| h.told.contains(key))
     }
 
-    /// The event clock of the node at `at`, and how many events it remembers and sends.
+    /// Checks a node's Lamport clock for user events, and how many events it remembers and queues.
     ///
     /// # Errors
     ///

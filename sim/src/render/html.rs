@@ -144,7 +144,7 @@ fn inert(json: &str) -> String {
 
 /// Renders the complete HTML page.
 pub(super) fn write(c: &Content<'_>) -> String {
-    // If the data could not be serialized, the page would say so.
+    // If the data cannot be serialized, return a page that shows only the error.
     let json = match data(c) {
         Ok(json) => inert(&json),
         Err(e) => return format!("<!doctype html><title>error</title>{}", escape(&e.to_string())),
@@ -153,7 +153,7 @@ pub(super) fn write(c: &Content<'_>) -> String {
     let mut s = String::with_capacity(json.len() + 64 * 1024);
     s.push_str("<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n");
     s.push_str("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n");
-    // The browser refuses all requests of the page.
+    // Make the browser block all network requests of the page, which must be self-contained.
     s.push_str("<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; ");
     s.push_str("style-src 'unsafe-inline'; script-src 'unsafe-inline'\">\n");
     // Writing to a string does not fail.

@@ -1,7 +1,8 @@
 //! The background of a page: when each node ran, and when each fault was active.
 //!
-//! Both are derived from the trace (starts, stops, steps) and the set-up lines of the scenario. So
-//! the page shows what took effect. All numbers are limited.
+//! Both are derived from the trace (starts, stops, steps) and the set-up lines of the scenario, so
+//! the page shows what took effect. Each node has a row, its lane. A fault is drawn as a band
+//! across the lanes that it affects. The number of shapes is capped to keep the page small.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +52,7 @@ words! {
 }
 
 words! {
-    /// Faults that last.
+    /// The kinds of faults that have a duration, and so are drawn as bands.
     Fault {
         /// Settings of every link.
         Net = "net",
@@ -96,7 +97,7 @@ pub(super) struct Reach {
     pub group: usize,
 }
 
-/// A fault that lasts.
+/// One fault as the page draws it: a band over the time and the nodes that it affects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Band {
     pub kind: Fault,
@@ -168,7 +169,7 @@ struct Reader {
     leaving: BTreeSet<u32>,
     settings: LinkSettings,
     reaches: usize,
-    /// Index of the cut or link that a band belongs to.
+    /// The ends and the direction of each `cut` or `link` fault, by the index of its band.
     links: BTreeMap<usize, (NodeSet, Direction, NodeSet)>,
 }
 
@@ -288,7 +289,8 @@ impl Reader {
         }
     }
 
-    /// Settings add up, so the band shows all that are active.
+    /// Draws a `net` step. It overrides only the settings that it names, so its band also shows the
+    /// earlier settings that remain active.
     fn net(&mut self, t: u64, s: &LinkSettings) {
         let LinkSettings { latency, loss, burst, dup, reorder, corrupt, mtu, bandwidth } = *s;
         let old = self.settings;

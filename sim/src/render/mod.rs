@@ -68,7 +68,7 @@ pub fn html(page: &Page<'_>) -> String {
     })
 }
 
-/// Importance of an event: the last kind is left out first.
+/// Importance of an event. If a page has too many events, `Traffic` is left out first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Weight {
     /// Steps, starts and stops, and violations.
@@ -120,7 +120,7 @@ struct Kept {
     places: Vec<usize>,
     /// The time of the last event that is left out.
     complete_after: Option<u64>,
-    /// Number of changes that are left out.
+    /// Number of membership changes (`Weight::View`) that the page leaves out.
     views_left_out: usize,
 }
 
@@ -186,7 +186,7 @@ impl Choice<'_> {
     }
 }
 
-/// Texts by number, without duplicates.
+/// Interns the texts of events, so that the page stores each once and refers to it by number.
 #[derive(Debug, Default)]
 struct Texts<'a> {
     numbers: BTreeMap<&'a str, usize>,

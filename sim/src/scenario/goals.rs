@@ -1,8 +1,9 @@
-//! Goals that a run may have to meet (`sometimes`): one table for parser, runner and help.
+//! Goals are named situations, such as a refuted suspicion, that a scenario can require with
+//! `sometimes` or forbid with `never`. The parser, the runner and the help share one table of them.
 
 use quorate_core::Counter;
 
-/// Where a goal is seen.
+/// How the simulator detects that a goal was met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GoalSource {
     /// In the events of the nodes.
@@ -16,7 +17,7 @@ pub enum GoalSource {
 pub enum Goal {
     /// The n-th of [`GOALS`].
     Named(usize),
-    /// A counter of core, with dashes in its name.
+    /// Met if this counter is above zero on any node. The goal has the counter's name, with dashes.
     Counted(Counter),
 }
 

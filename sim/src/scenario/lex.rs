@@ -78,7 +78,7 @@ impl<'a> Words<'a> {
         }
     }
 
-    /// Reads a word of a table.
+    /// Reads one of the keywords in `words`, and returns the value that belongs to it.
     pub(super) fn choice<T: Copy>(&mut self, words: &[(&'static str, T)]) -> Result<T, ParseError> {
         let what: Vec<_> = words.iter().map(|w| format!("`{}`", w.0)).collect();
         self.value(&what.join(", "), |w| words.iter().find(|x| x.0 == w).map(|x| x.1))
@@ -184,7 +184,7 @@ pub(super) const UNITS: &[(&str, u64)] = &[
     ("m", 60_000_000_000),
     ("h", 3_600_000_000_000),
 ];
-/// The units as errors name them.
+/// The time units, as parse errors list them.
 pub(super) const UNITS_TEXT: &str = "in ns, us, ms, s, or in whole m or h";
 
 /// Parses a time such as `1.5s`.

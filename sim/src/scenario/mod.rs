@@ -48,7 +48,7 @@ pub struct Cluster {
     pub nodes: u32,
     /// Number of servers: the first nodes.
     pub servers: u32,
-    /// Number of servers that each server expects.
+    /// The servers' `bootstrap_expect`: how many of them must meet to form a quorum.
     pub expect: Option<u8>,
     /// Seed of all random decisions.
     pub seed: u64,
@@ -96,7 +96,7 @@ pub struct LinkSettings {
     pub corrupt: Option<Rate>,
     /// Size of the largest datagram that passes, in bytes.
     pub mtu: Option<u32>,
-    /// Bytes per second that a node can send. More waits in a queue of one second.
+    /// Bytes per second that a node can send. Excess packets are queued for up to one second.
     pub bandwidth: Option<u32>,
 }
 
@@ -127,11 +127,11 @@ pub struct LinkLine {
 pub struct ClockLine {
     /// Nodes whose clocks change.
     pub nodes: NodeSet,
-    /// Drift of both clocks.
+    /// Drift of the monotonic clock.
     pub drift: Option<Drift>,
     /// Offset of the wall clock.
     pub offset: Option<Offset>,
-    /// A jump of the wall clock, only in a step.
+    /// A jump of the wall clock. Allowed only in an `at` line.
     pub step: Option<Offset>,
 }
 
@@ -160,11 +160,11 @@ pub struct ProtocolLine {
 pub enum DiskFault {
     /// Writes without an acknowledgement are lost in the next crash.
     LoseUnsynced,
-    /// The newest copy is damaged, and so is the copy that a crash interrupts.
+    /// Damages the newest copy of the node's state, and any write that the next crash interrupts.
     Torn,
-    /// Writes wait until `ok`.
+    /// The disk is full: writes wait until a `disk ... ok` step.
     Full,
-    /// One of the two copies is damaged.
+    /// Damages one of the two copies of the node's state.
     Corrupt,
     /// Makes a backup.
     Backup,
@@ -280,7 +280,7 @@ pub enum Held {
     Left,
     /// Not in the list.
     Unknown,
-    /// Alive, but reached only through helpers or over streams.
+    /// Alive, but reachable only by indirect probes or over TCP.
     Degraded,
 }
 
@@ -403,7 +403,7 @@ impl Scenario {
                 _ => {}
             }
         }
-        // The effects of the last step need some time.
+        // Run ten seconds longer, so that the effects of the last step can show.
         if open_ended { end.saturating_add(Time::from_secs(10)) } else { end }
     }
 }

@@ -32,10 +32,10 @@ const MANAGEMENT: &str = "99999999-9999-4999-8999-999999999999";
 /// The ID of the agents' first caller. Lower IDs belong to the KV clients in `client.rs`.
 const FIRST_CALLER: usize = 100;
 const AGENTS: usize = 3;
-/// Number of tokens of an operator.
+/// Number of tokens that each simulated operator manages.
 const TOKENS_PER_OPERATOR: usize = 4;
 
-/// What a caller does.
+/// The job of one of an agent's three callers, each of which sends its own series of requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Copy,
@@ -74,7 +74,7 @@ struct CallerState {
 struct Agent {
     write_ids: Arc<WriteIds>,
     copy: AclReplica,
-    /// Whether the leader has confirmed the copy since the last restart.
+    /// Whether the leader has confirmed the agent's ACL replica since the agent last restarted.
     is_confirmed: bool,
     /// The index and the entries of the ACL replica that the agent has saved to disk.
     saved: (u64, Entries),
@@ -90,7 +90,7 @@ pub(super) struct Agents {
     callers: Vec<CallerState>,
     tokens: Tokens,
     profile: Profile,
-    /// The index of the latest answer to a read.
+    /// The Raft index of the latest read result. Blocking queries wait for changes after it.
     seen: u64,
 }
 
@@ -130,12 +130,12 @@ impl Agents {
         if self.is_on() { PROTOCOL_VERSIONS.1 } else { store::versions::RELEASED }
     }
 
-    /// Whether some keys expire.
+    /// Whether clients write keys with a TTL in this run.
     pub(super) const fn has_expiry(&self) -> bool {
         self.profile.has_ttls() && self.is_on()
     }
 
-    /// What the configuration of all servers says.
+    /// The ACL configuration that all servers have.
     pub(super) fn control(&self) -> Control {
         if !self.is_on() {
             return Control::default();
@@ -267,7 +267,7 @@ impl Agents {
         ))
     }
 
-    /// The next change of an operator. Each of them changes only what it has created.
+    /// Draws the next ACL change of operator `owner`, which changes only items that it has created.
     fn change(&mut self, owner: usize) -> (Operation, Call) {
         if self.profile.has_intentions() && self.draws.percent(40) {
             return self.change_rules(owner);
@@ -530,7 +530,7 @@ impl Agents {
         wrong
     }
 
-    /// An operator hears what has become of a change.
+    /// Updates the model with the result of an operator's change. Returns any broken invariant.
     fn changed(&mut self, now: u64, change: Change, completion: Completion) -> Option<Broken> {
         match completion {
             Completion::Answered(Response::Managed(_, managed)) if managed.status == 200 => {

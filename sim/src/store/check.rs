@@ -3,6 +3,10 @@
 //! The log is a total order of all writes, and each answer names its place there. A history is
 //! linearizable if this order agrees with real time: a request sees everything that was answered
 //! before it began.
+//!
+//! So the checker need not search for a valid order. It tracks the highest Raft index that any
+//! client has been told. A request notes that index as its floor when it begins. A write must then
+//! get a higher index, and a consistent read must see at least the floor.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -40,13 +44,14 @@ pub(super) struct Checks {
     /// and the table of internal records. The table is shared instead of hashed, because it is
     /// larger and changes less often.
     states: BTreeMap<u64, (u64, Rc<Table>)>,
-    /// The highest index that any answer has named.
+    /// The highest Raft index that a server has returned to any client.
     answered: u64,
-    /// The highest index of each key that any answer has named, and when a write was answered last.
+    /// For each key, the highest modify index that a client has been told, and the time at which a
+    /// client last learned of a write to it.
     known: BTreeMap<Key, (u64, u64)>,
     holders: BTreeMap<usize, Belief>,
     highest_lock: u64,
-    /// The values of refused writes.
+    /// The values of refused writes, which must never appear in the store.
     refused: std::collections::BTreeSet<bytes::Bytes>,
     /// The index at which each value was written. Every write has a unique value, so a second index
     /// means that a write was applied twice.
@@ -175,7 +180,7 @@ impl Checks {
         self.holders.remove(&client);
     }
 
-    /// A value was written at this index, as a server says.
+    /// Notes that a server reports `value` as written at `index`. Fails if it had another index.
     pub(super) fn on_value(&mut self, value: &bytes::Bytes, index: u64) {
         let first = *self.values.entry(value.clone()).or_insert(index);
         if first != index {
@@ -188,7 +193,8 @@ impl Checks {
         self.refused.insert(value.clone());
     }
 
-    /// After the loss of a majority, history goes on with the state of the last server.
+    /// Restarts the checks from the surviving server's `state` after a recovery from quorum loss,
+    /// which may lose acknowledged writes.
     pub(super) fn continue_from(&mut self, state: &State) {
         self.states.clear();
         self.values.clear();
@@ -199,7 +205,7 @@ impl Checks {
         self.known = known.collect();
     }
 
-    /// After all faults have ended: nothing that was answered may be missing.
+    /// Checks the final state: no acknowledged write is missing, and no expired key remains.
     pub(super) fn on_end(&mut self, state: &State) {
         let lost: Vec<String> = self
             .known

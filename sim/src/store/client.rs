@@ -27,7 +27,7 @@ const LOCK: &str = "lock";
 /// Time to live of a session in milliseconds.
 const TTL_MS: u64 = 1000;
 
-/// What a locker is doing.
+/// The next action of a client that competes for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Create,
@@ -94,7 +94,7 @@ fn read(query: Query, is_stale: bool, after: Option<u64>) -> Request {
     Request::Query { query, is_stale, after, time: Duration::ZERO, ack: None }
 }
 
-/// Whether this can be the outcome of the request, and not that of another client's.
+/// Whether `outcome` fits the request `to`. If not, a server has mixed up two clients' answers.
 fn belongs(outcome: &Outcome, to: &Request) -> bool {
     let Request::Write(Command::Keys(ops)) = to else { return matches!(outcome, Outcome::Done) };
     match (&ops[0].verb, outcome) {

@@ -39,8 +39,8 @@ impl World {
         }
     }
 
-    /// Clocks step on one host or on all, another server takes over, and they step again. No server
-    /// restarts, because it would have nothing but its wall clock then.
+    /// Schedules jumps of the wall clock on one host or all, a change of leader, and further jumps.
+    /// No server restarts, because after a restart it could not tell a jump from elapsed time.
     pub(super) fn plan_clock_steps(&mut self) {
         self.after(500_000, Event::Fault(Fault::WriteLongKey));
         for (from, to) in [(2_000_000, HEAL), (2_000_000, HEAL), (7_000_000, 8_000_000)] {

@@ -68,7 +68,7 @@ impl File {
         f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Everything fails after this number of changes. `None`: the disk works.
+    /// Makes writes and syncs fail after this many further writes or resizes. `None`: never.
     pub(crate) fn fail_after(&self, changes: Option<u32>) {
         self.with(|c| c.power = changes);
     }
@@ -149,7 +149,7 @@ pub(super) struct SimDisk {
     snapshot: Option<(u32, Box<Snapshot>)>,
 }
 
-/// Number of writes during which a snapshot is written.
+/// Number of log writes that the model disk completes before a snapshot in progress is finished.
 const SNAPSHOT_WRITES: u32 = 3;
 
 impl SimDisk {

@@ -56,7 +56,8 @@ impl World {
         let servers = self.hosts.len() as u64;
         let n = self.draws.below(servers) as usize;
         let at = self.draws.between(1_000_000, HEAL - 1_000_000);
-        // A run has at most one of these faults, because they can take away a copy of the log.
+        // A run has at most one of the following faults. They can destroy a server's Raft log, and
+        // Raft may lose acknowledged writes if that happens to several servers.
         let once = match self.draws.below(20) {
             0..3 if servers > 2 => Some(Fault::LoseDisk(n, false)),
             3..6 if servers > 2 => Some(Fault::LoseDisk(n, true)),

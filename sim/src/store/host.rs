@@ -33,7 +33,7 @@ pub(super) struct StoreHost {
     /// What the disk is writing.
     pub(super) writing: Vec<Write>,
     waiting: Vec<Write>,
-    /// The last write that the server has asked for.
+    /// The sequence number of the latest disk write that the server has requested.
     last_write: u64,
     /// A snapshot that waits to be written, with the number of the write that must finish first.
     snapshot: Option<(u64, Box<Snapshot>)>,
@@ -52,7 +52,7 @@ pub(super) struct StoreHost {
     pub(super) has_left: bool,
     /// Whether the host is destroyed, and so never restarts.
     pub(super) is_lost: bool,
-    /// The index of the state that was checked last.
+    /// The Raft index at which this server's state was last checked.
     checked: u64,
 }
 

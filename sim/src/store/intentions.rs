@@ -11,12 +11,12 @@ use store::{access::AclReplica, intentions::Intention};
 
 use super::tokens::Broken;
 
-/// The sources in a document. The last one stands for all others.
+/// The source services that intentions can name, including the wildcard.
 const SOURCES: [&str; 4] = ["a", "b", "c", "*"];
 /// Number of possible documents: a document's number has two bits for each source.
 pub(super) const DOCUMENTS: u64 = 1 << (2 * SOURCES.len());
 
-/// The rules for a destination.
+/// A config entry with all intentions for one destination service.
 #[derive(Clone, Debug)]
 pub(super) struct Document {
     /// The destination service, which no other document uses.
@@ -99,8 +99,8 @@ impl Rules {
     }
 }
 
-/// The document that decides for a destination in a copy, or what is wrong. `listed` are all rules
-/// of the copy.
+/// Works out which document the replica `copy` holds for `destination`, and returns its number or
+/// an inconsistency. `listed` are all intentions in the replica.
 fn number(copy: &AclReplica, listed: &[&Intention], destination: &str) -> Result<u64, String> {
     let all = copy.book.intentions();
     let own = listed.iter().filter(|rule| rule.destination == destination);

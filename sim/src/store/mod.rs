@@ -48,7 +48,7 @@ const HEAL: u64 = 5_000_000;
 const STOP: u64 = 10_500_000;
 /// When the run ends.
 const END: u64 = 12_000_000;
-/// Time after which each client must have had an answer again.
+/// The time by which the cluster must have recovered. Every client must get an answer after it.
 const RECOVERED: u64 = 9_000_000;
 
 enum Event {
@@ -232,7 +232,7 @@ fn node(n: usize) -> NodeId {
     NodeId::from_random([n as u8 + 1; 16])
 }
 
-/// What an agent knows that has not heard of the others yet.
+/// The initial membership view of server `node`, before gossip has told it of any other server.
 fn members(node: NodeId, voters: &[NodeId]) -> Members {
     let first = Some((ClusterId::from_random([9; 16]), voters.to_vec()));
     Members { first, is_first: voters.contains(&node), ..Members::new(node) }

@@ -1,7 +1,8 @@
 //! What must hold for tokens and policies.
 //!
-//! [`Tokens`] knows what operators were told, and so what a leader must allow. [`ExpectedAcls`]
-//! is what the log says, worked out in a simple way. The copy of an agent has to agree with it.
+//! [`Tokens`] records which changes were acknowledged to operators, and so what a leader must
+//! allow. [`ExpectedAcls`] reads the ACLs from a server's state, independently of the product's
+//! logic. Each agent's ACL replica must agree with it.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -16,13 +17,13 @@ use super::intentions::{Document, Rules};
 
 /// The key prefix of ACL records in the replicated state.
 const ACL_PREFIX: &str = "acl/";
-/// Number of secrets that are compared.
+/// Maximum number of token secrets that are looked up when an agent's ACL replica is checked.
 const MAX_COMPARED_SECRETS: usize = 40;
 
 /// A broken rule: its name, and what was seen.
 pub(super) type Broken = (&'static str, String);
 
-/// What an agent writes to its disk, sorted by name.
+/// The keys and values of an ACL replica as an agent saves them to disk, sorted by key.
 pub(super) type Entries = Vec<(String, Vec<u8>)>;
 
 /// A policy for the keys that begin with `t/`.
@@ -134,7 +135,7 @@ impl Tokens {
         }
     }
 
-    /// The change was refused, so everything is as it was.
+    /// Undoes `begin` for a change that the servers have refused.
     pub(super) fn take_back(&mut self, now: u64, change: &Change) {
         match change {
             Change::AddPolicy(new) => self.policies.retain(|p| p.id != new.id),
@@ -181,7 +182,7 @@ impl Tokens {
         (must != is_allowed).then_some(("wrong-rights", what))
     }
 
-    /// Compares the copy of an agent with the log. `entries` are those of the copy.
+    /// Compares an agent's ACL replica with a server's state. `entries` are the replica's records.
     pub(super) fn compare(
         &self,
         copy: &AclReplica,
@@ -231,7 +232,7 @@ struct Content {
     owner: Option<(String, String)>,
 }
 
-/// Number of values that are remembered.
+/// Maximum number of parsed ACL records in the cache below.
 const MAX_CACHED_VALUES: usize = 2000;
 
 thread_local! {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl World {
-    /// The bootstrap flags of host `n`, from the scenario's lines or its first line.
+    /// The role and bootstrap flags of host `n`, from its `server` line or else the `cluster` line.
     pub(super) fn role(&self, n: u32) -> Role {
         let told = self.scenario.lines.iter().rev().find_map(|l| match l {
             Line::Server(s) if s.nodes.contains(n) => Some((s.expect, s.bootstrap)),
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// Do all running ones of these servers have exactly this set of voters?
+    /// Checks that every running server in `voters` has formed one quorum of exactly these servers.
     pub(super) fn is_quorum(&self, voters: &NodeSet) -> Result<(), Wrong> {
         let numbers = voters.numbers(self.scenario.cluster.nodes);
         let hosts: Vec<usize> = numbers.iter().map(|n| *n as usize).collect();

@@ -36,7 +36,8 @@ fn record(name: &Topic, n: u64) -> Option<(RecordKey, Body)> {
     Some((RecordKey::service(name.as_str()).ok()?, Body::new(content).ok()?))
 }
 
-/// The owner index for shared services. Other services have their member's index as the owner.
+/// The owner in `World::written` of services that belong to no agent. Other services have their
+/// member's index as the owner.
 const ANYONE: u32 = u32::MAX;
 
 fn hash(key: &RecordKey, body: &Body) -> u64 {
@@ -65,7 +66,8 @@ impl Services {
         node.command(now, self.command()).ok();
     }
 
-    /// The disk is empty from now on. The applications still have their configuration.
+    /// Erases the saved catalog and its backup. The applications will register their services
+    /// again.
     pub(super) fn wipe(&mut self) {
         (self.copy, self.backup) = Default::default();
     }
@@ -93,7 +95,7 @@ impl World {
         self.order(h, Order::Services);
     }
 
-    /// Notes what the member on `h` may publish.
+    /// Records the services that are registered on `h`, so that S13 accepts them in any catalog.
     pub(super) fn services_written(&mut self, h: usize) {
         if self.is_small {
             let host = &self.hosts[h];
@@ -102,8 +104,8 @@ impl World {
         }
     }
 
-    /// The process on `h` ends. The newest catalog is on its disk, or an older one, or a damaged
-    /// one.
+    /// Decides at random what the ending process on `h` leaves on disk: its current catalog, the
+    /// one saved earlier, or none, as if the file were damaged.
     pub(super) fn saves_catalog(&mut self, h: usize) {
         let host = &mut self.hosts[h];
         let n = u64::from(host.number);
@@ -116,7 +118,7 @@ impl World {
         }
     }
 
-    /// A fault of a disk concerns the catalog on it, too.
+    /// Applies a disk fault to the catalog that host `h` has saved.
     pub(super) fn catalog_fault(&mut self, h: usize, fault: DiskFault) {
         let host = &mut self.hosts[h];
         let services = &mut host.services;

@@ -26,7 +26,8 @@ impl World {
         }
     }
 
-    /// The identities that `h` asked to write up to this token are on its disk.
+    /// Notes that the disk writes of `h` up to `token` are done, and keeps the last cluster
+    /// identity among them for the next start.
     pub(super) fn cluster_written(&mut self, h: usize, token: PersistToken) {
         let host = &mut self.hosts[h];
         if let Some((_, last)) = host.clusters_asked.extract_if(.., |(t, _)| *t <= token).last() {
@@ -75,8 +76,8 @@ impl World {
         self.hosts[1..].iter().filter(move |o| o.is_foreign == self.hosts[h].is_foreign)
     }
 
-    /// Whether another host has the name of the only server. Its record replaces that of the failed
-    /// server, by which clients would recognize a successor.
+    /// Whether another host has taken the name of the cluster's only server. Clients then lose the
+    /// failed server's member record, which they need to recognize its replacement.
     fn has_lost_server_name(&self, h: usize) -> bool {
         let mut servers = self.own_hosts(h).filter(|o| self.role(o.number).is_server());
         let (Some(server), None) = (servers.next(), servers.next()) else { return false };
@@ -91,7 +92,8 @@ impl World {
         old.peek().is_some() && old.all(|o| !o.is_up())
     }
 
-    /// Whether the cluster of `h` has more servers than one of them expects.
+    /// Whether the cluster of `h` has more servers than some server's `bootstrap_expect`, so that
+    /// separate quorums may have formed.
     fn may_have_two_quorums(&self, h: usize) -> bool {
         let expects: Vec<usize> = self
             .own_hosts(h)

@@ -34,7 +34,7 @@ impl World {
         Ok(())
     }
 
-    /// The estimate of `a` from its own coordinate and the last known one of `b`.
+    /// The round-trip time to `b` that `a` estimates from their network coordinates.
     fn estimate_ns(&self, a: usize, b: usize) -> Option<u64> {
         let id = self.identities.get(self.hosts[b].identity as usize)?.0;
         let node = self.hosts[a].node.as_ref()?;

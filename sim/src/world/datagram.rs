@@ -48,7 +48,7 @@ impl Slab {
         self.buffers.pop().unwrap_or_default()
     }
 
-    /// Takes a buffer back.
+    /// Keeps a used buffer for reuse, to save allocations.
     pub(super) fn recycle(&mut self, mut buffer: Vec<u8>) {
         if self.buffers.len() < 1024 {
             buffer.clear();
@@ -80,7 +80,7 @@ fn messages(ring: Option<&wire::Keyring>, bytes: &[u8]) -> String {
     wire::describe_datagram(ring, bytes).join(",")
 }
 
-/// A number that differs between most packets: their last bytes.
+/// A cheap fingerprint of a packet for the trace hash: its last eight bytes.
 fn mark(bytes: &[u8]) -> u64 {
     let short = || bytes.iter().rev().fold(0, |m, b| m << 8 | u64::from(*b));
     bytes.last_chunk().map_or_else(short, |last| u64::from_le_bytes(*last))
@@ -121,7 +121,7 @@ impl World {
         self.packets.recycle(bytes);
     }
 
-    /// The settings between two hosts.
+    /// The latency, loss and other settings of the link from host `h` to host `n`.
     pub(super) fn profile(&self, h: usize, n: u32) -> Profile {
         self.network.profile(self.hosts[h].number, n)
     }
@@ -250,14 +250,15 @@ impl World {
         self.replay_streams(h, since);
     }
 
-    /// Sends random datagrams to a host, half of them altered copies of its own.
+    /// Sends `count` invalid datagrams to host `h`. About half are random bytes, and the rest are
+    /// damaged copies of the last datagram that `h` has sent.
     pub(super) fn garbage(&mut self, h: usize, count: u32) {
         let n = self.hosts[h].number;
         let to = self.hosts[h].addr;
         let mut draws =
             keyed::Draws::new(self.scenario.cluster.seed, Purpose::Garbage, u64::from(n));
         for i in 0..count {
-            // The time makes a repeated step send other bytes.
+            // Mix in the time, so that a second `garbage` step does not send the same datagrams.
             let salt = self.now ^ u64::from(i);
             let mut bytes = self.packets.buffer();
             let len = (draws.bits() ^ salt) % 1401;

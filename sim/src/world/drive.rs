@@ -1,4 +1,4 @@
-//! The driver of each node: passes inputs, takes outputs and keeps the deadline.
+//! Drives each simulated node: passes it inputs, carries out its outputs and schedules its timer.
 //!
 //! Guarantee: a node receives inputs only while its process has the CPU, with the time of its own
 //! clock. After each input all outputs are taken and the invariants checked. After a stall, waiting
@@ -33,12 +33,12 @@ const JOIN_RETRY_NS: u64 = 2_000_000_000;
 /// Time between two rounds of join attempts after a success. The rounds go on because some
 /// addresses may not have answered, or all members may fail later.
 const JOIN_AGAIN_NS: u64 = 30_000_000_000;
-/// Time between two attempts of a round.
+/// Time between the end of one join attempt and the attempt at the next address.
 const JOIN_NEXT_NS: u64 = 1_000_000;
 /// Time from the end of a leave to the exit of the process.
 const EXIT_NS: u64 = 50_000_000;
-/// Interval at which each node's list is checked in a large cluster: the first value, or the second
-/// one for each host if that is longer.
+/// How often each node's member list is checked in a large cluster. The interval is the first
+/// value, or the second value times the number of hosts if that is longer.
 const LISTING_NS: (u64, u64) = (20_000_000_000, 5_000_000);
 /// In a large cluster, one in this many datagrams and streams is checked.
 const LOOKED_AT: u64 = 64;
@@ -66,7 +66,8 @@ impl World {
         let durable = match self.hosts[h].disk.load() {
             Found::State(d) => d,
             Found::Empty => {
-                // A process that ended before its first write stays in its cluster.
+                // The disk is also empty if the last process died before its first write. Unless
+                // the step says `fresh`, the host then stays in the cluster that it was in.
                 let stays = self.hosts[h].is_foreign && !options.fresh;
                 let foreign = options.foreign || stays;
                 self.starts_anew(h, &StartOptions { foreign, ..options.clone() });
@@ -198,7 +199,8 @@ impl World {
         }
     }
 
-    /// All writes of the node are done, so refutations that waited for them must have been sent.
+    /// If `token` is the node's latest disk write, checks that it has now published any refutation
+    /// that had to wait for a new generation to be stored (S6).
     fn checks_owed(&mut self, h: usize, token: PersistToken) {
         let host = &self.hosts[h];
         if let Some((last, generation)) = host.asked
@@ -235,7 +237,8 @@ impl World {
     /// replayed one has no effect (S9).
     fn takes_encrypted(&mut self, h: usize, from: SocketAddr, bytes: &[u8]) {
         let hash = datagram_hash(bytes);
-        // A node that is starting or has left does not read packets, so it does not remember them.
+        // A node that is starting or has left ignores packets. A later copy is then no replay to
+        // it, so do not mark the packet as delivered.
         let reads = is_running(&self.hosts[h]);
         let genuine =
             self.genuine.contains(&hash) && (!reads || self.hosts[h].delivered.insert(hash));
@@ -245,7 +248,8 @@ impl World {
         self.check(h, checked);
     }
 
-    /// Changes whenever the node at `h` learns something or sends a datagram.
+    /// A value to compare before and after an input, to see whether the input had an effect: the
+    /// node's revision, and the number of datagrams sent in the run.
     pub(super) fn effects(&self, h: usize) -> (Option<u64>, u64) {
         (self.hosts[h].node.as_ref().map(|n| n.revision()), self.measures.datagrams)
     }
@@ -271,7 +275,7 @@ impl World {
         self.with_node(h, |node, now| node.handle_stream(now, id, event));
     }
 
-    /// The node's deadline has come, unless it was moved.
+    /// Handles a timer entry for `h` from the queue, unless the timer has been rescheduled since.
     pub(super) fn timer_fires(&mut self, h: usize) {
         if self.hosts[h].timer_at != self.now {
             return;
@@ -297,7 +301,8 @@ impl World {
         self.with_node(h, |node, now| node.handle_timeout(now));
     }
 
-    /// Plans the node's deadline if it has changed. The old one is ignored when it comes.
+    /// Schedules the node's next timeout if it has changed. The old entry stays in the queue, and
+    /// `timer_fires` ignores it.
     pub(super) fn arm(&mut self, h: usize) {
         let host = &mut self.hosts[h];
         if host.is_stopped(self.now) {
@@ -366,8 +371,10 @@ impl World {
         self.arm(h);
     }
 
-    /// Takes the node's events. If it has dropped tombstones, it may forget failed members, both
-    /// before and after these events.
+    /// Passes the node's pending events to the checker.
+    ///
+    /// A node that drops tombstones forgets failed members, which the checker must allow for. The
+    /// drop may have come before or after these events, so the checker is told at both points.
     fn events(&mut self, h: usize, node: &mut Node) {
         let dropped = node.stats().get(Counter::TombstonesDropped);
         let is_full = self.hosts[h].tombstones_dropped != dropped;
@@ -388,7 +395,7 @@ impl World {
         self.is_small || nth.is_multiple_of(LOOKED_AT)
     }
 
-    /// Is it time to check the list of `h`?
+    /// Whether the member list of `h` is due for a check against the invariants.
     pub(super) fn is_listing_due(&self, h: usize) -> bool {
         let every = LISTING_NS.0.max(LISTING_NS.1 * self.hosts.len() as u64);
         self.is_small || self.now - self.hosts[h].listed_at >= every

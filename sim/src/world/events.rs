@@ -15,7 +15,8 @@ use crate::{
     trace::Kind,
 };
 
-/// Kind in the trace, kind for the checker, and goal.
+/// How a membership event is recorded: its kind in the trace, its kind for the invariant checker,
+/// and the name of the goal that it meets, if any.
 type Meaning = (Kind, Told, &'static str);
 
 /// The member that an event is about, and the meaning of the event.
@@ -139,7 +140,8 @@ impl World {
         let outer = self.cause;
         let suspicion = subject.and_then(|s| self.suspicions.remove(&(h as u32, s)));
         if outer == 0 {
-            // A timer has no cause, so the suspicion counts as the cause of the failure.
+            // An event from a timer has no cause in the trace. Link it to the earlier suspicion of
+            // the member, so that a failure can be traced back.
             self.cause = suspicion.unwrap_or(0);
         }
         let seq = self.note(h, kind, owner, (0, mark), || {
@@ -178,7 +180,8 @@ impl World {
         self.dirty = true;
     }
 
-    /// A failed or left member is back, in the same generation or in a later one.
+    /// Records a goal if a failed or left member is alive again: `merge` if it has the same
+    /// generation, and `rejoin` if it has a later one.
     fn meets_return(&mut self, h: usize, subject: u32, record: &Record) {
         match self.checker.known(h as u32, subject) {
             Some((generation, true)) if generation == record.version.generation => {
@@ -215,7 +218,8 @@ impl World {
         }
     }
 
-    /// Have the process at `owner` and its connection to `h` been well for long enough?
+    /// Whether `owner` has been running and reachable from `h` for so long that `h` would be wrong
+    /// to declare it failed.
     fn is_well(&self, h: usize, owner: usize) -> bool {
         let host = &self.hosts[owner];
         let well = host.well_since.max(self.hosts[h].well_since);
@@ -236,7 +240,7 @@ impl World {
         }
     }
 
-    /// The list or the own record of the node at `h` has changed.
+    /// Runs the checks that are due after the member list or the own record of `h` has changed.
     pub(super) fn changed(&mut self, h: usize) {
         self.dirty = true;
         self.checks_own_record(h);

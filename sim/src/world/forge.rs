@@ -18,9 +18,10 @@ const MOVE_AHEAD: u32 = 100;
 pub struct Injected {
     /// When it was sent, or is to arrive: virtual time, nanoseconds.
     pub at: u64,
-    /// Number of the host whose first address it comes from.
+    /// Number of the sending host. Injection uses the address that it had at the start of the run.
     pub from: u32,
-    /// Number of the host whose first address it goes to.
+    /// Number of the receiving host. Injection uses the address that it had at the start of the
+    /// run.
     pub to: u32,
     /// The datagram.
     pub bytes: Vec<u8>,
@@ -66,7 +67,7 @@ impl World {
         self.travel(h, receiver as u32, from, to, bytes);
     }
 
-    /// Datagrams of a test arrive at their host at the time that they name.
+    /// Schedules the datagrams that a test injects, each to arrive at its time `at`.
     pub(super) fn plan_injections(&mut self, all: Vec<Injected>) {
         for x in all {
             let from = address(x.from, 0);

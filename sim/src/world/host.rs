@@ -50,9 +50,9 @@ pub(super) enum Order {
     Join,
     /// Leave.
     Leave,
-    /// Publish metadata with this number.
+    /// Change the node's metadata, by setting the key `retag` to this number.
     Retag(u64),
-    /// Declare this name as left.
+    /// Force-leave the member with this name.
     ForceLeave(Name),
     /// Send an event to all members.
     Event(Topic),
@@ -84,13 +84,13 @@ impl OnStream {
 /// Nodes to join, in rounds, as `retry_join` does.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Joining {
-    /// Numbers of hosts.
+    /// The numbers of the hosts to join.
     pub targets: Vec<u32>,
     /// Index of the next target of this round.
     pub next: usize,
     /// The attempt under way.
     pub id: Option<JoinId>,
-    /// Targets that need no further attempt while another member is alive.
+    /// Targets that were joined successfully. They are skipped until the node is alone again.
     pub answered: BTreeSet<u32>,
     /// Targets whose last answer was that they belong to another cluster.
     pub foreign: BTreeSet<u32>,
@@ -110,11 +110,11 @@ pub(super) struct Flapping {
 #[derive(Debug)]
 pub(super) struct GossipHost {
     pub process: Process,
-    /// A wake-up is planned.
+    /// Whether the process already waits for its next turn on the CPU.
     pub waking: bool,
     /// The host's number, counted from 1.
     pub number: u32,
-    /// Time of the planned deadline.
+    /// World time for which the node's timer is scheduled, or `u64::MAX` if it is not.
     pub timer_at: u64,
     /// Paused (SIGSTOP) until then.
     pub paused_until: u64,
@@ -126,7 +126,7 @@ pub(super) struct GossipHost {
     pub share: Share,
     pub clock: Clock,
     pub addr: SocketAddr,
-    /// The node's revision at the last check.
+    /// The node's change counter when it was last checked. A new value triggers the checks again.
     pub revision: u64,
     /// Number of tombstones that the node has dropped.
     pub tombstones_dropped: u64,
@@ -140,18 +140,19 @@ pub(super) struct GossipHost {
     pub streams: BTreeMap<u64, u32>,
     /// Number of datagrams in the inbox, which is the socket's buffer.
     pub inbox_datagrams: usize,
-    /// Time at which its link can send again (bandwidth).
+    /// World time at which the host has sent all queued packets, if its bandwidth is limited.
     pub link_free_at: u64,
     /// The last write that its node requested, and the generation in it.
     pub asked: Option<(PersistToken, u64)>,
     /// Keyrings that are being written.
     pub keys_asked: Vec<(PersistToken, Keyring)>,
     pub name: Name,
-    /// Number of earlier addresses.
+    /// How often the host has changed its address.
     pub moves: u8,
-    /// Index of its member in the world's table. Each empty disk gives a new one.
+    /// Index of the host's member in `World::identities`. An empty disk makes a new member.
     pub identity: u32,
-    /// Number of processes so far. Plans for an earlier process are ignored.
+    /// Goes up whenever a process starts or ends. Queue entries carry this number, so that those of
+    /// an earlier process can be ignored.
     pub life: u32,
     pub disk: Disk,
     /// Streams accepted so far.
@@ -182,7 +183,7 @@ pub(super) struct GossipHost {
     pub published: Option<Version>,
     /// The bootstrap state on its disk at the last check.
     pub memory: Option<Memory>,
-    /// Time at which its list was checked last.
+    /// When the node's member list was last checked against the invariants.
     pub listed_at: u64,
     /// Time since which its process has been running undisturbed.
     pub well_since: u64,
@@ -270,7 +271,7 @@ impl GossipHost {
         matches!(self.process, Process::Up | Process::Ended) && self.suspended_until <= now
     }
 
-    /// Counts a packet to that host and returns its number.
+    /// Counts a packet to host `to`, and returns the packet's sequence number on that link.
     pub(super) fn count_packet(&mut self, to: u32, hosts: usize) -> u64 {
         let to = to as usize;
         if self.sent.len() < hosts {

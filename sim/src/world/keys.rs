@@ -33,7 +33,8 @@ impl World {
         }
     }
 
-    /// The keyrings that `h` asked to write up to this token are on its disk.
+    /// Notes that the disk writes of `h` up to `token` are done, and keeps the last keyring among
+    /// them for the next start.
     pub(super) fn keys_written(&mut self, h: usize, token: PersistToken) {
         let host = &mut self.hosts[h];
         let written = host.keys_asked.extract_if(.., |(t, _)| *t <= token);
@@ -61,7 +62,7 @@ impl World {
         }
     }
 
-    /// The goal and the text of a finished keyring operation.
+    /// Returns the goal that a finished keyring operation meets, and its description for the trace.
     pub(super) fn keyring_ended(report: &KeyringReport) -> (&'static str, String) {
         let goal = if report.is_complete() { "keyring-done" } else { "keyring-refused" };
         (goal, report.to_string())

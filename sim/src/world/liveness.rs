@@ -3,6 +3,11 @@
 //! The checks themselves are in [`crate::invariants::liveness`]. This module keeps what they need:
 //! which nodes run, how long they have been undisturbed, and who joined, failed or left. The checks
 //! run twice a second between occurrences, so they do not change the run.
+//!
+//! No protocol can promise progress while faults go on. Each fault therefore counts as a
+//! disturbance, which restarts the time allowed for agreement and cancels the deadlines of earlier
+//! joins and failures. That alone would let one flapping node excuse the whole cluster forever, so
+//! L4 looks at each pair of nodes and counts only the faults that affect this pair.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +25,20 @@ use crate::scenario::{Action, DiskFault};
 
 /// Interval of the checks.
 const OFTEN_NS: u64 = 500_000_000;
-/// Larger clusters are not checked, because a check compares all lists.
+/// Maximum number of hosts for liveness checks. They compare all member lists, which is slow.
 const MOST: usize = 256;
-/// After this time without trouble, a failure must be detected at full speed.
+/// If a process dies after this long without faults or suspicions, the tight detection bounds
+/// `KILLED_NS` and `SILENT_NS` apply instead of `DEAD_NS`.
 const HEALTHY_NS: u64 = 60_000_000_000;
 
-/// A process that joined.
+/// A successful join, which the other members must learn of within `JOIN_NS`.
 #[derive(Clone, Debug)]
 struct Joined {
     h: usize,
     life: u32,
     t: u64,
-    /// The members that it listed at the next check. Others may meet it later, when two clusters
-    /// merge.
+    /// The live members that the joiner listed at the first check after its join. Only these must
+    /// know it in time: others may belong to a cluster that merges later.
     found: Vec<u32>,
 }
 
@@ -51,11 +57,12 @@ struct Died {
 struct Left {
     generation: u64,
     t: u64,
-    /// Time since which nothing had disturbed it.
+    /// Time since which no fault had affected the member or the cluster when it left.
     well_since: u64,
 }
 
-/// Order of claims about a member: a higher value replaces a lower one.
+/// The precedence of a claim about a member: generation, has left, incarnation, has failed. A claim
+/// with a higher tuple overrides one with a lower tuple.
 type News = (u64, bool, u32, bool);
 
 /// The state of the checks.
@@ -63,7 +70,7 @@ type News = (u64, bool, u32, bool);
 pub(super) struct Liveness {
     /// Time of the next check.
     due: u64,
-    /// Time until which something disturbs the cluster, or the last disturbance.
+    /// When the latest fault ended or will end. The liveness bounds count from then.
     disturbed_at: u64,
     /// Time at which a member was last suspected, failed or paused.
     troubled_at: u64,
@@ -71,14 +78,14 @@ pub(super) struct Liveness {
     changed_at: u64,
     /// The newest claim about each member.
     newest: Vec<News>,
-    /// The network satisfies the conditions of the bounds.
+    /// Whether all links are open and good enough for the liveness bounds to apply.
     fair: bool,
     /// The highest loss of any link, parts per million.
     loss: u32,
-    /// Nothing has changed since all bounds were checked.
+    /// Whether all bounds have passed since the last change, so that checks can be skipped.
     settled: bool,
     joined: Vec<Joined>,
-    /// Time at which a list last had an open suspicion.
+    /// When a node last listed a member as suspect, or a dead member as alive.
     open_at: u64,
     /// Pairs of running nodes of which the first one lists the second one as gone, and since when.
     missed: BTreeMap<(u32, u32), u64>,
@@ -88,7 +95,7 @@ pub(super) struct Liveness {
 }
 
 impl World {
-    /// The bounds do not apply from now until `until`.
+    /// Suspends the liveness bounds until time `until`, because of a fault.
     pub(super) fn disturbs(&mut self, until: u64) {
         let l = &mut self.liveness;
         l.disturbed_at = l.disturbed_at.max(until).max(self.now);
@@ -103,7 +110,8 @@ impl World {
         self.disturbs(self.now);
     }
 
-    /// Disturbances that a step causes besides those of the network.
+    /// Suspends the liveness bounds for the duration of `action`, if it is a fault. Changes to
+    /// links are handled by `network_changed`.
     pub(super) fn step_disturbs(&mut self, action: &Action) {
         self.liveness.settled = false;
         let lasts = match action {
@@ -123,13 +131,13 @@ impl World {
         self.disturbs(self.now + lasts);
     }
 
-    /// Something has changed that some members may not know yet.
+    /// Notes a change that gossip must spread, which restarts the time allowed for agreement.
     pub(super) fn has_changed(&mut self) {
         self.liveness.changed_at = self.now;
         self.liveness.settled = false;
     }
 
-    /// Checks whether a claim is new.
+    /// Notes a claim about member `subject`. If no node knew it before, it counts as a change.
     pub(super) fn learns_claim(&mut self, subject: u32, record: &Record, state: State) {
         let l = &mut self.liveness;
         l.settled = false;
@@ -145,7 +153,7 @@ impl World {
         }
     }
 
-    /// Checks whether an event contains a new claim.
+    /// Updates the times that the liveness bounds count from, after a node's membership event.
     pub(super) fn learns_event(&mut self, told: Told, subject: u32, record: &Record) {
         if matches!(told, Told::Suspected | Told::SuspicionRefuted | Told::Failed) {
             self.liveness.troubled_at = self.now;
@@ -172,7 +180,7 @@ impl World {
         self.liveness.joined.push(joined);
     }
 
-    /// The process on `h` is running from now on.
+    /// Notes that a new process runs on `h`, so that its member no longer counts as having left.
     pub(super) fn has_begun(&mut self, h: usize) {
         self.liveness.left.remove(&self.hosts[h].identity);
     }
@@ -182,7 +190,8 @@ impl World {
         self.liveness.troubled_at = self.now;
     }
 
-    /// The process on `h` ends.
+    /// Notes that the process on `h` ends, and sets the time within which the others must detect
+    /// that (L2). `silent` means that the host lost power, and so refuses no connections.
     pub(super) fn has_ended(&mut self, h: usize, silent: bool) {
         let subject = self.hosts[h].identity;
         if self.liveness.left.contains_key(&subject) {
@@ -211,7 +220,8 @@ impl World {
         self.has_changed();
     }
 
-    /// `h` reports a failure. The member must not have left, if both were undisturbed.
+    /// Checks L6 when `h` reports `subject` as failed: a member that left gracefully must not be
+    /// reported so, unless a fault may have kept the news from `h`.
     pub(super) fn failed_after_leave(&mut self, h: usize, subject: u32, record: &Record) {
         let Some(left) = self.liveness.left.get(&subject) else { return };
         let well = self.hosts[h].well_since.max(left.well_since);
@@ -373,7 +383,8 @@ impl World {
         // Version 1 of the protocol passes on no catalog digests, so such members need a longer
         // bound.
         let is_old = |v: &Viewer| self.hosts[v.node as usize].speaks.1 < 2;
-        // With heavy loss, TCP's backoff can stall a comparison, which is repeated after 3 s.
+        // With heavy loss, TCP's backoff can stall a catalog sync until it is retried after 3 s, so
+        // that case needs the longer bound too.
         let is_lossy = self.liveness.loss > JOIN_LOSS_PPM / 2;
         let limit =
             if is_lossy || look.viewers.iter().any(is_old) { 3 * CATALOG_NS } else { CATALOG_NS };

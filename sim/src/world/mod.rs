@@ -3,6 +3,10 @@
 //! Each occurrence is one input of one node or of the network. Its outputs are taken at once and
 //! become further occurrences. Guarantees: the same scenario and options give the same trace hash,
 //! every message is encoded as bytes, and the invariants are checked after every input.
+//!
+//! Nothing is ever removed from the queue of occurrences early. When a process dies, a timer moves
+//! or a stream closes, its entries stay and are recognized as stale when their time comes: by the
+//! host's `life`, by the timer's current time, or by the generation of the stream's slot.
 
 mod bootstrap;
 mod catalog;
@@ -55,7 +59,7 @@ pub struct Options {
     pub program: Program,
     /// Limits of every node.
     pub limits: Limits,
-    /// What happens to the trace.
+    /// Whether the trace is only hashed, kept in memory, or written out.
     pub sink: Sink,
     /// Stop at the first broken invariant or expectation.
     pub stop_at_failure: bool,
@@ -84,12 +88,12 @@ impl Default for Options {
 /// Why a scenario cannot be run.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum LoadError {
-    /// Core refused the configuration of a node.
+    /// `quorate_core` has rejected the configuration of a node.
     #[error("n{node} cannot start: {reason}")]
     Config {
         /// The node.
         node: u32,
-        /// The error of core.
+        /// Why the configuration was rejected.
         reason: String,
     },
 }
@@ -136,7 +140,7 @@ pub struct Measures {
     pub detections_ns: Vec<u64>,
     /// Time until each `within` line became true, nanoseconds, with the index of the line.
     pub met_ns: Vec<(usize, u64)>,
-    /// What was sent while each `within` or `for` line was open, in the order of their ends.
+    /// The traffic during each `within` or `for` expectation, in the order in which they ended.
     pub spans: Vec<Span>,
     /// Datagrams sent.
     pub datagrams: u64,
@@ -148,14 +152,15 @@ pub struct Measures {
     pub node_ns: u128,
 }
 
-/// What was sent while an expectation was open: datagrams and streams, without IP headers.
+/// The traffic from the start of a `within` or `for` expectation until it was met or its time ran
+/// out. It counts datagrams and streams, without IP headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// Index of the expectation's line.
     pub line: usize,
     /// Whether the expectation holds.
     pub is_met: bool,
-    /// Time until it was met or over, nanoseconds.
+    /// Time until the expectation was met or ran out, in nanoseconds.
     pub ns: u64,
     /// Bytes that a host has sent on average.
     pub average: u64,
@@ -216,12 +221,13 @@ pub struct World {
     cores: processor::Cores,
     checker: Checker,
     trace: Trace,
-    /// The event that caused the current one.
+    /// The `seq` of the trace event that new trace events name as their cause, or 0 for none.
     cause: u64,
     watches: Vec<watch::Watch>,
-    /// The last membership event of this occurrence.
+    /// The `seq` of the last membership event that the current queue entry has produced. A
+    /// violation without another cause is attributed to it.
     told_last: u64,
-    /// Open suspicions by node and member, with the event that reported them.
+    /// For each node and each member that it suspects, the `seq` of the suspicion in the trace.
     suspicions: BTreeMap<(u32, u32), u64>,
     /// Something changed since the expectations were checked last.
     dirty: bool,
@@ -231,13 +237,14 @@ pub struct World {
     measures: Measures,
     occurrences: u64,
     keeps_history: bool,
-    /// Lists are checked at every change, not only regularly.
+    /// Whether the run has at most `SMALL` nodes, and so can afford to check every packet and every
+    /// change of a member list. Larger runs check only samples.
     is_small: bool,
     paths: Paths,
     liveness: liveness::Liveness,
-    /// Time of the last step.
+    /// When the latest step of the scenario took effect.
     stepped_at: u64,
-    /// All keys, if the nodes encrypt.
+    /// Every possible gossip key, so that checks can decrypt any packet. `None` without encryption.
     ring: Option<Keyring>,
     record: bool,
     recorded: Vec<Injected>,
@@ -256,7 +263,7 @@ impl World {
     /// Most failures of one run that are kept.
     pub const FAILURES: usize = 16;
 
-    /// Up to this number of nodes, lists are checked at every change.
+    /// The largest number of nodes for which member lists are checked after every change.
     const SMALL: u32 = 64;
 
     /// Prepares a run.
@@ -443,7 +450,7 @@ impl World {
         }
     }
 
-    /// Passes something to the recorder, if there is one.
+    /// Calls `what` with the recorder of fuzzing seeds, if this run has one.
     fn recorded(&self, what: impl FnOnce(&mut Recorder)) {
         if let Some(r) = &self.recorder {
             what(&mut r.lock().unwrap_or_else(PoisonError::into_inner));
@@ -465,7 +472,7 @@ impl World {
         self.trace.add(Fact { t, cause, node: h as u32, kind, to, bytes, mark }, text)
     }
 
-    /// Adds an event that has only a detail.
+    /// Adds a trace event that has only a text, without a peer or a size. Returns its `seq`.
     fn say(&mut self, h: usize, kind: Kind, detail: impl FnOnce() -> String) -> u64 {
         self.note(h, kind, None, (0, 0), || (String::new(), detail()))
     }
@@ -489,7 +496,7 @@ impl World {
         }
     }
 
-    /// The index of a member.
+    /// The index in `identities` of the member with this ID.
     fn identity_of(&self, id: NodeId) -> Option<u32> {
         let i = shared::index_in(id);
         self.identities.get(i as usize).filter(|x| x.0 == id).map(|_| i)
@@ -518,7 +525,7 @@ impl World {
     }
 }
 
-/// The limits of every node: as asked for, with the queues of the scenario.
+/// Returns `limits`, with the queue lengths replaced if the scenario has a `queues` line.
 fn limits(scenario: &Scenario, mut limits: Limits) -> Limits {
     for line in &scenario.lines {
         if let Line::Queues(n) = line {

@@ -50,17 +50,17 @@ pub(super) struct Turn {
 /// The CPU time of a process.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Share {
-    /// Time until which it is starved, and the factor.
+    /// The time until which the process is starved of CPU, and the factor by which it is slowed.
     starved: (u64, u32),
     /// Time at which its current work is done.
     busy_until: u64,
-    /// Time of its next turn, if it waits for one. A turn that was planned for another time is
-    /// ignored.
+    /// When the process next gets the CPU, if it is waiting. A `Plan::Wake` for any other time is
+    /// stale, and is ignored.
     wakes_at: u64,
     turn: Turn,
-    /// Inputs since it last checked its timers.
+    /// Number of inputs that the process has handled since it last ran its timers.
     handled: u32,
-    /// Time since which it has a shared core.
+    /// When the process got the shared core that it holds. `None` if it holds none.
     core: Option<u64>,
     /// Whether the process waits in the queue for a core.
     in_line: bool,
@@ -72,7 +72,7 @@ pub(super) struct Cores {
     /// Number of cores; 0 means that each process has its own.
     pub(super) count: u32,
     taken: u32,
-    /// Waiting hosts, and [`BUSY`].
+    /// The queue for a core: host numbers, and [`BUSY`] for each unrelated process.
     line: VecDeque<u32>,
     /// Time until which other busy processes compete for the cores.
     busy_until: u64,
@@ -138,7 +138,7 @@ impl World {
     pub(super) fn starve(&mut self, h: usize, factor: u32, lasts: u64) {
         let now = self.now;
         let host = &mut self.hosts[h];
-        // This also ends the turns of an earlier limit.
+        // End the current turn, which an earlier `starve` step may have drawn with another factor.
         host.share.turn.ends = now;
         host.share.starved = (now + lasts, factor.max(1));
         self.queue.plan(now + lasts, Plan::Resume(h as u32, host.life));
@@ -180,7 +180,7 @@ impl World {
         self.wake_later(h);
     }
 
-    /// The process has the CPU, unless the plan has changed.
+    /// Gives the process on `h` its turn on the CPU, unless the turn has been rescheduled.
     pub(super) fn wakes(&mut self, h: usize) {
         let host = &mut self.hosts[h];
         if host.share.wakes_at != self.now {
@@ -207,7 +207,7 @@ impl World {
         self.gives_way(h);
     }
 
-    /// Handles a batch of inputs, then expired timers, without CPU time.
+    /// Handles a batch of inputs and then expired timers, all in zero virtual time.
     fn handles_at_once(&mut self, h: usize) {
         for _ in 0..BATCH {
             if !self.hosts[h].is_up() || self.hosts[h].is_stopped(self.now) {
@@ -250,7 +250,7 @@ impl World {
             self.takes(h, input);
             cost
         } else {
-            // The timer was moved meanwhile.
+            // There is nothing to do, because the timer was postponed while the process waited.
             self.arm(h);
             0
         };
@@ -294,13 +294,13 @@ impl World {
         if self.hosts[h].waking && share.busy_until > self.now && !over {
             return;
         }
-        // The last input still takes its CPU time.
+        // The core becomes free only once the CPU time for the last input has passed.
         let at = share.busy_until.max(self.now);
         self.hosts[h].share.core = None;
         self.queue.plan(at, Plan::Core);
     }
 
-    /// Adds other busy processes to the queue for this time.
+    /// Adds unrelated busy processes that compete for the shared cores for `lasts` nanoseconds.
     pub(super) fn saturate(&mut self, processes: u32, lasts: u64) {
         let cores = &mut self.cores;
         if cores.count == 0 {

@@ -9,7 +9,7 @@ pub(super) enum Part {
     SynArrives,
     /// The SYN or its answer was lost, so the opener sends the SYN again.
     SynRetry,
-    /// The answer arrives at the opener.
+    /// The SYN-ACK arrives at the side that connects.
     Opened,
     /// The refusal arrives at the opener.
     Refused,
@@ -30,12 +30,12 @@ pub(super) enum Side {
     Acceptor,
 }
 
-/// A future occurrence.
+/// Something that is scheduled to happen at a later virtual time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
     /// A datagram arrives: its index in the slab.
     Datagram(u32),
-    /// The node's deadline.
+    /// The timer of the node on this host expires.
     Timer(u32),
     /// A process gets the CPU again.
     Wake(u32),
@@ -43,23 +43,23 @@ pub(super) enum Plan {
     Core,
     /// The quantum of another busy process is over.
     Busy,
-    /// A step of a stream: index in the slab and its generation.
+    /// Something happens on a stream, which is given by its slot and that slot's generation.
     Stream(u32, u32, Part),
-    /// A write to disk ends: host and life of the process.
+    /// A write to disk ends. The fields are the host and its `GossipHost::life` at the request.
     Disk(u32, u32),
-    /// A line of the scenario.
+    /// The scenario step with this line index takes effect.
     Line(u32),
     /// A pause, a suspension or a shortage of CPU time may be over.
     Resume(u32, u32),
-    /// A flapping node changes: its host.
+    /// This flapping host switches between isolated and connected.
     Flap(u32),
-    /// A join is tried again: host and life of the process.
+    /// A join is tried again. The fields are the host and its `GossipHost::life`.
     Join(u32, u32),
-    /// The process ends: host and life of the process.
+    /// A process exits after its leave. The fields are the host and its `GossipHost::life`.
     Exit(u32, u32),
     /// Expectations are checked.
     Poll,
-    /// The time of an expectation is over.
+    /// The `within` or `for` expectation with this index in `World::watches` runs out of time.
     Deadline(u32),
 }
 

@@ -1,4 +1,5 @@
-//! Applies the steps of a scenario. A step that does not apply does nothing.
+//! Applies the steps of a scenario. An impossible step, such as crashing a stopped node, is
+//! ignored.
 
 use quorate_core::LocalState;
 
@@ -17,7 +18,7 @@ use crate::{
 };
 
 impl World {
-    /// Applies the step in a line.
+    /// Applies the step in line `i` of the scenario.
     pub(super) fn line_takes_effect(&mut self, i: usize) {
         let Some(Line::At(_, action)) = self.scenario.lines.get(i) else { return };
         let action = action.clone();

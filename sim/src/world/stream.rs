@@ -4,6 +4,11 @@
 //! order, in segments, one at a time in each direction. Lost segments are sent again with growing
 //! delays, for at most thirty seconds. A killed process resets its streams, a host without power
 //! does not answer, and a host that comes back answers with resets.
+//!
+//! A stream belongs to the two kernels and can outlive both processes, because queued bytes, a FIN
+//! or a reset must still be delivered. Its slot is freed only when both ends are closed and both
+//! send queues are empty. Almost any call here can free it, so the functions pass a slot and its
+//! generation around, and look the stream up again after each call.
 
 pub(super) mod playback;
 mod slab;
@@ -28,7 +33,7 @@ use crate::{
 const SECOND: u64 = 1_000_000_000;
 /// First wait before a connection attempt is repeated. It doubles each time.
 const SYN_RETRY: u64 = SECOND;
-/// Timeout of a connection.
+/// Time after which an attempt to connect fails.
 const SYN_TIMEOUT: u64 = 10 * SECOND;
 /// First wait before a segment is sent again. It doubles up to `RETRY_MAX`.
 const RETRY: u64 = SECOND / 5;
@@ -63,7 +68,7 @@ struct Direction {
     busy: bool,
     attempt: u32,
     since: u64,
-    /// Random numbers used so far.
+    /// Number of writes in this direction so far. It keys the random choice of where to split one.
     draws: u64,
 }
 
@@ -87,7 +92,7 @@ struct Conn {
     since: u64,
     attempt: u32,
     cause: u64,
-    /// Checks what the two members say, if this stream is checked.
+    /// Decodes the traffic to check invariants. `None` if a large run does not sample this stream.
     streams: Option<Box<StreamReader>>,
 }
 
@@ -231,7 +236,7 @@ impl World {
         self.queue.plan(at, Plan::Stream(slot, generation, Part::SynRetry));
     }
 
-    /// A planned step of a stream.
+    /// Handles a scheduled `part` of a stream, such as an arrival, unless the stream is gone.
     pub(super) fn stream_goes_on(&mut self, slot: u32, generation: u32, part: Part) {
         let now = self.now;
         let Some(c) = self.conns.get(slot, generation) else { return };
@@ -288,7 +293,7 @@ impl World {
         }
         let part = if refused { Part::Refused } else { Part::Opened };
         let mut delay = self.stream_packet(to, from, 0);
-        // The acceptor sends a lost answer again.
+        // If the SYN-ACK is lost, the acceptor's kernel would retransmit it. Model that as a delay.
         if delay.is_none() && !self.network.is_blocked(to, from) && !refused {
             delay = Some(SYN_RETRY << attempt.min(3));
         }
@@ -364,7 +369,7 @@ impl World {
         let end = c.end(side);
         let h = end.host as usize;
         let Some(id) = end.id else { return };
-        // The process has closed the stream meanwhile.
+        // Drop the event if the process closed the stream while the event was waiting.
         if !end.open && !matches!(what, OnStream::Failed(_)) {
             return;
         }
@@ -383,7 +388,7 @@ impl World {
         self.conns.drop_if_over(slot);
     }
 
-    /// Removes the stream at one end.
+    /// Fails the stream at `side`: discards its unsent data, and reports `error` to its process.
     fn breaks(&mut self, slot: u32, generation: u32, side: Side, error: StreamError) {
         let Some(c) = self.conns.get(slot, generation) else { return };
         c.from(side).queue.clear();
@@ -500,7 +505,7 @@ impl World {
         if !d.busy {
             return;
         }
-        // A suspended host, or one without power, sends nothing again.
+        // A host without power retransmits nothing, so give up its end of the stream.
         if self.hosts[host].process == Process::Off && !is_played {
             if let Some(c) = self.conns.get(slot, generation) {
                 c.from(side).queue.clear();
@@ -556,7 +561,7 @@ impl World {
         c.from(side).queue.clear();
         let from = c.end(other(side)).host;
         let to = c.end(side).host;
-        // If the reset is lost, the sender's next segment causes another one.
+        // If the reset is lost, a retransmission would cause another one. Model that as a delay.
         let delay = self.stream_packet(from, to, 0).unwrap_or(RETRY * 2);
         if self.network.is_blocked(from, to) {
             return;

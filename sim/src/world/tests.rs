@@ -171,7 +171,7 @@ fn shared_cores_are_had_in_turn_and_busy_processes_stand_in_the_line() {
     let text = "cluster 3 seed 1\ncores 1\nat 0s join all via n1\nSATURATE\nat 15s heal\n";
     let free = delays(&run_text(&text.replace("SATURATE\n", "")));
     assert!(free.iter().all(|d| *d < 10), "{free:?}");
-    // Before each turn of n2, 50 busy processes have a quantum of 4 ms.
+    // Before each turn, n2 waits for 50 busy processes that run 4 ms each: about 200 ms in all.
     let o = run_text(&text.replace("SATURATE", "at 5s saturate 50 for 8s"));
     let busy = delays(&o);
     assert!(busy.iter().any(|d| (150..=210).contains(d)), "{busy:?}");

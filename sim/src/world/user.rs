@@ -12,10 +12,10 @@ use crate::{
     trace::Kind,
 };
 
-/// All events so far.
+/// The user events that applications have sent so far.
 #[derive(Debug, Default)]
 pub(super) struct Said {
-    /// Events by name: time and key.
+    /// For each event name, the virtual time and the key of every event sent under it.
     events: BTreeMap<String, Vec<(u64, EventKey)>>,
 }
 
@@ -56,7 +56,8 @@ impl World {
         self.check(h, checked);
     }
 
-    /// Have all viewers that were running at the time delivered all events of this name?
+    /// Checks that each of `viewers` has delivered all user events called `name` that were sent
+    /// since its process started.
     pub(super) fn is_told(
         &self,
         name: &Topic,

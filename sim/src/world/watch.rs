@@ -17,7 +17,8 @@ use crate::{
 
 /// Interval at which a `within` is checked.
 const POLL_NS: u64 = 20_000_000;
-/// Time within which every node has its observers again, after the last disturbance.
+/// Time after the last fault within which every node must again have enough observers, the members
+/// that monitor its heartbeats.
 const WATCHED_NS: u64 = 30_000_000_000;
 
 /// An expectation that covers a span of time.
@@ -32,7 +33,7 @@ pub(super) struct Watch {
     seen: bool,
     /// The node at which the condition was last false. The next check begins there, to fail fast.
     suspect: usize,
-    /// The bytes that each host had sent at its beginning. Empty before that, and after its end.
+    /// The bytes that each host had sent when the expectation began. Empty while it is not active.
     sent: Vec<u64>,
 }
 
@@ -72,7 +73,8 @@ impl World {
                 }
             }
         }
-        // Several lines may begin at different times, but one poll is enough.
+        // Each expectation schedules a poll at its start. If the periodic poll is already running,
+        // stop here, so as not to start a second series of polls.
         if self.polling && !self.now.is_multiple_of(POLL_NS) {
             return;
         }
@@ -128,7 +130,7 @@ impl World {
         }
     }
 
-    /// Notes what was sent since an expectation began, unless that is done.
+    /// Records the traffic since expectation `i` began. A second call does nothing.
     fn measure_span(&mut self, i: usize, is_met: bool) {
         let w = &mut self.watches[i];
         let before = std::mem::take(&mut w.sent);
@@ -147,7 +149,7 @@ impl World {
         (!w.seen && !w.done).then_some(Wrong::Nobody)
     }
 
-    /// The expectation in a line does not hold.
+    /// Reports expectation `i` as failed, and stops checking it.
     fn broken(&mut self, i: usize, wrong: Wrong) {
         let w = &mut self.watches[i];
         w.done = true;
@@ -182,7 +184,7 @@ impl World {
         numbers.map(|n| n as usize).filter(move |n| *n < count)
     }
 
-    /// Running nodes whose views must satisfy a condition, `first` first.
+    /// The running nodes among `viewers`. Node `first` is moved to the front.
     pub(super) fn viewers(&self, viewers: &Viewers, first: usize) -> Vec<usize> {
         let mut all: Vec<usize> = match viewers {
             Viewers::Everywhere => (1..self.hosts.len()).collect(),
@@ -195,7 +197,7 @@ impl World {
         all
     }
 
-    /// Does `h` list `subject` in that state?
+    /// Checks that `h` lists `subject` in state `held`, or with `not`, that it does not.
     fn is_held(&self, h: usize, subject: usize, held: Held, not: bool) -> Result<(), Wrong> {
         if h == subject {
             return Ok(());
@@ -223,7 +225,7 @@ impl World {
         wrong(h, format!("n{subject} is {is} on n{h}"))
     }
 
-    /// Does `h` reach the member on host `subject` only through helpers or streams?
+    /// Whether `h` reaches the member on host `subject` only by indirect probes or over TCP.
     fn is_degraded(&self, h: usize, subject: usize) -> bool {
         let id = self.identities.get(self.hosts[subject].identity as usize).map(|i| i.0);
         let node = self.hosts[h].node.as_ref();
@@ -380,7 +382,8 @@ impl World {
         }
     }
 
-    /// If it has been quiet, every node must have as many observers as it wants and can reach.
+    /// Checks that each node has the configured number of observers, or as many as it can reach.
+    /// This applies only if the cluster has converged and had no step for `WATCHED_NS`.
     pub(super) fn check_observers(&mut self) {
         let since = self.hosts.iter().map(|h| h.well_since).fold(self.stepped_at, u64::max);
         if self.now < since.saturating_add(WATCHED_NS) || self.converged(0).is_err() {

@@ -1,4 +1,4 @@
-//! Makes the scenario of an operator.
+//! Generates scenarios in which a simulated operator adds, removes and repairs hosts.
 //!
 //! Steps are drawn by weight. After each step, its typical follow-ups and the hosts that it has
 //! named become more likely. The generator roughly tracks what is installed on each machine, so
@@ -9,7 +9,7 @@ use crate::{
     scenario::{Kind, Kind::*, Scenario, Step},
 };
 
-/// What a step needs on a machine.
+/// What must be installed on a machine for a step to apply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Need {
     Free,

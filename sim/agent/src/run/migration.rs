@@ -8,13 +8,13 @@ use tokio::time::sleep;
 use super::{CONVERGENCE, LAST_STEP, World};
 use crate::{cluster::CONSUL_PORT, consul::serve, lock, scenario::Kind, workload::User};
 
-/// Number of times that an operator asks for the handover of a healthy cluster.
+/// Maximum number of attempts to finish the migration from Consul, once all faults have ended.
 const MAX_HANDOVERS: usize = 20;
 const START: &str = "PUT /v1/quorate/migration/start";
 const FINISH: &str = "PUT /v1/quorate/migration/finish";
 const ABORT: &str = "PUT /v1/quorate/migration/abort";
 const STATUS: &str = "GET /v1/quorate/migration";
-/// Number of times that an operator looks for the result of a handover, a second apart.
+/// How often the operator polls the migration's status after asking for a handover, once a second.
 const MAX_LOOKS: usize = 10;
 
 impl World {
@@ -61,7 +61,8 @@ impl World {
                 if status.json()["Phase"] == "finished" {
                     break;
                 } else if status.json()["Phase"] == "not started" {
-                    // This fails if quorate has stored a key or a session since the abort.
+                    // The migration was aborted, so start it again. That is refused, and fails the
+                    // run, if quorate has stored a key or a session since the abort.
                     users[0].insist(START, "").await?;
                 }
                 users[0].checks().check("operator", attempt < MAX_HANDOVERS, || status.text());
@@ -124,7 +125,8 @@ impl User {
         self.see(asked.map_or_else(|why| why, |_| "the handover begins".into()));
     }
 
-    /// Asks for a handover that has to be refused (0), or that has little time (1).
+    /// Asks to finish the migration. With `number` 0, the request must be refused because the
+    /// catalogs differ. With 1, it has a timeout of only one second.
     pub(super) async fn try_handover(&self, number: i64) {
         if number == 1 {
             return self.ask_for_handover("&timeout=1s").await;

@@ -69,7 +69,7 @@ const SHORT_PATIENCE: Duration = Duration::from_secs(8);
 const REAP_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which the leader looks for ephemeral hosts whose members were reaped.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
-/// The operator writes this many keys in turn.
+/// Number of KV keys that the operator overwrites in turn, so that lost data shows.
 const KEYS: u64 = 5;
 /// The hours by which the first host's clock may be ahead at `init`. The seed picks one entry.
 const WRONG_HOURS: [i64; 8] = [0, 0, 0, 0, 3, -3, 400 * 24, -40 * 365 * 24];
@@ -91,7 +91,8 @@ struct Operator {
     interruption: Option<u32>,
     /// A machine that starts during the next command, and when.
     boot: Option<(usize, Duration)>,
-    /// How the next invitation is passed to `join`.
+    /// Selects how the operator garbles the next invitation when pasting it into `join`, such as
+    /// with quotes or a line break. 0 leaves it intact.
     paste: i64,
     /// Whether the newest invitation may be used again, because the steps since then have only
     /// added hosts.
@@ -324,7 +325,7 @@ impl Operator {
         self.check_schedule()
     }
 
-    /// All machines are without power. Those that were on come back.
+    /// Cuts the power of all machines for `hours`, and then starts those that were running.
     fn outage(&mut self, hours: i64) -> Option<()> {
         let running = self.model.machines(|host| host.is_running);
         (0..self.world.machines.len()).for_each(|machine| self.power_off(machine));
@@ -333,7 +334,8 @@ impl Operator {
         self.note_hours(0)
     }
 
-    /// A host from an unlimited invitation loses its token three days after it has failed.
+    /// Adds `hours` to the downtime of failed hosts in the model. A host from an unlimited
+    /// invitation loses its token after three days.
     fn note_hours(&mut self, hours: i64) -> Option<()> {
         let has_quorum = self.model.has_quorum();
         for host in self.model.hosts.values_mut() {

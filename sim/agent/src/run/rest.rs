@@ -19,7 +19,7 @@ const SHORT_REST: Duration = Duration::from_secs(5);
 /// and compare their histories.
 const LONG_REST: Duration = Duration::from_secs(65);
 const LONG_REST_PERCENT: u64 = 12;
-/// The history of a new agent begins this long after it has the catalog, at the latest.
+/// The longest time from when a new agent has the catalog until it records changes in its history.
 const HISTORY_DELAY: Duration = Duration::from_secs(5);
 /// Time in which an agent that is alone answers after its start.
 const START_TIME: Duration = Duration::from_secs(4);
@@ -27,8 +27,9 @@ const START_TIME: Duration = Duration::from_secs(4);
 /// knew.
 const CONTACT_TIME: Duration = Duration::from_secs(4);
 
-/// What a host may use during the short rest, as a client and as a server. Each limit is at least
-/// twice the usual maximum. Raft's heartbeats and the pings between datacenters are segments.
+/// Limits on an idle host's network and disk use during `SHORT_REST`, for a client and a server.
+/// Each is at least twice the usual maximum. Raft heartbeats and pings between datacenters count as
+/// TCP segments.
 const LIMITS: [(&str, [u64; 2]); 4] = [
     ("datagrams", [40, 50]),
     ("TCP segments", [60, 500]),

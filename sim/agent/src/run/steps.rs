@@ -52,7 +52,7 @@ const LEADER_FAULTS: [(Kind, i64); 7] = [
     (Kind::Cut, 0),
     (Kind::Sever, 0),
 ];
-/// Time in which clients find the servers of `init -restore`.
+/// Time in which client agents must find a server that was rebuilt with `init -restore`.
 const NEW_CLUSTER_TIME: Duration = Duration::from_secs(60);
 /// Time in which the health check of `web` notices a change.
 const WEB_CHECK_TIME: Duration = Duration::from_millis(2500);

@@ -72,7 +72,7 @@ struct Object {
     is_pinned: bool,
 }
 
-/// A change that an agent has acknowledged while it had full service.
+/// An ACL change that was made through an agent while that agent could reach a quorum.
 struct OwnChange {
     host: usize,
     version: usize,
@@ -86,11 +86,12 @@ struct State {
     fixtures: Fixtures,
 
     own_changes: Vec<OwnChange>,
-    /// The hosts, and the deleted tokens that they have refused.
+    /// Pairs of a host and a deleted token that its agent has refused, and must never accept again.
     refused: BTreeSet<(usize, usize)>,
-    /// When each agent has last refused something.
+    /// When each agent last denied a request, which proves that it had an ACL replica by then.
     refused_at: BTreeMap<usize, Duration>,
-    /// For recent changes, a token and the seed of a request whose verdict they have changed.
+    /// Requests that reveal whether an agent has a recent ACL change, because that change has
+    /// altered their verdict. Each is a token, and the random state that generates the request.
     witnesses: Vec<(usize, Random)>,
 }
 
@@ -178,7 +179,8 @@ impl Round<'_> {
         }
     }
 
-    /// The time in which a change reaches the second datacenter, if that is promised now.
+    /// The time in which an ACL change must reach the second datacenter. `None` if no bound
+    /// applies.
     fn replication_bound(&self) -> Option<Duration> {
         let scenario = &self.user.scenario;
         let bound = REPLICATION[usize::from(!scenario.has("replication"))];
@@ -237,7 +239,8 @@ impl Round<'_> {
         Some((token, probe))
     }
 
-    /// A few requests for one agent, with those first that need no server.
+    /// Generates a few requests for the agent of `host`, each with a token. Those that the agent
+    /// can decide without a server come first.
     fn next_probes(&self, host: usize, random: &mut Random) -> Vec<(usize, Probe)> {
         let is_primary = host < self.user.scenario.primary();
         let is_served = is_primary && self.user.checks().conditions.served_since(host).is_some();
@@ -262,7 +265,8 @@ impl Round<'_> {
         all
     }
 
-    /// Sends requests to all agents. One that hangs does not hold up the others.
+    /// Keeps sending generated requests to the agents, concurrently, so that an agent that hangs
+    /// does not delay the checks of the others.
     async fn use_tokens(&self, mut random: Random) {
         let client = async |mut random: Random| {
             loop {
@@ -275,7 +279,8 @@ impl Round<'_> {
         tokio::join!(biased; client(next()), client(next()), self.expect_suggestions(next()));
     }
 
-    /// With default allow, `acl suggest` has a rule for what a token without rules has done.
+    /// Checks that with default allow, `acl suggest` proposes a rule for a request that a token
+    /// without rules has made.
     async fn expect_suggestions(&self, mut random: Random) {
         if !self.settings.allows_by_default {
             return;
@@ -524,7 +529,7 @@ impl Round<'_> {
         self.settings.allows_by_default && probe.is_local_list() && is_updated
     }
 
-    /// The latest version that gives this verdict.
+    /// The newest ACL version in which the model gives the verdict `got` for this request.
     fn newest_match(&self, host: usize, asked: (usize, &Probe), got: Verdict) -> Option<usize> {
         let scenario = &self.user.scenario;
         // Without a replication token, the second datacenter copies a token and its policies one by

@@ -108,7 +108,7 @@ impl Deployment<'_> {
         (self.user.agent_started_at() == Some(life)).then_some(())
     }
 
-    /// Notes what the last request has changed.
+    /// Records how agents must list the instance after the change that was just acknowledged.
     fn note(&self, listing: Option<Listing>, adjust: impl FnOnce(&mut Instance)) {
         let mut instance = Instance::new("app", listing, self.user.host(), self.user.now());
         adjust(&mut instance);
@@ -181,8 +181,8 @@ impl Deployment<'_> {
         self.change(&self.user.client, &line, &json!({"Status": name(self.status)})).await?;
         self.listing.health = self.status;
         self.note(Some(self.listing.clone()), |instance| self.save_later(instance));
-        // Wait until the status is on disk. The next request counts as durable at once, but saves
-        // nothing if it changes nothing.
+        // Wait until the status is on disk. The model takes the next change as durable at once, but
+        // if that request changes nothing, it would not make the agent save this status.
         sleep(STATUS_SAVE_TIME).await;
         (!self.user.scenario.has_step(Kind::Fill)).then_some(())
     }
@@ -198,7 +198,7 @@ impl Deployment<'_> {
         Some(())
     }
 
-    /// A TTL check passes until its TTL is over, also after a heartbeat, and no longer.
+    /// Checks that a TTL check passes until its TTL is over, also after a heartbeat, and no longer.
     async fn let_lapse(&mut self) -> Option<()> {
         let life = self.user.agent_started_at();
         let began = self.user.checks().monotonic();
@@ -255,7 +255,8 @@ impl Deployment<'_> {
         is_known.then_some(client)
     }
 
-    /// Notes a change through the catalog, and waits until the instance's agent must have obeyed.
+    /// Records a change that was made through the catalog API of host `source`, and waits until the
+    /// agent that owns the instance must have applied it.
     async fn note_remote(&self, listing: Option<Listing>, source: usize) -> Option<()> {
         let began = self.user.now();
         self.note(listing, |instance| {

@@ -100,7 +100,7 @@ impl User {
         }
     }
 
-    /// Of the transactions that name one `ModifyIndex` at one agent, exactly one succeeds.
+    /// Checks that of several `cas` transactions with the same `ModifyIndex`, exactly one succeeds.
     async fn race_on_service(&self, client: &Client, node: &str, is_at_once: bool) -> Option<()> {
         let life = self.agent_life(client)?;
         let epoch = self.checks().begin()?;
@@ -132,7 +132,8 @@ impl User {
         Some(())
     }
 
-    /// A record with a field of the wrong type is refused, or read back with the right types.
+    /// Checks that a record with a field of the wrong type is refused, or read back with the right
+    /// types.
     async fn mistype(&self, client: &Client, node: &str, random: &mut Random) -> Option<()> {
         let upstream = json!({"DestinationName": "typed-db", "LocalBindPort": 81});
         let mut body = json!({"Node": node, "Address": "192.0.2.1", "Service": {

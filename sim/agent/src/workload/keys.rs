@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::{User, lookups::WAKE_TIME};
 use crate::{client::Client, cluster::MANAGEMENT, random::Random, scenario::Kind};
 
-/// Time in which an agent with full service answers a request for the leader.
+/// Time in which a request that needs the leader must be answered, if the agent can reach a quorum.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 /// Time in which a key must be deleted after its TTL has ended.
 const EXPIRY_TIME: Duration = Duration::from_secs(1);
@@ -123,7 +123,7 @@ impl User {
         result.ok()
     }
 
-    /// Runs one experiment after the other, each with a new key, and at any agents.
+    /// Keeps testing `cas` races, blocking queries and TTLs at random agents, each with a new key.
     pub(super) async fn probe_keys(&self, mut random: Random) {
         for round in 0.. {
             sleep(Duration::from_millis(random.between(200, 2500))).await;
@@ -136,7 +136,8 @@ impl User {
         }
     }
 
-    /// Of the writes that name one `ModifyIndex`, exactly one succeeds, and its value stays.
+    /// Checks that of several `cas` writes with the same `ModifyIndex`, exactly one succeeds, and
+    /// that the key then has its value.
     async fn race_on_key(&self, key: &str, random: &mut Random) -> Option<()> {
         let epoch = self.checks().begin()?;
         let [a, b, c] = [(); 3].map(|()| self.some_agent(random));
@@ -154,7 +155,7 @@ impl User {
         Some(())
     }
 
-    /// A blocking query returns when its key is written or deleted, and not before.
+    /// Checks that a blocking query returns when its key is written or deleted, and not before.
     async fn wait_for_key(&self, key: &str, random: &mut Random) -> Option<()> {
         let reader = self.some_agent(random);
         let writer = self.some_agent(random);
@@ -242,7 +243,7 @@ impl User {
         Some(())
     }
 
-    /// Each key whose creation was acknowledged since the last restore exists.
+    /// Checks that each key whose creation was acknowledged since the last restore exists.
     pub(crate) async fn expect_created_keys(&self) -> Option<()> {
         let created = self.checks().created.clone();
         let listed = self.insist("GET /v1/kv/?keys&consistent", "").await?.text();

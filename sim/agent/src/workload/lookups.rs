@@ -205,7 +205,8 @@ impl User {
         }
     }
 
-    /// Checks the indexes of blocking queries. `watched` has the one that is waiting.
+    /// Follows `service` with blocking queries, and checks that the index rises unless a query
+    /// times out unchanged. Keeps the pending query in `watched`.
     async fn follow(&self, service: &str, watched: &RefCell<Option<Waiting>>) {
         let mut index = 0;
         loop {

@@ -46,7 +46,7 @@ const MAX_OPEN: usize = 3;
 const PROXY_ACCESSOR: &str = "00000000-0000-4000-8000-000000000007";
 /// The source and the destination of each intention that matters, in the order of precedence.
 const PAIRS: [(&str, &str); 4] = [("web", "cache"), ("*", "cache"), ("web", "*"), ("*", "*")];
-/// The steps that end no connection.
+/// The kinds of steps that must not break an open mesh connection.
 const GENTLE: [Kind; 5] = [Kind::Crash, Kind::Restart, Kind::Upgrade, Kind::RotateCa, Kind::Age];
 
 /// One version of the servers' state that decides whether `web` may connect to `cache`.
@@ -307,7 +307,8 @@ impl Round<'_> {
                     are_intentions_free = self.set_entry(actions, random).await
                 }
                 6.. if are_intentions_free => {
-                    // The intention that decides now, or one that takes precedence over it.
+                    // Change the intention that decides now, one with higher precedence, or the
+                    // next lower one.
                     let last = *self.versions.borrow().last();
                     let deciding = last.intentions.iter().position(Option::is_some).unwrap_or(3);
                     let pair = random.between(0, deciding as u64 + 1).min(3) as usize;
@@ -340,7 +341,7 @@ impl Round<'_> {
         deciding.unwrap_or_else(|| cluster::connects_by_default(&self.user.scenario))
     }
 
-    /// The oldest version that the proxies on each host may have now.
+    /// For each host, the oldest version of `Permissions` that its proxies may still enforce.
     fn floors(&self) -> Vec<usize> {
         let mut versions = self.versions.borrow_mut();
         let checks = self.user.checks();
@@ -387,8 +388,8 @@ impl Round<'_> {
         self.user.has_had_only(&[self.source, instance], &GENTLE)
     }
 
-    /// Whether the health check of a sidecar has run since its proxy listens. If both processes
-    /// start together, the first run is too early.
+    /// Whether a sidecar's health check has run since its proxy began to listen. If the agent and
+    /// the proxy start together, the first check comes too early and fails.
     fn was_checked(&self, instance: usize, now: Duration) -> bool {
         let started_at = self.user.checks().conditions.started_at(instance);
         self.is_undisturbed(instance)
@@ -464,7 +465,8 @@ impl Round<'_> {
         }
     }
 
-    /// In a calm cluster, only healthy instances get connections, in proportion to their weights.
+    /// Checks that without faults, only healthy instances get connections, in proportion to their
+    /// weights.
     fn expect_choice(&self, sample: &mut Vec<usize>, instance: usize, began: Option<Duration>) {
         let instances = self.instances.borrow();
         let calm = self.user.checks().conditions.calm_since();
@@ -498,7 +500,7 @@ impl Round<'_> {
         }
     }
 
-    /// A connection to a host that is gone ends, unless the host comes back.
+    /// Checks that a connection to a host that is gone ends, unless the host comes back.
     async fn expect_ends(&self) {
         loop {
             sleep(ECHO_TIMEOUT).await;

@@ -84,7 +84,8 @@ impl User {
         }
     }
 
-    /// Counts a key up at any agent, and notes when each value was acknowledged.
+    /// Keeps writing the keys `count/N` with rising `N` at random agents, and notes when each write
+    /// was acknowledged.
     pub(super) async fn count_up(&self, mut random: Random) {
         let mut count = 0;
         loop {
@@ -100,7 +101,8 @@ impl User {
         }
     }
 
-    /// A stale read that misses a write must admit that it is older than that write.
+    /// Checks that if a stale read misses an acknowledged write, its `X-Consul-LastContact` admits
+    /// that the data is that old.
     pub(super) async fn read_stale_count(&self, mut random: Random) {
         loop {
             sleep(Duration::from_millis(random.between(200, 2000))).await;

@@ -12,7 +12,7 @@ use crate::{client::Client, cluster::MANAGEMENT, random::Random};
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
 
 impl User {
-    /// Asks any agent who leads, and how the servers are.
+    /// Keeps asking random agents for the Raft leader and for autopilot's view of server health.
     pub(super) async fn monitor_servers(&self, mut random: Random) {
         let mut last: Option<(Duration, Value)> = None;
         loop {

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::{FOREVER, SESSION_TTL, User};
 use crate::{client::Client, cluster::MANAGEMENT, random::Random};
 
-/// Time for which the node of a session may be failed, or its check unknown.
+/// How long a session survives while its node is failed, or while its health check is missing.
 const NODE_GRACE: Duration = Duration::from_secs(10);
 /// Time in which the leader ends a session once its agent knows of a reason.
 const REVIEW_TIME: Duration = Duration::from_secs(2);
@@ -292,7 +292,8 @@ impl Job<'_> {
         None
     }
 
-    /// The key is released or deleted. Another session gets it after the lock delay.
+    /// Checks that the ended session's key is released or deleted, and that another session can
+    /// acquire it after the lock delay.
     async fn take_over(&mut self, delay: Duration, deletes: bool) -> Option<()> {
         let client: Client = self.user.some_agent(self.random);
         let ended_at = self.user.now();

@@ -161,7 +161,7 @@ impl User {
         self.checks().outcome.reached.contains(kind.form().0)
     }
 
-    /// Whether the steps so far that concern these hosts are all of these kinds, or harmless ones.
+    /// Whether every step so far that could affect `hosts` is harmless, or is one of `kinds`.
     pub(super) fn has_had_only(&self, hosts: &[usize], kinds: &[Kind]) -> bool {
         use Kind::{Expire, Heal, Intention, Register, Reload, Revoke, RotateKey, Toggle};
         let harmless = [Expire, Heal, Intention, Register, Reload, Revoke, RotateKey, Toggle];
@@ -190,7 +190,7 @@ impl User {
             && conditions.remark().is_empty()
     }
 
-    /// An agent of the first datacenter for a change. A server is the likelier choice.
+    /// Picks the agent to send a change to: any in the first datacenter, but more often a server.
     pub(super) fn pick_agent(&self, random: &mut Random) -> usize {
         let hosts = random.pick(&[self.scenario.servers, self.scenario.primary()]);
         random.bits() as usize % hosts

@@ -1,4 +1,5 @@
-//! Finds the mutants of a file, and puts each behind a switch. No line changes its number.
+//! Finds the mutants of a source file, and compiles each in behind a runtime switch. The rewritten
+//! file keeps the line numbers of the original.
 
 use std::{collections::BTreeSet, mem, ops::Range};
 
@@ -182,7 +183,7 @@ impl Walk<'_> {
             || (is_optional_call(expr) || assigned(expr).is_some_and(is_set)) && !only_reports(expr)
     }
 
-    /// Drops the statement at `span`, which consists of `expr`.
+    /// Adds a mutant that skips the statement at `span`, which consists of `expr`.
     fn omit(&mut self, span: Span, expr: &Expr) {
         if self.skipped.contains(&&*format!("{} drop", self.function.name)) {
             return self.visit_expr(expr);
@@ -201,7 +202,7 @@ impl Walk<'_> {
         self.insert(span.byte_range().end, "))");
     }
 
-    /// Negates a condition. In a chain with `let`, it negates each of the other parts.
+    /// Adds a mutant that negates a condition. In a `let` chain, each boolean part gets its own.
     fn condition(&mut self, expr: &Expr) {
         match expr {
             Expr::Let(binding) => self.visit_expr(&binding.expr),
@@ -235,7 +236,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Swaps `&&` and `||`. The right side is still evaluated only if it matters.
+    /// Adds a mutant that swaps `&&` and `||`, and keeps short-circuit evaluation.
     fn swap(&mut self, binary: &ExprBinary) {
         let (span, operator) = (binary.span(), binary.op.span());
         // The mutant's text begins at the operator, so that the mutants of `a && b && c` get
@@ -253,7 +254,7 @@ impl Walk<'_> {
         self.insert(span.byte_range().end, " } else { is_or_ } })");
     }
 
-    /// Of all macros, only `select!` gets mutants.
+    /// Adds the mutants inside a `select!` call. Other macros get none.
     fn select(&mut self, call: &Macro, is_unit: bool) {
         if name(&call.path) != "select" {
             return;

@@ -135,7 +135,8 @@ pub(super) fn deploy(p: &mut Pool) -> Checked {
     p.within(GOSSIP + 20 * members as u64, have_records)
 }
 
-/// Checks that a member that has missed changes gets them, and passes its own on.
+/// Checks that a member catches up on the catalog changes that it has missed, and that its own
+/// changes reach the others.
 pub(super) fn miss(p: &mut Pool) -> Checked {
     let (owner, deaf) = p.pair();
     publish(p, owner, "large", 0..60, 2000)?;

@@ -53,7 +53,7 @@ pub(super) fn remember(p: &mut Pool) -> Checked {
 }
 
 /// Checks that an agent that was cut off learns who has joined, changed and gone meanwhile, and
-/// tells its news.
+/// that the others learn of its own changes.
 pub(super) fn heal(p: &mut Pool) -> Checked {
     let (cut, via) = p.pair();
     let gone = p.add()?;

@@ -26,7 +26,7 @@ fn start(p: &mut Pool, n: usize) -> Checked {
     p.start(n, CatalogCopy::default())
 }
 
-/// Starts a host, which joins and gets a service.
+/// Starts host `n`, lets it join through `via`, and registers a service on it.
 pub(super) fn enter(p: &mut Pool, n: usize, via: usize, time: u64) -> Checked {
     start(p, n)?;
     p.join(n, via, time)?.map_err(|e| e.to_string())?;
@@ -279,7 +279,7 @@ pub(super) fn rejoin(p: &mut Pool) -> Checked {
     start(p, n)?;
     p.wait(seconds * 1000);
     let streams = p.hosts[n].cost.streams as u64;
-    // Three peers at a time, each with two hedged connections besides the first.
+    // Every 2 s the agent tries three peers, with up to three parallel connections to each.
     ensure!(streams <= 9 * (seconds / 2 + 2), "{streams} connections in {seconds} s");
     p.hosts[n].is_cut = false;
     if gives_up {

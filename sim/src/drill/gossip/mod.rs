@@ -69,7 +69,7 @@ fn are_alive(p: &Pool) -> Checked {
     p.running().into_iter().try_for_each(|n| p.lists(n, Some(State::Alive)))
 }
 
-/// Checks that each agent has been told exactly the records that exist.
+/// Checks that the catalog of each running agent has exactly the records of the model.
 fn have_records(p: &Pool) -> Checked {
     for n in p.running() {
         let index = &p.hosts[n].index;

@@ -29,7 +29,7 @@ pub(super) struct Cost {
     pub(super) streams: usize,
     pub(super) stream_bytes: usize,
     pub(super) writes: usize,
-    /// Changes of records that were reported to the agent.
+    /// Number of catalog changes that the node has reported to its agent.
     pub(super) changes: usize,
 }
 
@@ -191,7 +191,7 @@ impl Pool {
         self.running().into_iter().filter(|other| *other != n).collect()
     }
 
-    /// Two different hosts that run.
+    /// Picks two different running hosts at random.
     pub(super) fn pair(&mut self) -> (usize, usize) {
         let all = self.running();
         let first = choose(&mut self.draws, &all);

@@ -107,8 +107,8 @@ pub(super) fn permit(c: &mut Cluster) -> Checked {
     if sessions == "write" { Ok(()) } else { end_session(c, id) }
 }
 
-/// Checks that an expired token is refused and deleted. After a forward clock step, the deletion
-/// waits.
+/// Checks that an expired token is refused and deleted. If the leader's clock has jumped ahead, the
+/// deletion must wait for an hour, because the clock may be wrong.
 pub(super) fn expire(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());

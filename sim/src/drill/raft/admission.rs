@@ -312,7 +312,8 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     let id = summary(c, "s")?.id;
     let token = c.manage(&format!("GET /v1/acl/token/{{}} {id}"), &Value::Null)?;
     ensure_eq!(token["Description"], "Host token of s", "its description");
-    // Only a random secret that no other host has takes the place of a deleted token.
+    // The initial management token that the server reports replaces its deleted one only if the
+    // secret is random, unrevoked, and not that of another host.
     delete_token(c, &management)?;
     let heir = secret(c);
     let spare = secret(c);
@@ -341,8 +342,8 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Checks that the disk of a removed server joins again only if that server may have enrolled
-/// again.
+/// Checks that a removed server's node ID is let back into Raft only if a newly enrolled server
+/// reports that ID, or has the same name and has not reported its ID yet.
 pub(super) fn return_server(draws: &mut Draws) -> Checked {
     let c = &mut with_ca(draws)?;
     let host = admit(c, "s", &terms(true))?;

@@ -1,4 +1,4 @@
-//! What an agent sends in each attempt at a request, and how long it goes on.
+//! Drills for retries of a request to the leader: what an agent sends, and when it gives up.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The time that a new leader inherits, and what a leader remembers of sessions.
+//! Drills for the TTL clock that a new leader takes over, and for the leader's session timers.
 
 use quorate_core::catalog::RecordKind;
 use store::{

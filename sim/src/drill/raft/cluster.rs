@@ -31,7 +31,7 @@ use crate::{
 /// A packet or a write to disk takes this long. All times are in milliseconds.
 pub(super) const STEP: u64 = 5;
 const TICK: u64 = 50;
-/// Time in which a healthy leader answers.
+/// Milliseconds within which a healthy leader answers a request.
 pub(super) const ANSWER: u64 = 40;
 pub(super) const SNAPSHOT_AFTER_BYTES: usize = 20_000;
 pub(super) const PART_BYTES: usize = 1000;
@@ -100,11 +100,11 @@ pub(super) struct Cluster {
     pub(super) has_stepped: bool,
     /// The share of the parts of snapshots that is lost, in percent.
     pub(super) part_loss: u64,
-    /// The kind of packets that is lost.
+    /// If set, the network drops the packets for which this function returns true.
     pub(super) loses: Option<fn(&Body) -> bool>,
     /// Whether each packet arrives twice.
     pub(super) is_doubled: bool,
-    /// The acknowledged values below `data/`.
+    /// The KV entries under `data/` whose writes were acknowledged, and so must not be lost.
     pub(super) model: BTreeMap<String, Bytes>,
     pub(super) answers: BTreeMap<u64, Response>,
     pub(super) requests: u64,
@@ -135,7 +135,8 @@ pub(super) fn last_index(disk: &Image) -> u64 {
 /// Checks that the sender of `packet` has persisted what the packet promises, such as a vote or
 /// appended entries. Otherwise a crash could make the server break the promise.
 fn check_promise(disk: &Image, packet: &Packet) -> Checked {
-    /// Kind, receiver, sender, term, term and index of an entry, and further fields up to `reject`.
+    /// The leading fields of an encoded Raft message: kind, receiver, sender, term, log term, log
+    /// index, entries, three numbers that do not matter here, and `reject`.
     type Head = (u8, u64, u64, u64, u64, u64, Vec<LogEntry>, [u64; 3], bool);
     const APPENDED: u8 = 1;
     const VOTED: u8 = 3;
@@ -458,7 +459,7 @@ impl Cluster {
         self.answer(sent, time)
     }
 
-    /// Asks the leader.
+    /// Sends `call` to the current leader, and waits for the response.
     pub(super) fn ask(&mut self, call: Call) -> Checked<Response> {
         let sent = self.send_call(self.leader()?, call)?;
         self.answer(sent, ANSWER)
@@ -476,7 +477,7 @@ impl Cluster {
         Ok(outcome)
     }
 
-    /// Writes keys of the model. Each entry of the log has less than 400 bytes.
+    /// Makes `count` KV writes, and records them in `model`. Each log entry is under 400 bytes.
     pub(super) fn fill(&mut self, count: u64) -> Checked {
         for _ in 0..count {
             let key = format!("data/{}", self.draws.below(30));

@@ -134,7 +134,7 @@ pub(super) fn block(c: &mut Cluster) -> Checked {
     c.ask(c.call(read(Query::Key("x".into()), false, Some(u64::MAX / 2)))).map(drop)
 }
 
-/// The first attempt at a write of a new agent.
+/// The retry metadata that a newly started agent sends with its first attempt at a write.
 pub(super) fn first_attempt(c: &mut Cluster) -> Checked<Attempt> {
     let name = Name { writer: c.draws.bits(), number: 1, open: 1 };
     Ok(Attempt { name, term: c.term()?, doubts: 0, known: c.state()?.index() })
@@ -198,7 +198,8 @@ fn outnumber(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// Sends a part of a snapshot. Its first attempt or its first answer may be lost.
+/// Sends one part of a snapshot restore. At random, acts as if the first attempt or its answer was
+/// lost, and retries.
 fn send_part(c: &mut Cluster, command: Command) -> Checked {
     let first = first_attempt(c)?;
     // If hosts are enrolled, the leader logs an extra entry about them before the last part, which

@@ -1,4 +1,4 @@
-//! Agents with outdated copies write external nodes at the same time.
+//! Drills in which agents with outdated catalogs write to external nodes concurrently.
 
 use std::collections::BTreeMap;
 
@@ -130,7 +130,8 @@ fn explain(model: &Model, write: &Write, verdict: &Verdict) -> Option<Model> {
     }
 }
 
-/// Two writes at once have the effect of one after the other. Returns the records in the log.
+/// Sends two writes concurrently, and checks that the result matches one of the two serial orders.
+/// Returns the external records that the servers have afterwards.
 fn race(c: &mut Cluster, model: &mut Model, writes: [Write; 2]) -> Checked<Vec<SharedRecord>> {
     let old = list(c, None)?;
     let sent = [writes[0].send(c)?, writes[1].send(c)?];

@@ -9,7 +9,7 @@ use store::{
 use super::cluster::{ANSWER, Cluster, Cost, PART_BYTES, node, read, set};
 use crate::drill::{Checked, choose};
 
-/// Time for an election by timeouts, with several split votes.
+/// Milliseconds allowed for an election that relies on Raft's timeouts, with several split votes.
 const ELECTION: u64 = 10_000;
 
 pub(super) fn expect_successor(c: &mut Cluster, old: usize, time: u64) -> Checked {
@@ -149,8 +149,8 @@ fn needed_at_start(state: &State) -> impl Iterator<Item = impl PartialEq> {
     state.own().tree("").filter(|(key, _)| !key.starts_with("session/"))
 }
 
-/// Checks that after a power failure, a server has its ACLs and voters before it hears from another
-/// one. The next leader also has the anchors of sessions.
+/// Checks that after a power failure, a server knows the ACLs and voters from its own disk. The
+/// next leader must also still know which node and checks each session depends on.
 pub(super) fn lose_power(c: &mut Cluster) -> Checked {
     let count = choose(&mut c.draws, &[1, 100]);
     c.fill(count)?;

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{drill::Checked, keyed::Draws};
 
-/// Consul's last index.
+/// The last Raft index of the Consul cluster whose data the drills import.
 const LAST: u64 = 1000;
 const METHOD: &str = "acl/method/m";
 

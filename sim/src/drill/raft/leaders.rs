@@ -55,9 +55,10 @@ pub(super) fn transfer(draws: &mut Draws) -> Checked {
     c.expect((0, 500), "the next server leads", |c| Ok(c.leader()? == due))
 }
 
-/// Checks that a server which is elected while it retires or leaves stays leader for a moment. A
-/// new leader is announced to agents once its live predecessor can answer the clients that wait
-/// there, or after a second.
+/// Checks two delays in a change of leader. A server that is elected while it shuts down or leaves
+/// must lead for a moment before it hands over. And a new leader whose predecessor is alive but
+/// unreachable must wait a second before it announces itself to agents, because clients may still
+/// be waiting for that predecessor's answers.
 pub(super) fn pass_on(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     for request in [Request::Retire, Request::Leave] {

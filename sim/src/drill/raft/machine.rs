@@ -1,4 +1,4 @@
-//! What entries do to the state of one server: remembered writes, and restores.
+//! Drills for the state machine of one server: deduplication of retried writes, and restores.
 
 use bytes::Bytes;
 use store::{
@@ -112,7 +112,8 @@ fn repeat_parts() -> Checked {
     Ok(())
 }
 
-/// Checks that a snapshot from before the ACL bootstrap replaces the tokens only if it has some.
+/// Checks that restoring a snapshot from before the ACL bootstrap keeps the cluster's tokens,
+/// unless the snapshot has more than the anonymous token.
 fn keep_acls() -> Checked {
     let own =
         |keys: &[&str]| state_after([Command::Own(keys.iter().map(|k| put(k, "")).collect())]);

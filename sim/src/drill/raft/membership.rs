@@ -45,8 +45,8 @@ enum Start {
     /// The server begins a log as an initial voter after a minute.
     VotesLater,
     Joins,
-    /// The server announces that it has no data, and waits. The value counts its reports about
-    /// server 1.
+    /// The server announces that it has no data, and waits. The value is how often it reports that
+    /// it is waiting for server 1.
     Waits(usize),
 }
 
@@ -135,7 +135,8 @@ fn judge_voters(draws: &mut Draws) -> Checked {
         list.push(node(n));
         add(&mut members, n, Some(member), Some(said));
     }
-    // A server without data may be an unknown voter that has got another ID.
+    // Add servers without data. Each may be a missing voter that has lost its disk and its node ID,
+    // so they count as empty voters, up to the number that are missing.
     let unknown = size - members.all.len();
     let spares = 12..12 + draws.below(3) as usize;
     empty.extend(spares.clone().take(unknown).map(node));

@@ -179,7 +179,7 @@ fn settle(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// Checks that all servers vote and have caught up, and they tell agents and operators so.
+/// Checks that all servers vote and have caught up, and that the status they publish says so.
 fn is_healthy(c: &Cluster) -> Checked {
     let leader = c.leader()?;
     let running = c.running();

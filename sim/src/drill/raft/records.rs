@@ -65,8 +65,8 @@ fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
     Ok(())
 }
 
-/// Checks that only a server that has the agent CA records its node ID. Its initial token is
-/// created once.
+/// Checks that the leader records a host's node ID only if the host is a server and proves that it
+/// has the agent CA. Repeating the report must not recreate a deleted initial management token.
 fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
     let cas = vec![(format!("{AGENT_CAS}1").into(), CA.to_owned())];
     c.run(&operator(c), RestoreAgentCas { cas })?.map_err(|e| e.to_string())?;

@@ -30,7 +30,7 @@ fn set(book: &mut AclState, key: &str, value: &Value) {
     book.set(key, &record(key, value).1);
 }
 
-/// A record of each kind, and whether proxies depend on it.
+/// An example of each kind of ACL record: its key, its value, and whether mesh proxies need it.
 fn examples() -> Vec<(&'static str, Value, bool)> {
     vec![
         ("acl/token/1", json!({}), false),
@@ -176,7 +176,8 @@ pub(super) fn cache(draws: &mut Draws) -> Checked {
         set(&mut book, &format!("acl/token/{token}"), &json!({"policies": policies}));
     }
     let [a, b, c] = ["a", "b", "c"].map(|token| id(&book, token));
-    // With default allow, `acl suggest` has to see the requests of each token.
+    // With default allow, even tokens with equal rules share no cached answers, because
+    // `acl suggest` has to see the requests of each token.
     ensure_eq!((a == b, a == c), (switch == DENY, false), "which tokens share answers");
     let padding = if switch == DENY { 1 << 18 } else { 0 };
     let rules = format!("key \"k\" {{ policy = \"write\" }}\n#{}", " ".repeat(padding));

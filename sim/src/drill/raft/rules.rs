@@ -212,7 +212,7 @@ fn check_leader(c: &mut Cluster, model: &Model, token: &Value) -> Checked {
     Ok(())
 }
 
-/// How an agent sees the token with a secret.
+/// Updates an agent's ACL `replica`, and looks up the token with `secret` in it.
 fn resolve(c: &mut Cluster, replica: &mut AclReplica, secret: &str) -> Checked<Who> {
     update(c, replica)?;
     replica.book.who(secret, 0).ok_or_else(|| "an agent lacks a token".into())

@@ -14,7 +14,7 @@ use store::{
 use super::cluster::{ANSWER, Cluster, node, op, set};
 use crate::drill::{Checked, choose};
 
-/// Time in which a new server has copied the data and votes.
+/// Milliseconds within which a new server must have copied the data and become a voter.
 const PROMOTION: u64 = 2000;
 
 /// Checks that a retiring leader answers its clients, and that a live server takes over at once.

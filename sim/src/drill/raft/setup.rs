@@ -32,7 +32,7 @@ pub(super) fn control(switch: Option<Switch>) -> Control {
     Control { datacenter: "dc1".into(), switch, management, ..Control::default() }
 }
 
-/// Servers that have only just started.
+/// Starts a cluster of `size` servers, without waiting for a leader.
 pub(super) fn launch(draws: &mut Draws, size: usize, control: Control) -> Cluster {
     Cluster::new(Draws::new(draws.bits(), Purpose::Drill, 0), size, control)
 }

@@ -61,8 +61,8 @@ pub(super) fn install(draws: &mut Draws) -> Checked {
     settle(c)
 }
 
-/// Checks that a snapshot replaces all that a deposed leader has written, and its clients get an
-/// answer.
+/// Checks that a snapshot replaces the uncommitted log entries of a deposed leader, and that the
+/// clients which wait for those writes get an answer.
 pub(super) fn replace_tail(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let old = c.leader()?;

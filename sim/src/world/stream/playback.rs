@@ -25,7 +25,7 @@ const BYTES: usize = 16 * 1024;
 pub(in crate::world) struct RecordedStream {
     id: StreamId,
     to: u32,
-    /// Time of the last data.
+    /// When the node last wrote to the stream.
     at: u64,
     bytes: Vec<u8>,
 }
@@ -41,7 +41,7 @@ impl GossipHost {
 
     /// Adds data to the recording.
     pub(in crate::world) fn speaks(&mut self, id: StreamId, bytes: &[u8], now: u64) {
-        // A later process may use the same number, so the last recording counts.
+        // Search from the end, because an earlier process may have used the same stream ID.
         if let Some(s) = self.recorded_streams.iter_mut().rev().find(|s| s.id == id) {
             let room = BYTES - s.bytes.len();
             s.bytes.extend_from_slice(&bytes[..bytes.len().min(room)]);
@@ -69,13 +69,13 @@ impl Conn {
 }
 
 impl World {
-    /// Does a packet arrive at that end?
+    /// Whether the host at `side` can receive packets now. The sender of a replay always can.
     pub(super) fn receives_end(&mut self, slot: u32, generation: u32, side: Side) -> bool {
         let Some(c) = self.conns.get(slot, generation) else { return false };
         c.is_played_from(side) || self.hosts[c.end(side).host as usize].receives(self.now)
     }
 
-    /// Replays what `h` has sent on streams since then, on new streams.
+    /// Opens new streams that repeat those on which `h` has written at or after time `since`.
     pub(in crate::world) fn replay_streams(&mut self, h: usize, since: u64) {
         let recent = |s: &&RecordedStream| s.at >= since && !s.bytes.is_empty();
         let again: Vec<_> = self.hosts[h]

@@ -83,7 +83,8 @@ fn an_event_that_was_never_sent_is_another_failure() {
     breaks("never-sent", [&format!("at 20s event other on n1\n{event}"), &said]);
 }
 
-/// A restarted process finds only members that it can reach.
+/// The check `watched` fails if slow links keep a restarted node from finding three observers, and
+/// passes if the links recover in time.
 #[test]
 fn watched() {
     let text = "at 20s link n1 <-> n2 n3 latency 6s..6s\nat 20s restart n1\nFOR 60s n1 not left";

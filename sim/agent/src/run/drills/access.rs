@@ -178,7 +178,7 @@ fn register_jobs(w: &mut World, host: usize, policy: &str) -> Checked {
     Ok(())
 }
 
-/// A token needs a permission for all that a registration names, and for nothing else.
+/// Checks that a token needs a permission for all that a registration names, and for nothing else.
 pub(super) fn register(w: &mut World, host: usize) -> Checked {
     if !w.scenario.has("acl") || w.scenario.has("mesh") {
         return Ok(());
@@ -231,7 +231,8 @@ pub(super) fn register(w: &mut World, host: usize) -> Checked {
     ids.iter().try_for_each(|id| w.deregister(host, id))
 }
 
-/// Tokens that are set over HTTP apply at once and are saved. The recovery token needs no server.
+/// Checks that agent tokens that are set over HTTP apply at once and are saved, and that the
+/// recovery token works without a server.
 pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
     let host = w.scenario.primary() - 1;
     if !w.scenario.has("acl") || w.scenario.has("invite") {
@@ -282,7 +283,7 @@ pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
     w.reconfigure(host, json!({}))
 }
 
-/// The most exact intention decides, and a change wakes the blocking queries for it.
+/// Checks that the most exact intention decides, and a change wakes the blocking queries for it.
 pub(super) fn match_intentions(w: &mut World, host: usize) -> Checked {
     let name = format!("target-{}", w.ms());
     let line = format!("GET /v1/connect/intentions/match?by=destination&name={name}");

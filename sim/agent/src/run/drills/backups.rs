@@ -24,7 +24,7 @@ fn own_files(w: &World, host: usize) -> Vec<String> {
     w.data_files(host, "snapshots").into_iter().filter(|name| name.starts_with("dc1")).collect()
 }
 
-/// The name of a file without its time and its index.
+/// The name of a snapshot file without its timestamp and its Raft index.
 fn series(name: &str) -> &str {
     name.rsplitn(3, '-').last().unwrap_or_default()
 }
@@ -124,7 +124,8 @@ fn lose_data(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// A scheduled snapshot can be restored, and metrics and `doctor` say whether it is safe.
+/// Checks that a scheduled snapshot can be restored, and metrics and `doctor` say whether it is
+/// safe.
 pub(super) fn keep(w: &mut World, host: usize) -> Checked {
     let host = host % w.scenario.servers;
     let node = format!("saved-{}", w.ms());

@@ -39,7 +39,7 @@ pub(super) fn rests(w: &mut World, host: usize, time: u64, limits: &[(&str, usiz
     Ok(())
 }
 
-/// The sum of the series whose names and labels have all these parts.
+/// Sums the agent's Prometheus series whose name and labels contain every string in `parts`.
 pub(super) fn metric(w: &mut World, host: usize, parts: &[&str]) -> Checked<u64> {
     let all = w.send((host, MANAGEMENT), "GET /v1/agent/metrics?format=prometheus", "")?.text();
     let series = all.lines().filter(|l| !l.starts_with('#') && parts.iter().all(|p| l.contains(p)));

@@ -8,7 +8,8 @@ use crate::{
     lock,
 };
 
-/// A prepared query fails over. A request for a datacenter that is cut off fails soon.
+/// Checks that a prepared query fails over to the other datacenter, and that a request for an
+/// unreachable datacenter fails quickly.
 pub(super) fn fail_over(w: &mut World, host: usize) -> Checked {
     if !w.scenario.has("wan") {
         return Ok(());
@@ -91,7 +92,8 @@ fn replicate_entries(w: &mut World, hosts: [usize; 2]) -> Checked {
     Ok(())
 }
 
-/// A global token works in both datacenters until it is deleted, and a local one only in its own.
+/// Checks that a global token works in both datacenters until it is deleted, and a local one only
+/// in its own.
 pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
     let far = w.scenario.primary();
     let copies_all = w.scenario.has("replication");
@@ -160,7 +162,7 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// A blocking query for another datacenter outlasts the loss of its connection.
+/// Checks that a blocking query for another datacenter outlasts the loss of its connection.
 fn lose_connections(w: &mut World, far: usize) -> Checked {
     let line = "GET /v1/kv/ready?dc=dc2";
     let index = w.send((0, MANAGEMENT), line, "")?.index;
@@ -220,7 +222,7 @@ fn add_third(w: &mut World, host: usize) -> Checked {
     w.prune_guest(host, "guest.dc3")
 }
 
-/// A client without the TLS that its servers require names that as the cause.
+/// Checks that a client agent without TLS says so as the reason why its servers refuse it.
 fn omit_tls(w: &mut World, host: usize) -> Checked {
     let mut config = w.config_like(host);
     config["auto_encrypt"] = json!({});
@@ -234,7 +236,8 @@ fn omit_tls(w: &mut World, host: usize) -> Checked {
     w.prune_guest(host, "guest")
 }
 
-/// Requests between datacenters survive lost connections and links, and follow added datacenters.
+/// Checks that requests between datacenters survive lost connections and links, and can reach a
+/// datacenter that is added later.
 pub(super) fn change(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("wan") {
         return Ok(());

@@ -1,4 +1,4 @@
-//! An agent follows a model of Docker's engine, as docs/guides/registration.md says.
+//! Drills for registering containers as services (docs/guides/registration.md), with a fake Docker.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
@@ -134,7 +134,8 @@ fn probe_ports(w: &mut World, host: usize) -> Checked {
     has_service(w, host, "scripted", false)
 }
 
-/// Containers come and go, also with lost events, and while the engine or the agent is down.
+/// Checks that the registered services track the running containers, even if Docker events are
+/// lost, or if Docker or the agent is down for a while.
 pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     let engine = Engine::default();
     let shop = ["SERVICE_NAME=shop-a", "SERVICE_ID=shop-a-1"];

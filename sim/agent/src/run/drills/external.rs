@@ -24,7 +24,7 @@ pub(super) fn all_resolve(w: &mut World, time: u64, due: &[u16]) -> Checked {
     w.within(time, |w| (0..hosts).try_for_each(|host| w.resolves(host, "far.service", due)))
 }
 
-/// A transaction writes its KV key exactly if its `cas` on the catalog wins.
+/// Checks that a transaction writes its KV key exactly if its `cas` on the catalog wins.
 pub(super) fn transact(w: &mut World, host: usize) -> Checked {
     let index = w.get(host, "catalog/service/far")?[0]["ModifyIndex"].clone();
     for (port, status) in [(2, 200), (3, 409)] {
@@ -130,7 +130,7 @@ fn follow_session(w: &mut World, host: usize) -> Checked {
     w.put(host, "catalog/deregister", json!({"Node": "kiosk"})).map(drop)
 }
 
-/// The node ID moves to a new name, and nothing stays under the old one.
+/// Checks that registering an external node's ID under a new name leaves nothing under the old one.
 fn rename(w: &mut World, host: usize) -> Checked {
     let coordinate = json!({"Vec": vec![0.001; 8], "Error": 1, "Adjustment": 0, "Height": 0.001});
     w.put(host, "coordinate/update", json!({"Node": "box", "Coord": coordinate}))?;
@@ -142,7 +142,7 @@ fn rename(w: &mut World, host: usize) -> Checked {
     w.put(host, "catalog/deregister", json!({"Node": "box"})).map(drop)
 }
 
-/// A session ends at once with its external node, or with its check there.
+/// Checks that a session ends as soon as its external node, or its check there, is gone.
 fn end_session(w: &mut World, host: usize) -> Checked {
     let check = json!({"CheckID": "up", "Status": "passing"});
     w.put(
@@ -162,7 +162,8 @@ fn end_session(w: &mut World, host: usize) -> Checked {
     w.put(host, "catalog/deregister", json!({"Node": "Held"})).map(drop)
 }
 
-/// Acknowledged writes reach all agents, also after every copy was lost, and after a restore.
+/// Checks that acknowledged writes to external nodes reach all agents, even after all have lost
+/// their saved catalogs, and after a snapshot restore.
 pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     let other = w.neighbor(host);
     let client = w.scenario.primary() - 1;

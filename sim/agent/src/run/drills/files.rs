@@ -199,7 +199,7 @@ pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
     [1, 3, 4, 5, 6, 7].iter().try_for_each(|port| w.deregister(host, &format!("kept-{port}")))
 }
 
-/// An agent starts on a full disk. It retries its writes seldom, and until they succeed.
+/// Checks that an agent starts on a full disk, and retries its writes slowly until they succeed.
 pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
     let host = w.scenario.primary() - 1;
     let name = format!("full-{}", w.ms());

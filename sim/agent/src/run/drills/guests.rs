@@ -23,7 +23,8 @@ pub(super) const FAILED: u64 = 4;
 pub(super) type Pending = oneshot::Receiver<Checked<Response>>;
 
 impl World {
-    /// Stops these hosts, and lends their machines to `work`. Then they get their disks back.
+    /// Stops these hosts so that `work` can run other agents on them, and then restores their
+    /// disks.
     pub(super) fn lend(
         &mut self,
         hosts: Range<usize>,

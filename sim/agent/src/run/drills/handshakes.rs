@@ -16,7 +16,7 @@ pub(super) const AES_128_GCM: u16 = 0x1301;
 pub(super) const SECP384R1: u16 = 24;
 const PRE_SHARED_KEY: u16 = 41;
 const KEY_SHARE: u16 = 51;
-/// Where the record of a `ServerHello` has the length of the session ID.
+/// The offset of the session ID's length byte in a TLS record with a `ServerHello`.
 const SESSION_ID_AT: usize = 43;
 
 /// The parameters that a TLS server has chosen in its `ServerHello`.
@@ -54,7 +54,8 @@ async fn pass_record(from: &mut TcpStream, to: &mut TcpStream) -> io::Result<Vec
     to.write_all(&record).await.map(|()| record)
 }
 
-/// Forwards one port of the first host to another one, until the sender is dropped.
+/// Forwards port `from` of the first host to port `to`, and records each `ServerHello` that passes.
+/// Dropping the returned sender stops the relay.
 pub(super) fn relay(w: &World, from: u16, to: u16) -> Checked<(Choices, oneshot::Sender<()>)> {
     let stack = w.machines[0].stack.clone();
     let to = SocketAddr::new(w.leases[0], to);

@@ -16,7 +16,7 @@ fn has_status(w: &mut World, host: usize, id: &str, status: &str, output: &str) 
     Ok(())
 }
 
-/// An HTTP check runs at once and then once in each interval, and obeys its thresholds.
+/// Checks that an HTTP check runs at once and then once in each interval, and obeys its thresholds.
 pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     let target = Rc::new((Cell::new(500), Cell::new(0)));
     let shared = Rc::clone(&target);
@@ -123,7 +123,7 @@ pub(super) fn lapse(w: &mut World, host: usize) -> Checked {
     lapse_across_restart(w, host)
 }
 
-/// A restart neither ends a TTL nor begins it again.
+/// Checks that an agent restart neither expires a TTL check early nor resets its timer.
 fn lapse_across_restart(w: &mut World, host: usize) -> Checked {
     let check = json!({"TTL": "20s", "Status": "passing"});
     w.put(host, "agent/service/register", json!({"Name": "silent", "Check": check}))?;

@@ -184,8 +184,8 @@ fn forget_keys(w: &mut World) -> Checked {
     Ok(())
 }
 
-/// A blocking query for the connections of a service returns for a new pair or intention, and not
-/// for a new token.
+/// Checks that a blocking query for a service's mesh connections wakes when a proxy reports a new
+/// caller or an intention is added, but not when a token is created.
 fn wake_connections(w: &mut World) -> Checked {
     let line = "GET /v1/quorate/connections/db";
     let intention = json!({"SourceName": "web", "DestinationName": "db", "Action": "deny"});
@@ -206,8 +206,8 @@ fn wake_connections(w: &mut World) -> Checked {
     Ok(())
 }
 
-/// A server with a full disk says so, writes seldom, and stops at once. Its client keeps what
-/// `acl suggest` needs until the server is back.
+/// Checks that a server with a full disk names it in errors, retries slowly, and can still shut
+/// down. While it is down, its client agent must keep its observations for `acl suggest`.
 fn lose_server(w: &mut World) -> Checked {
     let mut config = allowing(server(json!({})));
     config["acl"]["tokens"] = json!({"initial_management": MANAGEMENT});

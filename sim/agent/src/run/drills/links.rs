@@ -16,14 +16,15 @@ const REQUEST_TIME: Duration = Duration::from_secs(1);
 const FAULT_TIME: Duration = Duration::from_secs(30);
 const ROUND_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// A server takes the lead, and each host creates a session.
+/// Makes server `leader` the Raft leader, and creates a session on each host.
 pub(super) fn prepare(w: &mut World, leader: usize) -> Checked {
     transfer_lead(w, leader % w.scenario.servers)?;
     (0..w.scenario.primary())
         .try_for_each(|host| w.put(host, "session/create", json!({"Name": "before"})).map(drop))
 }
 
-/// All agents serve their clients under the faults that have just begun, and keep their sessions.
+/// Checks that all agents serve their clients under the faults that have just begun, and keep their
+/// sessions.
 pub(super) fn serve(w: &mut World, _: usize) -> Checked {
     let users = w.users[..w.scenario.primary()].to_vec();
     let since = w.now();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{Checked, World};
 use crate::{cluster::WEB_PORT, lock};
 
-/// An idle cluster logs nothing, writes nothing to Raft, and hardly touches its disks.
+/// Checks that an idle cluster logs nothing, writes nothing to Raft, and hardly touches its disks.
 pub(super) fn idle(w: &mut World, _: usize) -> Checked {
     w.pass(20_000)?;
     let hosts = 0..w.scenario.members();
@@ -82,7 +82,8 @@ pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     w.within(3000, |w| lists_web(w, host, host, true))
 }
 
-/// `start_join` is tried once, and `retry_join` once in each interval, up to `retry_max` times.
+/// Checks that `start_join` is tried once, and `retry_join` once in each interval, up to
+/// `retry_max` times.
 pub(super) fn join(w: &mut World, _: usize) -> Checked {
     let host = w.scenario.primary() - 1;
     if w.scenario.has("invite") || host < w.scenario.servers {
@@ -171,7 +172,8 @@ pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
     has_it(w, host)
 }
 
-/// An enrolled host that has missed a rotation of the gossip key gets the new key, and no other.
+/// Checks that an enrolled host that has missed a rotation of the gossip key gets the new key, and
+/// no other.
 pub(super) fn miss_rotation(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("invite") {
         return Ok(());

@@ -20,7 +20,7 @@ use crate::{
     lock,
 };
 
-/// Time in which a proxy follows a change.
+/// Milliseconds within which a proxy must apply a changed intention, token or registration.
 const REACTION: u64 = 2000;
 
 /// The number of log lines of the proxy of `service` that contain `text`.
@@ -36,7 +36,7 @@ fn logs(w: &World, service: &str, text: &str) -> Checked {
     Ok(())
 }
 
-/// A counter of the proxy of `db`, after its next report.
+/// Waits until the proxy of `db` has reported to its agent, and returns the metric `name`.
 fn counter(w: &mut World, name: &str) -> Checked<u64> {
     w.pass(1200)?;
     metric(w, 0, &[name, r#"source="web""#, r#"side="destination""#])
@@ -59,7 +59,7 @@ fn set_intention(w: &mut World, is_allowed: bool) -> Checked {
     comes_to(w, is_allowed, "after a new intention")
 }
 
-/// All agents learn which connections the proxies have allowed and refused.
+/// Checks that all agents learn which connections the proxies have allowed and refused.
 fn count(w: &mut World) -> Checked {
     let host = w.scenario.primary() - 1;
     for (is_allowed, field) in [(false, "Refused"), (true, "Allowed")] {
@@ -75,8 +75,8 @@ fn count(w: &mut World) -> Checked {
     Ok(())
 }
 
-/// Both proxies say why a service is not reached. Later connections resume a session, also after a
-/// change of the registration, and all use fast algorithms.
+/// Checks that both proxies log the cause if the service's port is closed. Later connections must
+/// resume the TLS session, even after a new registration, and all must use fast algorithms.
 fn shake_hands(w: &mut World) -> Checked {
     const PORTS: [u16; 2] = [21_500, 21_501];
     let register = |w: &mut World, port: u16| {
@@ -109,7 +109,7 @@ fn shake_hands(w: &mut World) -> Checked {
     w.within(15_000, |w| connects(w, true, "at its former port"))
 }
 
-/// A proxy whose agent starts without its registration refuses all clients.
+/// Checks that a proxy refuses all connections once its agent has restarted without its service.
 fn lose_registration(w: &mut World) -> Checked {
     let file = lock(&w.machines[0].disk).content(Path::new(CONFIG_FILE)).unwrap_or_default();
     let mut config: Value = serde_json::from_slice(&file).map_err(|e| e.to_string())?;
@@ -159,7 +159,8 @@ fn change_token(w: &mut World) -> Checked {
     comes_to(w, true, "with its former token")
 }
 
-/// A proxy follows intentions, its token and its registration, and reports what it has carried.
+/// Checks that a proxy applies changes of intentions, its token and its registration, and reports
+/// its connection counts.
 pub(super) fn follow(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("mesh") || w.scenario.has("invite") {
         return Ok(());
@@ -190,7 +191,7 @@ pub(super) fn follow(w: &mut World, _: usize) -> Checked {
     lose_registration(w)
 }
 
-/// Proxies end the connections of an evicted host, and refuse its certificates.
+/// Checks that proxies end the connections of an evicted host, and refuse its certificates.
 pub(super) fn evict(w: &mut World, _: usize) -> Checked {
     const REVOKED: &str = "the other host was removed";
     if !w.scenario.has("mesh") || !w.scenario.has("invite") {

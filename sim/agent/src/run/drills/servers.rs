@@ -36,7 +36,8 @@ fn delete_large(w: &mut World, host: usize) -> Checked {
     w.request(host, "DELETE /v1/kv/large/?recurse", &Value::Null).map(drop)
 }
 
-/// Snapshots keep their interval through restarts, and a failure is retried within a minute.
+/// Checks that scheduled snapshots keep their interval across restarts, and that a failed one is
+/// retried within a minute.
 pub(super) fn schedule(w: &mut World, host: usize) -> Checked {
     let host = host % w.scenario.servers;
     let saved = |w: &World| w.logged(host, "snapshot saved");
@@ -114,7 +115,8 @@ fn connected_servers(w: &World, host: usize) -> BTreeSet<usize> {
     open.filter_map(|[_, other]| other.host).collect()
 }
 
-/// A client that cannot reach the leader asks another server, until the direct way works again.
+/// Checks that a client agent that cannot reach the leader sends its requests through another
+/// server, until the direct link works again.
 fn take_detour(w: &mut World, client: usize, leader: usize) -> Checked {
     w.terminate(client)?;
     lock(&w.network).links[client].faults.cuts.push((leader, Some(8300)));
@@ -178,7 +180,7 @@ fn fails_with(w: &mut World, host: usize, texts: &[String], time: u64) -> Checke
     Ok(())
 }
 
-/// A write that fails names the missing servers, or the port that is blocked.
+/// Checks that the error of a failed write names the missing servers, or the blocked port.
 pub(super) fn explain(w: &mut World, _: usize) -> Checked {
     let host = w.scenario.primary() - 1;
     let servers = w.scenario.servers;
@@ -203,7 +205,7 @@ pub(super) fn explain(w: &mut World, _: usize) -> Checked {
     Ok(())
 }
 
-/// A renewal that gets no answer for 2 s is repeated on a new connection.
+/// Checks that a session renewal that gets no answer for 2 s is repeated on a new connection.
 pub(super) fn renew_session(w: &mut World, _: usize) -> Checked {
     let host = w.scenario.primary() - 1;
     let session = w.put(host, "session/create", json!({"TTL": "30s"}))?;

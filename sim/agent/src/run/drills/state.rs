@@ -108,7 +108,7 @@ fn install_key(w: &mut World, host: usize, key: &str) -> Checked {
     w.pass(3000)
 }
 
-/// A new node ID is kept, wherever a crash interrupts the change.
+/// Checks that a new node ID is kept, wherever a crash interrupts the change.
 fn change_id(w: &mut World, host: usize) -> Checked {
     let id = w.data_file(host, "node-id")?;
     let slot = w.data_file(host, SLOTS[0])?;
@@ -158,7 +158,8 @@ fn start_over(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// An agent keeps its identity through faults of its files, and writes only what has changed.
+/// Checks that an agent keeps its identity through faults of its files, and writes only what has
+/// changed.
 pub(super) fn keep_identity(w: &mut World, _: usize) -> Checked {
     let host = w.scenario.primary() - 1;
     let key = gossip_key(200);

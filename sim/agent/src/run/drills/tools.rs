@@ -95,7 +95,7 @@ impl World {
         self.put(host, &format!("agent/service/deregister/{id}"), Value::Null).map(drop)
     }
 
-    /// The ports of a name such as `web.service`.
+    /// Looks up a DNS name such as `web.service` at `host`, and returns the ports of its instances.
     pub(super) fn resolve(&mut self, host: usize, name: &str) -> Checked<Vec<u16>> {
         let client = self.users[host].client.clone();
         let name = format!("{name}.consul.");

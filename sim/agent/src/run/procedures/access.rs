@@ -186,7 +186,7 @@ impl Operator {
         Some(())
     }
 
-    /// A service in a configuration file is in DNS exactly if the host may register it.
+    /// Checks that a service in a configuration file is in DNS exactly if the host may register it.
     fn define_service(&mut self, machine: usize, host: &HostModel) -> Option<()> {
         self.write(machine, SERVICE_FILE, "service { name = \"cache\", port = 1 }\n");
         let is_allowed = self.model.allows(host, "cache");
@@ -208,7 +208,8 @@ impl Operator {
         self.insist(machine, "reload").map(drop)
     }
 
-    /// The token of a host changes only its own node, and a request without one changes nothing.
+    /// Checks that the token of a host changes only its own node, and a request without one changes
+    /// nothing.
     pub(super) fn overreach(&mut self, machine: usize) -> Option<()> {
         let others = self.model.machines(|host| self.model.works(host));
         let other = others.into_iter().rfind(|other| *other != machine);

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time in which the leader removes a server that has left.
 const REMOVAL_TIME: Duration = Duration::from_secs(3);
-/// Time in which servers that have a quorum elect a leader, and that gives a server its vote.
+/// Time in which servers with a quorum elect a leader, and the leader promotes a returning server.
 const ELECTION_TIME: Duration = Duration::from_secs(20);
 /// An expired invitation is listed for this long.
 const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -39,7 +39,7 @@ const REVOKED_SAMPLE: usize = 4;
 const MIN_QUORUM: usize = 3;
 const RAFT_CONFIGURATION: &str = "GET /v1/operator/raft/configuration";
 
-/// What has to change in the model after a known failure.
+/// What a mismatch is about, and so which part of the model to correct if it is a known failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     Secret(String),
@@ -81,7 +81,7 @@ async fn get(client: &Client, line: &str, token: &str) -> Result<Value, String> 
     }
 }
 
-/// Whether the leader knows a secret.
+/// Whether the leader accepts `secret` as an ACL token.
 async fn is_valid(client: &Client, secret: &str) -> Result<bool, String> {
     match send(client, "GET /v1/acl/token/self?consistent", secret).await? {
         response if response.status == 200 => Ok(true),
@@ -220,7 +220,8 @@ impl Audit {
         }
     }
 
-    /// An agent lists the right members and services, and its proxy follows the intention.
+    /// Checks that an agent lists the right members and services, and its proxy follows the
+    /// intention.
     async fn check_view(&self, machine: usize) -> Verdict {
         let (model, client) = (&self.model, &self.clients[machine]);
         let members = get(client, "GET /v1/agent/members", MANAGEMENT).await;
@@ -296,7 +297,7 @@ impl Audit {
         Ok(())
     }
 
-    /// A host that is locked out gets no connection through the mesh.
+    /// Checks that a host that is locked out gets no connection through the mesh.
     async fn check_strays(&self) -> Verdict {
         let is_out = |host: &HostModel| {
             host.status == Status::LockedOut
@@ -388,7 +389,7 @@ impl Operator {
         self.world.wait_for(async move { client.send(&line, &token, body).await })
     }
 
-    /// Whether the leader knows a secret.
+    /// Whether the leader accepts `secret` as an ACL token.
     pub(super) fn is_valid(&mut self, secret: &str) -> Option<bool> {
         let end = self.world.now() + PATIENCE;
         loop {
@@ -506,7 +507,8 @@ impl Operator {
         Some(verdict)
     }
 
-    /// Waits until the cluster agrees with the model. Returns the subject of a known failure.
+    /// Waits until the cluster agrees with the model. If a known failure prevents that, returns the
+    /// part of the model that it affects.
     pub(super) fn audit(&mut self) -> Option<Option<Subject>> {
         let began = self.world.now();
         loop {

@@ -1,5 +1,5 @@
-//! `doctor` names what the model knows to be broken, and nothing if nothing is. The operator runs
-//! the repair that it prints, which must work.
+//! Checks that `doctor` reports exactly the defects that the model knows of. The simulated operator
+//! then runs the repair that `doctor` prints, which must work.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
-/// The finding about a gossip key that an evicted host has.
+/// The ID of the `doctor` finding that an evicted host still knows the gossip key.
 const KEY_EXPOSED: &str = "gossip-key-exposed";
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// How long `doctor` keeps reporting a refused join or a failed mesh connection.

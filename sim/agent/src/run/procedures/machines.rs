@@ -33,7 +33,7 @@ const PACKAGE: (&str, &str) =
     ("/etc/quorate.d/quorate.hcl", "data_dir = \"/var/lib/quorate\"\nleave_on_terminate = false\n");
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Most commands take fewer ticks than this.
+/// A power failure during a command strikes within this many ticks, which covers most commands.
 const COMMAND_TICKS: u32 = 16;
 
 /// The arguments with which a program starts next.
@@ -235,7 +235,7 @@ impl Operator {
         lock(&self.world.network).links[machine].is_off = false;
     }
 
-    /// Leaves a machine with nothing but the package.
+    /// Gives a machine an empty disk, as if quorate had just been installed and not yet set up.
     pub(super) fn wipe(&mut self, machine: usize) {
         self.swap_disk(machine, Disk::default());
         self.write(machine, PACKAGE.0, PACKAGE.1);
@@ -296,7 +296,7 @@ impl Operator {
         self.run(machine, line)
     }
 
-    /// Repeats a command until its result is good, or the operator's patience ends.
+    /// Repeats a command until its output satisfies the caller's condition, or time runs out.
     pub(super) fn repeat(
         &mut self,
         (machine, line): (usize, &str),
@@ -334,7 +334,7 @@ impl Operator {
         self.check("procedure", is_done(&output), why)?.then_some(output.text)
     }
 
-    /// A command must fail, and name this reason.
+    /// Runs a command, and checks that it fails with the expected reason in its output.
     pub(super) fn expect_refusal(
         &mut self,
         machine: usize,

@@ -38,7 +38,7 @@ pub(super) struct Grant {
 pub(super) struct State {
     /// The valid tokens of hosts, by secret.
     pub(super) grants: BTreeMap<String, Grant>,
-    /// The secret of the host token that each record names, by the name of its host.
+    /// For each enrolled host's name, the secret of the token in its host record.
     pub(super) records: BTreeMap<String, String>,
     /// The names of removed or replaced hosts, by the secret of their token. A restore does not
     /// bring their records back.
@@ -217,7 +217,8 @@ pub(super) struct Model {
     /// The installations, by machine. An empty machine has no entry.
     pub(super) hosts: BTreeMap<usize, HostModel>,
     pub(super) state: State,
-    /// The tokens that were valid before a restore or an expiry, and the names of their records.
+    /// What restores and expiries have dropped, by token secret: the tokens, and the names of the
+    /// host records. They are kept so that a later removal of the host can still revoke them.
     remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
     /// The host tokens that only a lost Raft log has known. Nothing can revoke their certificates.
     pub(super) lost: BTreeSet<String>,
@@ -284,7 +285,8 @@ impl Model {
             && (may_be_pruned || host.hours_down >= REAP_HOURS || host.is_unseen)
     }
 
-    /// Whether a host has lost its record by its expiry, and nobody has removed or replaced it.
+    /// Whether `host` is an ephemeral host whose record has expired after three days down, and that
+    /// nobody has removed or replaced since.
     pub(super) fn has_expired(&self, host: &HostModel) -> bool {
         let is_reaped = |one: &Revoked| one.secret == host.token && one.history == REAPED;
         self.remembered.1.contains_key(&host.token)
@@ -396,7 +398,7 @@ impl Model {
         }
     }
 
-    /// Revokes the tokens of a name that a restore has dropped, if they match.
+    /// Revokes those tokens of host `name` that a restore has dropped and that satisfy `matches`.
     pub(super) fn revoke_dropped(
         &mut self,
         name: &str,

@@ -139,7 +139,8 @@ impl Operator {
         if !has_intention || self.is_valid(MANAGEMENT)? {
             return Some(());
         }
-        // The snapshot has replaced the ACLs. The operator goes back with any token that is left.
+        // The snapshot has replaced the ACLs, so the operator's token is gone. Restore the last
+        // backup with any management token that still works.
         let founder = self.model.hosts.values().find(|host| host.is_founder && host.is_enrolled());
         let token = opened.or(founder.and_then(|host| host.management.clone()))?;
         self.is_valid(&token)?.then_some(())?;
@@ -307,8 +308,8 @@ impl Operator {
         all
     }
 
-    /// Each server with a leader has a recent snapshot, and no more than it retains. Those of a
-    /// former cluster stay.
+    /// Checks that each server with a leader has a recent scheduled snapshot, and no more than
+    /// `retain` allows. Snapshots of a former cluster must not be deleted.
     pub(super) fn check_schedule(&mut self) -> Option<()> {
         let end = self.world.now() + PATIENCE;
         for machine in self.model.live_voters() {
@@ -338,7 +339,7 @@ impl Operator {
         (!is_right && self.model.has_quorum()).then(|| format!("its snapshots are {all:?}"))
     }
 
-    /// An application takes a lock. Its fencing token never repeats.
+    /// Takes a lock as an application would, and checks that its fencing token is a new one.
     pub(super) fn take_lock(&mut self) -> Option<()> {
         let (server, _) = self.console("")?;
         let client = self.client(server);

@@ -263,7 +263,7 @@ impl Round<'_> {
         Change { number, record: Some(Record::Token(grants)), request, what: "a creation" }
     }
 
-    /// Makes a change, and right after it a request whose verdict it changes.
+    /// Applies an ACL change, and at once sends a request that shows whether the agent has it.
     async fn apply(&self, change: Change, random: &mut Random) {
         let Change { number, record, request, what } = change;
         let mut acls = self.state.borrow().versions.last().clone();

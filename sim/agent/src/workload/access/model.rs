@@ -30,7 +30,7 @@ pub(super) const KEYS: [&str; 6] = ["acl/a", "acl/a/b", "acl/A", "acl/b", "acl/b
 pub(super) const SERVICES: [&str; 4] = ["acl-a", "acl-ab", "acl-b", "ACL-B"];
 pub(super) const EVENTS: [&str; 3] = ["acl-e", "acl-E", "acl-ef"];
 pub(super) const EXTERNAL_NODE: &str = "acl-node";
-/// The resources that exist once. Their rules have no name.
+/// The ACL resources whose rules take no name or prefix, as in `operator = "read"`.
 const WHOLES: [&str; 3] = ["acl", "keyring", "operator"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Rule {
         Self { resource, is_prefix, name: name.into(), level, intentions: None }
     }
 
-    /// A rule about the names that requests use.
+    /// Generates a random rule, for names and prefixes that the generated requests also use.
     pub(super) fn generate(random: &mut Random) -> Self {
         let nodes: (&[_], &[_]) = (&["n1", "n2", "N3", "n4"], &["", "", "n", "N", "n2"]);
         let (resource, (names, prefixes)): (_, (&[_], &[_])) = match random.between(0, 17) {
@@ -118,7 +118,7 @@ impl Policy {
     }
 }
 
-/// What a token or a role has. Policies and roles are named by their numbers.
+/// The policies, roles and identities of a token or role. The numbers are keys of `Acls`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Grants {
     pub(super) policies: Vec<usize>,
@@ -231,7 +231,7 @@ impl Rights {
         subjects.find_map(|subject| levels.get(&subject)).map_or(by_default, |l| l.allows(needed))
     }
 
-    /// The rules about a resource, for a message.
+    /// The token's rules for the resources in `needs`, as text for a failure message.
     pub(super) fn text(&self, needs: &[Need]) -> String {
         let is_needed = |rule: &&Rule| {
             needs.iter().any(|need| match need {

@@ -66,9 +66,9 @@ pub(super) struct Bench {
     pub(super) mute: BTreeSet<SocketAddr>,
     /// Addresses that answer no ping and also refuse streams.
     pub(super) dead: BTreeSet<SocketAddr>,
-    /// This many new streams never connect.
+    /// Number of the agent's next connection attempts that get no answer.
     pub(super) lost_connects: usize,
-    /// Whether the pings and acks of peers have the digest of another member list.
+    /// Whether peers put a wrong digest into pings and acks, as if their member lists differed.
     pub(super) differs: bool,
     pub(super) sent: Vec<Sent>,
     pub(super) datagrams: usize,
@@ -104,7 +104,7 @@ pub(super) const fn suspicion(evidence: Evidence) -> Statement {
     Statement::Suspect { by: WITNESS, evidence, confirmations: 0 }
 }
 
-/// The record at its next incarnation, with a change.
+/// A copy of the member record `peer`, with the next incarnation and `change` applied.
 pub(super) fn changed(peer: &Peer, change: impl FnOnce(&mut Record)) -> Peer {
     let mut record = Record::clone(peer);
     record.version.incarnation += 1;
@@ -117,7 +117,7 @@ pub(super) fn list(claims: impl IntoIterator<Item = Claim>) -> Vec<Message> {
     ClaimList::pack(packed.iter().map(|p| &**p)).into_iter().map(Message::Claims).collect()
 }
 
-/// The members in the lists among these messages.
+/// The IDs of all members in the member lists that `messages` carry.
 pub(super) fn listed(messages: &[Message]) -> BTreeSet<NodeId> {
     let mut ids = BTreeSet::new();
     for message in messages {
@@ -247,7 +247,7 @@ impl Bench {
         Ok(peers)
     }
 
-    /// Forgets all datagrams, events and writes.
+    /// Begins a measurement by clearing the recorded datagrams, events and disk writes.
     pub(super) fn measure(&mut self) {
         (self.sent, self.datagrams, self.events, self.writes) = Default::default();
     }
@@ -312,7 +312,7 @@ impl Bench {
         self.gossip(OUTSIDER, &Message::Claim(claim));
     }
 
-    /// The agent hears that a member's process is gone, and no refutation.
+    /// Makes the agent declare `peer` failed, by sending it a suspicion that nobody refutes.
     pub(super) fn fail(&mut self, peer: &Peer) -> Checked {
         self.tell(claim(peer, suspicion(Evidence::Refused)));
         self.wait(310);
@@ -391,7 +391,7 @@ impl Bench {
         self.drain();
     }
 
-    /// Takes what the agent has said, without its greeting and user events.
+    /// Takes the messages that the agent has sent on stream `s`, except its hello and user events.
     pub(super) fn heard(&mut self, s: usize) -> Vec<Message> {
         std::mem::take(&mut self.streams[s].inbox)
     }

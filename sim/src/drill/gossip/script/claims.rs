@@ -19,7 +19,7 @@ fn at(peer: &Peer, version: Version) -> Peer {
     Arc::new(Record { version, ..Record::clone(peer) })
 }
 
-/// The state that an event reports, unless it is a suspicion.
+/// The member state that `event` reports. `None` for suspicions and unrelated events.
 const fn reported(event: &Event) -> Option<State> {
     match event {
         Event::Alive { .. } | Event::SuspicionRefuted { .. } => Some(State::Alive),

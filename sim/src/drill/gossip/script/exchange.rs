@@ -49,7 +49,7 @@ fn named(messages: &[Message]) -> [Ids; 3] {
     [known, removed, wanted]
 }
 
-/// Checks that an exchange carries exactly the differences, in both directions.
+/// Checks that an exchange of member lists sends only the entries that differ, in both directions.
 pub(super) fn differ(b: &mut Bench) -> Checked {
     use There::{Doubted, Kept, Missing, Newer, Older, Reaped, Same};
     let mut peers = b.form(12)?;

@@ -1,4 +1,5 @@
-//! Both sides of joins that fail, wait or are referred.
+//! Drills for joins that fail, wait, or are redirected to another member. The agent under test
+//! plays the joiner in some, and the join target in others.
 
 use quorate_core::{
     Command, CommandError, Event, JoinError, State, StreamError,
@@ -109,8 +110,8 @@ pub(super) fn give_way(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that a lone agent joins those who gossip to it, at most once a second, and reports their
-/// refusals.
+/// Checks that an agent without members tries to join a stranger that sends it gossip, at most once
+/// a second, and reports an event if that join is refused.
 pub(super) fn invite(b: &mut Bench) -> Checked {
     let peer = b.peer()?;
     let gossip = |b: &mut Bench| b.gossip(peer.addr, &Message::Claim(alive(&peer)));

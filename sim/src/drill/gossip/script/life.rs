@@ -14,7 +14,7 @@ use super::{
 use crate::drill::{Checked, choose};
 
 const SAVED_PEERS: usize = 128;
-/// Changes of the member list are on disk after this time.
+/// Milliseconds within which the agent saves a change of its member list to disk.
 const SAVE: u64 = 1050;
 
 fn saved(b: &Bench) -> BTreeSet<NodeId> {

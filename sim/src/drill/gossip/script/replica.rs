@@ -22,7 +22,7 @@ use crate::drill::{
 
 type Set = BTreeMap<RecordKey, Body>;
 
-/// A service with a body of this size. The size 0 removes it.
+/// A catalog change that gives service `id` a body of `size` bytes, or removes it if `size` is 0.
 pub(super) fn entry(id: &str, size: usize) -> Checked<Entry> {
     let body = Body::new(vec![size as u8; size]).map_err(|e| e.to_string())?;
     let body = if size > 0 { Some(body) } else { None };
@@ -265,7 +265,8 @@ pub(super) fn publish(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that IDs and bodies have limits, and all parts of a record count for the hash of a set.
+/// Checks the size limits of record IDs and bodies, and that a record's kind, ID and body all
+/// affect the hash of its owner's records.
 pub(super) fn name(b: &mut Bench) -> Checked {
     for extra in [0, 1] {
         let bytes = vec![0; Body::MAX + extra];
@@ -297,7 +298,8 @@ fn share(b: &mut Bench, (key, body): Entry, fits: impl Fn(usize) -> bool) -> Che
     let limit = b.config.limits.catalog_bytes;
     let old = b.node.catalog().shared(key.clone());
     if b.draws.percent(50) {
-        // Clients leave the last sixteenth to writes that other agents accept at the same time.
+        // API clients may fill only 15/16 of the catalog. The rest is a reserve for writes that
+        // other agents accept at the same time.
         let entries = vec![(key.clone(), body.clone())];
         let room = limit - limit / 16;
         let due = if fits(room) { Ok(()) } else { Err(CommandError::CatalogFull) };

@@ -1,4 +1,4 @@
-//! Comparisons of the catalog, and fetches of what was announced.
+//! Drills for catalog anti-entropy, and for fetching changes that gossip has only announced.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,7 +15,7 @@ use super::{
 use crate::drill::Checked;
 
 const NOT_YET: Message = Message::Reject(Reject::Unavailable);
-/// An agent compares catalogs this long after a digest has differed.
+/// Milliseconds from seeing a different catalog digest until the agent starts a comparison.
 const DELAY: u64 = 250;
 
 /// The record set of `owner` after change `number`: one service with a body of `number` bytes.
@@ -39,7 +39,8 @@ fn digest(from: &Peer, root: u64) -> Message {
     Message::CatalogDigest(CatalogDigest { from: from.id, root })
 }
 
-/// The owners that these messages ask for, with the last change that is known.
+/// The owners whose records `messages` request, each with the latest change number that the
+/// requester already has.
 pub(super) fn wanted(messages: &[Message]) -> Vec<(NodeId, u64)> {
     let asked = |message: &Message| match message {
         Message::WantRecords(all) => all.to_vec(),
@@ -56,7 +57,7 @@ fn offered(messages: &[Message]) -> BTreeSet<NodeId> {
     messages.iter().flat_map(items).map(|(owner, _)| owner).collect()
 }
 
-/// Answers requests until the stream has done its work. Returns the owners that were asked for.
+/// Answers the agent's requests on stream `s` from `all`. Returns the owners that it asked for.
 fn serve(b: &mut Bench, s: usize, all: &[Records]) -> BTreeSet<NodeId> {
     let mut owners = BTreeSet::new();
     loop {
@@ -76,7 +77,7 @@ fn has(b: &Bench, all: &Records) -> bool {
     all.entries.iter().all(|(key, body)| b.index.get(&(all.owner, key.clone())) == body.as_ref())
 }
 
-/// What the agent says to a member that compares its catalog, and has nothing new.
+/// Lets `peer` open a catalog comparison in which it offers nothing. Returns the agent's reply.
 fn verdict(b: &mut Bench, peer: &Peer) -> Vec<Message> {
     let s = b.call(peer, Purpose::Catalog);
     b.say(s, [DONE]);
@@ -91,8 +92,8 @@ fn promises(b: &mut Bench, version: u8) -> Checked<bool> {
     Ok(b.heard(s).iter().any(|m| matches!(m, Message::CatalogDigest(_))))
 }
 
-/// Checks that a large catalog arrives in batches, and is reported at once at the end. Until then,
-/// the agent tells others that it lacks records.
+/// Checks that a joining node fetches a large catalog in batches, but reports the records to its
+/// agent only when it has all. Until then, it must tell peers that its catalog is incomplete.
 pub(super) fn load(b: &mut Bench) -> Checked {
     let peers = b.peers(140)?;
     let stranger = b.peer()?;
@@ -188,7 +189,8 @@ pub(super) fn meet_old(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A member sends another digest every 50 ms. Returns the number of comparisons that begin.
+/// Lets `peer` send a mismatching catalog digest every 50 ms for `time` ms. Returns the number of
+/// comparisons that the agent starts.
 fn insist(b: &mut Bench, peer: &Peer, time: u64) -> usize {
     let before = b.count(Purpose::Catalog);
     for _ in 0..time / 50 {
