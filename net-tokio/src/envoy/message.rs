@@ -263,6 +263,10 @@ messages! {
 messages! {
     ClusterAdditions = "config.cluster.v3.Cluster" {
         19 outlier_detection: Option<OutlierDetection> [message],
+        27 common_lb_config: Option<CommonLbConfig> [message],
+    }
+    CommonLbConfig {
+        1 healthy_panic_threshold: Option<Empty> [message],
     }
     OutlierDetection {
         1 consecutive_5xx: Option<u32> [message],

@@ -91,10 +91,16 @@ impl<'a> Defaults<'a> {
         if !upstream.is_object() || !(config.is_null() || config.is_object()) {
             return;
         }
+        // As in Consul, `UpstreamConfig` is only for upstreams that are services.
+        if upstream["DestinationType"] == "prepared_query" {
+            return;
+        }
         for name in UPSTREAM_CONFIG {
             let [own, central @ ..] =
                 self.upstream_sources(upstream).map(|source| setting(source, &plain_name(name)));
-            let central = central.into_iter().find(|value| !is_empty(value)).cloned();
+            // An override that has only zeros counts, because that is how a default is turned off.
+            let central =
+                central.into_iter().find(|value| !value.is_null() && **value != "").cloned();
             if own.is_null()
                 && let Some(value) = central
             {
@@ -103,22 +109,23 @@ impl<'a> Defaults<'a> {
         }
     }
 
-    /// Takes `AccessLogs` from `proxy-defaults`, unless the registration has its own.
+    /// Takes each field of `AccessLogs` from `proxy-defaults`, unless the registration sets it.
     ///
     /// Only `proxy-defaults` can name a file. Otherwise, whoever may register a service could make
     /// a running Envoy append any text to any file that it can write.
     fn complete_access_logs(&self, settings: &mut Value) {
         let central = setting(self.proxy, "accesslogs");
         let own = &settings["AccessLogs"];
-        if is_empty(own) {
-            if !is_empty(central) {
-                settings["AccessLogs"] = central.clone();
-            }
+        if is_empty(own) && is_empty(central) {
             return;
         }
-        let mut own = own.as_object().or_else(|| own[0].as_object()).cloned().unwrap_or_default();
-        own.retain(|name, value| plain_name(name) != "path" || value == setting(central, "path"));
-        settings["AccessLogs"] = own.into();
+        let mut merged = serde_json::Map::new();
+        for name in ["enabled", "type", "jsonformat", "textformat"] {
+            let source = if is_empty(setting(own, name)) { central } else { own };
+            merged.insert(name.into(), setting(source, name).clone());
+        }
+        merged.insert("path".into(), setting(central, "path").clone());
+        settings["AccessLogs"] = merged.into();
     }
 
     /// Adds what a registration leaves out: first from `service-defaults`, then from
@@ -218,7 +225,7 @@ mod tests {
     fn upstreams_get_the_limits_that_they_leave_out() {
         let limits = |most: u32| json!({"MaxConnections": most});
         let entry = json!({"UpstreamConfig": {
-            "Defaults": {"Limits": limits(1)}, "Overrides": [{"Name": "db", "Limits": limits(2)}],
+            "Defaults": {"Limits": limits(1)}, "Overrides": [{"Name": "db", "Limits": limits(0)}],
         }});
         let proxy = json!({"Upstreams": [
             {"DestinationName": "mail"},
@@ -227,21 +234,19 @@ mod tests {
         ]});
         let got = completed("service-defaults/web", &entry, proxy);
         let got = [0, 1, 2].map(|n| setting(&got["Upstreams"][n]["Config"], "limits").clone());
-        assert_eq!(got, [1, 2, 3].map(limits));
+        assert_eq!(got, [1, 0, 3].map(limits));
     }
 
     #[test]
     fn only_proxy_defaults_can_name_a_log_file() {
         let central = json!({"Enabled": true, "Type": "file", "Path": "/a"});
         let entry = json!({"AccessLogs": central});
-        for (own, want) in [
-            (json!({}), central.clone()),
-            (central.clone(), central),
-            (json!([{"type": "file", "path": "/b", "PATH": "/c"}]), json!({"type": "file"})),
-        ] {
-            let got = completed("proxy-defaults/global", &entry, json!({"AccessLogs": own}));
-            assert_eq!(got["AccessLogs"], want);
-        }
+        let own = json!([{"text_format": "text", "path": "/b", "PATH": "/c"}]);
+        let got = completed("proxy-defaults/global", &entry, json!({"AccessLogs": own}));
+        let want = json!({
+            "enabled": true, "type": "file", "path": "/a", "textformat": "text", "jsonformat": null,
+        });
+        assert_eq!(got["AccessLogs"], want);
     }
 
     #[test]

@@ -8,8 +8,8 @@ use store::text::reader::{Field, setting};
 
 use super::parts::UNLIMITED_CONNECTIONS;
 use crate::envoy::message::{
-    BalanceConfig, CircuitBreakers, ClusterAdditions, Duration, Empty, ListenerAdditions,
-    OutlierDetection, Thresholds,
+    BalanceConfig, CircuitBreakers, ClusterAdditions, CommonLbConfig, Duration, Empty,
+    ListenerAdditions, OutlierDetection, Thresholds,
 };
 
 /// The limits of connections to an upstream with this `Config`. A limit of 0 means none, because
@@ -40,7 +40,10 @@ pub(super) fn passive_health_check(config: &Value) -> ClusterAdditions {
         max_ejection_percent: percent("maxejectionpercent"),
         enforcing_consecutive_5xx: percent("enforcingconsecutive5xx"),
     };
-    ClusterAdditions { outlier_detection: Some(detection) }
+    // By default, Envoy uses all instances again once half of them are ejected. An empty message is
+    // a threshold of 0%, which turns that off.
+    let balancing = CommonLbConfig { healthy_panic_threshold: Some(Empty {}) };
+    ClusterAdditions { outlier_detection: Some(detection), common_lb_config: Some(balancing) }
 }
 
 /// Makes a listener spread connections evenly over Envoy's threads, if the setting `name` asks so.
