@@ -4,7 +4,7 @@ use super::{
     operation::{Handled, commit},
     request::{Managed, PlanContext, delete, put},
 };
-use crate::state::own::key;
+use crate::state::own::{ADDRESS_GUARD, key};
 
 /// Maximum number of virtual IPs. Beyond it, the oldest one is released. If its service still
 /// exists, it asks again and gets the same address.
@@ -18,10 +18,11 @@ pub(super) fn give(cx: &PlanContext<'_>, service: &str) -> Handled<bool> {
         return commit(Vec::new());
     }
     let address = known.free(&name).ok_or_else(|| Managed::failed("no address is free"))?;
-    // Every assignment also does a check-and-set on this shared entry, which is meant to keep
-    // concurrent requests from taking the same address.
-    let latest = cx.put("address", "", &());
-    let mut ops = vec![put(key("address", &name), &address, None), latest];
+    // Two assignments that are planned from the same state could pick the same address. So each one
+    // does a check-and-set on the guard for the address's last byte, and the loser is planned
+    // again. The value names the service, because an unchanged value would keep the guard's index.
+    let guard = cx.put("address", &format!("{ADDRESS_GUARD}{}", address.octets()[3]), &[&name]);
+    let mut ops = vec![put(key("address", &name), &address, None), guard];
     if known.all().len() >= MAX_ADDRESSES {
         let age = |name: &&String| cx.entry("address", name).map(|entry| entry.create_index);
         ops.extend(known.all().keys().min_by_key(age).map(|name| delete(key("address", name))));

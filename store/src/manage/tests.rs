@@ -615,3 +615,27 @@ fn what_everybody_may_do_in_a_copy_is_nothing_new() {
     assert!(!copy_used(&mut one, &mut two, "unknown"));
     assert!(two.may_write("", "a"), "what everybody may do there stays");
 }
+
+#[test]
+fn of_two_concurrent_assignments_of_one_virtual_ip_only_the_first_succeeds() {
+    let mut cluster = Cluster::new();
+    let mut by_address = std::collections::BTreeMap::new();
+    let colliding = (0..).map(|n| format!("service-{n}")).filter_map(|name| {
+        let address = cluster.acls.addresses().free(&name);
+        Some([by_address.insert(address, name.clone())?, name])
+    });
+    for services in Vec::from_iter(colliding.take(2)) {
+        let who = cluster.acls.who("", NOW).unwrap();
+        let [first, second] = services.map(|service| {
+            match address::give(&cluster.plan_context(&who, ""), &service) {
+                Ok(operation::Step::Done(ops, _)) => ops,
+                _ => panic!("{service} gets no address"),
+            }
+        });
+        cluster.apply(first);
+        cluster.index += 1;
+        let (outcome, _) = cluster.state.apply(cluster.index, Command::Own(second));
+        assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    }
+    assert_eq!(cluster.acls.addresses().all().len(), 2);
+}

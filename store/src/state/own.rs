@@ -30,6 +30,9 @@ pub(crate) const FIRST: &str = "acl-first";
 pub(super) const ANCHORS: &str = "session/";
 /// The key whose flags hold the floor of lock indexes, which is raised after a loss of data.
 pub(super) const LOCK_FLOOR: &str = "lock-floor";
+/// How the IDs of the records begin that keep concurrent assignments of virtual IPs apart. The
+/// other IDs of the kind `address` are service names in lower case, so they cannot begin like this.
+pub(crate) const ADDRESS_GUARD: &str = "Guard-";
 
 /// The key prefixes of the records of the service mesh.
 const CONNECTIONS: [&str; 6] =

@@ -62,7 +62,10 @@ impl State {
         let mut kinds = BTreeMap::new();
         let names = own.iter().filter_map(|key| key.strip_prefix(ACL_PREFIX)?.split_once('/'));
         // A key without an ID, such as `acl/initial/`, is bookkeeping and is not counted.
-        for (kind, _) in names.filter(|(_, id)| !id.is_empty()) {
+        for (kind, id) in names.filter(|(_, id)| !id.is_empty()) {
+            if kind == "address" && id.starts_with(super::own::ADDRESS_GUARD) {
+                continue;
+            }
             *kinds.entry(kind.to_owned()).or_default() += 1;
         }
         Some((contents, kinds))
