@@ -31,7 +31,8 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Turns an [`outline`] into a certificate or CSR that this key has signed.
+/// Builds a certificate or CSR in DER, signed with `key`. The content to sign is given in the form
+/// that [`outline`] returns: DER without the lengths of constructed elements.
 pub fn signed_der(mut outline: &[u8], key: &KeyPair) -> Vec<u8> {
     let body = with_lengths(&mut outline, 16);
     let signature = [vec![0], key.sign(&body).expect("a signature")].concat();
@@ -58,7 +59,8 @@ pub fn outline(mut der: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The reverse of [`outline`], up to the end of the enclosing element.
+/// Converts the output of [`outline`] back to DER by restoring the lengths. Stops at the zero that
+/// ends the enclosing element. `depth` limits the nesting.
 fn with_lengths(input: &mut &[u8], depth: u8) -> Vec<u8> {
     let mut out = Vec::new();
     while let Some(&tag @ 1..) = input.split_off_first() {

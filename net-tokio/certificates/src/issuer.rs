@@ -150,7 +150,7 @@ mod tests {
         };
         assert_eq!(signer(&[old.clone(), new.clone()]), Some(0));
         assert_eq!(signer(&[old, make(life)]), Some(1));
-        // A new CA signs at once if it is the only one.
+        // If a new CA is the only one, it signs without waiting until all agents know it.
         assert_eq!(signer(&[new]), Some(0));
         assert!(issuer.sign(&[], &application(&[], false)).is_err());
     }

@@ -44,14 +44,17 @@ pub struct AutoEncrypt {
 pub struct Renewal<N, A> {
     /// The data directory.
     dir: PathBuf,
-    /// Whether the operator has given this agent a certificate. It only needs the CAs then.
+    /// Whether the operator has given this agent a certificate. If so, only the CA certificates are
+    /// fetched from the cluster.
     has_own: bool,
     is_server: bool,
     /// The names and addresses of the agent.
     names: N,
-    /// Sends an [`Application`] to the cluster, and returns the resulting certificates.
+    /// Sends a certificate request ([`Application`]) to the cluster, and returns the resulting
+    /// certificates.
     apply: A,
-    /// The content of the file [`ISSUED`] without its checksum. If empty, a renewal is due.
+    /// The PEM text of the agent's certificate file ([`ISSUED`]), without its checksum. If empty, a
+    /// renewal is due.
     saved: String,
     /// The new content of [`ISSUED`], with its checksum, as long as writing the file fails.
     unsaved: Option<Arc<str>>,
@@ -69,9 +72,10 @@ where
     F: Future<Output = Result<String, E>>,
     E: Error,
 {
-    /// Creates the renewal task. `names` returns the agent's names and addresses. `apply` returns
-    /// what the cluster issues, in PEM. For an application without a key, a server returns the CAs
-    /// that it knows.
+    /// Creates the renewal task. `names` returns the agent's names and addresses. `apply` sends a
+    /// certificate request to a server, and returns the issued certificates in PEM, or only the CAs
+    /// if the request has no key. `has_own` says that the operator supplies the agent's
+    /// certificate.
     pub fn new(dir: PathBuf, has_own: bool, is_server: bool, names: N, apply: A) -> Self {
         Self {
             dir,
@@ -110,8 +114,9 @@ where
         }
     }
 
-    /// Rereads the file [`ISSUED`], because it may be damaged or removed while the agent runs, or
-    /// retries a failed write. A file without a checksum stays in use until it is replaced.
+    /// Rereads the agent's certificate file ([`ISSUED`]), because it may be damaged or removed
+    /// while the agent runs, or retries a failed write. A file without a checksum stays in use
+    /// until it is replaced.
     async fn load(&mut self) {
         let bytes = match self.unsaved.clone() {
             Some(text) => {

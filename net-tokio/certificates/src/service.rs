@@ -31,7 +31,8 @@ pub fn make(order: Order, domain: &str) -> Result<Made, CaError> {
     make_for_host(order, domain, None)
 }
 
-/// Like [`make`], but puts the tag of an enrolled host into the leaf's serial number.
+/// Like [`make`], but puts `host`, the number that identifies the requesting host, into the leaf's
+/// serial number. Proxies can then refuse the certificate if that host is revoked.
 #[doc(hidden)]
 pub fn make_for_host(order: Order, domain: &str, host: Option<u64>) -> Result<Made, CaError> {
     let root = if order.replaces { Some(new_root(&order, domain)?) } else { None };
@@ -218,12 +219,13 @@ fn for_service(
     Ok(params)
 }
 
-/// The first byte of a serial number that contains the tag of the enrolled host to which the
+/// The first byte of a serial number that contains a number identifying the host to which the
 /// certificate was issued.
 const HOST_SERIAL_TAG: u8 = 0x52;
 const HOST_SERIAL_RANDOM_BYTES: usize = 10;
 
-/// The tag of the enrolled host to which a certificate was issued, read from the serial number.
+/// The number that identifies the host to which a certificate was issued, read from the serial
+/// number. `None` if the serial number contains none.
 #[doc(hidden)]
 pub fn host_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     let parsed = parse(certificate).ok()?;
@@ -239,7 +241,8 @@ const LIFETIME_SERIAL_TAG: u8 = 0x51;
 fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificateParams, Error> {
     let common: String = leaf.service.chars().take(64).collect();
     let mut params = for_agent(leaf.names.clone(), &common, life)?;
-    // Leave out client authentication, or the certificate would open ports that use mutual TLS.
+    // Leave out client authentication, or an ACME client could use this certificate to connect to
+    // ports that require mutual TLS.
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let begin = clock::since_epoch().as_secs();
     let random = order.id.as_bytes().iter().copied().filter(u8::is_ascii_hexdigit).take(7);
@@ -301,7 +304,8 @@ mod tests {
         }
     }
 
-    /// The lifetime in the serial number must be capped too, because it sets the renewal window.
+    /// A certificate must not outlive its CA. Nor must the lifetime that its serial number encodes,
+    /// because the renewal time suggested to ACME clients is computed from it.
     #[test]
     fn a_certificate_and_its_renewal_window_end_with_the_ca() {
         let (_, after) = validity((86_400_000, 259_200_000));

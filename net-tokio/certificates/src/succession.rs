@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::tls::{Authority, check_signed, names_in, pem, public_key, read_authority};
 
-/// The validity of an endorsement. It can be short, because each request gets a new one.
+/// The validity of the certificate by which a CA vouches for its successor. It can be short,
+/// because a new one is signed whenever a host asks.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A successor CA's certificate, and the certificate by which an older CA vouches for it, in PEM.
@@ -29,7 +30,8 @@ impl Endorsement {
         Some(Self { successor, certificate })
     }
 
-    /// The certificate of the successor, if one of these CAs has endorsed it.
+    /// The certificate of the successor CA, if one of the `trusted` CAs has signed its key for
+    /// `name`, the servers' TLS name.
     fn verify(&self, trusted: &str, name: &str) -> Option<String> {
         check_signed(trusted, &self.certificate).ok()?;
         let is_right = names_in(&self.certificate) == [name]
@@ -43,7 +45,8 @@ impl Endorsement {
     }
 }
 
-/// The CAs to which a chain of endorsements leads from the `trusted` ones, all in PEM.
+/// Returns the new CAs in `chain` for which a `trusted` CA vouches, directly or through an earlier
+/// one of them, in PEM. `name` is the servers' TLS name.
 pub fn successors(trusted: &str, chain: &[Endorsement], name: &str) -> String {
     chain.iter().fold(String::new(), |found, next| {
         let new = next.verify(&format!("{trusted}\n{found}"), name);
@@ -66,7 +69,8 @@ mod tests {
         let both = [b.certificate(), c.certificate()].concat();
         assert_eq!(found(&[endorse(&a, &b), endorse(&other, &other), endorse(&b, &c)]), both);
         assert_eq!(found(&[endorse(&b, &c)]), "");
-        // A client certificate is no endorsement: any client can get one for a key of its choice.
+        // A certificate with a client's name must not make a CA trusted, because any client can get
+        // one for a key of its choice.
         assert_eq!(found(&[Endorsement::new(&a, &other, "client.dc1.consul").unwrap()]), "");
         let with = |successor: String| [Endorsement { successor, ..endorse(&a, &b) }];
         assert_eq!(found(&with(other.certificate().into())), "");

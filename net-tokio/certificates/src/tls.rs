@@ -1,7 +1,7 @@
 //! Certificates for HTTPS and for the server port, from the files that the operator names.
 //!
-//! Changed files are used at once. If the new ones do not fit together, the old ones stay in use,
-//! and the log says why.
+//! Changed files are reloaded without a restart. If the new ones are unusable, for example because
+//! key and certificate do not match, the old ones stay in use, and the log says why.
 
 mod ca;
 mod ca_error;
@@ -77,8 +77,9 @@ const FIRST_BYTE: u8 = 0x16;
 /// Wakes all tasks in [`Certificates::follow`], so that they reread their files.
 static REREAD: ProcessLocal<Notify> = ProcessLocal::new();
 
-/// The new content of each [`ISSUED`] file that could not be written, by path. Readers use this
-/// content in place of the file, so that renewal works on a full disk.
+/// The new content of each certificate file of `auto_encrypt` ([`ISSUED`]) that could not be
+/// written, by path. Readers use this content in place of the file, so that renewal works on a full
+/// disk.
 pub(crate) static UNSAVED: ProcessLocal<Mutex<BTreeMap<PathBuf, Weak<str>>>> = ProcessLocal::new();
 
 /// Makes this process reread its certificate files now.
@@ -108,7 +109,7 @@ pub struct TlsSettings {
     /// Whether connections to other agents use TLS (`verify_outgoing`).
     pub verify_outgoing: bool,
     /// Whether servers must have a certificate for `server.DATACENTER.DOMAIN`
-    /// (`verify_server_hostname`). A client's certificate cannot serve as a server then.
+    /// (`verify_server_hostname`). This keeps a client agent from posing as a server.
     pub verify_server_hostname: bool,
     /// Whether to use the operating system's trust store if no CA is configured.
     pub trusts_host: bool,
@@ -158,8 +159,8 @@ impl Loaded {
         Ok(Self { files, server: server.map(Arc::new), client: client.map(Arc::new) })
     }
 
-    /// If the certificate expires soon, returns the threshold in [`WARNINGS`] that it has passed (0
-    /// once it has expired) and a line for the log.
+    /// If the certificate expires soon, returns the smallest number of days in [`WARNINGS`] within
+    /// which it expires (0 once it has expired) and a line for the log.
     fn warning(&self, now: u64) -> Option<(u64, String)> {
         let Expiry { file, at, renewal } = self.files.expires.as_ref()?;
         let left = at.saturating_sub(now);
@@ -233,7 +234,7 @@ pub struct Certificates {
 store::shows!(Certificates { settings });
 
 impl Certificates {
-    /// Reads the files.
+    /// Loads the certificate, key and CA files that `settings` names.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid, or if the files and settings do not fit together.
@@ -251,7 +252,8 @@ impl Certificates {
         let this = Arc::clone(self);
         let others = self.others.locked().clone();
         let new = spawn_blocking(move || Loaded::new(&this.settings, &others));
-        // A failure can be ignored, because `follow` reads the files again later.
+        // A failure can be ignored, because the task in `follow` reloads the certificates
+        // periodically.
         if let Ok(Ok(new)) = new.await {
             self.loaded.store(Arc::new(new));
         }
@@ -363,8 +365,9 @@ impl Certificates {
         self.settings.issued.is_some() && self.loaded.load().server.is_none()
     }
 
-    /// Runs the server side of a TLS handshake. The flag says whether the peer is admitted in full:
-    /// it has a verified certificate, or `verify_incoming` is off.
+    /// Runs the server side of a TLS handshake. The flag is true if the peer has a verified
+    /// certificate, or `verify_incoming` is off. Other peers are let in only to request a
+    /// certificate.
     ///
     /// # Errors
     /// Fails if this agent has no certificate, or if the handshake fails or times out.

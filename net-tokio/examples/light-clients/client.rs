@@ -1,5 +1,5 @@
-//! The part of a client agent that talks to servers. Each light client has the real store client
-//! and ACL resolver, and runs the tasks that `net_tokio::start` runs with them.
+//! The part of a client agent that talks to servers. Each simulated client has the real store
+//! client and ACL resolver, and runs the tasks that `net_tokio::start` runs with them.
 
 use std::{
     collections::BTreeMap,
@@ -55,9 +55,11 @@ use crate::{
 const CONCURRENT_REQUESTS: usize = 64;
 /// The session TTL of `quorate lock`, which renews its session after half of this time.
 const SESSION_TTL: Duration = Duration::from_secs(15);
-/// The mean time between two comparisons of a client's change history with the leader's.
+/// The mean time between two requests by which a client agent compares its history of catalog
+/// changes with the leader's.
 const HISTORY_INTERVAL: Duration = Duration::from_millis(22_500);
-/// Time for the real node to fetch the leader's history.
+/// How long this process's one real gossip node gets to fetch the leader's history of catalog
+/// changes.
 const HISTORY_TIME: Duration = Duration::from_secs(3);
 /// Certificates last for 72 h. An agent renews its own after a third, and a service's after half.
 const AGENT_RENEWAL: Duration = Duration::from_secs(24 * 3600);
@@ -90,10 +92,10 @@ fn phase(host: u32, interval: Duration) -> Duration {
 pub(crate) struct Clients {
     settings: Settings,
     members: Arc<Members>,
-    /// The directory with the one certificate that all light clients share.
+    /// The directory with the one certificate that all simulated clients share.
     dir: TempDir,
-    /// The client agent of this process's one real gossip node. It enrolls the light clients, and
-    /// fetches the change history that they share.
+    /// The client agent of this process's one real gossip node. It enrolls the simulated clients,
+    /// and fetches the history of catalog changes that they share.
     own: AgentHandle,
     history: Option<JoinHandle<()>>,
     all: Vec<AgentHandle>,
@@ -133,7 +135,7 @@ async fn certify(agent: &AgentHandle) -> Result<String> {
     Ok(key.serialize_pem() + &signed)
 }
 
-/// Runs a job for each host, some at a time.
+/// Runs `job` for each host, at most `CONCURRENT_REQUESTS` at a time.
 async fn for_each<F>(hosts: impl Iterator<Item = u32>, job: impl Fn(u32) -> F) -> Result
 where
     F: Future<Output = Result> + Send + 'static,
@@ -159,13 +161,14 @@ impl Clients {
         Ok(Self { settings, members, dir, own, history: None, all: Vec::new() })
     }
 
-    /// Enrolls all hosts over one connection, as a shortcut. `scripts/enroll-many` measures real
-    /// enrollment.
+    /// Registers the token of each simulated host with the leader, all over one connection as a
+    /// shortcut. `scripts/enroll-many` measures real enrollment.
     pub(crate) async fn enroll(&mut self, invitation: &Invitation) -> Result {
         let store = Arc::clone(self.own.store());
         self.history = Some(tokio::spawn(async move {
-            // Agents compare their change histories in periods of `STEP` seconds, and only finished
-            // periods. Wait for this period to end, so that its joins are fetched too.
+            // The history of catalog changes is fetched from the leader in finished periods of
+            // `STEP` seconds. Wait for this period to end, so that it includes the members that
+            // just joined.
             sleep(Duration::from_millis(STEP * 1000 - now_ms() % (STEP * 1000))).await;
             drop(timeout(HISTORY_TIME, store.follow_history()).await);
         }));
@@ -229,7 +232,8 @@ impl Clients {
         Ok(())
     }
 
-    /// The ACL index, and each host's ACL replica, without the records of the other light hosts.
+    /// Fetches all ACL records from the leader. Returns their index, and for each simulated host
+    /// the records that its agent would hold: all except those of the other simulated hosts.
     async fn replicas(&self) -> Result<(u64, Vec<Vec<(Key, Bytes)>>)> {
         let asked =
             self.own.store().query(&Caller::Anybody, Query::Access(0), ReadOptions::default());
@@ -254,8 +258,9 @@ impl Clients {
         Ok((index, all.ok_or("a host has no token")?))
     }
 
-    /// The clients' initial view. In herd mode, it lists the light members as failed, because an
-    /// agent that sees few live members connects to a new leader without delay.
+    /// The clients' initial member list and catalog. With `is_herd`, all clients should connect to
+    /// a new leader at the same moment. The simulated members are then listed as failed, because an
+    /// agent that sees few live members connects without delay.
     fn first_view(&self) -> View {
         let real = self.members.node.view();
         let mut view = View::clone(&real);
@@ -289,7 +294,8 @@ fn accepts(agent: &AgentHandle, secret: &str) -> bool {
     agent.access().with_book(|acls| acls.who(secret, now_ms()).is_some())
 }
 
-/// Tells all clients at the same moment what the real node learns about the servers.
+/// Copies each change of the servers' health or leadership from `node`, this process's one real
+/// gossip node, to the views of all simulated clients at the same moment.
 async fn follow_servers(node: NodeHandle, mut view: View, clients: Vec<Published>) {
     let states = |view: &View| Vec::from_iter(view.servers().map(|m| (m.status, m.suspect)));
     loop {

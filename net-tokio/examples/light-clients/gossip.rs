@@ -1,5 +1,6 @@
-//! As much gossip as the real agents need. The light members answer probes, observe the real
-//! agents, and pass each update on to all of them. One real node has the view for all clients.
+//! Just enough gossip for the real agents to take the simulated clients ("light members") for live
+//! members. They answer probes, detect crashes of real agents, and pass each update on to all real
+//! agents. One real gossip node keeps the member list and catalog for all clients.
 
 use std::{
     collections::HashSet,
@@ -37,10 +38,10 @@ use tokio::{
 
 use crate::{Result, Settings, until};
 
-/// The names of light members begin with this.
+/// The names of the simulated members begin with this.
 pub(crate) const PREFIX: &str = "light-";
 const FIRST_HOST: u32 = Ipv4Addr::new(10, 1, 0, 0).to_bits();
-/// The gossip port of the light members of the first process.
+/// The gossip port of the members that process 0 simulates. Each process adds its number.
 const FIRST_PORT: u16 = 9301;
 const VERSION: Version = Version { generation: 1, incarnation: 0 };
 /// Time in which gossip spreads an update to all of 10,000 members, as measured in the simulator.
@@ -79,7 +80,7 @@ pub(crate) fn info(record: &Record) -> AgentInfo {
 }
 
 pub(crate) struct Members {
-    /// The one real gossip node of this process, whose view all light clients share.
+    /// The one real gossip node of this process, whose member list all simulated clients share.
     pub(crate) node: NodeHandle,
     pub(crate) published: Published,
     hosts: Range<u32>,
@@ -93,7 +94,7 @@ pub(crate) struct Members {
     known: Mutex<HashSet<Vec<u8>>>,
 }
 
-/// Starts the one real gossip node of this process, whose view all light clients share.
+/// Starts the one real gossip node of this process, whose member list all simulated clients share.
 fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
     let addr = ([10, 0, 1, process], 8301).into();
     let name = Name::new(format!("view-{process}"))?;
@@ -173,7 +174,7 @@ impl Members {
         Record { version: VERSION, protocol: PROTOCOL_VERSIONS, ..record }
     }
 
-    /// Tells all real agents about the light members.
+    /// Gossips to all real agents that this process's simulated members are alive.
     pub(crate) async fn announce(&self) {
         let view = self.node.view();
         let real = view.members().filter(|m| !is_light(m)).map(|m| m.record.addr);
@@ -217,7 +218,8 @@ impl Members {
             let messages: Vec<_> = wire::messages(&body).flatten().flatten().collect();
             for message in messages {
                 match (&message, got.to) {
-                    // Echo the sender's own digest, so that it starts no anti-entropy exchange.
+                    // Echo the sender's own hash of the member list, so that it starts no
+                    // anti-entropy exchange.
                     (Message::Ping(ping), Some(to)) => {
                         let ack = Ack { cookie: ping.cookie, version: VERSION, root: ping.root };
                         self.send(to, got.from, &[Message::Ack(ack)]).await;
@@ -258,8 +260,9 @@ impl Members {
         }
     }
 
-    /// Answers a TCP probe or a liveness connection. For a liveness connection, sets `observed` to
-    /// the IDs of the light member and the real agent.
+    /// Answers a TCP probe or a liveness connection, which an agent keeps open so that its peer
+    /// notices a crash when it closes. For the latter, sets `observed` to the IDs of the simulated
+    /// member and the real agent.
     async fn serve(
         &self,
         mut socket: TcpStream,
@@ -297,7 +300,8 @@ impl Members {
         }
     }
 
-    /// Probes an agent whose liveness connection has ended, and suspects it if it refuses.
+    /// Connects to a real agent whose long-lived connection to the simulated member `by` has ended.
+    /// If the connection is refused, gossips that `by` suspects the agent of having failed.
     async fn probe(self: Arc<Self>, by: NodeId, agent: NodeId) {
         let alive = |view: &View| view.member(agent).filter(|m| m.status == Status::Alive).cloned();
         let Some(Member { record, .. }) = alive(&self.node.view()) else { return };

@@ -1,4 +1,4 @@
-//! Plays thousands of client agents for the real servers of a cluster from `quorate init`.
+//! Simulates thousands of client agents for the real servers of a cluster from `quorate init`.
 //! `scripts/many-clients` starts it in a network namespace in which all of 10.0.0.0/8 is local.
 //! `docs/reference/sizing.md` says what these light clients leave out.
 //!
@@ -39,11 +39,12 @@ struct Settings {
     /// The number of this process. Several run, because one cannot open enough files for all
     /// clients.
     process: u8,
-    /// The numbers of the clients that this process plays.
+    /// The numbers of the clients that this process simulates.
     hosts: Range<u32>,
     /// The percentage of clients that hold a session.
     session_percent: u32,
-    /// Whether the clients connect to a new leader all at once, as those of version 0.5.0 do.
+    /// Whether the clients connect to a new leader all at the same moment, as those of version
+    /// 0.5.0 do.
     is_herd: bool,
     join: SocketAddr,
     key: Key,

@@ -20,19 +20,20 @@ use tokio::{task::spawn_local, time::sleep};
 
 use crate::{Result, host};
 
-/// Churn never replaces the hosts with a number below this. Host 0 is the real gossip node that all
-/// light members share.
+/// Hosts with a number below this never leave or crash. Host 0 is the one real gossip node, which
+/// keeps the state for all simulated members.
 pub(crate) const STABLE_HOSTS: u32 = 101;
-/// An update reaches the agent up to this many milliseconds after the light members.
+/// The longest random delay, in milliseconds, before an update is gossiped to the real agent.
 const SPREAD_MS: u32 = 50;
 /// One in this many updates is not gossiped to the agent, which must get it by anti-entropy.
 const MISSED_ONE_IN: u32 = 400;
-/// Maximum size of the catalog records in one gossip announcement. Larger changes are announced
-/// without their records, which the agent then fetches.
+/// Maximum size of the catalog records in one gossip message. For a larger change, the message only
+/// says that the records have changed, and the agent then fetches them.
 const ANNOUNCED_BYTES: usize = 1200;
-/// Number of failing health checks above which churn lets the oldest one pass again.
+/// Once more health checks than this are failing, the next simulated change lets the oldest pass.
 const MAX_FAILING: usize = 1000;
-/// The cookie that marks the pings which measure how long the agent stops answering gossip.
+/// The value of `cookie`, which an ack echoes, in the pings that measure how long the real agent
+/// stops answering gossip.
 const PAUSE_COOKIE: u64 = 1;
 
 pub(crate) struct Cluster {
@@ -51,15 +52,16 @@ pub(crate) struct Cluster {
     envelopes: HashMap<u32, Envelope>,
     live: Vec<u32>,
     gone: HashSet<u32>,
-    /// The change number and hash of each host's catalog records.
+    /// The version number and hash of each host's catalog records, indexed by host number.
     tops: Vec<Top>,
     instances: u32,
-    /// The failing instances, as host and slot, oldest first.
+    /// The failing instances, oldest first: the host's number, and the instance's number on it.
     failing: VecDeque<(u32, u32)>,
     counter: u64,
     /// The agent's node ID.
     agent_id: Option<NodeId>,
-    /// When the agent last answered a [`PAUSE_COOKIE`] ping, and the longest gap between answers.
+    /// When the real agent last answered one of the pings that measure its stalls, and the longest
+    /// gap between two answers.
     pause: (tokio::time::Instant, Duration),
 }
 
@@ -67,8 +69,8 @@ impl Cluster {
     pub(crate) fn new(socket: Rc<DatagramSocket>, members: u32, instances: u32) -> Result<Self> {
         let own = host::record(0)?;
         let label = Label::new("dc1")?;
-        // The shared node's timers never fire, so it must tolerate that and accept failures at
-        // once.
+        // This program never runs the timers of the gossip node that it creates here. So the node
+        // must tolerate overdue timers, and accept a member's failure without a grace period.
         let lateness = Duration::from_secs(1 << 20);
         let tuning = Tuning { lateness, refused_grace: Duration::ZERO, ..Tuning::default() };
         let limits = Limits { members: usize::MAX, catalog_bytes: usize::MAX, ..Limits::default() };
@@ -145,13 +147,14 @@ impl Cluster {
         Message::CatalogDigest(wire::CatalogDigest { from: host::sender(host).id, root })
     }
 
-    // ---- the real node ----
+    // ---- the real gossip node that keeps the state for all simulated members ----
 
     fn now(&self) -> Instant {
         Instant::ZERO + self.started.elapsed()
     }
 
-    /// Returns what the node writes to the stream, and whether it has closed it.
+    /// Passes an event of a TCP stream to the gossip node. Returns the bytes that the node writes
+    /// in reply, and whether it has closed the stream.
     pub(crate) fn on_stream(&mut self, id: StreamId, event: StreamEvent<'_>) -> (Vec<u8>, bool) {
         self.node.handle_stream(self.now(), id, event);
         self.drain(Some(id))
@@ -191,8 +194,8 @@ impl Cluster {
 
     // ---- datagrams ----
 
-    /// Sends a datagram from a light member to the agent. `is_stamped` adds the cluster ID, which
-    /// real members leave out of bare acks and heartbeats.
+    /// Sends a datagram from the simulated member `from` to the real agent. `is_stamped` adds the
+    /// cluster ID, which real members leave out of bare acks and heartbeats.
     fn send(&mut self, from: u32, delay_ms: u32, messages: &[Message], is_stamped: bool) {
         let Some(agent) = self.agent else { return };
         let envelope = self.envelopes.entry(from).or_insert_with(|| {
@@ -225,14 +228,14 @@ impl Cluster {
     }
 
     /// Gossips to the agent. Two thirds of the datagrams come from four fixed hosts, which stand
-    /// for its neighbours in the ring.
+    /// for the few fixed neighbours from which a real member gets most of its gossip.
     fn gossip(&mut self, delay_ms: u32, messages: &[Message]) {
         let from = if self.below(3) > 0 { 1 + self.below(4) } else { self.random_host() };
         let delay_ms = delay_ms + self.below(SPREAD_MS);
         self.send(from, delay_ms, messages, true);
     }
 
-    /// Handles a datagram that the agent has sent to the light member `to`.
+    /// Handles a datagram that the real agent has sent to the simulated member `to`.
     pub(crate) fn on_datagram(&mut self, agent: SocketAddr, to: u32, bytes: &[u8]) {
         let body = wire::peek_datagram(Some(&Keyring::new(self.key.clone())), bytes);
         let Some(body) = body else { return };
@@ -342,7 +345,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A host leaves or crashes, and a new one joins.
+    /// Lets a random simulated host leave or crash, and a new one join.
     pub(crate) fn replace_host(&mut self) -> Result {
         let at = STABLE_HOSTS + self.below(self.live.len() as u32 - STABLE_HOSTS);
         let host = self.live.swap_remove(at as usize);
@@ -361,7 +364,7 @@ impl Cluster {
         self.add_host()
     }
 
-    /// A random check fails, or a failing one passes again.
+    /// Makes a random check fail or, if more than `MAX_FAILING` fail, lets the oldest pass again.
     pub(crate) fn flip_check(&mut self) -> Result {
         let failing =
             if self.failing.len() > MAX_FAILING { self.failing.pop_front() } else { None };
@@ -377,7 +380,8 @@ impl Cluster {
         let old = host::instance(host, slot, !is_passing)?;
         let new = host::instance(host, slot, is_passing)?;
         let top = &mut self.tops[host as usize];
-        // A set's hash is the sum of its records' hashes, so it can be updated by the difference.
+        // A host's catalog hash is the sum of its records' hashes, so subtract the old records and
+        // add the new ones.
         let hash = top.hash.wrapping_sub(Top::of(0, &old).hash).wrapping_add(Top::of(0, &new).hash);
         *top = Top { number: top.number + 1, hash };
         let owner = host::sender(host).id;

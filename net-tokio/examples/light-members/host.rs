@@ -1,4 +1,4 @@
-//! Derives a light member's address, name and services from its number.
+//! Derives a simulated member's address, name and services from its number.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -14,7 +14,7 @@ use quorate_core::{
 
 use crate::Result;
 
-/// The gossip port of all light members.
+/// The gossip port of all simulated members.
 pub(crate) const PORT: u16 = 9301;
 const FIRST_HOST: u32 = Ipv4Addr::new(10, 1, 0, 0).to_bits();
 const SERVICES: u64 = 2000;
@@ -31,7 +31,7 @@ pub(crate) fn addr(host: u32) -> SocketAddr {
     (Ipv4Addr::from_bits(FIRST_HOST + host), PORT).into()
 }
 
-/// The host with this address.
+/// The number of the simulated host that has this address.
 pub(crate) fn at(ip: IpAddr) -> u32 {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.to_bits().wrapping_sub(FIRST_HOST),
@@ -76,8 +76,9 @@ pub(crate) fn service_name(service: usize) -> String {
     format!("{team}-{role}-{}", service / (TEAMS.len() * ROLES.len()))
 }
 
-/// An instance and its HTTP check. Every third service runs in containers with their own addresses,
-/// and a tenth of the instances run the next version.
+/// Builds the catalog records of instance number `slot` on `host`, and of its HTTP check. Every
+/// third service runs in containers with their own addresses, and a tenth of the instances run the
+/// next version.
 pub(crate) fn instance(host: u32, slot: u32, is_passing: bool) -> Result<[Entry; 2]> {
     let service = service_on(host, slot);
     let random = hash((host, slot));

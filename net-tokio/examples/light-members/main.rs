@@ -1,15 +1,17 @@
-//! Plays a large cluster for one real agent, over UDP and TCP with gossip encryption.
+//! Simulates a large cluster for one real agent, over UDP and TCP with gossip encryption.
 //! `scripts/large-cluster` starts it in a network namespace in which all of 10.0.0.0/8 is local.
 //!
-//! Each light member has its own address and datagram key, and answers probes and liveness
-//! connections. All share one real [`quorate_core::Node`], which answers joins and anti-entropy.
-//! On average, a member receives what it sends. So for each ping, heartbeat, gossip datagram,
-//! comparison and fetch of the agent, a light member sends it one.
+//! Each simulated ("light") member has its own address and datagram key, answers probes, and
+//! accepts the TCP connections by which peers notice a crash. All share one real
+//! [`quorate_core::Node`], which answers joins and anti-entropy. In a real cluster, a member
+//! receives on average as much as it sends. So for each ping, heartbeat, gossip datagram and
+//! anti-entropy request of the agent, a simulated member sends one back.
 //!
-//! It prints a line with node names and one with service names. Then it answers each line of its
-//! input: `rest`, `hosts` and `checks` choose the churn, and `agrees` compares the agent's digests.
-//! After `pause`, a member pings the agent every 5 ms. Each further `pause` returns the longest
-//! time without an ack since the one before, in milliseconds.
+//! The program prints a line with node names and one with service names. Then it answers each line
+//! of its input. `hosts` keeps replacing hosts, `checks` keeps flipping checks, and `rest` stops
+//! either. `agrees` prints whether the agent has the same members and catalog. After `pause`, a
+//! member pings the agent every 5 ms. Each further `pause` prints the longest time without an ack
+//! since the one before, in milliseconds.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "measures real processes")]
 
 mod cluster;
@@ -30,7 +32,7 @@ use cluster::{Cluster, STABLE_HOSTS};
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 type Shared = Rc<RefCell<Cluster>>;
 
-/// The time in which churn makes as many changes as there are hosts or checks: 1% per minute.
+/// The time in which as many hosts are replaced, or checks flipped, as there are: 1% per minute.
 const TURNOVER: Duration = Duration::from_secs(6000);
 
 /// Time between two of the pings that measure how long the real agent stops answering gossip.

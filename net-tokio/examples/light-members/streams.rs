@@ -1,5 +1,5 @@
-//! The TCP streams of the light members. Joins and anti-entropy are decrypted here, and passed to
-//! the shared real node, which has no gossip key.
+//! The TCP streams of the simulated members. Joins and anti-entropy are decrypted here, because the
+//! one real gossip node that answers them for all members has no gossip key.
 
 use std::{io, net::SocketAddr, rc::Rc};
 
@@ -71,7 +71,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Encrypts and sends frames of the real node.
+    /// Encrypts the plaintext frames that this program's gossip node has written, and sends them to
+    /// the agent.
     async fn forward(&mut self, mut frames: &[u8]) -> Result {
         let mut bytes = Vec::with_capacity(frames.len() * 9 / 8);
         while let Some((len, rest)) = frames.split_first_chunk() {

@@ -305,8 +305,8 @@ pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     require_os().and_then(|()| sys::disk_space(path))
 }
 
-/// Creates a file that does not exist yet. On Windows, a mode without permissions for others admits
-/// only this user, administrators and SYSTEM.
+/// Creates a file that does not exist yet. On Windows, a mode without permissions for others
+/// restricts access to this user, administrators and SYSTEM.
 pub fn create_new(path: impl AsRef<Path>, mode: u32) -> io::Result<std::fs::File> {
     require_os().and_then(|()| sys::create_new(path.as_ref(), mode))
 }
@@ -354,7 +354,8 @@ fn guarded_parent(path: &Path) -> io::Result<Option<(Directory, &OsStr)>> {
     Ok(guarded(dir)?.map(|dir| (dir, name)))
 }
 
-/// Like [`File::open`], but safe for root in a directory that another user owns.
+/// Like [`File::open`], but if this process is root, another user's symbolic links cannot redirect
+/// it to a file elsewhere.
 #[doc(hidden)]
 pub fn open_guarded(path: &Path) -> io::Result<File> {
     match guarded_parent(path)? {
@@ -363,7 +364,8 @@ pub fn open_guarded(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Like [`remove_file`], but safe for root in a directory that another user owns.
+/// Like [`remove_file`], but if this process is root, another user's symbolic links cannot redirect
+/// it to a file elsewhere.
 #[doc(hidden)]
 pub fn remove_guarded(path: &Path) -> io::Result<()> {
     guarded_parent(path)?.map_or_else(|| remove_file(path), |(dir, name)| dir.remove_file(name))

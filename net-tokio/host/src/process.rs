@@ -46,7 +46,8 @@ pub fn user_id(name: &str) -> Option<u32> {
     user::find(name).map(|user| user.id)
 }
 
-/// Raises the limit of open files as far as the system permits. Returns it, if there is one.
+/// Raises the limit of open files as far as the system permits. Returns the resulting limit, or
+/// `None` if there is none.
 pub fn raise_file_limit() -> Option<u64> {
     require_os().ok()?;
     sys::raise_file_limit()
@@ -72,8 +73,8 @@ pub fn write_stderr(text: &str) -> io::Result<()> {
     }
 }
 
-/// The environment variable with an agent's invitation. It is a secret, so child processes do not
-/// inherit it.
+/// The environment variable with the invitation, the secret with which a new host joins the
+/// cluster. It is removed from the environment of child processes.
 pub const INVITATION_VARIABLE: &str = "QUORATE_INVITATION";
 
 /// Starts a program.
@@ -88,7 +89,7 @@ pub fn spawn_supervised(command: &mut Command, is_group: bool) -> io::Result<(Ch
     require_os().and_then(|()| Supervisor::spawn(command.env_remove(INVITATION_VARIABLE), is_group))
 }
 
-/// A command line for the user's shell, or for `cmd` on Windows.
+/// Builds a command that runs `line` in the user's shell, or in `cmd` on Windows.
 pub fn shell_command(line: &str) -> Command {
     command(sys::user_shell().as_deref().unwrap_or(SHELL[0]), &[SHELL[1], line])
 }

@@ -1,6 +1,7 @@
 //! Random bytes. Those of the operating system are fit for secrets.
 //!
-//! `ring` takes the bytes for private keys and signatures from the kernel, also in a simulation.
+//! The crate `ring` bypasses this module: its private keys and signatures use the kernel's random
+//! bytes even in a simulation.
 
 pub use getrandom::Error;
 

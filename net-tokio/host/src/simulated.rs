@@ -146,7 +146,7 @@ pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Arc<dyn Stream>>> +
 pub trait Network {
     /// The addresses of the host's only interface, `eth0`. Loopback is not among them.
     fn addresses(&self) -> Vec<IpAddr>;
-    /// The addresses of a name.
+    /// Resolves a host name to its IP addresses.
     fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>>;
     /// Binds a TCP listener.
     fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>>;
@@ -188,7 +188,7 @@ pub trait Stream: Debug + Send + Sync {
     fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
     /// Tells the other end that nothing more follows.
     fn shutdown(&self);
-    /// Lets the other end get a reset when this one is dropped.
+    /// Makes dropping this end send a TCP reset to the peer, as `SO_LINGER` with 0 does.
     fn set_zero_linger(&self);
     /// Sets when the connection is closed if the peer stops answering.
     fn set_timeout(&self, timeout: Timeout);

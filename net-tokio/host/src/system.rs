@@ -11,7 +11,7 @@ pub fn boot_id() -> Option<String> {
     require_os().ok().and_then(|()| sys::boot_id())
 }
 
-/// Memory and uptime. `None` on Linux, where `/proc` has them and more.
+/// The host's memory and uptime. Returns `None` on Linux, where callers read `/proc` instead.
 pub fn resources() -> Option<Resources> {
     require_os().ok().and_then(|()| sys::resources())
 }

@@ -158,8 +158,9 @@ pub async fn before_blocking() {
     }
 }
 
-/// Computes items on a thread of its own, at most `capacity` ahead of the iterator. `work` passes
-/// each to a function, which returns false when the iterator is gone.
+/// Runs `work` on a new thread, and returns an iterator over the items that it produces, of which
+/// at most `capacity` are buffered. `work` passes each item to the callback that it is given, which
+/// returns false once the iterator is dropped.
 ///
 /// # Errors
 /// Fails if the operating system cannot start a thread.

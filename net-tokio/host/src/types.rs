@@ -46,7 +46,7 @@ pub enum NotifyState<'a> {
     Reloading,
     /// The service is shutting down.
     Stopping,
-    /// A text for operators.
+    /// A status line for operators, which `systemctl status` shows.
     Status(&'a str),
     /// The start needs this much more time.
     ExtendTimeout(Duration),
@@ -111,7 +111,7 @@ pub struct Usage {
     pub virtual_memory_max_bytes: Option<f64>,
 }
 
-/// What a system without `/proc` tells about the host.
+/// The host's memory and uptime, as macOS and Windows report them.
 #[derive(Clone, Copy, Debug)]
 pub struct Resources {
     /// Physical memory in bytes.

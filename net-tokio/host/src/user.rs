@@ -1,4 +1,5 @@
-//! Users and groups. No lookup finds any on a simulated host, or on Windows, which has no IDs.
+//! Looks up Unix users and groups. All lookups return `None` on a simulated host, and on Windows,
+//! which has no numeric user IDs.
 
 use std::path::{Path, PathBuf};
 

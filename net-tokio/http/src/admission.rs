@@ -24,8 +24,8 @@ use crate::{
 
 /// The answer for a path in `http_config.block_endpoints`, as in Consul.
 const BLOCKED: &str = "Endpoint is blocked by agent configuration";
-/// The answer for a client that is not in `http_config.allow_write_http_from`. It begins as in
-/// Consul.
+/// The error text for a client that is not in `http_config.allow_write_http_from`. Its first words
+/// are those of Consul's error.
 pub const READ_ONLY: &str = "Access is restricted: this client may only read \
     (http_config.allow_write_http_from), and gets no keys";
 const CROSS_ORIGIN: &str = "Access is restricted: a web page of another origin may only read; to \
@@ -34,10 +34,12 @@ const REBINDABLE: &str = "Access is restricted: a foreign web page could use thi
     DNS rebinding; add it to http_config.allowed_hosts, or use the agent's IP address, HTTPS or an \
     ACL token";
 
-/// Where answers with [`Effect::ShowsTokens`] have secrets, as JSON pointers.
+/// The JSON pointers of the fields that hold token secrets, in the replies of routes marked
+/// [`Effect::ShowsTokens`].
 const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
-/// The names of the secret fields in the `Config` of an auth method or CA. They are normalized
-/// here, because a stored `Config` spells its keys as the client did.
+/// The names of the secret fields in the `Config` of an auth method or CA. They are in lower case
+/// without underscores, and keys are compared in that form, because a stored `Config` spells its
+/// keys as the client did.
 const SECRET_SETTINGS: [&str; 2] = ["serviceaccountjwt", "privatekey"];
 const HIDDEN: &str = "<hidden>";
 
@@ -73,8 +75,9 @@ pub(super) async fn admit(
     decide(config, restriction, &head.method, head.uri.path())
 }
 
-/// Decides by the path and its route's effect. `restriction` is set if the client may only read,
-/// and has the error text that says why.
+/// Decides whether a request is refused, answered, or answered with secrets hidden. That depends on
+/// whether its path is blocked, and whether its route writes or shows secrets. `restriction` is set
+/// if the client is read-only, and has the error text that says why.
 fn decide(
     config: &HttpConfig,
     restriction: Option<&'static str>,
@@ -107,9 +110,10 @@ fn writes_without_origin(head: &Parts) -> bool {
         && !["origin", "sec-fetch-site"].iter().any(|name| head.headers.contains_key(*name))
 }
 
-/// Restricts a web page that may have reached the agent by DNS rebinding. Returns why the page may
-/// only read, or `None` if it has a valid token. Fails if no policy limits what the page reads,
-/// because unlike a page of another origin, it sees the replies.
+/// Restricts a web page that may have reached the agent by DNS rebinding. Returns `None` if the
+/// request has a valid token, and otherwise the error text for a read-only client. Fails if ACLs
+/// allow everything by default, because unlike a page of another origin, such a page sees the
+/// replies.
 async fn restrict_rebindable(
     server: &ServerState,
     site: &Site<'_>,

@@ -56,8 +56,8 @@ use crate::{
 /// Query parameters that do not change a handler's reply, and so are left out of its cache key.
 const NEUTRAL_PARAMETERS: [&str; 6] = ["index", "wait", "dc", "stale", "consistent", "token"];
 
-/// Returns work that applies `?filter=` to a finished reply. `place` is the JSON pointer of the
-/// list or object to filter.
+/// Returns a closure that applies `?filter=` to a finished reply. `place` is the JSON pointer of
+/// the list or object to filter.
 fn filtering(reply: Reply, place: &'static str) -> Work {
     Arc::new(move |_, _, call| {
         let Some(filter) = call.filter else { return Ok(Reply::default()) };
@@ -120,7 +120,7 @@ impl Api {
         self.counted(Reply::from(e).closing())
     }
 
-    /// Answers a request.
+    /// Routes an HTTP request whose body has been read in full, and returns the reply.
     pub(crate) fn answer<'a>(
         &'a self,
         method: &'a Method,
@@ -264,7 +264,8 @@ impl Api {
         self.unless_stopped(bridge.answer(self, request, query, Box::pin(answer()))).await?
     }
 
-    /// Runs the handler, and again if the permissions have changed while it waited.
+    /// Runs the route's handler. If the caller's ACL permissions have changed while a blocking
+    /// query waited, runs the handler again, so that the reply follows the new permissions.
     async fn handle_call(
         &self,
         route: &Route,
@@ -272,7 +273,7 @@ impl Api {
         call: Call<'_>,
     ) -> Result<Reply, ApiError> {
         let Call { query, caller, .. } = call;
-        // In a box, because the compiler limits how deeply futures are nested.
+        // Box the future, because the compiler limits how deeply futures are nested.
         let mut reply = self.unless_stopped(Box::pin(self.dispatch(route, &call))).await??;
         let has_waited = route.method == Method::GET && (query.has("index") || query.has("hash"));
         if has_waited && !matches!(route.handler, Handler::Blocking(..)) {
@@ -341,8 +342,8 @@ impl Api {
                 Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
             }
             Handler::Run(run) | Handler::Shared(run) => {
-                // If the route says where the elements are, the finished reply is filtered.
-                // Otherwise the handler applies the filter itself.
+                // `place` is the JSON pointer of the list to which `?filter=` applies. If the route
+                // has one, the finished reply is filtered here. Otherwise the handler filters.
                 let place = match route.filterable {
                     Some(filterable) if filter.is_some() => filterable.place,
                     _ => None,
@@ -394,11 +395,11 @@ impl Api {
             let view = history::view_at(call, view, &topic, at)?;
             Ok(read(&view, &handle.info, &Call { past: &History::new(view.local_id), ..*call }))
         };
-        // Bypass the cache if the view is older than `?max_stale` or `?consistent` allows, so that
-        // the handler can decide whether to refuse the request.
+        // Bypass the cache if this agent's copy of the catalog is more stale than `?max_stale` or
+        // `?consistent` allows, so that the handler can decide whether to refuse the request.
         let is_too_old = call.query.max_age()?.is_some_and(|max_age| self.view().age() > max_age);
         // These requests bypass the cache: distances and config entries change independently of the
-        // view, and a query about the past is rarely repeated.
+        // catalog, and a query about the past (`?at=`) is rarely repeated.
         match call.query.has("near") || call.query.has("at") || is_merged || is_too_old {
             true => compute(self, call, Arc::new(work)).await,
             false => self.cached(index, call, Arc::new(work)).await,
@@ -441,7 +442,8 @@ impl Api {
         }
     }
 
-    /// Computes a reply, unless one with the same index is cached.
+    /// Returns the cached reply for this request and these ACL permissions, if it is still current
+    /// at the blocking-query `index`. Otherwise computes the reply with `work`, and caches it.
     async fn cached(&self, index: u64, call: &Call<'_>, work: Work) -> Result<Reply, ApiError> {
         let mut key = call.path.to_owned() + &call.query.without(&NEUTRAL_PARAMETERS);
         key += &format!("#{}", call.past.lessons());
@@ -480,8 +482,8 @@ impl Api {
         compute(self, call, Arc::new(caching)).await
     }
 
-    /// Waits for `answer`. Fails if the HTTP server stops first: after an error, a client keeps its
-    /// last result.
+    /// Waits for `answer`, but fails if the HTTP server stops first. An error is safe at shutdown,
+    /// because a client of a blocking query then keeps its last result.
     async fn unless_stopped<T>(&self, answer: impl Future<Output = T>) -> Result<T, ApiError> {
         tokio::select! {
             // Poll the answer first: `agent/leave` completes just as the server stops, and must not

@@ -49,16 +49,18 @@ pub(super) struct Members {
     by_ip: Tree<(u32, NodeId), ()>,
     /// Number of members with an IPv6 address.
     with_ipv6: usize,
-    /// Number of members by the code of their status.
+    /// Number of members with each status, indexed by `Status as usize`.
     counts: [usize; 5],
-    /// The standings other than [`Standing::Certain`].
+    /// The members whose current or recent failure may be a fault of this agent's own network. The
+    /// value says whether lookups still return their instances. All others are `Standing::Certain`.
     standings: Tree<NodeId, Standing>,
     pub(super) silent_count: usize,
-    /// The sum of the digests of all members, and of their standings.
+    /// The sum of the hashes of all members and of all entries in `standings`. It is equal at
+    /// agents that know the same about the members.
     pub(super) digest: u64,
     pub(super) bootstrap: BootstrapStatus,
-    /// The Raft status that each server has published. If several claim to lead, the latest term
-    /// counts.
+    /// The Raft status that each server has published. If several claim to be the leader, the one
+    /// with the highest term is believed.
     pub(super) leads: Leads,
 }
 
@@ -100,7 +102,8 @@ pub(super) fn ip_key(ip: IpAddr) -> u32 {
     }
 }
 
-/// The nodes that an index has under a key, sorted by ID.
+/// The IDs of the nodes that `index` lists under `key`, in ascending order. If the key is a hash,
+/// the caller must still compare the real name or address.
 pub(super) fn candidates<K: Copy + Ord, V: Clone>(
     index: &Tree<(K, NodeId), V>,
     key: K,
@@ -149,7 +152,8 @@ impl Members {
         self.best(ids, |m| m.record.name.as_str().eq_ignore_ascii_case(name))
     }
 
-    /// The members whose names end with a dot and these labels, and any whose hash collides.
+    /// The members whose names end with a dot followed by `labels`. The lookup is by hash, so it
+    /// can return other members too, and the caller must check the names.
     pub(super) fn below(&self, labels: &str) -> impl Iterator<Item = &Member> {
         let ids = candidates(&self.by_name, suffix_key(labels));
         ids.filter_map(|id| self.get(id)).map(|m| &**m)
@@ -237,8 +241,8 @@ pub(super) struct Sorted {
 }
 
 impl Sorted {
-    /// Takes a sorted list. External nodes in it get a position in `places`, but are not kept as
-    /// members.
+    /// Remembers the position of each node in `list`, which is already sorted. External nodes,
+    /// which have no agent, get a position too, but are then dropped from the member list.
     pub(super) fn new(mut list: Vec<Arc<Member>>) -> Self {
         let places = list.iter().enumerate().map(|(i, m)| (m.record.id, i)).collect();
         list.retain(|m| m.external.is_none());
@@ -246,8 +250,8 @@ impl Sorted {
     }
 }
 
-/// A sort key for the position of a node in a view. External nodes without a position all sort
-/// last.
+/// A key that sorts nodes as the member list does, or in the order that a request has asked for,
+/// such as by distance. Nodes that are missing from that order sort last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place(usize, Option<Listed>);
 

@@ -44,8 +44,8 @@ impl Replaced {
         self.0.contains_key(&owner)
     }
 
-    /// The update of the service `consul` after a member has changed. `member` is `None` if the
-    /// member was removed.
+    /// Returns the catalog change that updates or removes the service `consul` on the node `owner`
+    /// after its membership has changed. `member` is `None` if the member was removed.
     pub fn offer(&self, owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
         let own = server_service(owner, member)?;
         let is_listed = member.is_some_and(|m| m.status != Status::Left);

@@ -46,7 +46,7 @@ impl HasId for Check {
     }
 }
 
-/// A check.
+/// A health check in the catalog, with its latest status.
 #[derive(Debug)]
 pub struct Check {
     key: RecordKey,
@@ -58,8 +58,8 @@ pub struct Check {
     pub status: CheckStatus,
     /// The index at which the check appeared.
     pub create_index: u64,
-    /// The index of the check's last change. It is backdated if this agent learned of the change
-    /// much later.
+    /// The `ModifyIndex` of the check's last change. Indexes follow the clock, so if this agent
+    /// learned of a new status much later, the index is backdated to the time of the change.
     pub modify_index: u64,
     /// The index at which this agent learned of the check's latest output.
     pub written: u64,
@@ -76,7 +76,8 @@ impl Check {
         self.key.id()
     }
 
-    /// The number by which sessions notice a short failure, or 0 if the check has none. See
+    /// A number that rises whenever the check is created, becomes critical or recovers, or 0 if the
+    /// record has none. Sessions compare it, so that they notice even a short failure. See
     /// [`CheckRecord::with_stamp`].
     #[doc(hidden)]
     pub fn stamp(&self) -> u64 {
@@ -101,11 +102,12 @@ struct Move {
     is_added: bool,
     /// Whether the instance's own record has changed, and not just its checks.
     is_own: bool,
-    /// Whether the instance's node is stored in packed form.
+    /// Whether the records of the instance's node are stored compressed.
     is_packed: bool,
 }
 
-/// A node before and after a change, or the part of it that the change concerns.
+/// A node's services and checks before and after a change. If the node's records are stored
+/// compressed, `old` and `new` may hold only the affected ones.
 struct NodeChange {
     old: Arc<OfNode>,
     new: Arc<OfNode>,
@@ -131,7 +133,8 @@ type Moves = BTreeMap<(bool, String), (String, Vec<Move>)>;
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     nodes: Tree<NodeId, Arc<OfNode>>,
-    /// The nodes whose records are stored in packed form. A node is either here or in `nodes`.
+    /// The nodes whose records are stored compressed, to save memory. A node is either here or in
+    /// `nodes`.
     packed: Tree<NodeId, Arc<PackedNode>>,
     /// The services by their names in lower case.
     services: Tree<Arc<str>, Arc<Service>>,
@@ -148,7 +151,8 @@ pub struct Services {
 }
 
 impl Services {
-    /// All services, sorted by name. It unpacks a large catalog: prefer [`Services::listings`].
+    /// All services, sorted by name. In a large catalog, this decompresses the records of all
+    /// nodes, so prefer [`Services::listings`].
     pub fn iter(&self) -> impl Iterator<Item = &Service> {
         self.matching(|_| true)
     }
@@ -158,8 +162,8 @@ impl Services {
         self.get_if(name, false, |_| true)
     }
 
-    /// The service with this name or, with `is_secure`, its mesh endpoints. Returns `None` without
-    /// unpacking anything if `sees` rejects the name.
+    /// The service with this name or, with `is_secure`, its proxies and Connect-native instances.
+    /// Returns `None`, without decompressing any records, if the filter `sees` rejects the name.
     pub fn get_if(
         &self,
         name: &str,
@@ -196,8 +200,9 @@ impl Services {
         nodes.flat_map(|node| node.instances.iter()).find(|i| i.ip() == Some(ip))
     }
 
-    /// Adds the topics that depend on the health of a node, and, with `is_entry`, on its address
-    /// and metadata.
+    /// Records in `touched` that blocking queries about the services on `node` must wake, because
+    /// the node's health has changed. `is_entry` says that its address or metadata has changed,
+    /// which also affects the catalog's lists of services and instances.
     pub fn touch(&self, node: NodeId, is_entry: bool, touched: &mut Touched) {
         let (names, offered) = self.names_on(node);
         if is_entry && !names.is_empty() {
@@ -212,8 +217,9 @@ impl Services {
         offered.into_iter().for_each(|name| touched.change(Topic::Connect(name)));
     }
 
-    /// Applies changed records to the index, and adds the topics whose answers have changed to
-    /// `touched`. `name` returns the name of a node.
+    /// Applies changed service and check records, and notes in `touched` which blocking queries
+    /// must wake. `index` is the `ModifyIndex` of the changes, and `name` returns the name of a
+    /// node.
     pub fn apply(
         &mut self,
         changes: Vec<RecordChange>,
@@ -224,9 +230,9 @@ impl Services {
         self.apply_packed(changes, index, name, |_| None, touched);
     }
 
-    /// Applies changes like [`Services::apply`], and stores nodes in packed form where it can.
-    /// `packed` returns the catalog's packed records of a node after the changes. The index shares
-    /// them if they equal what readers should see.
+    /// Applies changes like [`Services::apply`], and keeps a node's records compressed where it
+    /// can. `packed` returns the compressed records that the gossiped catalog has for a node after
+    /// the changes. They are shared instead of copied if they equal what lookups should return.
     pub fn apply_packed<'a>(
         &mut self,
         changes: Vec<RecordChange>,
@@ -277,8 +283,9 @@ impl Services {
         change
     }
 
-    /// Propagates a change of a node's records: updates the address index, adds the instances to
-    /// add or remove to `moves`, and the changed topics to `touched`.
+    /// Propagates a change of a node's records: updates the address index, collects in `moves` the
+    /// instances to add to or remove from each service, and notes in `touched` which blocking
+    /// queries must wake.
     fn follow(
         &mut self,
         id: NodeId,
@@ -323,7 +330,8 @@ impl Services {
                 }
             }
         }
-        // `name` is `None` for a removed node, whose topics were already reported as gone.
+        // `name` is `None` for a removed node. Blocking queries about that node were already told
+        // of its removal.
         if let Some(name) = name {
             if is_own {
                 touched.change(Topic::node(&name));
@@ -342,7 +350,8 @@ impl Services {
         }
     }
 
-    /// Changes the service with this name, which is created or removed if need be.
+    /// Calls `edit` on the service with this name or, with `is_secure`, on its mesh endpoints. A
+    /// missing service is created first, and one that ends up without instances is removed.
     fn edit<T>(&mut self, is_secure: bool, name: &str, edit: impl FnOnce(&mut Service) -> T) -> T {
         let all = if is_secure { &mut self.secure } else { &mut self.services };
         let key = store::names::canonical(name);

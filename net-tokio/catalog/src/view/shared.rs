@@ -6,7 +6,8 @@
 //! agent can be asked to give a service other tags, if the service allows that.
 //!
 //! What others register on a node with an agent is temporary: the agent removes it after one to two
-//! minutes, as in Consul. If the agent has a service or check with the same ID, that one counts.
+//! minutes, as in Consul. If the agent has a service or check with the same ID, the agent's own
+//! takes precedence.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,7 +47,7 @@ pub fn coordinate_key(node: &str) -> Result<RecordKey, TooLong> {
     RecordKey::new(RecordKind::COORDINATE, &node.to_ascii_lowercase())
 }
 
-/// The content of the record of a coordinate.
+/// Encodes a network coordinate as the body of a catalog record.
 pub fn coordinate_body(c: &Coordinate) -> Result<Body, TooLong> {
     encode(&(c.vec_ns, c.height_ns, c.adjustment_ns, c.error_ppm), &[])
 }
@@ -65,18 +66,18 @@ fn about(kind: RecordKind, (owner, key): &RecordOnNode) -> Result<RecordKey, Too
     RecordKey::new(kind, &format!("{owner}\0{}\0{}", key.kind.0, key.id()))
 }
 
-/// The key of the shared record that asks an agent to remove a service or check.
+/// The key of the catalog record that asks an agent to remove a service or check.
 pub fn removal_key(target: &RecordOnNode) -> Result<RecordKey, TooLong> {
     about(RecordKind::REMOVAL, target)
 }
 
-/// The key of the shared record for a service or check that was registered through the catalog API
+/// The key of the catalog record for a service or check that was registered through the catalog API
 /// on a node with an agent.
 pub fn temporary_key(target: &RecordOnNode) -> Result<RecordKey, TooLong> {
     about(RecordKind::TEMPORARY, target)
 }
 
-/// The key of the shared record that asks an agent to override the tags of a service.
+/// The key of the catalog record that asks an agent to override the tags of a service.
 pub fn tags_key((owner, key): &RecordOnNode) -> Result<RecordKey, TooLong> {
     RecordKey::new(RecordKind::TAGS, &format!("{owner}\0{}", key.id()))
 }
@@ -84,7 +85,8 @@ pub fn tags_key((owner, key): &RecordOnNode) -> Result<RecordKey, TooLong> {
 /// New tags for a service of an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewTags {
-    /// The agent's generation at the time of the request.
+    /// The target agent's generation, a number that rises each time it starts, when the new tags
+    /// were requested.
     pub generation: u64,
     /// The tag lists that this request replaces. If the service has any other tags, it was
     /// registered again since, and that registration wins.
@@ -106,7 +108,7 @@ impl NewTags {
     }
 }
 
-/// What a shared record is about.
+/// The parsed key of a shared record, which is a catalog record that belongs to no agent.
 enum About {
     Node,
     /// The coordinate of a node without an agent.
@@ -119,8 +121,8 @@ enum About {
 }
 
 impl About {
-    /// Parses the key of a shared record. Returns `None` if it is malformed, or of a kind that only
-    /// a later version knows.
+    /// Parses the key of a catalog record that belongs to no agent. Returns `None` if it is
+    /// malformed, or of a kind that only a later version knows.
     fn new(key: &RecordKey) -> Option<Self> {
         match key.kind {
             RecordKind::NODE => Some(Self::Node),
@@ -163,18 +165,19 @@ pub struct Shared {
     pub nodes: BTreeMap<NodeId, Member>,
     /// The network coordinates of external nodes.
     pub coordinates: Located,
-    /// The services and checks that agents should remove, each with the agent's generation at the
-    /// time of the request.
+    /// The services and checks that agents should remove, each with the agent's generation (a
+    /// number that rises each time it starts) at the time of the request.
     pub removals: Removals,
     /// The tag overrides that agents should apply to their services.
     pub tags: Tags,
     /// The services and checks that were registered through the catalog API on nodes with an agent.
     pub temporary: Temporary,
-    /// Whether anything has changed that is not saved yet.
+    /// Whether any of these records has changed since they were last saved to disk.
     pub has_news: bool,
 }
 
-/// Requests to remove a service or check, each with the generation of its agent.
+/// Requests to remove a service or check. The value is the target agent's generation, a number that
+/// rises each time it starts, at the time of the request.
 pub(crate) type Removals = Requests<u64>;
 /// Requests to override the tags of a service.
 pub(crate) type Tags = Requests<NewTags>;
@@ -186,20 +189,21 @@ pub type Temporary = Requests<Body>;
 /// unchanged entries.
 pub(crate) type Requests<T> = RedBlackTreeMapSync<RecordOnNode, T>;
 
-/// Which parts of the view a change of shared records has affected.
+/// What has changed after applying catalog records that belong to no agent.
 #[derive(Clone, Debug, Default)]
 pub struct News {
     /// The nodes that have changed, with or without an agent.
     pub nodes: BTreeSet<NodeId>,
-    /// Whether requests to agents have changed.
+    /// Whether the removals, tag overrides or temporary registrations that agents must act on have
+    /// changed.
     pub requests: bool,
-    /// Whether a node without an agent has another coordinate.
+    /// Whether the network coordinate of a node without an agent has changed.
     pub coordinates: bool,
 }
 
 impl Shared {
     /// Whether a pending removal, tag override or temporary registration may alter the services or
-    /// checks that this agent has published.
+    /// checks that `agent` has published.
     pub fn concerns(&self, agent: NodeId) -> bool {
         of_agent(&self.removals, Some(agent)).next().is_some()
             || of_agent(&self.tags, Some(agent)).next().is_some()
@@ -286,8 +290,8 @@ impl Shared {
     }
 }
 
-/// Applies a shared record to a private copy of the view, to see its effect before it is published.
-/// Changed entries get an index that this agent never gives out.
+/// Applies a write of the catalog API to a private copy of the view, to see its effect before it is
+/// gossiped. Changed entries get a `ModifyIndex` that no real change at this agent has.
 #[doc(hidden)]
 pub fn anticipate(view: &mut View, key: &RecordKey, body: Option<Body>) {
     let index = view.index + 1;
@@ -350,8 +354,8 @@ pub fn ask_for_tags(
 ) -> Result<(RecordKey, Body), TooLong> {
     let target = (agent.record.id, service.key().clone());
     let now = service.record().tags;
-    // Readers may see the tags of an earlier request that the agent has not applied yet, so this
-    // request must also replace the tags before that one.
+    // `now` may come from an earlier request that the agent has not applied yet. The agent then
+    // still has older tags, so `from`, the tag lists that may be replaced, must include those too.
     let earlier = view.tags.get(&target).filter(|earlier| earlier.to == now);
     let mut from = earlier.map(|earlier| earlier.from.clone()).unwrap_or_default();
     if !from.contains(&now) {

@@ -1,5 +1,5 @@
-//! A sorted map whose clones share what has not changed: a copy-on-write B+ tree. An entry takes a
-//! few bytes besides its own. In the binary trees of `rpds`, it takes about 100.
+//! A sorted map whose clones share what has not changed: a copy-on-write B+ tree. The overhead per
+//! entry is a few bytes, against about 100 in the binary trees of `rpds`.
 
 use std::{borrow::Borrow, sync::Arc};
 
@@ -150,7 +150,8 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
         }
     }
 
-    /// The entries from this key on. It allocates nothing, but searches for each leaf.
+    /// Iterates over the entries whose keys are at least `first`. To avoid allocating a stack, it
+    /// finds each next leaf by a new search from the root.
     pub(super) fn iter_from(&self, first: K) -> impl Iterator<Item = &(K, V)> {
         let mut run = self.run(&|key| *key < first);
         std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! Renewals with a cluster that answers at once, in paused time.
+//! Tests of certificate renewal, with a closure in place of the servers.
 
 use std::{
     cell::{Cell, RefCell},

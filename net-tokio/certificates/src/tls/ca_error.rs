@@ -12,10 +12,10 @@ pub enum CaError {
     /// The cluster has no CA yet.
     #[error("there is no authority")]
     Missing,
-    /// The PEM text of the certificates has this fault.
+    /// The CA's certificates are not valid PEM. The string says what is wrong.
     #[error("the CA {0}")]
     CertificatePem(String),
-    /// The PEM text of the private key has this fault.
+    /// The CA's private key is not usable PEM. The string says what is wrong.
     #[error("the CA's key {0}")]
     KeyPem(String),
     /// A certificate cannot be parsed.

@@ -63,7 +63,7 @@ impl Direct {
         certificate: &X509Certificate<'_>,
         now: ASN1Time,
     ) -> bool {
-        // The fallback does not evaluate name constraints, so it rejects any CA that has them.
+        // This verifier does not evaluate name constraints, so it rejects any CA that has them.
         let is_limited = !ca.name_constraints().is_ok_and(|limits| limits.is_none());
         ca.subject().as_raw() == certificate.issuer().as_raw()
             && ca.validity().is_valid_at(now)
@@ -231,7 +231,7 @@ mod tests {
             }
             assert_eq!(settings(ca, own, key).check(Some(SERVER_NAME)).unwrap(), None);
         }
-        // The fallback still rejects a certificate that no trusted CA has signed.
+        // A version 1 certificate is still rejected if no trusted CA has signed it.
         let e = connect(&settings("own.pem", "old.pem", "half-key.pem"), "other").await;
         assert!(e.unwrap_err().contains("must have signed it itself"));
         let other = settings("ca.pem", "old.pem", "own-key.pem");

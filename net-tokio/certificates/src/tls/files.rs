@@ -110,7 +110,8 @@ pub(super) type ForCheck = (Option<Verifier>, Option<Arc<CertifiedKey>>);
 
 /// The parsed content of the files that [`TlsSettings`] names.
 pub(super) struct Files {
-    /// The raw content of all sources, which is compared to detect changes.
+    /// The raw bytes of all certificates and keys that were read, which are compared to detect
+    /// changes.
     pub(super) bytes: Vec<Vec<u8>>,
     pub(super) cas: Vec<CertificateDer<'static>>,
     /// The certificate of this agent, with its key.
@@ -239,7 +240,8 @@ impl Files {
             self.expires = Expiry::new(path, &own, true);
             self.own = Some(Arc::new(certified));
         }
-        // Record which parts are valid now, so that an expiry counts as a change of the file.
+        // A reload happens only if `self.bytes` changes. Add whether the certificate and any CA are
+        // valid now, so that an expiry causes a reload even though the file is the same.
         self.bytes.push(vec![u8::from(self.own.is_some()), u8::from(!all.is_empty())]);
         self.cas.extend(all);
         self.bytes.push(bytes);
@@ -362,8 +364,9 @@ pub(super) fn server(
     Ok(Some(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)))))
 }
 
-/// Builds a verifier for server certificates. rustls uses `roots`, and the [`Direct`] fallback uses
-/// `cas`.
+/// Builds a verifier for server certificates. rustls verifies against `roots`. If it rejects a
+/// certificate, such as one of X.509 version 1, [`Direct`] accepts it if one of `cas` has signed
+/// it.
 fn server_verifier(
     roots: Arc<RootCertStore>,
     cas: Vec<CertificateDer<'static>>,

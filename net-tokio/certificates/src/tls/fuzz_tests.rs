@@ -1,4 +1,5 @@
-//! Fuzzing of PEM, keys, and the certificates that only the X.509 fallback accepts.
+//! Fuzzing of PEM, keys, and the certificates that rustls rejects but quorate accepts as Consul
+//! does.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -60,7 +61,8 @@ fn keys() -> [KeyPair; 3] {
     [fixed_key(1), new_key().expect("a key"), p384.expect("a key")]
 }
 
-/// Seed certificates. rustls accepts the first, and the others need the [`Direct`] fallback.
+/// Server certificates from which the fuzzer starts. rustls accepts the first. The others pass only
+/// quorate's more lenient checks, see [`Direct`].
 fn leaves() -> Vec<CertificateDer<'static>> {
     let mut usual = CertificateParams::new([SERVER_NAME.into(), "10.0.0.1".into()]).expect("names");
     usual.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -162,8 +164,9 @@ fn ca(data: &[u8]) -> bool {
     true
 }
 
-/// The certificate of a CA and its private key, in DER. If they are accepted, then they can be
-/// stored and read again, and signatures of the key are valid under the certificate.
+/// Fuzzes a CA certificate followed by its private key, in DER. If they are accepted, they must
+/// survive being stored and read again, and the key's signatures must be valid under the
+/// certificate.
 fn ca_with_key(data: &[u8]) -> bool {
     let Ok((key, ca)) = X509Certificate::from_der(data) else { return false };
     let certificate = pem::encode("CERTIFICATE", &data[..data.len() - key.len()]);

@@ -6,7 +6,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The label that [`armor`] gives to a PKCS#12 file.
+/// The PEM label, the word after `BEGIN`, under which [`armor`] encodes a binary PKCS#12 file.
 pub const PKCS12: &str = "PKCS12";
 
 /// Why a text has no usable certificate or key.
@@ -47,7 +47,7 @@ fn decode(body: Option<String>) -> Result<Vec<u8>, PemError> {
     STANDARD.decode(body).map_err(|_| PemError::Damaged)
 }
 
-/// All certificates in a text, at least one.
+/// Parses all certificates in a PEM text. Fails if there is none, or if one is damaged.
 pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let all = blocks(text).into_iter().filter(|(label, _)| label == "CERTIFICATE");
     let all: Vec<_> =
@@ -121,7 +121,7 @@ pub(crate) fn explain(text: &str, error: &PemError) -> String {
     format!("is {form}; convert it with '{command}'")
 }
 
-/// One block in the strict form of RFC 7468.
+/// Encodes `der` as one PEM block in the strict form of RFC 7468.
 pub fn encode(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
     let lines: Vec<_> = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();

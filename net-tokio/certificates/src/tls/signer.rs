@@ -63,7 +63,8 @@ pub(crate) fn key_id(ca: &X509Certificate<'_>) -> KeyIdMethod {
     KeyIdMethod::PreSpecified(named.unwrap_or_else(hash))
 }
 
-/// Stands in for a key while `rcgen` drafts a certificate. Serial numbers derive from its bytes.
+/// A dummy key with which `rcgen` builds an unsigned certificate, into which the real key and
+/// signature are put later. `rcgen` derives the default serial number from the wrapped bytes.
 struct Placeholder<'a>(&'a [u8]);
 
 impl PublicKeyData for Placeholder<'_> {
@@ -130,7 +131,7 @@ impl CaSigner {
         &self.certificates[..self.chain_length]
     }
 
-    /// All certificates and the key, in the form in which they are stored.
+    /// All certificates and the private key, both in PEM, as they are stored in the Raft log.
     pub fn to_pem(&self) -> (String, String) {
         (pem::bundle(&self.certificates), self.key_pem.clone())
     }

@@ -16,7 +16,8 @@ use tokio_rustls::rustls::{
 use super::direct::{Direct, Side, has_name};
 
 /// Implements a verifier's methods for handshake signatures by delegating to rustls. The optional
-/// argument names a field with a [`Direct`] fallback.
+/// argument names a field with a [`Direct`] verifier, which checks the signature if rustls rejects
+/// the certificate's format.
 macro_rules! signatures {
     ($($direct:ident)?) => {
         fn verify_tls12_signature(
@@ -110,7 +111,8 @@ pub(super) enum Names {
     DialedOr(ServerName<'static>),
 }
 
-/// Verifies server certificates with rustls, and falls back to [`Direct`].
+/// Verifies server certificates with rustls. One that rustls rejects, such as X.509 version 1,
+/// still passes if [`Direct`] finds that a trusted CA has signed it directly.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     pub(super) library: Arc<WebPkiServerVerifier>,
@@ -136,7 +138,7 @@ impl ServerCertVerifier for ServerVerifier {
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
         );
         // rustls checks the name last, so a name error means that the chain is valid. After any
-        // other error, the fallback has to verify the certificate.
+        // other error, the certificate must pass the more lenient verifier `direct`.
         if !is_other_name && !self.direct.accepts(certificate, Side::Server, now) {
             return Err(Error::InvalidCertificate(e));
         }
@@ -157,7 +159,8 @@ impl ServerCertVerifier for ServerVerifier {
     signatures!(direct);
 }
 
-/// Verifies client certificates with rustls, and falls back to [`Direct`].
+/// Verifies client certificates with rustls. One that rustls rejects, such as X.509 version 1,
+/// still passes if [`Direct`] finds that a trusted CA has signed it directly.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     pub(super) library: Arc<dyn ClientCertVerifier>,

@@ -47,8 +47,8 @@ pub(super) fn bind(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Resu
     Ok(socket)
 }
 
-/// Joins a multicast group in the network that has the address `own`. If this host does not have
-/// the address, the system chooses a network.
+/// Binds a UDP socket, and joins a multicast group on the interface that has the address `own`. If
+/// no interface has it, the system chooses one.
 pub fn bind_multicast(group: (Ipv4Addr, u16), own: IpAddr) -> io::Result<UdpSocket> {
     require_os()?;
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;

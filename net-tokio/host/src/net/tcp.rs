@@ -139,7 +139,7 @@ impl TcpStream {
         }
     }
 
-    /// Sets `TCP_NODELAY`, so that small messages are sent at once.
+    /// Sets `TCP_NODELAY`, so that small messages are sent without delay.
     pub fn set_nodelay(&self) -> io::Result<()> {
         match self {
             Self::Os(stream) => stream.set_nodelay(true),

@@ -68,8 +68,9 @@ impl DatagramSocket {
         }
     }
 
-    /// A handle through which threads use this socket in batches. The socket becomes blocking, so
-    /// afterwards only `recv` and `send` may be called on `self`.
+    /// Returns a handle through which worker threads receive and send several datagrams per system
+    /// call. The socket becomes blocking, so afterwards call nothing but `recv` and `send` on
+    /// `self`.
     ///
     /// # Errors
     /// Fails if `recvmmsg` is unavailable, as outside Linux, or if the socket cannot be duplicated.

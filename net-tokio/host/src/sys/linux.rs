@@ -39,7 +39,8 @@ use crate::types::{Feature, Resources, Usage};
 pub const SYSLOG_SOCKET: &str = "/dev/log";
 /// Whether all of 127.0.0.0/8 belongs to this host.
 pub const HAS_LOOPBACK_RANGE: bool = true;
-/// Whether socket options have the numbers of Linux, which Envoy's configuration contains.
+/// Whether socket options have Linux's numeric values. That matters because the configuration
+/// generated for Envoy names socket options by number.
 pub const HAS_LINUX_SOCKET_OPTIONS: bool = true;
 /// The flag that opens a directory only for path lookups, which needs no read permission.
 pub(super) const SEARCH_ONLY: OFlags = OFlags::PATH;

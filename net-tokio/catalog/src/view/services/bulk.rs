@@ -1,4 +1,5 @@
-//! Adds the packed nodes of a whole catalog, many times faster than [`Services::apply`].
+//! Indexes the compressed records of a whole catalog in one pass, many times faster than
+//! [`Services::apply`].
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -53,8 +54,8 @@ impl BulkLoad {
         true
     }
 
-    /// Writes the collected nodes into `services`. Adds the changed topics to `touched`, except the
-    /// topics of individual nodes.
+    /// Writes the collected nodes into `services`, and notes in `touched` which blocking queries
+    /// must wake. Queries about a single node are left to the caller.
     pub fn finish(mut self, services: &mut Services, touched: &mut Touched) {
         let id = |at: u32| self.nodes[at as usize].0;
         let own = self.instances.iter().map(|(head, nodes)| (None, head, nodes));

@@ -57,7 +57,8 @@ pub struct Instance {
     /// Whether the record has a `lan_ipv4` or `lan_ipv6` address that differs from its main
     /// address.
     pub(super) has_versions: bool,
-    /// Whether the record has fields in `extra`, as that of a proxy does.
+    /// Whether the record's `extra` holds further registration fields, such as `Proxy` or
+    /// `Connect`.
     pub(super) has_extra: bool,
     /// The worst status of the instance's own checks.
     pub status: CheckStatus,
@@ -164,8 +165,8 @@ impl Instance {
         self.record().offers()
     }
 
-    /// The services under which the instance is indexed: its own (`false`), and the one for which
-    /// it is a mesh endpoint (`true`).
+    /// The names under which the instance is indexed: that of its own service, paired with `false`,
+    /// and that of the service for which it accepts mesh connections, paired with `true`.
     pub(super) fn services(&self) -> impl Iterator<Item = (bool, Cow<'_, str>)> {
         let offered = self.offers().map(|name| (true, name.into()));
         [(false, self.name_and_tags().0.into())].into_iter().chain(offered)

@@ -132,8 +132,8 @@ impl OfNode {
             return None;
         }
         let record = body.and_then(|b| Some((CheckRecord::decode(&b)?, b)));
-        // Backdate a new status to the record's `since`, because an agent that was away learns of
-        // it late.
+        // Date a new status by `since`, the time at which it changed on its node, because this
+        // agent may learn of it much later, such as after downtime.
         let is_same =
             |record: &CheckRecord| old.as_ref().is_some_and(|old| old.status == record.status);
         let changed = |r: &CheckRecord| index_at(index, if is_same(r) { 0 } else { r.since });

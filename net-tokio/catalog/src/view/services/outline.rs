@@ -1,12 +1,13 @@
-//! The names and states of a node's instances and checks. An outline copies no record, so it is
-//! several times cheaper than unpacking. It serves to count and to search.
+//! An outline lists the names and states of a node's instances and checks, for counting and
+//! searching. It borrows from the encoded records, which is several times cheaper than decoding
+//! them.
 
 use quorate_core::catalog::{RecordKind, UnpackedRecords};
 
 use super::{OfNode, instance::service_name};
 use crate::record::{CheckRef, CheckStatus, ServiceRef};
 
-/// The records of one node, packed or plain, from which an [`Outline`] borrows.
+/// The encoded services and checks of one node, from which an [`Outline`] borrows.
 #[derive(Debug)]
 pub struct NodeRecords<'a> {
     pub(super) packed: Option<UnpackedRecords>,
@@ -36,7 +37,7 @@ impl NodeRecords<'_> {
     }
 }
 
-/// An instance.
+/// A service instance whose record is borrowed and not decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InstanceOutline<'a> {
@@ -53,7 +54,7 @@ impl<'a> InstanceOutline<'a> {
     }
 }
 
-/// A check.
+/// A health check's IDs and status, borrowed from its encoded record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckOutline<'a> {
@@ -126,7 +127,7 @@ impl<'a> Outline<'a> {
         all
     }
 
-    /// Replaces or removes a record.
+    /// Adds or replaces the instance or check with this ID, or removes it if `body` is `None`.
     pub(crate) fn write(&mut self, kind: RecordKind, id: &'a str, body: Option<&'a [u8]>) {
         if kind == RecordKind::SERVICE {
             let body = body.filter(|body| ServiceRef::decode(body).is_some());

@@ -1,4 +1,5 @@
-//! The services and checks of a node, in the packed form that the catalog of `core` has.
+//! The services and checks of a node in packed form: delta-compressed, and shared with the gossiped
+//! catalog of `quorate_core`.
 //!
 //! They are unpacked in groups: an instance with its checks. A group has the ID of the instance.
 //! The checks of the node itself are in the group with an empty ID.
@@ -19,7 +20,8 @@ use crate::{
 /// A record's `create_index`, `modify_index` and `written` index, as in `Check`.
 type Indexes = [u64; 3];
 
-/// A service or check.
+/// One decompressed service or check record. `group` is the ID of the instance that it belongs to,
+/// or empty for a node check.
 pub(super) struct Row<'a> {
     pub(super) record: RecordRef<'a>,
     pub(super) group: &'a str,
@@ -62,11 +64,12 @@ fn rows(all: &UnpackedRecords, index: u64) -> Vec<Row<'_>> {
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedNode {
     pub(super) records: PackedRecords,
-    /// The index at which the node was first packed. The indexes of its rows are derived from it by
-    /// default.
+    /// The blocking-query index at which the node was first stored compressed. The create and
+    /// modify indexes of its records are derived from it, unless `other_indexes` lists them.
     index: u64,
-    /// The rows whose indexes differ from the default, encoded with postcard: each row's position,
-    /// and its three indexes as successive differences from `index`.
+    /// The records whose create, modify and written indexes cannot be derived from `index`, encoded
+    /// with postcard: each record's position, and those three as successive differences from
+    /// `index`.
     other_indexes: Box<[u8]>,
     /// The worst status of the node's own checks, if it has any.
     pub(super) status: Option<CheckStatus>,
@@ -83,8 +86,9 @@ pub(super) struct PackedNode {
 }
 
 impl PackedNode {
-    /// A node that appears at this index. Returns `None` if it has no records, or any that are not
-    /// services or readable checks.
+    /// Creates a node whose records first appear at `index`. `all` is `records` decompressed.
+    /// Returns `None` if there are no records, or any that are neither services nor readable
+    /// checks.
     pub(super) fn new(records: &PackedRecords, all: &UnpackedRecords, index: u64) -> Option<Self> {
         let rows = rows(all, index);
         if rows.len() != all.iter().len() {
@@ -126,7 +130,8 @@ impl PackedNode {
         rows
     }
 
-    /// Packs a node that consists of the unpacked `part` and the unchanged rows `rest`.
+    /// Builds the compressed form of a node that consists of the decoded services and checks in
+    /// `part`, and the unchanged records in `rest`.
     ///
     /// A packed node shares `records` with the catalog, and stores only the indexes itself. That is
     /// correct only if readers should see exactly these records. Returns `None` if they differ, for
@@ -201,8 +206,9 @@ impl PackedNode {
         self.notable.get_or(|| self.unpack_notable(id))
     }
 
-    /// Applies changes, and unpacks only the groups that they touch. Returns `None` if the result
-    /// differs from `records`, so that the node cannot stay packed.
+    /// Applies changes, and decodes only the affected instances with their checks. `records` are
+    /// the gossiped catalog's compressed records after the changes. Returns `None` if the result
+    /// differs from them, because the node can then no longer share them.
     pub(super) fn change(
         &self,
         id: NodeId,
@@ -235,8 +241,8 @@ impl PackedNode {
     }
 }
 
-/// Builds a plain node from rows. They must be sorted by key, which puts instances before their
-/// checks.
+/// Decodes service and check records into an `OfNode`. The rows must be sorted by key, which puts
+/// instances before their checks.
 fn unpack<'a>(node: NodeId, rows: impl Iterator<Item = &'a Row<'a>>) -> OfNode {
     let mut instances = Vec::<Instance>::new();
     let mut checks = Vec::new();

@@ -1,7 +1,7 @@
-//! Services in a large catalog. Most agents are asked for only a few services, so nodes stay
-//! packed, and a service only records on which nodes it has instances. The first reader of a
-//! service unpacks its instances. Changes then keep the unpacked copy up to date, until nobody has
-//! read it for a while.
+//! Services in a large catalog. Most agents are asked for only a few services, so the records of
+//! nodes stay packed (compressed), and a service only records on which nodes it has instances. The
+//! first reader of a service unpacks its instances. Changes then keep the unpacked copy up to date,
+//! until nobody has read it for a while.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ use crate::{
     view::members::suffix_key,
 };
 
-/// What is known of a service without unpacking it.
+/// A service's name, tags and nodes, which are known without decompressing its instances.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceListing<'a>(pub(super) &'a Service);
 
@@ -33,7 +33,7 @@ impl<'a> ServiceListing<'a> {
         self.0.name()
     }
 
-    /// The tags of all instances, packed or not, sorted and without duplicates.
+    /// The tags of all instances, compressed or not, sorted and without duplicates.
     pub fn tags(self) -> Vec<&'a str> {
         let packed = self.0.packed.iter().flat_map(|p| p.tags.iter()).map(|(tag, _)| &**tag);
         let mut all: Vec<_> = self.0.tags().chain(packed).collect();
@@ -51,17 +51,19 @@ impl<'a> ServiceListing<'a> {
 }
 
 impl Services {
-    /// All services, sorted by name. Unlike [`Services::iter`], it unpacks nothing.
+    /// All services, sorted by name. Unlike [`Services::iter`], it decompresses no records.
     pub fn listings(&self) -> impl Iterator<Item = ServiceListing<'_>> {
         self.services.iter().map(|(_, service)| ServiceListing(service))
     }
 
-    /// The service with this name, ignoring case. Unlike [`Services::get`], it unpacks nothing.
+    /// The service with this name, ignoring case. Unlike [`Services::get`], it decompresses no
+    /// records.
     pub fn listing(&self, name: &str) -> Option<ServiceListing<'_>> {
         find(&self.services, name).map(ServiceListing)
     }
 
-    /// The instances with a check that does not pass, sorted by node and ID. Others stay packed.
+    /// The instances of `service` with a check that does not pass, sorted by node and ID. Healthy
+    /// instances are not decoded.
     pub fn failing<'a>(&'a self, service: ServiceListing<'a>) -> Vec<&'a Arc<Instance>> {
         let nodes = service.0.packed.iter().flat_map(|p| p.nodes.iter());
         let packed =
@@ -73,7 +75,8 @@ impl Services {
         all
     }
 
-    /// The services whose names end with a dot and these labels, and any whose hash collides.
+    /// The services whose names end with a dot followed by `labels`. The lookup is by hash, so it
+    /// can return other services too, and the caller must check the names.
     pub fn listings_below(&self, labels: &str) -> impl Iterator<Item = ServiceListing<'_>> {
         let hash = suffix_key(labels);
         let all = self.by_suffix.iter_from((hash, String::new()));
@@ -95,8 +98,8 @@ impl Services {
         status.unwrap_or(CheckStatus::Passing)
     }
 
-    /// A node's own checks, and at least its instances with a check that does not pass. Unlike
-    /// [`Services::of_node`], it leaves healthy instances packed.
+    /// A node's node-level checks, and its instances with a check that does not pass. Unlike
+    /// [`Services::of_node`], it omits healthy instances if the node's records are compressed.
     pub fn notable_of(&self, node: NodeId) -> Option<&OfNode> {
         match self.packed.get(&node) {
             Some(packed) if packed.has_notable() => Some(packed.notable(node)),
@@ -111,7 +114,7 @@ impl Services {
     }
 
     /// Returns a function that looks up the records of a node's services and checks. It does not
-    /// cache what it unpacks.
+    /// add the decompressed records to the node's cache.
     pub fn bodies_on(&self, node: NodeId) -> impl Fn(&RecordKey) -> Option<Body> {
         let packed = self.packed.get(&node).map(|p| p.records.unpack());
         let plain = self.nodes.get(&node);
@@ -141,8 +144,8 @@ impl Services {
         (names, offered)
     }
 
-    /// The service with all its instances. Those on packed nodes are unpacked at the first call,
-    /// and cached.
+    /// The service with all its instances. Those that are stored compressed are decoded at the
+    /// first call, and cached.
     pub(super) fn complete<'a>(&self, service: &'a Service, is_secure: bool) -> &'a Service {
         let Some(packed) = &service.packed else { return service };
         let is_meant = |name: &str| same(name, service.name());
@@ -161,9 +164,9 @@ impl Services {
         })
     }
 
-    /// Unpacks a changed service if a reader is still unpacking it for an older view. The new view
-    /// would not get that reader's result, so under frequent changes every reader would have to
-    /// begin again.
+    /// Decodes and caches the instances of a changed service now, if a lookup is still decoding
+    /// them in an older snapshot of the catalog. The new snapshot would not get that result, so
+    /// under frequent changes every lookup would have to begin again.
     pub(super) fn complete_if_missed(&self, key: &str, is_secure: bool) {
         let all = if is_secure { &self.secure } else { &self.services };
         if let Some(service) = all.get(key)
@@ -173,14 +176,15 @@ impl Services {
         }
     }
 
-    /// The services with a `wanted` name, sorted by name. Only their nodes are unpacked.
+    /// The services with a `wanted` name, sorted by name. Only the records of the nodes that run
+    /// them are decompressed.
     pub fn matching(&self, wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = &Service> {
         let all: Vec<_> = self.services.iter().filter(|(_, s)| wanted(s.name())).collect();
         self.complete_all(&all);
         all.into_iter().map(|(_, service)| self.complete(service, false))
     }
 
-    /// Unpacks services, with one pass over the nodes.
+    /// Decodes and caches the compressed instances of all these services, visiting each node once.
     fn complete_all(&self, services: &[&(Arc<str>, Arc<Service>)]) {
         let mut open = BTreeMap::new();
         for (key, service) in services {
@@ -204,8 +208,8 @@ impl Services {
         }
     }
 
-    /// Stores a node in packed form, if `records` equal its current services and checks. Readers
-    /// see no difference.
+    /// Replaces a node's decoded services and checks with the compressed `records`, if both have
+    /// the same content. This saves memory, and changes no lookup's result.
     pub(super) fn pack_node(&mut self, id: NodeId, records: &PackedRecords, index: u64) {
         if let Some(node) = self.nodes.get(&id).cloned()
             && let Some(packed) = PackedNode::pack(records, index, &node, [].iter())
@@ -216,7 +220,7 @@ impl Services {
         }
     }
 
-    /// Converts a packed node to plain form. Readers see no difference.
+    /// Replaces a node's compressed records with decoded ones. This changes no lookup's result.
     pub(super) fn unpack_node(&mut self, id: NodeId) {
         if let Some(node) = self.packed.get(&id).map(|packed| packed.unpack(id, |_| true)) {
             self.packed.remove(&id);
@@ -236,8 +240,8 @@ impl Services {
         }
     }
 
-    /// Frees the cached unpacked copies that nobody has read since the last call. Returns whether
-    /// there were any.
+    /// Frees the cached decompressed copies of nodes and services that nobody has read since the
+    /// last call. Returns whether there were any.
     pub fn release_idle(&mut self) -> bool {
         let mut any = false;
         for (id, node) in self.packed.clone().iter() {

@@ -1,5 +1,5 @@
-//! Lookups that do not cache what they unpack, so that a scan of a large catalog does not keep all
-//! of it in memory.
+//! Lookups that do not cache the records that they decompress, so that a scan of a large catalog
+//! does not keep all of it in memory.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::record::CheckStatus;
 
-/// What is known of a node without unpacking it.
+/// The counts that are known of a node without decompressing its records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeTotals {
@@ -42,8 +42,9 @@ impl<'a> ServiceListing<'a> {
         self.0.len()
     }
 
-    /// The service's instances with their nodes, sorted by node and ID. A packed node has one entry
-    /// with `None`, and [`Services::peek_services`] reads its instances.
+    /// The service's instances with their nodes, sorted by node and ID. A node whose records are
+    /// compressed has a single entry with `None`: read its instances with
+    /// [`Services::peek_services`].
     pub fn places(self) -> Vec<(NodeId, Option<&'a Arc<Instance>>)> {
         let plain = self.0.instances().iter().map(|i| (i.node, Some(i)));
         let packed = self.0.packed.iter().flat_map(|p| p.nodes.iter()).map(|(id, _)| (*id, None));
@@ -59,7 +60,8 @@ impl Services {
         self.instance_count
     }
 
-    /// The mesh endpoints of a service. Unlike [`Services::secure`], it unpacks nothing.
+    /// The proxies and Connect-native instances of a service. Unlike [`Services::secure`], it
+    /// decompresses no records.
     pub fn secure_listing(&self, name: &str) -> Option<ServiceListing<'_>> {
         find(&self.secure, name).map(ServiceListing)
     }
@@ -85,26 +87,28 @@ impl Services {
         packed.whole.value.get().cloned().or_else(|| unpack(packed).map(Arc::new))
     }
 
-    /// The services and checks of a node. Unlike [`Services::of_node`], it does not cache what it
-    /// unpacks.
+    /// The services and checks of a node. Unlike [`Services::of_node`], it does not cache the
+    /// records that it decompresses.
     pub fn peek(&self, node: NodeId) -> Option<Arc<OfNode>> {
         self.peek_with(node, |packed| Some(packed.unpack_all(node)))
     }
 
     /// A node's own checks and failing instances. Unlike [`Services::notable_of`], it does not
-    /// cache what it unpacks.
+    /// cache the records that it decompresses.
     pub fn peek_notable(&self, node: NodeId) -> Option<Arc<OfNode>> {
         self.peek_with(node, |p| if p.has_notable() { Some(p.unpack_notable(node)) } else { None })
     }
 
     /// The checks of a node that belong to no service. Unlike [`Services::own_checks`], it does not
-    /// cache what it unpacks.
+    /// cache the records that it decompresses.
     pub fn peek_own_checks(&self, node: NodeId) -> Vec<Arc<Check>> {
         let own = |p: &PackedNode| p.status.map(|_| p.unpack(node, |row| row.group.is_empty()));
         self.peek_with(node, own).map_or_else(Vec::new, |n| n.own_checks().cloned().collect())
     }
 
-    /// A node's own checks, and at least its instances of the `wanted` services.
+    /// A node's node-level checks, and its instances of the `wanted` services or, with `is_secure`,
+    /// its mesh endpoints for them. If the node is already decoded, its other instances are
+    /// included too.
     pub fn peek_services(
         &self,
         node: NodeId,
@@ -116,7 +120,8 @@ impl Services {
         })
     }
 
-    /// The records of a node, for an [`Outline`](super::Outline).
+    /// The encoded records of a node. Their [`Outline`](super::Outline) lists its instances and
+    /// checks without decoding them in full.
     pub fn records_on(&self, node: NodeId) -> NodeRecords<'_> {
         let packed = self.packed.get(&node).map(|packed| packed.records.unpack());
         NodeRecords { packed, plain: self.nodes.get(&node).map(|plain| &**plain) }

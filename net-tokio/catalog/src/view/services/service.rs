@@ -32,20 +32,20 @@ pub struct Service {
     weights: BTreeMap<u16, usize>,
     /// Number of instances that have an IPv6 address or a host name of their own.
     non_ipv4_count: usize,
-    /// The instances on packed nodes, which the other fields leave out. Lookups such as
-    /// `Services::get` return a copy of the service that includes them.
+    /// The instances whose records are stored compressed, which the other fields leave out. Lookups
+    /// such as `Services::get` return a copy of the service that includes them.
     pub(super) packed: Option<Box<PackedInstances>>,
 }
 
-/// The instances of a service on packed nodes.
+/// Counts, by node and by tag, the instances of a service whose records are stored compressed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedInstances {
-    /// Number of packed instances on each node.
+    /// Number of compressed instances on each node.
     pub(super) nodes: Tree<NodeId, u32>,
     pub(super) tags: Tree<Arc<str>, u32>,
-    /// The total number of packed instances.
+    /// The total number of compressed instances.
     pub(super) len: usize,
-    /// A cached copy of the service with all its instances unpacked.
+    /// A cached copy of the service with all its instances decoded.
     pub(super) complete: Unpacked<Service>,
 }
 
@@ -64,7 +64,7 @@ impl Service {
         &self.instances
     }
 
-    /// Number of instances, packed or not.
+    /// Number of instances, including those that are stored compressed.
     pub(super) fn len(&self) -> usize {
         self.instances.len() + self.packed.as_ref().map_or(0, |packed| packed.len)
     }
@@ -112,8 +112,8 @@ impl Service {
         self.tags.iter().map(|(tag, _)| &**tag)
     }
 
-    /// Adds or removes an instance. An instance on a packed node (`is_packed`) is only counted. A
-    /// cached unpacked copy of the service is kept up to date.
+    /// Adds or removes an instance. With `is_packed`, its node stores it compressed, so it is only
+    /// counted here. If a fully decoded copy of the service is cached, that copy is updated too.
     pub(super) fn write(&mut self, instance: &Arc<Instance>, is_added: bool, is_packed: bool) {
         if is_packed {
             let packed = self.packed.get_or_insert_default();

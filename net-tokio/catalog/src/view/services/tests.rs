@@ -28,7 +28,7 @@ fn gone(change: RecordChange) -> RecordChange {
     RecordChange { body: None, ..change }
 }
 
-/// Applies changes, and returns the affected topics as one line of text.
+/// Applies changes, and returns one line that names the blocking queries which they would wake.
 fn apply(all: &mut Services, index: u64, changes: Vec<RecordChange>) -> String {
     let mut touched = Touched::default();
     let name = |id| Some(if id == NODE { "one" } else { "two" }.to_owned());
@@ -54,11 +54,11 @@ fn each_change_touches_only_the_answers_that_differ() {
             vec![web(&["a"]), passes.clone()],
             "Checks Instances(web) Node(one) NodeChecks(one) Service(web) Services",
         ),
-        // Writing the same records again changes no topic.
+        // Writing the same records again wakes no blocking query.
         (vec![web(&["a"]), passes.clone()], ""),
         (vec![fails], "Checks NodeChecks(one) Service(web)"),
-        // New tags also change the topics of checks, because answers about a check include its
-        // service's tags.
+        // New tags also wake the blocking queries about checks, because answers about a check
+        // include its service's tags.
         (
             vec![web(&["b"])],
             "Checks Instances(web) Node(one) NodeChecks(one) Service(web) Services",
@@ -76,7 +76,8 @@ fn each_change_touches_only_the_answers_that_differ() {
     assert_eq!(all.iter().map(Service::name).collect::<Vec<_>>(), ["db"]);
 }
 
-/// An agent that starts learns of a check, and of the request to remove it, in one step.
+/// One batch can change a check twice: a starting agent learns of the check and of the request to
+/// remove it together.
 #[test]
 fn of_several_changes_of_a_check_the_last_one_counts() {
     let web = || service(NODE, "web", "web", &[]);
@@ -131,7 +132,7 @@ fn instances_are_found_by_name_and_tag_in_any_case() {
     assert_eq!(ids(&web.tagged("v1")), ["w1", "w2"]);
     assert_eq!(web.tags().collect::<Vec<_>>(), ["Canary", "canary", "v1"]);
 
-    // An instance that gets another name and loses a tag. Older views stay as they were.
+    // `w2` moves to the service `api` and loses a tag. The earlier clone `old` must not change.
     apply(&mut all, 2, vec![service(NODE, "w2", "api", &["v1"])]);
     assert_eq!(ids(all.get("web").unwrap().instances()), ["w1", "w3"]);
     assert_eq!(ids(&all.get("web").unwrap().tagged("canary")), ["w3"]);
@@ -259,7 +260,7 @@ fn clients_with_certificates_find_proxies_and_native_services() {
     apply(&mut all, 1, vec![with("db", "db", &[]), with("n", "db", &[native]), of_db()]);
     assert_eq!(ids(all.secure("Db").unwrap().instances()), ["n", "p"]);
     assert_eq!(ids(all.get("db").unwrap().instances()), ["db", "n"]);
-    // A failing node check changes the topics of the services and of the mesh endpoints.
+    // A failing node check wakes the blocking queries about the node's services and mesh endpoints.
     let disk = || check(NODE, "disk", "", CheckStatus::Critical);
     let want = "Checks Connect(db) NodeChecks(one) Service(db) Service(p)";
     assert_eq!(apply(&mut all, 2, vec![disk()]), want);

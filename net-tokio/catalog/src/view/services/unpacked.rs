@@ -1,5 +1,5 @@
-//! A cache for a value that a reader has unpacked. It tracks reads, so that an idle value can be
-//! dropped.
+//! A cache for a value that a lookup has decoded from compressed records. It tracks reads, so that
+//! an idle value can be dropped.
 
 use std::sync::{
     Arc, OnceLock,
@@ -26,8 +26,8 @@ impl<T> Unpacked<T> {
         self.value.get_or_init(|| Arc::new(unpack()))
     }
 
-    /// Whether a reader has asked for the value, but it is not here. That happens if the cache was
-    /// cloned while the reader was still unpacking.
+    /// Whether a lookup has asked for the value, but the cache is empty. That happens in a clone
+    /// that was made while `get_or` was still computing the value for the original.
     pub(super) fn is_missed(&self) -> bool {
         self.value.get().is_none() && self.is_used.load(Relaxed)
     }

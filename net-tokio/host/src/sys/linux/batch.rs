@@ -41,7 +41,8 @@ impl BatchSocket {
         Ok(this)
     }
 
-    /// Ends the waiting in [`Batch::receive`] and [`Batch::send`], now and in future.
+    /// Wakes the threads that block in [`Batch::receive`] or [`Batch::send`] on this socket, and
+    /// keeps later calls from blocking.
     pub fn interrupt(&self) {
         // Ignore the error: Linux wakes the waiters, and then reports that UDP is not connected.
         let _ = self.0.shutdown(Shutdown::Both);
@@ -110,7 +111,8 @@ impl Addresses {
         Some(ip.to_canonical()).filter(|ip| !ip.is_multicast())
     }
 
-    /// Points a header to these addresses, and through `part` to `bytes`.
+    /// Prepares `header` for `recvmmsg` or `sendmmsg`: points it to these addresses, and to the I/O
+    /// vector `part`, which is set to the datagram's buffer `bytes`.
     fn attach(&mut self, header: &mut mmsghdr, part: &mut iovec, bytes: &mut [u8]) {
         *part = iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
         let header = &mut header.msg_hdr;
@@ -156,7 +158,7 @@ impl Batch {
             addresses.attach(header, part, bytes);
         }
         let flags = if waits { libc::MSG_WAITFORONE } else { libc::MSG_DONTWAIT };
-        // SAFETY: each header has just been attached to memory of its own.
+        // SAFETY: `attach` has just pointed each header to live buffers that no other header uses.
         let count = unsafe { socket.recvmmsg(&mut self.headers, flags) }?;
         for (addresses, header) in self.addresses.iter_mut().zip(&self.headers[..count]) {
             let to = if header.msg_hdr.msg_controllen > 0 { addresses.take_local() } else { None };

@@ -66,7 +66,8 @@ impl Directory {
         })
     }
 
-    /// Follows a link. If another user controls it, it must lead to a directory of that user.
+    /// Follows the symbolic link `name`. If a user other than root or this process's owns the link
+    /// or its directory, the link must lead to a directory of that user.
     fn follow(self, name: &OsStr, link_owner: u32, links: &mut u32) -> io::Result<Self> {
         *links += 1;
         if *links > MAX_LINKS {
@@ -144,8 +145,8 @@ impl Directory {
         if found.is_dir() || found.is_file() && is_local { Ok(file) } else { refuse() }
     }
 
-    /// Replaces a file as a whole, on stable storage when this returns. `group` may read it, if
-    /// this process can grant that.
+    /// Atomically replaces a file, and syncs it to disk. `group` gets read access, if this process
+    /// is allowed to give the file to that group.
     #[doc(hidden)]
     pub fn replace_file(
         &self,
@@ -182,7 +183,8 @@ impl Directory {
         readlinkat(&self.0, name, Vec::new()).ok()?.into_string().ok()
     }
 
-    /// Makes a name a symbolic link, atomically. `temporary`: a name that is not in use.
+    /// Atomically makes `name` a symbolic link to `target`. The link is created under the unused
+    /// name `temporary`, and then renamed.
     pub fn set_link(&self, name: &str, target: &str, temporary: &str) -> io::Result<()> {
         if self.read_link(name).as_deref() == Some(target) {
             return Ok(());

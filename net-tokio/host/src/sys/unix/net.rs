@@ -49,7 +49,8 @@ pub(crate) const fn multicast_bind_address(group: Ipv4Addr) -> Ipv4Addr {
     group
 }
 
-/// Connects a new socket. A refusal is reported at once.
+/// Creates a socket with `new`, and connects it to `to`. Unlike Windows, Unix reports a refused
+/// connection without delay, so one plain attempt is enough.
 pub(crate) async fn connect(
     new: impl Fn() -> io::Result<TcpSocket>,
     to: SocketAddr,

@@ -41,7 +41,7 @@ pub(crate) fn user_shell() -> Option<String> {
     env::var("SHELL").ok().filter(|shell| !shell.is_empty())
 }
 
-/// A program with its arguments.
+/// Builds a command that runs `program` with `args`.
 pub fn command(program: &str, args: &[impl AsRef<str>]) -> Command {
     let mut command = Command::new(program);
     command.args(args.iter().map(AsRef::as_ref));
@@ -159,7 +159,8 @@ impl Supervisor {
         Ok((child, Self { pid, is_group }))
     }
 
-    /// Sends a signal. Windows has none, and ends the processes at once.
+    /// Sends a signal to the child, or to its process group if it has its own. Windows has no
+    /// signals, and terminates the processes instead.
     pub fn stop(&self, how: Stop) {
         let signal = match how {
             Stop::Hangup => Number::HUP,
@@ -186,7 +187,7 @@ impl Supervisor {
 pub struct OutputPipe(pipe::Receiver);
 
 impl OutputPipe {
-    /// A new pipe, with the end for the child.
+    /// Creates a pipe. Returns its reading end, and the writing end to pass to the child process.
     pub fn new() -> io::Result<(Self, io::PipeWriter)> {
         let (reader, writer) = io::pipe()?;
         Ok((Self(pipe::Receiver::from_owned_fd(reader.into())?), writer))

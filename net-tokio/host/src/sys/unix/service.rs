@@ -15,7 +15,8 @@ use crate::{
     types::{Feature, NotifyState, ServiceState},
 };
 
-/// Runs the work of a process that a service manager may have started. Call it only once.
+/// Runs `work`, the body of the program. Unix simply calls it, while Windows first connects to the
+/// service manager if that has started the process. Call this function only once.
 pub fn run_service(work: impl FnOnce() -> ExitCode + Send + 'static) -> ExitCode {
     work()
 }

@@ -23,7 +23,7 @@ pub fn own_id() -> Option<u32> {
     Some(geteuid().as_raw())
 }
 
-/// The user of this process for messages: its ID, or its SID on Windows.
+/// Names this process's user in messages: the user ID, or the SID on Windows.
 pub fn own_label() -> String {
     geteuid().as_raw().to_string()
 }

@@ -150,7 +150,8 @@ impl Supervisor {
     }
 
     pub fn stop(&self, how: Stop) {
-        // A child without its own group has already got Ctrl-C from the console, so let it exit.
+        // Do not kill a child on an interrupt if it shares this process's group: the console has
+        // sent it Ctrl-C too, so it can exit by itself.
         if self.is_group || how != Stop::Interrupt {
             // SAFETY: the handle is open.
             unsafe { TerminateJobObject(self.job.as_raw_handle(), 1) };

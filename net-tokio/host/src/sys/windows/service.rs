@@ -49,7 +49,8 @@ pub(super) static RELOAD: Notify = Notify::const_new();
 define_windows_service!(service_entry, service_main);
 
 pub fn run_service(work: impl FnOnce() -> ExitCode + Send + 'static) -> ExitCode {
-    // An interactive process skips the service manager, which can take ten seconds to refuse it.
+    // In an interactive session, do not try to connect to the service manager, because that can
+    // take ten seconds to fail.
     if is_in_user_session() && !io::stdout().as_raw_handle().is_null() {
         return work();
     }

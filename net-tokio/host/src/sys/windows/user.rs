@@ -30,7 +30,8 @@ const OWN_TOKEN: HANDLE = ptr::without_provenance_mut((-4_isize).cast_unsigned()
 const SYSTEM: &str = "S-1-5-18";
 const ADMINISTRATORS: &str = "S-1-5-32-544";
 
-/// A number in the access token of this process. It is 0 after an error.
+/// Reads the 32-bit property `class`, such as `TokenElevation`, from this process's access token.
+/// Returns 0 after an error.
 fn token_number(class: i32) -> u32 {
     let mut number = 0_u32;
     // SAFETY: the buffer has four bytes.
@@ -127,7 +128,7 @@ pub(super) fn has_trusted_owner(path: &Path) -> io::Result<bool> {
 pub(super) struct Descriptor(pub(super) *mut c_void);
 
 impl Descriptor {
-    /// Admits only this user, administrators and SYSTEM.
+    /// A descriptor that gives only this user, administrators and SYSTEM access to a file.
     pub(super) fn private_file() -> io::Result<Self> {
         Self::new("", "")
     }

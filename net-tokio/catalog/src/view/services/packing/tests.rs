@@ -1,4 +1,4 @@
-//! Readers see the same, whether nodes are packed or not.
+//! Tests that lookups return the same, whether or not the records of nodes are stored compressed.
 
 use proptest::prelude::*;
 use quorate_core::catalog::RecordChange;
@@ -50,8 +50,8 @@ fn entry() -> impl Strategy<Value = (RecordKey, Option<Body>)> {
     })
 }
 
-/// Runs the lookups selected by `kind` and formats their results. Each kind unpacks a different
-/// part of the index.
+/// Runs the lookups selected by `kind` and formats their results. Each kind decompresses a
+/// different part of the index.
 fn read(all: &Services, kind: u8) -> String {
     let nodes = [0, 1, 2].map(node);
     match kind {
@@ -111,8 +111,8 @@ proptest! {
             if how > 5 && !packed.has_node(owner) && bulk.add(owner, &records, index) {
                 bulk.finish(&mut packed, &mut found);
             } else {
-                // Three cases: the catalog has not packed the records (0), has packed other records
-                // than readers see (1), or has packed the same.
+                // `how` picks the compressed records that `apply_packed` is offered: none (0),
+                // outdated ones that it must not use (1), or the current ones.
                 let source = |_| (how > 0).then_some(if how == 1 { &before } else { &records });
                 packed.apply_packed(changes, index, name, source, &mut found);
                 prop_assert_eq!(found.shown(), wanted.shown());
@@ -147,7 +147,7 @@ fn a_service_that_changes_while_it_is_unpacked_is_unpacked_afterwards() {
     };
     let mut all = Services::default();
     let web = add(&mut all, 0);
-    // These lookups must not unpack the service.
+    // These lookups must not fill `complete`, the cache of the service's decoded instances.
     assert!(all.get_if("web", false, |_| false).is_none() && all.is_offered("web"));
     assert!(all.failing(all.listing("WEB").unwrap()).is_empty());
     assert!(web.packed.as_ref().unwrap().complete.value.get().is_none());

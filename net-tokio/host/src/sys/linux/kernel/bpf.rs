@@ -19,7 +19,8 @@ use nix::libc;
 use super::routes::{check_range, route};
 use crate::types::NETWORK;
 
-/// Where the program's link and the maps are pinned. The usual `/sys/fs/bpf` is open only to root.
+/// The directory in which the eBPF objects are pinned, so that they outlive this process. The usual
+/// `/sys/fs/bpf` is open only to root.
 const PIN_DIR: &str = "/run/quorate-proxy";
 const NAMESPACE: &str = "/proc/self/ns/net";
 const FILE_SYSTEM: u32 = 0xcafe_4a11;
@@ -98,7 +99,8 @@ fn is_attached(link: &OwnedFd) -> io::Result<bool> {
     Ok(info[4] != 0)
 }
 
-/// The `sk_lookup` program.
+/// Assembles the `sk_lookup` program, which hands TCP connections for 240.0.0.0/8 to the proxy's
+/// listener in `map`, and refuses them if the map is empty.
 #[rustfmt::skip]
 fn program(map: &OwnedFd) -> [Instruction; 26] {
     const REFUSE: i16 = 22;
@@ -141,7 +143,7 @@ pub(super) fn create_map(
     entries: u32,
 ) -> io::Result<OwnedFd> {
     let attributes = [pack(kind, key_bytes as u32), pack(value_bytes as u32, entries)];
-    // SAFETY: there is no address among the attributes.
+    // SAFETY: the attributes contain no pointers.
     unsafe { create(MAP_CREATE, &attributes) }
 }
 
@@ -169,7 +171,8 @@ pub(super) fn load_program(kind: u32, hook: u32, all: &[Instruction]) -> io::Res
     let hook = pack(0, hook);
     let attributes =
         [kind, address_of(code.as_ptr()), address_of(c"MIT".as_ptr()), 0, 0, 0, name, 0, hook];
-    // SAFETY: the number of instructions is that of the list, and the license ends with a zero.
+    // SAFETY: the instruction count is the length of `code`, and the license string is
+    // NUL-terminated.
     unsafe { create(PROG_LOAD, &attributes) }
 }
 
@@ -179,13 +182,13 @@ fn load() -> io::Result<(OwnedFd, OwnedFd)> {
     let namespace = File::open(NAMESPACE)?;
     let program = load_program(PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP, &program(&map))?;
     let attributes = [pack(fd_number(&program), fd_number(&namespace)), ATTACH_SK_LOOKUP.into()];
-    // SAFETY: there is no address among the attributes.
+    // SAFETY: the attributes contain no pointers.
     Ok((unsafe { create(LINK_CREATE, &attributes) }?, map))
 }
 
 /// The paths at which the eBPF objects of one network namespace are pinned.
 pub(super) struct Pins {
-    /// The link that attaches the `sk_lookup` program to the namespace.
+    /// The eBPF link that attaches the `sk_lookup` program to the namespace.
     link: String,
     /// The socket map with the proxy's listener.
     map: String,
@@ -204,7 +207,8 @@ pub(super) fn proxy_user() -> io::Result<u32> {
     Ok(fs::metadata(pins()?.map)?.uid())
 }
 
-/// Whether this process may use the virtual address of a calling service as its source address.
+/// Whether this process may connect from a virtual IP, which tells a local service which mesh
+/// service is calling. The firewall rules allow that only for root and the proxy's user.
 pub fn may_use_sources() -> bool {
     let own = rustix::process::geteuid();
     own.is_root() || proxy_user().is_ok_and(|user| user == own.as_raw())
@@ -239,7 +243,8 @@ fn unpin(pins: &Pins) -> io::Result<()> {
 pub fn prepare(user: Option<u32>) -> io::Result<bool> {
     check_range()?;
     let files = pins()?;
-    // A pinned link may be left over from a deleted namespace that had the same inode number.
+    // Check that the pinned program is still attached: its file may be left over from a deleted
+    // network namespace that had the same inode number.
     let is_new = !open(&files.link).and_then(|link| is_attached(&link)).unwrap_or(false);
     if is_new {
         let (link, map) = load()?;
@@ -263,7 +268,8 @@ pub fn prepare(user: Option<u32>) -> io::Result<bool> {
 /// [`io::ErrorKind::AlreadyExists`] if another listener is attached.
 pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
     let file = pins()?.map;
-    // Look for the file first. If `bpf` is forbidden, its error would hide the missing setup.
+    // Look for the pinned map first, so that a missing setup gives `NotFound` even if this process
+    // is not allowed to use the `bpf` system call.
     fs::metadata(&file)?;
     let map = open(&file)?;
     let key = 0_u32;

@@ -70,7 +70,7 @@ pub(super) fn find<const N: usize>(content: &[u8], start: usize, kind: u16) -> O
     bytes(content, at + 4)
 }
 
-/// The content of the first message in an answer.
+/// The payload of the first message in a netlink reply, or the error that the message reports.
 fn content(answer: &[u8]) -> io::Result<&[u8]> {
     let is_error = bytes(answer, 4).map(u16::from_ne_bytes) == Some(libc::NLMSG_ERROR as u16);
     let length = bytes(answer, 0).map_or(0, u32::from_ne_bytes) as usize;

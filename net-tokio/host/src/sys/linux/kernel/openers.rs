@@ -22,8 +22,8 @@ use super::{
 };
 use crate::types::NETWORK;
 
-/// The capacity of the map. It far exceeds the proxy's accept queue, so an entry lasts until its
-/// connection is accepted.
+/// The capacity of the eBPF map that records who has opened each connection. It far exceeds the
+/// proxy's accept queue, so an entry lasts until its connection is accepted.
 const MAX_CONNECTIONS: u32 = 16_384;
 /// The size of a map key in bytes: both IPv4 addresses and both ports, in packet order.
 const KEY: usize = 12;
@@ -101,7 +101,8 @@ fn filter() -> Vec<u8> {
     head(1, EGRESS, u32::from(NETWORK) << 16 | u32::from(protocol), b"bpf\0")
 }
 
-/// Adds or replaces the filter. `user`: who may read the map beside root.
+/// Adds or replaces the `tc` filter that records who opens each connection. Besides root, `user`
+/// may read the eBPF map with those records.
 pub(super) fn add(user: u32) -> io::Result<()> {
     let file = pins()?.openers;
     let map = open(&file).or_else(|_| {
@@ -125,7 +126,8 @@ pub(super) fn remove() -> io::Result<()> {
     change(libc::RTM_DELTFILTER, libc::NLM_F_ACK, &[filter()], &[])
 }
 
-/// Who has opened a connection to a virtual address, even if it is closed.
+/// Looks up the user and cgroup that opened a connection to a virtual address. This works even if
+/// the client has already closed its socket.
 pub fn opener(from: SocketAddrV4, to: SocketAddrV4) -> Option<Owner> {
     let file = pins().ok()?.openers;
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();

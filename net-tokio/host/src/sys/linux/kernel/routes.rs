@@ -18,7 +18,8 @@ use crate::types::NETWORK;
 const ROUTE: usize = 12;
 /// Makes a route lookup return the matching table entry, which names a local address's interface.
 const RTM_F_FIB_MATCH: u32 = 0x2000;
-/// The extra loopback address 127.0.0.240, which [`second_loopback`] explains.
+/// The extra loopback address 127.0.0.240. Without an IPv4 address besides 127.0.0.1, glibc hides
+/// IPv4 results from some programs. See [`second_loopback`].
 const SECOND_LOOPBACK: [u8; 4] = [127, 0, 0, NETWORK];
 
 /// Adds or removes a route that makes a network local.
