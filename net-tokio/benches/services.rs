@@ -62,7 +62,7 @@ fn node(number: u32) -> Result<Node, AnyError> {
     Ok(node)
 }
 
-/// An instance, and its check if it has one.
+/// Builds the catalog records of one service instance and, with `has_check`, of its health check.
 fn instance(name: &str, number: u32, has_check: bool) -> Result<Vec<Entry>, AnyError> {
     let id = format!("{name}-{number}");
     let service = ServiceRecord {
@@ -87,7 +87,7 @@ fn instance(name: &str, number: u32, has_check: bool) -> Result<Vec<Entry>, AnyE
     Ok(entries)
 }
 
-/// What all nodes have published, as it is on the disk of an agent.
+/// Builds a catalog with the instances of all nodes, encoded as an agent saves it on disk.
 fn catalog(has_checks: bool) -> Result<Vec<u8>, AnyError> {
     let mut all = Sets::new();
     for number in 1..=NODES {
@@ -222,7 +222,8 @@ async fn main() -> Result<(), AnyError> {
     if let Some(has_checks) = argument("measure") {
         return measure(has_checks).await;
     }
-    // Each measurement has a process of its own, because memory is not always returned.
+    // Run each measurement in a new process, because the allocator may keep freed memory, which
+    // would count towards the next measurement.
     for has_checks in [false, true] {
         let program = std::env::current_exe()?;
         let argument = format!("measure={has_checks}");

@@ -39,8 +39,8 @@ pub struct ConnectionLimit {
 struct Open {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
-    /// Open connections per holder. Counts only those admitted while at least half of the total was
-    /// in use, because holders are not looked up before that.
+    /// Open connections per local user or remote address. Counts only those admitted while at least
+    /// half of the total limit was in use, because users are not looked up before that.
     by_holder: HashMap<Holder, usize>,
 }
 
@@ -91,9 +91,10 @@ impl ConnectionLimit {
     /// Like [`Self::admit`], but keeps one local user or remote address from locking out the rest.
     ///
     /// All local programs share the loopback address, so the limit per address cannot tell them
-    /// apart. If the total is reached and one holder has at least an eighth of it, smaller holders
-    /// may exceed the total by an eighth. `user` looks up the local user who opened the connection.
-    /// The lookup asks the kernel, so it runs only while at least half of the total is in use.
+    /// apart. If the total limit is reached and one user or address holds at least an eighth of it,
+    /// the others may exceed the limit by an eighth. `user` looks up the local user who opened the
+    /// connection. That asks the kernel, so it runs only while at least half of the total is in
+    /// use.
     #[doc(hidden)]
     pub fn admit_user(&self, from: IpAddr, user: impl FnOnce() -> Option<u32>) -> Option<Permit> {
         let from = from.to_canonical();

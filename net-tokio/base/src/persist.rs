@@ -1,6 +1,6 @@
-//! The data directory. It keeps the agent's node ID and the last gossip generation that the agent
-//! may have used, in such a way that a crash at any moment leaves either the old state or the new
-//! one.
+//! The data directory. It keeps the agent's node ID and its generation: a counter that rises at
+//! every start, so that gossip can tell this run from earlier ones. A crash at any moment leaves
+//! either the old state or the new one.
 //!
 //! Files: `node-id` (a UUID as text, as Consul keeps it), two slots `state.0` and `state.1`,
 //! `serf/local.keyring` (the keys, if the agent is encrypted), `catalog` (a copy of all services
@@ -51,15 +51,16 @@ pub use retry::{on_thread, write_until_saved};
 pub use sealed::{SealedError, read_sealed, write_sealed};
 pub use writer::Writer;
 
-/// How much a load raises the agent's gossip generation if one of the two state files is damaged,
-/// so that no generation is used twice.
+/// How much is added to the saved generation (the agent's restart counter in gossip) if one of the
+/// two state files is damaged. That file may have held a higher value, which must not be reused.
 pub const DAMAGE_STEP: u64 = 2;
 
 const SLOTS: [&str; 2] = ["state.0", "state.1"];
 const NODE_ID: &str = "node-id";
 const LOCK: &str = "lock";
-/// The files that must be readable at startup: the Raft data, and the files that an agent would
-/// discard as damaged. They are listed by name, because other programs may share the directory.
+/// The files whose read permission is checked at startup: the Raft data, and the files that an
+/// agent would discard as damaged if it could not read them. They are listed by name, because other
+/// programs may share the directory.
 const AGENT_FILES: [&str; 16] = [
     "access.json",
     "acl-tokens.json",
@@ -208,7 +209,8 @@ fn io_advice(e: &io::Error, path: &Path) -> String {
 const SYSTEM_DIRECTORIES: [&str; 10] =
     ["/", "/etc", "/home", "/opt", "/run", "/srv", "/usr", "/usr/local", "/var", "/var/lib"];
 
-/// The fields of a state file that decide which slots the next save has to write.
+/// What one of the two state files (slots) holds. A save overwrites the file with the lower
+/// `sequence`, and the other file too if its remaining fields differ from the new state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SlotSummary {
     sequence: u64,
@@ -259,7 +261,7 @@ pub struct DataDir {
 
 impl DataDir {
     /// Creates the directory if necessary, locks it, and loads the state. `node_id` overrides the
-    /// ID on disk, but the stored generation is kept.
+    /// ID on disk, but the rest of the saved state is kept.
     ///
     /// # Errors
     /// Fails if the directory is inaccessible, locked, damaged, or written by a newer quorate.
@@ -284,14 +286,14 @@ impl DataDir {
         let file_id = dir.read_node_id(node_id)?;
         let id = dir.settle_id(node_id, file_id, stored.as_ref())?;
         // A keyring without a state file was written by Consul or an operator, not by a first start
-        // with a mistyped key. Its keys therefore count as proven, that is, known to be the
-        // cluster's.
+        // with a mistyped key. Set `keys_proven` in that case, so that the key in `-encrypt` does
+        // not replace the keyring.
         let keys_proven = dir.keys.is_some();
         let mut durable = stored.unwrap_or_else(|| Durable { keys_proven, ..Durable::new(id) });
         durable.id = id;
         if file_id != Some(id) {
-            // Write the slots before `node-id`, so that `settle_id` can finish a change of ID that
-            // a crash interrupts after the first slot.
+            // Write the new ID to the two state files before the file `node-id`. If the agent
+            // crashes between the two state files, `settle_id` picks the new ID at the next start.
             if dir.slots.iter().any(Option::is_some) {
                 dir.save(&durable)?;
             }
@@ -310,8 +312,9 @@ impl DataDir {
     /// # Errors
     /// Fails if the state is too large or cannot be written. No acknowledged state is lost.
     pub fn save(&mut self, state: &Durable) -> Result<(), PersistError> {
-        // Do not recreate the state files in a directory that somebody has emptied. With them but
-        // without its Raft data, the first server would restart as the voter of an empty store.
+        // Do not recreate the state files in a directory that somebody has emptied. They may say
+        // that this server has bootstrapped the cluster, so it would restart as a voter although
+        // its Raft data is gone.
         if is_emptied(&self.path) {
             let why = "the files of this agent were removed; see docs/recovery.md";
             return Err(io_error(
@@ -365,7 +368,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Reads both slots and returns the newest state. Raises its generation if a slot is damaged.
+    /// Reads both state files and returns the newest intact state. If one file is damaged, raises
+    /// the state's restart counter (`generation`), because that file may have held a higher one.
     fn load_slots(&mut self) -> Result<Option<Durable>, PersistError> {
         let mut best: Option<(u64, Durable)> = None;
         let mut faults = Vec::new();

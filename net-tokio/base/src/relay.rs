@@ -6,7 +6,7 @@
 //!
 //! Servers on this host are not asked. They may read the same file, and ask the agent in turn.
 //!
-//! Invariant: at most [`MAX_FORWARDS`] queries wait for a reply. Further ones fail at once.
+//! Invariant: at most [`MAX_FORWARDS`] queries wait for a reply. Further ones fail immediately.
 
 use std::{
     io,
@@ -33,7 +33,7 @@ use crate::forward::{MAX_FORWARDS, with_random_id};
 pub const SERVERS: &str = "/etc/resolv.conf";
 /// The port of every server in `resolv.conf`, which has no syntax for ports.
 pub const PORT: u16 = 53;
-/// Maximum number of servers that are asked.
+/// Maximum number of DNS servers from `resolv.conf` to which one query is relayed.
 const MAX_SERVERS: usize = 8;
 /// Time to wait for a DNS server's reply before the next server is asked in parallel.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);

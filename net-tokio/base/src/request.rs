@@ -48,7 +48,7 @@ const MAX_HEADERS: usize = 4000;
 /// Maximum total size of the headers in an HTTP/2 response, in bytes.
 const HEADER_BYTES: u32 = 400 << 10;
 
-/// A request.
+/// An HTTP request that the agent sends to another system.
 #[derive(Clone, Default)]
 pub struct Outgoing<'a> {
     /// The URL.

@@ -53,7 +53,7 @@ pub trait Net: Clone + Send + Sync + 'static {
     /// Connects to `to`. Dropping the future cancels the attempt.
     fn connect(&self, to: SocketAddr) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 
-    /// Closes a stream at once, with a TCP reset if possible.
+    /// Closes a stream without a graceful shutdown, with a TCP reset if possible.
     fn abort(stream: Self::Stream);
 }
 

@@ -53,7 +53,7 @@ pub struct MemberJson<'a> {
     delegate_min: u8,
     delegate_max: u8,
     delegate_cur: u8,
-    /// The index of the last change.
+    /// The blocking-query index at which the member's catalog entry or status last changed.
     #[serde(skip)]
     pub changed: u64,
 }

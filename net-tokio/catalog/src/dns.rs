@@ -1,4 +1,5 @@
-//! DNS answers. [`answer`](answer()) is a pure function of zone, view and question.
+//! DNS answers. [`answer`](answer()) computes them without IO, from the question, the agent's DNS
+//! settings (`Zone`) and its copy of the catalog (`View`).
 
 pub mod answer;
 pub mod owner;

@@ -1,6 +1,7 @@
-//! The findings of `quorate doctor`, `why` and the web UI: a function of what agents report.
+//! Diagnoses a cluster from the reports of its agents, for `quorate doctor`, `why` and the web UI.
+//! Each problem that a rule detects is a *finding*, with a cause and a fix.
 //!
-//! Causes come first. A rule about a possible consequence is silent if its cause is known.
+//! The rules for root causes run first. Later rules skip symptoms that those causes explain.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -33,13 +34,14 @@ use report::{Survey, is_expected};
 pub use services::own_connections;
 pub use setup::reminders;
 
-/// All findings that the caller may read, faults first. Findings that differ only in their nodes
-/// and services are merged.
+/// Diagnoses the cluster from the agents' reports in `survey`. Returns the problems that `may_read`
+/// allows, faults before advice. Those that differ only in their nodes and services are merged.
 pub fn diagnose(survey: &Survey, may_read: &dyn Fn(&Finding) -> bool) -> Diagnosis {
     diagnose_hosts(survey, None, may_read)
 }
 
-/// Like [`diagnose`], but also checks the records of enrolled hosts, if the leader has sent them.
+/// Like [`diagnose`], but also compares the members with `enrolled`: the leader's list of the hosts
+/// that were set up by `quorate init` or an invitation, if that list is available.
 #[doc(hidden)]
 pub fn diagnose_hosts(
     survey: &Survey,
@@ -66,8 +68,8 @@ pub fn diagnose_hosts(
     hosts::configuration(survey, &mut found);
     servers::failed_snapshots(survey, &mut found);
     setup::examine(survey, &mut found);
-    // DNS uses the token of its host. If that token is missing, `join` repairs DNS too, so
-    // `dns-denied` is left out.
+    // Do not report `dns-denied` for a host that is already reported for its missing ACL token. DNS
+    // uses that token, so replacing it with `quorate join` fixes both problems.
     let tokenless = found.iter().filter(|f| f.id == HOST_TOKEN && may_read(f));
     let tokenless = tokenless.flat_map(|f| f.nodes.clone()).collect();
     found.retain(|f| f.id != DNS_DENIED || f.nodes.is_disjoint(&tokenless));

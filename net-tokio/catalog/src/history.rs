@@ -26,7 +26,7 @@ pub use log::{Log, STEP, Span};
 pub enum What {
     /// A user event.
     Event(EventId),
-    /// The Raft leader. All such changes have the same `Key::node`, whichever server leads.
+    /// The Raft leader has changed. `Key::node` is then a fixed placeholder, not the leader's ID.
     Leader,
     /// The node itself.
     Node,
@@ -34,7 +34,7 @@ pub enum What {
     Record(RecordKey),
 }
 
-/// Identifies an entry of the history: when what has changed on which node.
+/// Identifies an entry of the history by its time, the thing that changed, and the node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
     /// The time of the change, in seconds since 1970.
@@ -70,7 +70,8 @@ impl NodeState {
     /// Encodes the state of a member. Returns `None` if there is no member, or if it has left.
     pub fn of(member: Option<&Member>) -> Option<Body> {
         let m = member.filter(|m| m.status != Status::Left)?;
-        // Leave out the incarnation, which changes without a visible difference.
+        // Zero the gossip incarnation number. It rises whenever the member refutes a suspicion,
+        // which should not appear in the history as a change.
         let version = Version { generation: m.record.version.generation, incarnation: 0 };
         let record = Record { version, name_epoch: 0, ..Record::clone(&m.record) };
         encode(&Self { record, has_failed: !m.is_passing(), host: m.external.as_deref().cloned() })

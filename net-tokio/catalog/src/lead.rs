@@ -27,8 +27,8 @@ pub fn record(lead: &Lead) -> Result<(RecordKey, Option<Body>), TooLong> {
     Ok((RecordKey::new(LEAD, "")?, Some(Body::new(lead.encode())?)))
 }
 
-/// Collects the servers' gossip status, their published Raft status and the bootstrap quorum from
-/// the view.
+/// Collects what is needed to tell whether a leader can be elected: each server's gossip status,
+/// the Raft status that it has published, and the initial voters from the bootstrap.
 pub fn members(view: &View) -> Members {
     let bootstrap = view.bootstrap();
     let leads = view.leads();
@@ -64,13 +64,14 @@ pub fn cluster(view: &View) -> Option<ClusterId> {
     if view.local()?.record.role.is_server() {
         return view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
     }
-    // After all servers were replaced, a client sees their leader up to a minute before it learns
-    // their quorum. So fall back to any live server that is serving.
+    // `view.lead()` finds only a leader of the Raft cluster that this client knows. After all
+    // servers were replaced, the client needs up to a minute to learn the new cluster's ID. So fall
+    // back to any live server that says it is serving as leader.
     let any = || view.leads().iter().find(|(id, lead)| lead.is_serving && view.is_alive(**id));
     view.lead().map(|(_, lead)| lead).or_else(|| any().map(|(_, lead)| lead))?.cluster
 }
 
-/// Why no leader can be elected, or `None` if it is only a matter of time.
+/// Explains why no leader can be elected. `None` if nothing prevents an election.
 pub fn obstacle(view: &View) -> Option<String> {
     members(view).obstacle().map(|obstacle| explain(view, &obstacle))
 }
@@ -102,9 +103,9 @@ pub fn outage(view: &View, health_index: impl Fn(&view::Member) -> u64) -> Optio
     };
     let Obstacle::Majority { voters, empty, down, .. } = &obstacle else { return None };
     let lost = empty.iter().chain(down).filter_map(|id| view.by_id(*id));
-    // For a failed server, the health index may give an earlier time, which other agents remember.
-    // A server that has announced a restart still passes, so only its status shows when it went
-    // down.
+    // Find when each lost server went down; an index encodes the time of its change. Take the
+    // earlier of its status change and its health change, because other agents may have seen the
+    // failure first. A server that announced a restart still counts as healthy, so use its status.
     let index = |m: &view::Member| match m.is_passing() {
         true => m.status_index,
         false => m.status_index.min(health_index(m)),

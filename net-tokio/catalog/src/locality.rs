@@ -64,12 +64,14 @@ impl ServiceRecord {
 }
 
 impl NodeRecord {
-    /// The locality of this external node, which is the first field in `more`.
+    /// The region and zone of this external node, decoded from the record's trailing bytes
+    /// (`more`).
     pub fn locality(&self) -> Option<Locality> {
         postcard::from_bytes(&self.more).ok()
     }
 
-    /// Sets the locality of a new record.
+    /// Sets the region and zone. Use it only on a new record, because it overwrites all trailing
+    /// bytes (`more`), including any fields of later versions.
     pub fn set_locality(&mut self, locality: Option<&Locality>) {
         let encoded = locality.and_then(|locality| postcard::to_allocvec(locality).ok());
         self.more = encoded.unwrap_or_default();

@@ -32,8 +32,8 @@ pub fn instances<'a>(
     found
 }
 
-/// The view to answer from if a prepared query finds instances only on failed members that may just
-/// be out of this agent's reach. See [`View::last_resort`].
+/// If a prepared query finds instances only on failed members that may still be running beyond a
+/// network partition, returns a view in which those count as alive. See [`View::last_resort`].
 pub fn last_resort(view: &View, who: &Who, wanted: &Wanted) -> Option<View> {
     view.last_resort(|view, candidates| {
         for (_, instance) in instances(view, who, wanted) {

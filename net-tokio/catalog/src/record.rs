@@ -91,7 +91,7 @@ impl Default for Weights {
 }
 
 /// A service instance. Its ID is in the record's key. Name and tags must stay the first fields,
-/// because the index decodes them without the rest.
+/// because the catalog's lookup tables decode them without the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     /// The service's name.
@@ -106,7 +106,7 @@ pub struct ServiceRecord {
     pub tagged_addresses: Vec<TaggedAddress>,
     /// Metadata, sorted by key.
     pub meta: Vec<(String, String)>,
-    /// The weights.
+    /// The instance's weights in SRV answers and load balancing.
     pub weights: Weights,
     /// Whether the tags may be changed through the catalog.
     pub enable_tag_override: bool,
@@ -170,8 +170,8 @@ pub struct NodeRecord {
     pub address: String,
     /// Alternative addresses by name, such as `wan`.
     pub tagged_addresses: Vec<(String, String)>,
-    /// Metadata, sorted by key. Version 0.2.0 ignores a node with more than
-    /// [`Pairs::RECORD_BYTES`], so the rest is encoded behind the other fields.
+    /// Metadata, sorted by key. Version 0.2.0 ignores a node whose metadata exceeds
+    /// [`Pairs::RECORD_BYTES`], so pairs beyond that size are encoded after the other fields.
     pub meta: Vec<(String, String)>,
     /// The encoded fields that follow those above: the locality, and any that only later versions
     /// know.
@@ -179,7 +179,7 @@ pub struct NodeRecord {
     pub more: Vec<u8>,
 }
 
-/// A check. Its ID is in the key.
+/// A health check in the catalog. Its ID is in the record's key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckRecord {
     /// The check's name.
@@ -200,8 +200,9 @@ pub struct CheckRecord {
     pub definition: String,
     /// When the check got this status, in seconds since 1970. 0: unknown.
     pub since: u64,
-    /// The encoded fields that follow those above: the stamp, the `CheckDetails`, and any that only
-    /// later versions know.
+    /// The encoded fields that follow those above: a counter by which sessions notice short
+    /// failures (see `with_stamp`), the `CheckDetails`, and any fields that only later versions
+    /// know.
     #[serde(skip)]
     pub more: Vec<u8>,
 }
@@ -221,8 +222,8 @@ impl CheckRecord {
         Self { more: more.unwrap_or_default(), ..self }
     }
 
-    /// Stores the check's details in `more`. Call `with_stamp` first, because they are encoded
-    /// behind the stamp.
+    /// Encodes the check's interval, timeout and exposed port into the record's trailing bytes
+    /// (`more`). Call it after `with_stamp`, which overwrites those bytes.
     #[must_use]
     pub fn with_details(self, details: &CheckDetails) -> Self {
         if *details == CheckDetails::default() {
@@ -233,7 +234,8 @@ impl CheckRecord {
         Self { more: postcard::to_allocvec(&(stamp, details)).unwrap_or_default(), ..self }
     }
 
-    /// The details. They are empty if an agent of version 0.6 or older has written the record.
+    /// The check's interval, timeout and exposed port. They are empty if an agent of version 0.6 or
+    /// older has written the record.
     pub fn details(&self) -> CheckDetails {
         postcard::from_bytes::<(i64, CheckDetails)>(&self.more).unwrap_or_default().1
     }
@@ -250,8 +252,8 @@ pub struct CheckDetails {
     pub exposed_port: u16,
 }
 
-/// Reads the stamp, by which sessions notice short failures, from an encoded [`CheckRecord`]. 0 if
-/// it has none.
+/// Reads the stamp of an encoded [`CheckRecord`]: a number that rises when the check becomes
+/// critical or recovers, so that sessions notice even a short failure. 0 if the record has none.
 pub(crate) fn stamp_of(body: &[u8]) -> u64 {
     let read = postcard::from_bytes::<(CheckRef<'_>, i64)>(body);
     read.map_or(0, |(check, ahead)| check.since.wrapping_add_signed(ahead))
@@ -284,7 +286,7 @@ impl<'a> ServiceRef<'a> {
     }
 }
 
-/// What the index needs of a [`CheckRecord`], borrowed from its encoding.
+/// The fields of a [`CheckRecord`] that the catalog's lookup tables need, decoded without copying.
 #[derive(Deserialize)]
 pub(crate) struct CheckRef<'a> {
     _name: &'a [u8],

@@ -35,7 +35,8 @@ pub fn member(name: &str, last: u8, role: Role, status: Status) -> Member {
     }
 }
 
-/// A server, and clients that are alive, failed and left.
+/// A view of a test cluster with one server and three clients: one alive, one failed, one that
+/// left.
 pub fn view(index: u64) -> View {
     let members = vec![
         member("gone", 13, Role::Client, Status::Left),

@@ -22,12 +22,12 @@ pub const STEP: u64 = 1024;
 const UNIT_MS: u64 = 10;
 const START_MS: u64 = 1_767_225_600_000;
 const INDEX_LIMIT: u64 = 100_000_000_000_000;
-/// In a portable index, `index % DIGEST_RANGE` is a digest of the answer. Each change raises such
-/// an index by up to this much, so a larger range would reach [`INDEX_LIMIT`] in fewer than ten
-/// million changes.
+/// A portable index is a blocking-query index that any agent can check, because
+/// `index % DIGEST_RANGE` is a digest of the answer. Each change raises it by up to this much, so a
+/// larger range would reach [`INDEX_LIMIT`] in fewer than ten million changes.
 const DIGEST_RANGE: u64 = 1 << 24;
-/// How far portable indexes are ahead of ordinary ones, which follow the clock: one day, so that no
-/// agent mistakes them for its own.
+/// The offset of portable indexes (those for clients that switch between agents) from an agent's
+/// own clock-based indexes. It equals one day, so that no agent mistakes one for its own.
 const PORTABLE_LEAD: u64 = 86_400_000 / UNIT_MS * STEP;
 
 /// What the answer of a blocking query depends on. Names are in lower case.
@@ -55,7 +55,8 @@ pub enum Topic {
     /// All services with their instances and checks. It changes with each [`Topic::Service`], and
     /// with [`Topic::Checks`] and [`Topic::Nodes`].
     AllInstances,
-    /// The requests to agents to remove a service or check, or to change tags.
+    /// Pending requests from the catalog API that ask an agent to remove one of its services or
+    /// checks, or to change a service's tags.
     Removals,
     /// Network coordinates.
     Coordinates,
@@ -69,8 +70,9 @@ pub enum Topic {
 }
 
 impl Topic {
-    /// The topic for the ACL replica, including prepared queries. It is represented as a `Node`
-    /// with an impossible name, because a new variant would break the public API.
+    /// The topic for changes of the agent's copy of the ACLs and prepared queries. It is
+    /// represented as a `Node` with an impossible name, because a new variant would break the
+    /// public API.
     pub fn acls() -> Self {
         Self::Node("\0acls".into())
     }
@@ -179,14 +181,15 @@ pub const fn is_own(index: u64, latest: u64) -> bool {
     index <= latest && index % STEP == latest % STEP
 }
 
-/// Whether a portable index stands for an answer with this digest.
+/// Whether `index`, a result of `portable_index` on any agent, has this digest of an answer in its
+/// low bits. If so, the client that sent the index already has that answer.
 pub const fn has_digest(index: u64, digest: u64) -> bool {
     index % DIGEST_RANGE == digest % DIGEST_RANGE
 }
 
-/// The portable index, which any agent can check, for an answer with this digest. `own` is this
-/// agent's index. The result is higher than the client's index `known`, unless that is close to
-/// `INDEX_LIMIT`.
+/// Builds a blocking-query index with the answer's `digest` in its low bits, so that any agent can
+/// later tell whether the answer has changed. `own` is this agent's ordinary index. The result is
+/// higher than the client's index `known`, unless that is close to `INDEX_LIMIT`.
 pub fn portable_index(known: u64, own: u64, digest: u64) -> u64 {
     let mut lowest = own.saturating_add(PORTABLE_LEAD);
     if known < INDEX_LIMIT - DIGEST_RANGE {

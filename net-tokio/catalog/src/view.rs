@@ -1,8 +1,8 @@
 //! An immutable copy of the member list and of the catalog, for the DNS and HTTP servers.
 //!
-//! The driver publishes a new [`View`] after each change. Readers never wait for the node. A view
-//! shares with the previous one whatever has not changed, so clones are cheap.
-//! Invariant: `index` increases with every visible change and is never 0.
+//! The gossip task publishes a new [`View`] after each change, so readers never wait for that task.
+//! A view shares with the previous one whatever has not changed, so clones are cheap. Invariant:
+//! `index` increases with every visible change and is never 0.
 
 mod digest;
 mod doubt;
@@ -82,8 +82,8 @@ pub struct View {
     pub coordinates: Located,
     knowledge: Knowledge,
     doubt: Option<Duration>,
-    /// Whether failed members that may only be out of this agent's reach count as alive. Set by
-    /// [`View::with_silent_members`].
+    /// Whether this view treats failed members as alive if they may still be running beyond a
+    /// network partition. Set by [`View::with_silent_members`].
     counts_silent: bool,
     catalog_digest: u64,
 }
@@ -136,8 +136,8 @@ impl View {
         self.sorted = None;
     }
 
-    /// A value that changes with the members and with what the servers report, but not with
-    /// services or external nodes.
+    /// A cache key that changes with the member list and with the servers' published Raft status,
+    /// but not with services or external nodes.
     pub fn members_version(&self) -> MembersVersion {
         MembersVersion(Arc::downgrade(&self.members))
     }
@@ -153,17 +153,17 @@ impl View {
         Self { sorted: Some(Arc::new(Sorted::new(list))), ..self.clone() }
     }
 
-    /// Sets the state of the bootstrap quorum.
+    /// Sets how far the servers have got in agreeing on the initial Raft voters.
     pub fn set_bootstrap(&mut self, bootstrap: BootstrapStatus) {
         Arc::make_mut(&mut self.members).bootstrap = bootstrap;
     }
 
-    /// The member that has noticed the failure of this one.
+    /// The member that has declared `m` failed, if it is known.
     pub fn failed_by(&self, m: &Member) -> Option<&Member> {
         self.by_id(m.failed_by?)
     }
 
-    /// The state of the bootstrap quorum.
+    /// How far the servers have got in agreeing on the initial Raft voters, and who those are.
     pub fn bootstrap(&self) -> &BootstrapStatus {
         &self.members.bootstrap
     }
@@ -201,8 +201,8 @@ impl View {
         self.members.count(status)
     }
 
-    /// The nodes whose names end with a dot and these labels, ignoring case. The index uses hashes,
-    /// so the result may include other nodes.
+    /// The nodes whose names end with a dot and these labels, ignoring case. Suffixes are looked up
+    /// by hash, so the caller must filter out other nodes whose hash collides.
     pub fn nodes_below(&self, labels: &str) -> impl Iterator<Item = &Member> {
         self.members.below(labels).chain(self.hosts.below(labels))
     }
@@ -222,8 +222,8 @@ impl View {
         self.member(id).or_else(|| self.hosts.get(id))
     }
 
-    /// A sort key for a node's position in this view. External nodes without a position all sort
-    /// last.
+    /// A key that sorts nodes in this view's order: servers first and then by name, or as
+    /// `sorted_by` has arranged them. External nodes that it has not arranged come last.
     pub fn place(&self, id: NodeId) -> Place {
         Place::new(&self.members, self.sorted.as_deref(), id)
     }
@@ -272,8 +272,9 @@ impl View {
     }
 
     /// How many instances of each service pass, warn and fail, by the service's name in lower case.
-    /// Only instances on nodes that the caller `sees` count. To stay fast, it starts from the
-    /// totals, and reads the records only of nodes that are hidden or have a problem.
+    /// Only instances on nodes that the caller `sees` count. For speed, all instances first count
+    /// as passing, and only those on hidden or unhealthy nodes, or beside a failing check, are
+    /// read.
     pub fn health_counts(
         &self,
         sees: &dyn Fn(Option<&Member>) -> bool,

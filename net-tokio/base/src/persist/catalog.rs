@@ -35,7 +35,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// Shortest time between two saves for each megabyte of a large catalog.
 const INTERVAL_PER_MB: Duration = Duration::from_secs(4);
 /// The delay of an urgent save, per megabyte of the catalog, rounded up. A save is urgent if the
-/// change is in no other file, as for external nodes.
+/// catalog file is the only place on disk for a change, such as a newly registered external node.
 const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
 /// Time after a failed save until the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -78,7 +78,7 @@ pub(super) struct CatalogFile {
     saved: Option<u64>,
     /// When the next copy may be saved.
     next: Instant,
-    /// The time from the next save to the one after it.
+    /// The minimum pause after the next save. It doubles while the catalog keeps changing.
     interval: Duration,
     /// The earliest time for another attempt after a failed save, even if the save is urgent.
     retry: Instant,
@@ -121,7 +121,8 @@ impl CatalogFile {
         }
     }
 
-    /// Brings the next save forward, because the catalog has a change that no other file holds.
+    /// Moves the next save to an earlier time. This is for changes that are saved nowhere but in
+    /// the catalog file, such as the registration of an external node.
     pub(super) fn hurry(&mut self, now: Instant, catalog: &Catalog) {
         let soon = now + URGENT_INTERVAL_PER_MB * megabytes(catalog).saturating_add(1);
         self.next = self.next.min(soon.max(self.retry));
@@ -158,7 +159,8 @@ impl CatalogFile {
     pub(super) async fn finish(mut self, limit: Duration, catalog: Option<&Catalog>) {
         let written = async {
             if let Some(writing) = self.writing.take() {
-                // If the write failed or panicked, a mismatching digest forces another one.
+                // If the write failed or panicked, set `saved` to a digest that differs from the
+                // catalog's, so that `write` below does not skip the catalog as unchanged.
                 if writing.await != Ok(true) {
                     self.saved = catalog.map(|c| !c.copy_digest());
                 }

@@ -109,7 +109,8 @@ impl Flavor for ChunkWriter<'_> {
     }
 }
 
-/// Writes what [`seal`] returns for the sequence number 0, without holding it in memory.
+/// Streams `content` into `file` with header and checksum, without holding the encoding in memory.
+/// The bytes are those that [`seal`] returns for the sequence number 0.
 pub(super) fn seal_into<T: Serialize>(
     version: u32,
     content: &T,
@@ -144,8 +145,8 @@ pub(super) fn seal<T: Serialize>(
     Ok(out)
 }
 
-/// A streaming [`unseal`] for format version 3 and later. `take` gets the payload in chunks, before
-/// the checksum is verified. Returns the file's format version.
+/// Reads a file of format version 3 or later in chunks, verifies its checksum, and returns its
+/// format version. `take` gets each chunk of the payload before the checksum is verified.
 pub(super) fn unseal_from(mut file: impl Read, mut take: impl FnMut(&[u8])) -> io::Result<u32> {
     const CHUNK_BYTES: usize = 1 << 20;
     let mut sum = SipHasher24::new_with_key(&KEY);
@@ -229,7 +230,8 @@ pub(super) fn unseal(bytes: &[u8]) -> Result<Unsealed<'_>, SlotFault> {
 /// below decode into the copy, and convert that to the new `Durable`.
 fn decode_state(version: u32, payload: &[u8]) -> Option<Durable> {
     match version {
-        // Version 1 has no bootstrap field. In version 2, its initial value is three zeros.
+        // Version 1 lacks the last field, `bootstrap`. Append three zero bytes, which encode that
+        // field's initial value, and decode the result as version 2.
         1 => decode_whole(&[payload, &[0; 3]].concat()).map(Durable3::upgrade),
         2 | 3 => decode_whole(payload).map(Durable3::upgrade),
         4 => decode_whole(payload),

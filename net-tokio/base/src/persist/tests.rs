@@ -1,4 +1,5 @@
-//! Tests that no crash or damage, at any byte of a state file, loses an acknowledged generation.
+//! Tests of the data directory. Above all, no crash or damage at any byte of a state file may lower
+//! the saved generation, the counter by which gossip tells an agent's restarts apart.
 
 use quorate_core::{
     Attempt, Ballot, BoundedVec, ClusterId, Command, Config, Instant, Memory, Name, Node, Pairs,
@@ -39,7 +40,7 @@ fn error(path: &Path) -> String {
     DataDir::open(path, None).unwrap_err().to_string()
 }
 
-/// A data directory in which both state files hold generation 2, after three saves.
+/// Creates a data directory and saves three times, so that both state files hold `durable(2)`.
 fn filled() -> tempfile::TempDir {
     let tmp = tempfile::tempdir().unwrap();
     let (mut dir, first) = DataDir::open(tmp.path(), Some(id(1))).unwrap();
@@ -128,7 +129,7 @@ fn a_crash_at_any_byte_of_a_save_loses_nothing_acknowledged() {
 }
 
 /// On a full disk, the two state files are overwritten in place, one after the other. A crash
-/// during that must not make the agent reuse a generation.
+/// during that must not set back the agent's restart counter (`generation`).
 #[test]
 fn a_crash_while_a_slot_is_overwritten_loses_nothing_acknowledged() {
     let tmp = filled();
@@ -223,7 +224,7 @@ fn node_id_flag_wins_and_the_generation_goes_on() {
 fn a_change_of_id_that_was_cut_short_is_finished() {
     let tmp = filled();
     let (mut dir, state) = DataDir::open(tmp.path(), None).unwrap();
-    // Simulate an `open` with a new node ID that crashes after writing the first slot.
+    // Simulate an `open` with a new node ID that crashes after writing one of the two state files.
     let newest = dir.newest().unwrap();
     dir.write_slot(1 - newest, &Durable { id: id(7), ..state }).unwrap();
     drop(dir);

@@ -54,7 +54,8 @@ impl Writer {
     }
 
     /// Saves a copy of the catalog in the background, if it has changed and a save is due.
-    /// `has_shared` makes the save urgent: it means that records which no agent owns have changed.
+    /// `has_shared` says that records which belong to no agent, such as external nodes, have
+    /// changed. They are in no other file, so the save then happens sooner.
     pub fn save_catalog(&mut self, now: Instant, catalog: &Catalog, has_shared: bool) {
         if has_shared {
             self.catalog.hurry(now, catalog);

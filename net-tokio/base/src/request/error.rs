@@ -17,7 +17,8 @@ pub enum HandshakeError {
     /// The server has closed the connection.
     #[error("TLS: the server closed the connection; it may not expect TLS on this port")]
     Closed,
-    /// The handshake has failed, as the caller's [`super::Secure`] explains it.
+    /// The TLS handshake has failed. The text is the reason, worded for the user by the
+    /// [`super::Secure`] implementation.
     #[error("{0}")]
     Failed(String),
 }

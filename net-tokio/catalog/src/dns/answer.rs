@@ -62,8 +62,8 @@ pub struct Answer {
     pub authentic: bool,
     /// Whether records are missing because of a limit (flag TC).
     pub truncated: bool,
-    /// Whether `answers` are a random sample. If the size limit makes it smaller, that does not
-    /// count as truncation.
+    /// Whether `answers` are a random selection of a service's instances. If so, dropping some of
+    /// them to fit the size limit does not set the TC flag.
     pub is_sample: bool,
     /// The records that answer the question.
     pub answers: Vec<Record>,
@@ -264,8 +264,8 @@ impl<'a> Lookup<'a> {
             };
         }
         let found = match &target {
-            // An incomplete view gives no answer, because a load balancer would drop the instances
-            // that a partial answer lacks.
+            // Give no answer while this agent has only part of the catalog, because a load balancer
+            // would drop the instances that the answer lacks.
             QueryTarget::Service(_) | QueryTarget::Prepared(_) if !cx.is_complete => None,
             _ if prepared.is_some() => prepared.and_then(|query| self.prepared(query)),
             QueryTarget::Apex => Some(self.apex()),
@@ -294,9 +294,9 @@ impl<'a> Lookup<'a> {
             QueryTarget::Virtual(name) if self.who.may(Kind::Service, &name, Access::Read) => {
                 Outcome::Virtual(name, reply)
             }
-            // A prepared query that was passed in is answered only from this datacenter, because
-            // another one may be asking what it finds here. An incomplete view forwards nothing
-            // either.
+            // Reply without asking another datacenter in two cases: the caller has supplied the
+            // prepared query, and wants only its local result; or this agent has only part of the
+            // catalog.
             _ if prepared.is_some() || !cx.is_complete => Outcome::Reply(reply),
             QueryTarget::Service(_) if falls_back => Outcome::FallBack(reply),
             QueryTarget::Elsewhere(name) => Outcome::Pass(name, reply),
@@ -306,8 +306,9 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// The answer for a service whose healthy instances are all on silent members: those that are
-    /// listed as failed, but may only be out of this agent's reach.
+    /// Answers a service lookup or prepared query with instances on failed members, if it finds no
+    /// other healthy instance and those members may still be running beyond a network partition.
+    /// Returns `None` if the normal answer applies.
     fn answer_of_last_resort(
         &self,
         target: &QueryTarget,
@@ -370,8 +371,8 @@ impl<'a> Lookup<'a> {
     }
 
     /// Answers for a zone apex, such as `consul` or `service.consul`, with its SOA record. Only the
-    /// domain itself also has NS records. Further down, they would lead resolvers away from the
-    /// port that they were configured with.
+    /// domain itself also has NS records. On a subdomain, resolvers would follow them to port 53,
+    /// instead of the agent's DNS port that they were configured with.
     fn apex(&self) -> Answer {
         let ttl_s = self.zone.config.node_ttl_s;
         let owner = self.q.name;

@@ -21,9 +21,9 @@ pub enum Owner {
 }
 
 impl Zone {
-    /// The owners of a DNS name in this datacenter, healthy or not. The list is empty if the agent
-    /// would never resolve the name. It has several entries if `a.b` is a service, and `a` is also
-    /// a tag of the service `b`.
+    /// The nodes, services or prepared queries of this datacenter that a DNS name refers to,
+    /// healthy or not. The list is empty if the agent would never resolve the name. It has several
+    /// entries if `a.b` is a service, and `a` is also a tag of the service `b`.
     pub fn owners(&self, view: &View, name: &str) -> Vec<Owner> {
         let is_valid =
             name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
@@ -54,8 +54,9 @@ impl Zone {
     }
 }
 
-/// The `known` owners without duplicates. If the catalog has none, it is the owner by the `usual`
-/// reading of the name, which may be registered later.
+/// Returns `known`, the registered nodes or services that a DNS name matches, without duplicates.
+/// If there are none, returns `usual`: the one that the name would normally mean once it is
+/// registered.
 fn known_or_usual(mut known: Vec<String>, usual: &str) -> impl Iterator<Item = String> + use<> {
     if known.is_empty() {
         known.push(usual.to_owned());

@@ -111,8 +111,9 @@ impl<'a> Lookup<'a> {
         self.with_instances(asked, |all, ttl_s| self.records(all, ttl_s))
     }
 
-    /// The view to answer from if all healthy instances of a service are on failed members that may
-    /// only be out of this agent's reach. See [`View::last_resort`].
+    /// If all healthy instances for `asked` are on failed members that may still be running beyond
+    /// a network partition, returns a view in which those members count as alive. See
+    /// [`View::last_resort`].
     pub(super) fn last_resort(&self, asked: &ServiceName) -> Option<View> {
         self.view.last_resort(|view, candidates| {
             // Ask for SRV records, because every instance has one, whatever kind of address it has.
@@ -127,8 +128,8 @@ impl<'a> Lookup<'a> {
         })
     }
 
-    /// Calls `write` with the instances for an answer in their order, and with the TTL. `None`: no
-    /// healthy instance has this name.
+    /// Calls `write` with the healthy instances that match `asked`, in weighted random order, and
+    /// with the TTL for their records. Returns `None` if there is no such instance.
     pub(super) fn with_instances<T>(
         &self,
         asked: &ServiceName,
@@ -250,34 +251,37 @@ impl<'a> Lookup<'a> {
         self.view.services.get_if(name, is_secure, sees)
     }
 
-    /// Whether any valid service lookup ends with the labels `above`, which must then not get
-    /// NXDOMAIN. `above` can contain dots.
+    /// Whether a longer service name in DNS ends with the labels `above`, as
+    /// `api.v2.service.consul` does for `v2`. A query for `above` must then not get NXDOMAIN.
+    /// `above` can contain dots.
     pub(super) fn has_services_below(
         &self,
         above: &str,
         is_below: impl Fn(&str, &str) -> bool,
     ) -> bool {
         let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
-        // `above` may be `TAG.NAME`, where `TAG` is only the end of a tag that contains dots.
+        // Check for tags that contain dots: if `web` has the tag `v1.2`, then `2.web` has the name
+        // `v1.2.web` below it.
         let mut tagged =
             readings(above).filter_map(|(name, tag)| self.readable(name, false).zip(tag));
         let is_end = |(service, tag): (&Service, &str)| {
-            // Complete tags may stand between the partial tag and the name, so also try without
-            // them.
+            // A query can have several tags, as in `v1.2.eu.web`. To recognize its suffix
+            // `2.eu.web`, also compare after stripping the service's complete tags (`eu`).
             let (unknown, _) = split_tags(service, tag);
             service.tags().any(|t| is_below(t, tag) || is_below(t, unknown))
         };
         if tagged.any(is_end) {
             return true;
         }
-        // `above` may be the `_tcp.NAME` of `_PORT._tcp.NAME`.
+        // Check for named ports: if `web` has any, then `_tcp.web` has names such as
+        // `_http._tcp.web` below it.
         if let Some((_, all)) = without_protocol(above).and_then(|name| self.tagged(name))
             && all.iter().any(|i| !i.record().ports().is_empty())
         {
             return true;
         }
-        // `above` may be `NAME` or `NAME._TAG`, where `NAME` is only the end of a service name that
-        // contains dots.
+        // Check for service names that contain dots: with a service `api.v2`, both `v2` and
+        // `v2._TAG` have names below them.
         let name = above.rsplit_once('.').filter(|(_, tag)| tag.starts_with('_'));
         let name = name.map_or(above, |(name, _)| name);
         self.view.services.listings_below(name).any(|s| is_below(s.name(), name) && sees(s.name()))
@@ -410,16 +414,16 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// The ways to read `TAG.NAME` as a name and a tag, where both may contain dots. The usual way
-/// comes first, then the longest name.
+/// All ways to split `[TAG.]NAME` into a service name and a tag, since both may contain dots. The
+/// split at the last dot comes first. The others follow, from the longest name to the shortest.
 pub(super) fn readings(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
     let usual = text.rsplit_once('.').map(|(tag, name)| (name, Some(tag)));
     let split = text.match_indices('.').map(|(at, _)| (&text[at + 1..], Some(&text[..at])));
     usual.into_iter().chain([(text, None)]).chain(split)
 }
 
-/// Takes tags of a service from the end of `TAG.TAG`, each time the longest one. Returns the labels
-/// that are left, and the tags.
+/// Splits dot-separated `text` into tags that `service` has, working from the right. A tag may
+/// contain dots, so the longest match wins. Returns the unmatched start of `text`, and the tags.
 pub(super) fn split_tags<'t>(service: &Service, mut text: &'t str) -> (&'t str, BTreeSet<&'t str>) {
     let mut tags = BTreeSet::new();
     while !text.is_empty() {
@@ -446,8 +450,8 @@ fn without_protocol(text: &str) -> Option<&str> {
     text.strip_prefix("_tcp.").or_else(|| text.strip_prefix("_udp."))
 }
 
-/// All instances in random order, by weight. The order is determined step by step, because most
-/// answers contain only a few instances.
+/// Shuffles instances so that those with a higher weight tend to come first. They are sorted
+/// lazily, with a heap, because most answers use only the first few.
 fn by_weight<'i>(
     all: Vec<Healthy<'i>>,
     mut seed: u64,

@@ -1,9 +1,9 @@
 //! The hot path: reads A, AAAA and SRV queries for nodes and services, and writes their replies
 //! straight into a buffer. It leaves everything unusual to [`answer`](super::answer()) and hickory.
 //!
-//! Invariant: a reply from the hot path has the same flags and records as one from the general
-//! path. It may only have room for more SRV records, because hickory compresses just the first
-//! names of a message.
+//! Invariant: a reply from this module has the same flags and records as one from that general
+//! path. The one exception is that more SRV records can fit here, because hickory compresses just
+//! the first names of a message.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -26,7 +26,8 @@ const OPT_BYTES: usize = 11;
 /// Size of a record without its data, if its name is a two-byte compression pointer.
 const RECORD_HEAD_BYTES: usize = 12;
 const MAX_NAME_BYTES: usize = 255;
-/// Longer replies are left to the general path, because a compression pointer has only 14 bits.
+/// Maximum size of a reply that this module writes: the largest offset that fits in the 14 bits of
+/// a DNS compression pointer. Longer replies are encoded by hickory.
 const MAX_REPLY_BYTES: usize = 0x3fff;
 
 /// A section of a reply. The value is the offset of its record count in the DNS header.
@@ -52,7 +53,8 @@ pub struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// Parses a packet. Returns `None` if it is not a query for the hot path.
+    /// Parses a packet. Returns `None` for anything but a plain A, AAAA or SRV query, in which case
+    /// the caller must use the full DNS parser.
     pub fn parse(packet: &'a [u8]) -> Option<Self> {
         // Match a standard query (QR and opcode 0) with one question, and no answer or authority
         // records.
@@ -78,8 +80,8 @@ impl<'a> Query<'a> {
     }
 
     /// Writes the reply into the empty `out`. `udp_bytes` is the payload size to advertise in its
-    /// OPT record. Returns `None` if the general path must answer. The caller must then discard
-    /// `out`.
+    /// OPT record. Returns `None` for cases that this fast encoder does not handle. The caller must
+    /// then discard `out`, and use `dns::answer` instead.
     pub fn reply(
         &self,
         (zone, view, who): (&Zone, &View, &Who),
@@ -88,8 +90,8 @@ impl<'a> Query<'a> {
         out: &mut Vec<u8>,
     ) -> Option<()> {
         let ParsedName::Inside(domain, apex, target) = zone.parse(&self.name) else { return None };
-        // Very long domains are left to the general path, because the SOA record puts `hostmaster`
-        // in front of the domain.
+        // Leave two cases to `dns::answer`: a catalog that may lack services, and a domain so long
+        // that `hostmaster.DOMAIN` in the SOA record might exceed the length limit of a name.
         if !cx.is_complete || view.is_from_disk() || domain.apex.len() > MAX_NAME_BYTES / 2 {
             return None;
         }
@@ -277,8 +279,8 @@ impl Reply<'_> {
             && self.out.len() + bytes <= self.max_bytes
     }
 
-    /// Whether the answer is full and needs no TC flag, so that looking for another instance is
-    /// pointless.
+    /// Whether the caller can stop looking for instances: the answer is full, and without
+    /// `enable_truncate` no TC flag has to tell the client that more exist.
     fn is_full_sample(&self) -> bool {
         !self.lookup.zone.config.enable_truncate && !self.has_room(0)
     }

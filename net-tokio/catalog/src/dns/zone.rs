@@ -77,8 +77,8 @@ pub struct AnswerSettings {
 /// The meaning of a name in one of the agent's domains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryTarget {
-    /// The domain itself, a datacenter, or a kind of names such as `service`. All names below it
-    /// are answered here, so it has an SOA record of its own.
+    /// The top of a zone, such as `consul`, `dc1.consul` or `service.consul`. The agent answers for
+    /// all names below it, so it has an SOA record of its own.
     Apex,
     /// A name without records that has other names below it: an empty non-terminal.
     Empty,
@@ -130,8 +130,9 @@ pub enum ServiceName {
 /// The result of parsing a name.
 #[derive(Clone, Debug)]
 pub enum ParsedName<'a> {
-    /// The name is in one of the agent's domains. The number says how many of its last labels are
-    /// the nearest [`QueryTarget::Apex`].
+    /// The name is in one of the agent's domains. The number counts the labels of the closest
+    /// enclosing zone ([`QueryTarget::Apex`]). It is 2 for `web.service.consul`, whose zone is
+    /// `service.consul`.
     Inside(&'a Domain, usize, QueryTarget),
     /// A reverse lookup of this address.
     Reverse(IpAddr),
@@ -179,7 +180,8 @@ impl Zone {
         }
     }
 
-    /// This datacenter's zone with the settings of another agent. `None`: they are not valid.
+    /// A copy of this zone with the DNS settings of an agent that has forwarded a query from
+    /// another datacenter. Returns `None` if those settings have no domain or an invalid one.
     #[doc(hidden)]
     pub fn with_settings(&self, theirs: &AnswerSettings) -> Option<Self> {
         let domains: Option<Vec<Domain>> =
@@ -226,8 +228,8 @@ impl Zone {
         reverse(&labels).map_or(ParsedName::Outside, ParsedName::Reverse)
     }
 
-    /// Parses the labels before the domain. Returns how many of them are below the nearest
-    /// [`QueryTarget::Apex`], and what they refer to.
+    /// Parses the labels before the domain. Returns how many of them precede the closest enclosing
+    /// zone (1 for `web.service`, whose zone is `service.consul`), and what they refer to.
     fn target(&self, labels: &[&[u8]]) -> (usize, QueryTarget) {
         // A dot inside a label is not a separator. No valid name contains one.
         let texts: Option<Vec<&str>> = labels
@@ -257,7 +259,8 @@ impl Zone {
         let (below, target) = self.without_port(&[front, rest].concat());
         match target {
             QueryTarget::Datacenter(_) if front.is_empty() => Some((labels.len(), target)),
-            // The kind, such as `service`, comes after `port`, so `port` is just part of a name.
+            // A label such as `service` follows `port`, as in `a.port.b.service`. Here `port` is
+            // part of a name or tag, and does not select a named port.
             _ if below > front.len() || rest.iter().any(is_kind) => None,
             QueryTarget::Service(
                 name @ (ServiceName::Plain(_) | ServiceName::Underscored { .. }),
@@ -272,8 +275,8 @@ impl Zone {
         }
     }
 
-    /// Parses the labels before the domain of a name that has no `PORT.port`. The result is that of
-    /// [`Zone::target`].
+    /// Like [`Zone::target`], for a name that selects no named port with `PORT.port`. Returns the
+    /// number of labels before the closest enclosing zone, and what the name refers to.
     fn without_port(&self, texts: &[&str]) -> (usize, QueryTarget) {
         let nothing = (texts.len(), QueryTarget::Nothing);
         let kind = texts.iter().rposition(|t| KINDS.contains(t));
@@ -286,7 +289,8 @@ impl Zone {
             // Virtual IPs of other datacenters are not served, because the local proxy would take
             // them for services of this datacenter.
             (Location::There(_), "virtual", _) => return nothing,
-            // An `addr` name contains its own answer, so it need not be forwarded.
+            // Forward names of other datacenters, except `HEX.addr`: that name encodes the IP
+            // address, so this agent can answer it.
             (Location::There(datacenter), kind, _) if kind != "addr" => {
                 QueryTarget::Elsewhere(datacenter)
             }
@@ -324,8 +328,9 @@ impl Zone {
         })
     }
 
-    /// The datacenter that the labels after the kind refer to. Names of Consul Enterprise can also
-    /// have a namespace (`ns`) and a partition (`ap`), of which only `default` exists here.
+    /// Finds the datacenter in the labels that follow `service`, `node` or the like, such as `dc1`
+    /// or `dc1.dc`. Names of Consul Enterprise can also have a namespace (`ns`) and a partition
+    /// (`ap`), of which only `default` exists here.
     fn place(&self, labels: &[&str]) -> Location {
         let named = match labels {
             [dc] => Some(*dc),

@@ -1,4 +1,4 @@
-//! A finding, as `/v1/quorate/doctor` returns it.
+//! The problems that `quorate doctor` reports (findings), as `/v1/quorate/doctor` returns them.
 
 use std::{collections::BTreeSet, fmt::Display};
 
@@ -41,14 +41,14 @@ pub struct Finding {
     pub cause: String,
     /// The command or setting that removes the cause.
     pub fix: String,
-    /// Whether the finding shows only what any member can observe from outside. If not, a caller
-    /// also needs `agent:read` for the finding's nodes to see it.
+    /// Whether the problem is visible from outside the affected nodes, as a closed port is. If not,
+    /// it reveals an agent's internal state, and is shown only to callers with `agent:read` there.
     #[serde(skip)]
     pub is_observable: bool,
 }
 
-// Give an ID as a literal or a constant: a test collects them from the calls for
-// docs/reference/findings.md.
+// Pass the `id` of `fault` and `advice` as a literal or a constant, because a test searches the
+// source for these calls to compare the IDs with docs/reference/findings.md.
 impl Finding {
     /// Creates a finding about something that does not work.
     pub fn fault(id: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
@@ -108,18 +108,19 @@ pub struct Diagnosis {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Examination {
-    /// The findings.
+    /// The problems that were found, and how many agents have answered.
     #[serde(flatten)]
     pub diagnosis: Diagnosis,
     /// Whether the findings are limited to the agent that was asked (`doctor -local`).
     #[serde(default, rename = "Local")]
     pub is_local: bool,
-    /// Advice that is shown only as a reminder, not as a finding, during the cluster's first day.
+    /// Advice that a cluster less than a day old need not have followed yet, such as copying its
+    /// snapshots off the servers. After that day, it appears in `diagnosis` instead.
     #[serde(default)]
     pub reminders: Vec<Finding>,
 }
 
-/// Whether a fault of this node is among the findings.
+/// Whether `found` already has a problem of the severity `Fault` that names the member `m`.
 pub(super) fn blames(found: &[Finding], m: &Member) -> bool {
     let name = m.record.name.as_str();
     found.iter().any(|f| f.severity == Severity::Fault && f.nodes.contains(name))

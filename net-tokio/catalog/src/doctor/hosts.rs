@@ -1,4 +1,4 @@
-//! Disks, clocks, names, versions and security settings.
+//! The rules of `quorate doctor` for disks, clocks, node names, versions and security settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,8 @@ const MAX_SKEW_MS: i64 = 3000;
 const MAX_ACL_AGE_SECONDS: u64 = 120;
 const DENY: &str = "set acl { enabled = true, default_policy = \"deny\" } on the servers";
 
-/// Adds the root causes, which no other finding explains: disks, certificates and clocks.
+/// Reports problems with disks, certificates and clocks. They are root causes, so this runs before
+/// the rules that would otherwise report their symptoms.
 pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in survey.reports() {
         let fix = "free space in data_dir, or repair its disk: df -h; journalctl -u quorate";
@@ -69,7 +70,8 @@ fn clocks(survey: &Survey, found: &mut Vec<Finding>) {
     });
     let all: Vec<_> = all.collect();
     let mut votes: Vec<_> = all.iter().map(|(_, ahead)| *ahead).collect();
-    // An even number of clocks has no single median, so the first server counts twice.
+    // Each clock is compared with the median. An even number of clocks has no single median, so
+    // count the first one twice. It is a server's if any has answered, because servers sort first.
     if all.len() % 2 == 0 {
         votes.extend(all.first().map(|(_, ahead)| *ahead));
     }
@@ -87,7 +89,7 @@ fn clocks(survey: &Survey, found: &mut Vec<Finding>) {
     }
 }
 
-/// Agents that share a name or an ID.
+/// Reports agents that use the same node name or node ID as another agent.
 pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
     let view = &survey.view;
     let named = |name: &str, addr: &str| {
@@ -107,8 +109,8 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
             found.push(finding.on(m).observable());
         }
     }
-    // If the conflicting agent has since become a member, its conflict is over, so notices about
-    // the addresses of members are ignored.
+    // Agents report each name or ID conflict with the address of the agent that caused it. If a
+    // running member now has that address, the conflict was resolved, so ignore the report.
     let members: BTreeSet<_> =
         running.iter().flat_map(|m| [m.record.addr.to_string(), m.address()]).collect();
     let open = |kind| {

@@ -1,8 +1,8 @@
 //! Findings during a live migration from Consul: Consul's health, and the hosts that have not moved
 //! to quorate yet.
 //!
-//! The ID of each finding is also the subject of its notice. These notices have the kind `Unknown`,
-//! which version 0.5.0 skips.
+//! An agent reports each such problem as a `Notice` whose `subject` is one of the IDs below. These
+//! notices have the kind `Unknown`, so that agents of version 0.5.0 ignore them.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,8 @@ pub const CLEANUP_PENDING: &str = "cleanup-pending";
 /// proxy service.
 pub const OLD_ENVOY: &str = "envoy-too-old";
 
-/// Creates the notice for one of the finding IDs of this module.
+/// Creates the entry with which an agent reports a migration problem to `quorate doctor`. `id` is
+/// one of the constants above.
 pub fn notice(id: &str, detail: &str) -> Notice {
     Notice::new(NoticeKind::Unknown, id, detail)
 }

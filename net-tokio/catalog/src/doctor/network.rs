@@ -30,7 +30,8 @@ const FROM_ALL: &str = "from other agents";
 /// The tests of one host's ports, each with the member that has run the test.
 type Inbound<'a> = Vec<(&'a Member, &'a PortTest)>;
 
-/// The finding that the local agent is cut off, in which case it cannot judge the other agents.
+/// Reports that the local agent is cut off from all others, if it is. The caller then skips most
+/// rules about other agents, because all of them would wrongly appear to be down.
 pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     let (own, report) = survey.reports().find(|(m, _)| m.record.id == survey.view.local_id)?;
     let others: Vec<_> = survey.agents().filter(|(m, _)| m.record.id != own.record.id).collect();
@@ -64,8 +65,8 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     Some(finding.on(own).observable())
 }
 
-/// Findings for agents that cannot tell whether they are cut off. They are only advice, because the
-/// cause has a finding of its own.
+/// Reports the agents that cannot tell whether other members are down or they themselves are cut
+/// off. The severity is only advice, because other rules report the outage behind it as a fault.
 pub(super) fn doubts(survey: &Survey) -> impl Iterator<Item = Finding> {
     survey.reports().filter_map(|(m, report)| {
         let cause = format!("the agent is in doubt: {}", report.details(IN_DOUBT).next()?);
@@ -85,12 +86,12 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     }
     let other_keys: BTreeSet<_> =
         survey.notices(NoticeKind::OtherKey).map(|(_, notice)| &notice.subject).collect();
-    // Hosts that lose gossip datagrams. Their own failed tests of working ports need no further
-    // finding.
+    // The hosts whose gossip port loses UDP packets. If such a host fails to reach a port that
+    // others do reach, its packet loss explains that, so the failure is not reported separately.
     let mut bad_links = BTreeSet::new();
     let mut unexplained = Vec::new();
-    // A network fault that keeps the catalog from the local agent also blocks large reports. A
-    // missing report is then not the fault of its sender.
+    // If the local agent has never received the catalog, its network may be dropping large packets,
+    // and with them the reports of other agents. Do not blame those agents for a missing report.
     let mut own = survey.reports().filter(|(m, _)| m.record.id == survey.view.local_id);
     let lacks_catalog = own.any(|(_, report)| report.notes(CATALOG_MISSING));
     for (m, response) in survey.agents() {
@@ -103,8 +104,9 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         match response {
             _ if link.is_some_and(|test| test.reach == Reach::Lossy) => {}
             Response::Missing(Reach::Unknown) if lacks_catalog => {}
-            // Anybody can cause a notice about another gossip key, so the notice counts only if the
-            // member at that address also rejects the handshake.
+            // Agents report addresses that send packets with a wrong gossip key. Such packets can
+            // be forged, so believe it only if the member at that address also rejects the
+            // handshake.
             Response::Missing(Reach::Rejected) if other_keys.contains(&m.address()) => {
                 let cause = "the agent at its address has another gossip key, or none";
                 let fix = if survey.is_enrolled() { FETCH_KEY } else { SET_KEY };
@@ -132,7 +134,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     datacenters(survey, found);
 }
 
-/// A test that shows lost datagrams on a host's gossip port, if that port works for no sender.
+/// Picks, from other agents' tests of one host, a test that shows UDP loss on its gossip port.
+/// Returns `None` if there is no such test, or if that port works for at least one agent.
 fn bad_link<'a>(tests: &Inbound<'a>) -> Option<&'a PortTest> {
     let gossip = || tests.iter().map(|(_, test)| *test).filter(|test| test.port == Port::Gossip);
     if gossip().any(|test| test.reach == Reach::Works) {
@@ -208,8 +211,9 @@ fn ports(
     // Hosts whose certificate, clock or recent start explains a failed handshake.
     let invalid = survey.reports().filter(|(m, report)| is_invalid(m, report));
     let invalid: BTreeSet<_> = invalid.map(|(m, _)| m.record.id).collect();
-    // Note which kinds of ports each agent has reached on any host. If a port rejects everybody,
-    // such an agent is evidently set up correctly, so the port's host gets the blame.
+    // Collect the kinds of ports that each agent has tested successfully on any host. If such an
+    // agent fails the handshake with a port that works for nobody, its own TLS and key settings are
+    // evidently right, so the fault is reported on the host with that port.
     let passed = all.iter().flat_map(|(_, tests)| tests).filter(|(_, t)| t.reach == Reach::Works);
     let passed: BTreeSet<_> = passed.map(|(from, test)| (from.record.id, test.port)).collect();
     for (to, tests) in &all {
@@ -218,8 +222,8 @@ fn ports(
         let mut named = BTreeSet::new();
         for (from, test) in tests.iter().filter(|(_, test)| test.reach != Reach::Works) {
             let is_reached = working.contains(&test.port);
-            // If others reach the port, a failure that packet loss can explain gets no finding: the
-            // tester has a bad link, or its connection has only stalled.
+            // If other agents reach the port, do not report a failure that packet loss can explain:
+            // the testing host is known to lose packets, or its connection opened and then stalled.
             let is_loss = bad_links.contains(&from.record.id) || test.reach == Reach::Stalled;
             let is_explained = invalid.contains(&from.record.id) || invalid.contains(&test.to);
             let is_rejected = test.reach == Reach::Rejected;
@@ -239,8 +243,8 @@ fn ports(
     }
 }
 
-/// How the cause of `port-blocked` begins for TCP. A finding has no field for its port, so these
-/// words are a format: [`is_closed_to_all`] reads them, also from agents of other versions.
+/// The start of the `port-blocked` message for a TCP port. Do not reword it: `Finding` has no field
+/// for the port, so [`is_closed_to_all`] matches this text, also from agents of other versions.
 fn tcp_path(port: u16, end: &str) -> String {
     format!("TCP to port {port} {end}")
 }
@@ -296,8 +300,8 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
     Finding { is_observable, ..finding }
 }
 
-/// Adds the findings about links to other datacenters. Their servers are not asked for reports, so
-/// a firewall cannot be told from an outage.
+/// Reports agents that have trouble reaching the servers of other datacenters. Those servers are
+/// not asked for reports, so a firewall cannot be told from an outage.
 fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
     let fix = "run 'quorate doctor' in that datacenter, and open the ports 8300 and 8302 between \
                all servers; 'quorate members -wan' lists them";

@@ -1,5 +1,5 @@
-//! Corrects findings while a cluster is rebuilt with `init -restore`, when their usual fixes would
-//! do harm.
+//! Adjusts the advice of `quorate doctor` while a cluster is rebuilt with `init -restore`. The
+//! usual advice would do harm then: old servers that are started again can elect a second leader.
 
 use std::collections::BTreeSet;
 
@@ -43,8 +43,9 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
         let absences = found.iter_mut().filter(|f| ABSENCES.contains(&&*f.id));
         absences.for_each(|f| f.fix.insert_str(0, RESTORE_FIRST));
     } else if hosts.len() <= 1 {
-        // A client gets no host records, and servers that have lost their data have only the record
-        // of the founder. In both cases a loss of data cannot be ruled out.
+        // The list of enrolled hosts is empty on a client, and has only the host that ran `init` if
+        // the servers have lost their data. Either way the data may be lost, so wherever the advice
+        // is to join again, add that a snapshot may have to be restored first.
         let joins = found.iter_mut().filter(|f| is_repaired_by_rejoin(survey, f));
         joins.for_each(|f| f.fix.push_str(UNLESS_LOST));
     }
@@ -68,11 +69,13 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
     found.push(Finding { nodes, ..Finding::fault("former-server", cause, fix).observable() });
 }
 
-/// Whether, in a cluster from `init`, the repair of a finding is `join` with a new invitation.
+/// Whether the advice for this problem is to run `quorate join` with a new invitation. Assumes a
+/// cluster that was set up with `quorate init`.
 fn is_repaired_by_rejoin(survey: &Survey, finding: &Finding) -> bool {
     match finding.id.as_str() {
         HOST_TOKEN | "duplicate-id" => true,
-        // These findings have another repair on a host that was set up by hand.
+        // For these problems, a new invitation is advised only on hosts that were set up by `init`
+        // or an invitation. Hosts that were configured by hand are told to correct their settings.
         "gossip-key-mismatch" | "join-failed" | "proxy-token" => survey
             .reports()
             .filter(|(m, _)| finding.nodes.contains(m.record.name.as_str()))
@@ -89,10 +92,10 @@ fn is_founding(survey: &Survey) -> bool {
         && survey.reports().any(|(m, report)| m.record.id == own && report.notes(STARTING))
 }
 
-/// Whether the cluster seems to wait for `snapshot restore`: servers with the cluster's CA refuse
-/// the token of a host, and the local agent knows no leader. Servers from `init -restore` refuse
-/// host tokens until they have their snapshot. Hosts notice that at different times, so the notice
-/// of any host counts.
+/// Whether the cluster seems to wait for `snapshot restore`: the servers refuse a host's ACL token,
+/// and the local agent knows no Raft cluster. Servers from `init -restore` refuse all host tokens
+/// until they have their snapshot. Hosts run into that at different times, so a report from one
+/// host is enough.
 fn awaits_restore(survey: &Survey) -> bool {
     survey.notices(NoticeKind::ProxyToken).any(|(_, notice)| notice.subject == HOST_TOKEN)
         && lead::cluster(&survey.view).is_none()
@@ -129,7 +132,8 @@ mod tests {
         testing,
     };
 
-    /// The repair for the enrolled client `agent-two`, if the leader has only these host records.
+    /// Runs the diagnosis with only the `recorded` nodes in the leader's list of enrolled hosts.
+    /// Returns the fix that it suggests for the missing token of the client `agent-two`.
     fn repair_of_client(recorded: &[&str]) -> String {
         let view = Arc::new(testing::view(1));
         let report = Arc::new(Report { is_enrolled: true, ..Report::default() });

@@ -10,13 +10,14 @@ use super::{
 };
 use crate::view::Status;
 
-/// The ID of the finding about a host without its credentials, and the subject of its notice.
+/// The ID under which `quorate doctor` reports a host whose ACL token or policy is missing. An
+/// agent whose token is refused also uses it as the `subject` of the `Notice` in its report.
 #[doc(hidden)]
 pub const HOST_TOKEN: &str = "host-token";
 
-/// The ID of the finding about a service that no token of its host allows, and the subject of its
-/// notice. The notice has the kind `Unknown`, which version 0.5.0 skips, and the service as its
-/// detail.
+/// The ID under which `quorate doctor` reports a service that is kept out of the catalog, because
+/// no token of its host may write it. The agent sends a `Notice` with this `subject`, the service
+/// name as `detail`, and the kind `Unknown`, which version 0.5.0 ignores.
 #[doc(hidden)]
 pub const SERVICE_WITHHELD: &str = "service-not-announced";
 
@@ -40,8 +41,8 @@ pub(super) fn removal(survey: &Survey) -> &'static str {
     }
 }
 
-/// The finding for a host whose token or policy (`part`) is missing. The repair allows for the host
-/// being off, because a live member with its name can be a former host.
+/// Describes a host whose ACL token or policy (`part`) is missing. The fix always mentions that the
+/// host may be off, because a live member with its name can be an older machine that it replaced.
 pub(super) fn lacks(part: &str) -> Finding {
     let fix = "run 'quorate join' there with a new invitation (start the host if it is off)";
     let cause = format!("the cluster has no {part} for this host");
@@ -89,9 +90,9 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
             found.push(lacks("token").on(m));
         }
     }
-    // A host whose token is refused lacks the gossip key and sends no report, so only a server's
-    // notice shows it. Anybody can cause that notice, so it counts only for a member that has left
-    // and has no record. A failed member has a finding already.
+    // A host whose token is refused lacks the gossip key and sends no report, so look for it in the
+    // refusals that servers report. Anybody can provoke a refusal under any name, so believe it
+    // only for a member that has left and is not in `hosts`. Other rules report failed members.
     for node in survey.reports().flat_map(|(_, report)| report.details(HOST_REFUSED)) {
         let left = view.member_by_name(node).filter(|m| m.status == Status::Left);
         if let Some(m) = left

@@ -36,7 +36,7 @@ pub enum Reach {
     Refused,
     /// There is no route, or no answer to TCP's handshake.
     Unreachable,
-    /// TCP connects, and then nothing comes.
+    /// TCP connects, but the other end sends no reply in time.
     Stalled,
     /// TCP connects, but the TLS or gossip handshake on that connection fails.
     Rejected,
@@ -96,7 +96,8 @@ pub enum NoticeKind {
     /// A limit keeps the agent from storing more members or catalog records. The subject is the
     /// setting for that limit.
     LimitReached,
-    /// A kind that only newer versions know, or a notice that is identified by its subject.
+    /// A kind that only newer versions know. Also used for problems without a variant of their own,
+    /// whose type is then named in `Notice::subject`.
     #[serde(other)]
     Unknown,
 }
@@ -118,8 +119,9 @@ pub fn shortened(text: &str) -> String {
     text.chars().take(256).collect()
 }
 
-/// The subjects of notices of the kind [`NoticeKind::Unknown`], which version 0.5.0 skips. Each is
-/// the ID of its finding.
+/// Values of `Notice::subject` that name the type of a problem. They go with the kind
+/// [`NoticeKind::Unknown`], so that version 0.5.0 ignores them. Most are also the ID under which
+/// `quorate doctor` shows the problem.
 #[doc(hidden)]
 pub mod subject {
     /// The last configuration reload was refused. The notice's detail is the error, without the
@@ -135,7 +137,7 @@ pub mod subject {
     pub const USER_UNKNOWN: &str = "user-unknown";
     /// The validity of the agent's certificate has not begun. The detail is its file.
     pub const CERTIFICATE_EARLY: &str = "certificate-not-valid-yet";
-    /// The agent has members, but has never received their catalog.
+    /// The agent knows other members, but has never received the catalog from any of them.
     pub const CATALOG_MISSING: &str = "catalog-missing";
     /// The agent cannot tell whether other members are down or it is cut off. The notice's detail
     /// says how that affects its answers.
@@ -150,11 +152,11 @@ pub mod subject {
     pub const WATCH_FAILED: &str = "watch-failed";
     /// The agent accepts a gossip key that an evicted host has.
     pub const KEY_EXPOSED: &str = "gossip-key-exposed";
-    /// A server has refused the token of a running agent. The detail is its name, in lower case.
-    /// The finding is `host-token`.
+    /// A server has refused the token of a running agent. The notice's detail is that agent's node
+    /// name, in lower case. `quorate doctor` shows the problem as `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";
-    /// An enrolled agent has just started, and may still lack its certificate. This notice causes
-    /// no finding, but excuses the agent's failed TLS handshakes.
+    /// An enrolled agent has just started, and may still lack its certificate. This is not shown as
+    /// a problem. It keeps `quorate doctor` from reporting the agent's failed TLS handshakes.
     pub const STARTING: &str = "starting";
     /// The detail of [`SNAPSHOTS_LOCAL`] on a server that is less than a day old.
     pub const FIRST_DAY: &str = "first day";

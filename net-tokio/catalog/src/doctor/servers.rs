@@ -75,8 +75,8 @@ fn is_cut_off(survey: &Survey, m: &Member) -> bool {
     survey.failed_tests(Port::Server).any(|test| is_end(test.to))
 }
 
-/// Adds the findings about failed scheduled snapshots. Saving one needs no leader and no other
-/// host, so only a finding about the server's own disk can explain the failure.
+/// Reports servers whose scheduled snapshots fail, unless their disk is already reported as full or
+/// broken. No other problem can be the cause, because saving needs no leader and no other host.
 pub(super) fn failed_snapshots(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, notice) in survey.notices(NoticeKind::SnapshotFails) {
         let is_cause = |f: &Finding| {

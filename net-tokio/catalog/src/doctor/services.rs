@@ -177,8 +177,9 @@ fn not_accepted(view: &View, m: &Member, notice: &Notice) -> Finding {
     failing(notice, &format!("{why}, or another user than {user} holds its port"), &fix)
 }
 
-/// Findings for the failing connections of the local host that are not among the `shown` ones. The
-/// cause is on another host, so they reveal only what the catalog says about that host.
+/// Reports the failing outgoing mesh connections of the local host for `doctor -local`, except
+/// those already in `shown`. The texts use only what the catalog says about the destination host,
+/// because the caller may lack the permission to read that host's report.
 #[doc(hidden)]
 pub fn own_connections(survey: &Survey, shown: &[Finding]) -> Vec<Finding> {
     let view = &survey.view;

@@ -1,6 +1,8 @@
-//! What a host lacks although its agent runs: valid files, users, watches, the catalog, backups.
+//! The rules of `quorate doctor` for a running agent with an incomplete setup: invalid or
+//! unreadable files, unknown Unix users, failing watches, a missing catalog, and snapshots that are
+//! not copied.
 //!
-//! These findings explain no other ones, so they come last.
+//! These rules run last, because no other rule depends on their results.
 
 use super::{
     finding::Finding,
@@ -28,7 +30,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     found.extend(local_snapshots(survey).filter(|(_, is_new)| !is_new).map(|(advice, _)| advice));
 }
 
-/// The findings that are only reminders on the cluster's first day, and count as advice later.
+/// Returns the advice to copy snapshots off the servers, while those are less than a day old. It is
+/// shown as a mere reminder then. After that day, `examine` reports it as a problem.
 #[doc(hidden)]
 pub fn reminders(survey: &Survey) -> Vec<Finding> {
     Vec::from_iter(local_snapshots(survey).filter(|(_, is_new)| *is_new).map(|(advice, _)| advice))

@@ -51,7 +51,7 @@ pub struct Log {
     is_full: bool,
     /// The current Raft leader, encoded as in a [`Change`].
     pub leader: Option<Body>,
-    /// When this run of the agent first had a complete view, in seconds since 1970.
+    /// When the agent first knew all members and services after its start, in seconds since 1970.
     pub ready: Option<u64>,
     /// The time up to which the agent's previous run has recorded changes, in seconds since 1970.
     /// Changes from then until `ready` were missed.
@@ -125,7 +125,8 @@ impl Log {
         failed.last().map_or(0, |(key, _)| key.at)
     }
 
-    /// If a node came back within a minute of `second`: when its absence began.
+    /// If the node came back from an outage within a minute before or after the time `second`,
+    /// returns when that outage began. Both times are in seconds since 1970.
     pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
         let is_up = |body| has_failed(body) == Some(false);
         let changes = self.changes_of(&What::Node, node).rev();

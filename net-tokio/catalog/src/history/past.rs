@@ -17,7 +17,8 @@ use crate::{
 /// 1970. 0: for longer than the history goes back.
 type State = (Option<Body>, u64);
 
-/// Earlier states of nodes and records, each with the index at which it began.
+/// Earlier states of nodes, services and checks. Each entry has the item, its node, its encoded
+/// state (`None` if it did not exist), and the blocking-query index at which it got that state.
 pub type PastStates = Vec<(What, NodeId, Option<Body>, u64)>;
 
 impl Log {
@@ -36,7 +37,8 @@ impl Log {
         found
     }
 
-    /// What [`restore`] needs to take the view `now` back to this time, in seconds since 1970.
+    /// The states at the time `at` (in seconds since 1970) of everything that has changed since.
+    /// [`restore`] applies them to the current view `now` to rebuild the catalog of that time.
     ///
     /// # Errors
     /// Fails if the history does not reach back to `at`. The error is the time at which it begins.

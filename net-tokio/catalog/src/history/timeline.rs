@@ -21,15 +21,16 @@ pub type Row = (String, Vec<(u64, Counts)>);
 /// Whether the caller may see the node with this name.
 pub type SeesNode<'a> = &'a dyn Fn(&str) -> bool;
 
-/// By how much each second has changed the [`Counts`] of each service.
+/// By service name and then by Unix time: how much the service's [`Counts`] changed in that second.
 type Deltas = BTreeMap<String, BTreeMap<u64, [isize; 3]>>;
 
 fn name_of(node: Option<&Member>) -> &str {
     node.map_or("", |m| m.record.name.as_str())
 }
 
-/// Undoes the changes of one node, the latest first, and adds their effect on each service's counts
-/// to `all`. Working node by node keeps only one node unpacked at a time.
+/// Walks backwards through the changes of one node, and adds to `all` how each one changed the
+/// numbers of passing, warning and critical instances. Working node by node means that only one
+/// node's records are decoded at a time.
 fn undo(now: &View, id: NodeId, changes: &[&(Key, Change)], sees: SeesNode<'_>, all: &mut Deltas) {
     let earlier = |(key, change): &&(Key, Change)| {
         let body = if key.what == What::Node { change.before.as_ref() } else { None };

@@ -284,8 +284,9 @@ pub enum DefinitionError {
 const IPV4_NAMES: [&str; 2] = ["lan_ipv4", "wan_ipv4"];
 /// The tagged addresses that an agent adds to a service with an IPv6 address.
 const IPV6_NAMES: [&str; 2] = ["lan_ipv6", "wan_ipv6"];
-/// The field of [`ServiceRecord::extra`] in which [`ServiceDefinition::replacing`] remembers a
-/// stale tagged address that a client has sent.
+/// The field of [`ServiceRecord::extra`] that holds a service's former address and port, if a
+/// client still sends them as a tagged address. [`ServiceDefinition::replacing`] uses it to correct
+/// that address again when the client repeats its registration.
 const OUTDATED_ADDRESS: &str = "OutdatedAddress";
 
 impl ServiceDefinition {
@@ -324,13 +325,13 @@ impl ServiceDefinition {
         self
     }
 
-    /// Lets the tagged addresses follow a change of the address or port. `old` is the service that
-    /// this one replaces.
+    /// Updates the automatic tagged addresses when a service is registered again with another
+    /// address or port. `old` is its previous registration.
     ///
     /// Agents add `lan_ipv4` and `wan_ipv4`, or the same for IPv6, and DNS prefers them. A client
     /// that reads a service, changes its address and writes it again sends them back, so DNS would
-    /// keep the old address. The record remembers what was outdated, because clients repeat their
-    /// registrations.
+    /// keep the old address. That address is also noted in the record, so that it is still
+    /// recognized as outdated if the client repeats the same registration.
     #[must_use]
     pub fn replacing(mut self, old: Option<&ServiceRecord>) -> Self {
         let Some(old) = old else { return self };
@@ -516,7 +517,8 @@ impl CheckDefinition {
         let id = fields.id.clone().or_else(|| fields.name.clone());
         let id = id.ok_or(DefinitionError::CheckName)?;
         let status = match fields.status.as_deref().unwrap_or_default() {
-            // Consul accepts any status in configuration files, and GitLab's files say `failing`.
+            // Accept `failing` as critical, because the Consul configuration that GitLab ships uses
+            // it, and Consul does not validate the status in files.
             "" | "failing" => CheckStatus::Critical,
             name => {
                 CheckStatus::named(name).ok_or_else(|| DefinitionError::Status(name.to_owned()))?

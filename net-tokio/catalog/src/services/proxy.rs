@@ -1,7 +1,7 @@
 //! Proxies of services: their settings, and those that are registered together with a service.
 //!
-//! The settings are kept as JSON with the names of Consul, because proxies know more of them than
-//! agents.
+//! The settings are kept as JSON with Consul's field names, because the agent must pass on settings
+//! that only the proxy understands.
 
 use serde_json::{Map, Value, json};
 use store::text::fields::is_empty;

@@ -1,6 +1,6 @@
 //! The services and checks of this agent in memory, without IO.
 //!
-//! The registry tracks which records have changed since they were last handed to the gossip node.
+//! The registry tracks which of them have changed and must still be gossiped to other agents.
 
 mod capacity;
 mod checks;
@@ -36,7 +36,7 @@ pub trait Runtime: Debug + Default + 'static {
     /// A task that ends when it is dropped.
     type Task: Debug;
 
-    /// Why this host cannot run `os_service` checks.
+    /// The reason why this operating system cannot run `os_service` checks. `None` if it can.
     const LACKS_OS_SERVICES: Option<&'static str> = None;
 
     /// The monotonic clock.
@@ -152,7 +152,7 @@ pub struct Registry<R: Runtime> {
     pub room: Option<usize>,
     /// Name of this node.
     pub node: String,
-    /// Changed records that have not been handed to the gossip node yet.
+    /// The services and checks whose changes have not been handed over for gossip yet.
     unpublished: BTreeSet<RecordKey>,
     /// Services and checks that have changed since they were saved.
     unsaved: BTreeSet<RecordKey>,
@@ -162,7 +162,8 @@ pub struct Registry<R: Runtime> {
     /// The services and checks that were restored from disk, and have not been registered again
     /// since.
     restored: BTreeSet<RecordKey>,
-    /// The service names from files and containers that this host may publish. `None` allows all.
+    /// The service names that this host's ACL tokens may write. A service from a configuration file
+    /// or a container is kept out of the catalog unless its name is here. `None` allows all.
     allowed: Option<BTreeSet<String>>,
     /// The IDs of the services that were registered with this host's own token, each with whether
     /// it is kept out of the catalog because the token may no longer write it.
@@ -196,14 +197,14 @@ impl<R: Runtime> Registry<R> {
         all.into_iter()
     }
 
-    /// Mutable access to a check. The caller must not change its definition, on which the indexes
-    /// depend.
+    /// Mutable access to a check. The caller must not change its definition, because the lookup by
+    /// service and the memory accounting would not be updated.
     pub fn check_mut(&mut self, id: &str) -> Option<&mut Check<R>> {
         self.checks.get_mut(id)
     }
 
     /// Adds or replaces a service with its checks and its proxy. Checks that exist keep their
-    /// status. Others of the service stay, unless `replace_checks` is set.
+    /// status. Earlier checks that the new definition lacks are removed only with `replace_checks`.
     ///
     /// # Errors
     /// Fails if a record is too large, a check is not allowed on this agent, no sidecar port is
@@ -400,9 +401,10 @@ impl<R: Runtime> Registry<R> {
 
     /// Stores the result of a check. Returns the change if it is published.
     ///
-    /// Every published change is gossiped to all agents. A new status is always published. With the
-    /// same status, only the output of a check that is not passing is: at once if none was
-    /// published yet, and otherwise at a limited rate if its wording has changed.
+    /// Every published change is gossiped to all agents. A new status is always published. If the
+    /// status is unchanged, a new output is published only for a check that is not passing:
+    /// immediately if it is the first output, and otherwise at a limited rate if its wording has
+    /// changed.
     pub fn report(&mut self, id: &str, mut outcome: Outcome) -> Option<StatusChange> {
         let check = self.checks.get_mut(id)?;
         if self.settings.discard_output {
@@ -411,8 +413,8 @@ impl<R: Runtime> Registry<R> {
         let old = check.latest.status;
         check.latest = outcome;
         check.critical_since = check.latest.critical_since::<R>(check.critical_since);
-        // A new check starts as critical without output, so its first failure is news although the
-        // status stays.
+        // An unchanged status may still need publishing if there is output that explains a failure.
+        // For example, a new check starts as critical, and only its first run says why.
         let has_reason = old != CheckStatus::Passing && !check.latest.output.is_empty();
         let is_same = check.latest.status == old;
         if is_same && !has_reason {
@@ -492,8 +494,8 @@ impl<R: Runtime> Registry<R> {
         }
     }
 
-    /// Restores the stamp of a check from before a restart. A new stamp would invalidate the
-    /// sessions that depend on the check.
+    /// Restores a check's stamp from before a restart. Sessions take a change of this number as a
+    /// sign that the check has failed in between, so a new value would invalidate them.
     #[doc(hidden)]
     pub fn restore_stamp(&mut self, id: &str, stamp: u64) {
         self.stamps.close(stamp);
@@ -604,8 +606,8 @@ impl<R: Runtime> Registry<R> {
             self.checks.get(key.id()).filter(|c| !self.is_withheld(&c.definition.service_id))?;
         let record = record(&check.definition, &check.shown, check.since).with_stamp(check.stamp);
         let detailed = record.clone().with_details(&check.definition.details());
-        // `admit` does not count the details towards the size limit, so leave them out if they do
-        // not fit.
+        // The size check at registration does not count the interval and timeout, so publish the
+        // record without these details if they make it too large.
         detailed.encode().or_else(|_| record.encode()).ok()
     }
 

@@ -1,5 +1,5 @@
-//! Digests of what blocking queries wait for. Unlike indexes, they are equal at all agents that
-//! know the same. They leave out what each agent adds by itself, such as `ModifyIndex`.
+//! Hashes of the data that blocking queries watch. Unlike indexes, they are equal on all agents
+//! that have the same data, because they leave out per-agent values such as `ModifyIndex`.
 
 use std::hash::Hasher as _;
 

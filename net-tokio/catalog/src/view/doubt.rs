@@ -1,7 +1,8 @@
-//! What lookups do with members that may only be out of this agent's reach.
+//! How lookups treat *silent* members: those that gossip lists as failed, but that may still be
+//! running, because this agent could be the one that is cut off.
 //!
-//! The node decides which members those are: see [`Standing`]. A silent member is failed in the
-//! view, like any other. Each kind of lookup (DNS, HTTP, prepared queries, the mesh) first asks
+//! The gossip layer decides which members those are: see [`Standing`]. In the view, they have the
+//! status `Failed`. Each kind of lookup (DNS, HTTP, prepared queries, the mesh) first asks
 //! [`View::last_resort`] whether its answer needs the silent members, and then reads the view that
 //! this returns. The choice is made for each lookup, and not for each service, because a tag or a
 //! filter may select only silent instances of a service that has others.
@@ -17,8 +18,9 @@ use crate::record::CheckStatus;
 /// since. Its real age is unknown, so this is a year.
 pub const UNKNOWN_AGE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The best health among the instances that a lookup finds, kept separately for reachable and for
-/// silent nodes. `View::last_resort` compares the two.
+/// The best health among the instances that a lookup finds, kept separately for reachable nodes and
+/// for silent ones (failed, but perhaps just cut off from this agent). `View::last_resort` uses the
+/// silent nodes only if their instances are healthier.
 #[derive(Debug)]
 pub struct Candidates<'a> {
     view: &'a View,
@@ -27,7 +29,8 @@ pub struct Candidates<'a> {
 }
 
 impl Candidates<'_> {
-    /// Adds an instance on a node. Returns whether further instances can change the outcome.
+    /// Records that the lookup has found an instance with this health on `node`. Returns `false`
+    /// once a reachable node has a passing instance, because the caller can then stop searching.
     pub fn add(&mut self, node: NodeId, health: CheckStatus) -> bool {
         match self.view.standing(node) {
             Standing::Certain | Standing::Pending => self.best_heard = self.best_heard.min(health),
@@ -51,7 +54,8 @@ impl View {
         Arc::make_mut(&mut self.members).set_standing(id, standing);
     }
 
-    /// Number of members with [`Standing::Silent`].
+    /// Number of failed members that may still be running beyond a network partition
+    /// ([`Standing::Silent`]).
     pub fn silent_count(&self) -> usize {
         self.members.silent_count
     }
@@ -61,15 +65,18 @@ impl View {
         node.is_passing() || self.counts_silent && self.standing(node.record.id) == Standing::Silent
     }
 
-    /// A copy of this view in which the silent members count as alive.
+    /// A copy of this view that treats failed members as alive if they may still be running beyond
+    /// a network partition.
     #[must_use]
     pub fn with_silent_members(&self) -> Self {
         Self { counts_silent: true, ..self.clone() }
     }
 
-    /// The view from which to answer a lookup whose best instances are all on silent members.
-    /// `None`: this view has the answer. `look_up` reports what the lookup finds in the view that
-    /// it gets. It does not run while no member is silent.
+    /// Decides whether a lookup should use silent members: failed ones that may still be running
+    /// beyond a network partition. If their instances are healthier than all reachable ones,
+    /// returns a view in which they count as alive. Otherwise returns `None`, and the caller uses
+    /// `self`. `look_up` must add the instances that it finds to the `Candidates`. It runs only if
+    /// a member is silent.
     pub fn last_resort(&self, look_up: impl FnOnce(&Self, &mut Candidates<'_>)) -> Option<Self> {
         if self.silent_count() == 0 {
             return None;
@@ -87,7 +94,7 @@ impl View {
         self.live_servers().next().is_some()
     }
 
-    /// How much of its cluster this agent knows.
+    /// Whether this agent's catalog is complete, or may still lack services after a restart.
     pub const fn knowledge(&self) -> Knowledge {
         self.knowledge
     }
@@ -98,7 +105,8 @@ impl View {
         self.doubt
     }
 
-    /// Sets [`View::knowledge`] and [`View::doubt`].
+    /// Sets whether this agent's catalog is complete (`knowledge`), and for how long the agent has
+    /// been unable to tell whether it is cut off from the cluster (`doubt`).
     pub fn set_trust(&mut self, knowledge: Knowledge, doubt: Option<Duration>) {
         if doubt.is_some() != self.doubt.is_some() {
             // Give the member list a new `MembersVersion`, which invalidates cached replies.
@@ -114,7 +122,8 @@ impl View {
         self.doubt.is_some() && !self.is_synced
     }
 
-    /// How old an answer from this view may be.
+    /// How stale an answer from this view may be: the time for which this agent may have been cut
+    /// off from the cluster, or zero if it knows that it is connected.
     pub fn age(&self) -> Duration {
         self.doubt.unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! The nodes without an agent. There can be many of them, so a change shares all others with the
-//! view before it.
+//! The external nodes, which run no agent. There can be many, so they are kept in persistent trees:
+//! changing one node does not copy the others.
 
 use std::net::IpAddr;
 
@@ -19,10 +19,11 @@ use super::{
 pub struct Hosts {
     by_id: RedBlackTreeMapSync<NodeId, Member>,
     by_ip: Tree<(IpAddr, NodeId), u32>,
-    /// An index by the node ID in the registration. The ID in `by_id` is derived from the name
-    /// instead.
+    /// Maps the node ID that a client gave in the registration to the internal ID. The internal ID
+    /// is the key of `by_id`, and is derived from the node's name.
     by_given_id: Tree<(NodeId, NodeId), u32>,
-    /// An index by the hashes of each name's suffixes, see [`suffix_keys`].
+    /// Finds nodes by the hash of a name suffix, such as `example.com` for `db.example.com`. See
+    /// [`suffix_keys`].
     by_suffix: Tree<(u32, NodeId), u32>,
     /// Number of external nodes that have an IPv6 address, or a host name.
     with_ipv6: usize,

@@ -59,7 +59,7 @@ impl Status {
     }
 }
 
-/// One member.
+/// A node in the catalog: a gossip member or, if `external` is set, a node without an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The data that the member has published.
@@ -79,12 +79,13 @@ pub struct Member {
     /// The index at which `status` last changed. `check_index` can be later, because a failed
     /// member stays healthy while `is_spared` is set.
     pub status_index: u64,
-    /// Whether the member's services still count as before although it has failed, because it has
-    /// announced a restart, or its standing is [`quorate_core::Standing::Pending`].
+    /// Whether the member still counts as healthy although it has failed. That is so if it has
+    /// announced a restart, or while this agent checks whether its own network is at fault
+    /// ([`quorate_core::Standing::Pending`]).
     pub is_spared: bool,
     /// Whether this agent reaches the member only through other members or over TCP.
     pub is_degraded: bool,
-    /// The member that has declared this one failed.
+    /// If the member has failed: the ID of the agent that declared the failure.
     pub failed_by: Option<NodeId>,
     /// The registration of an external node. `None` for a node that runs an agent.
     pub external: Option<Arc<NodeRecord>>,

@@ -88,7 +88,7 @@ fn a_newer_directory_is_refused_and_left_as_it_is() {
             file.display(),
             format::VERSION
         );
-        // In the first round the other slot is intact, and in the second it is damaged.
+        // Run twice: first with the other state file intact, and then with that file damaged.
         for _ in 0..2 {
             let before = files(tmp.path());
             for node_id in [None, Some(id(7))] {

@@ -72,8 +72,8 @@ impl<R: Runtime> Registry<R> {
             return Err(TooManyRecords(count).into());
         }
         let limited = || all().filter(|check| !is_maintenance(&check.id));
-        // Without `room`, no memory limit applies, so that everything an earlier run has saved can
-        // be restored.
+        // `room`, the catalog's free space, is unset while saved services are restored at startup.
+        // Skip the memory limit then, so that none of them is lost.
         if self.room.is_some() {
             self.check_memory(limited())?;
         }

@@ -70,13 +70,14 @@ impl<R: Runtime> Checks<R> {
     }
 }
 
-/// Generates the stamps by which sessions notice that a check has failed in between. Stamps follow
-/// the wall clock, so they also grow across a restart.
+/// Generates stamps: rising numbers that a check gets when it is created, becomes critical or
+/// recovers. A session that sees a new stamp knows that it has missed a failure. Stamps follow the
+/// wall clock, so they also grow across a restart.
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
     latest: u64,
-    /// Whether `latest` is still unpublished. Until it is published, all changes get this same
-    /// stamp.
+    /// Whether the number in `latest` has not been gossiped yet. Until it is, `next` returns it
+    /// again, so that all checks that change in one batch share it.
     is_open: bool,
 }
 
@@ -88,7 +89,8 @@ impl Stamps {
         self.latest
     }
 
-    /// Makes the next stamp higher than all earlier ones, and higher than `used`.
+    /// Ends the current batch of changes: the following call of `next` returns a number above all
+    /// earlier ones, and above `used`.
     pub(super) fn close(&mut self, used: u64) {
         *self = Self { latest: self.latest.max(used), is_open: false };
     }

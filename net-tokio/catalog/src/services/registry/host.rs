@@ -21,8 +21,8 @@ impl Service {
         behind.into_iter().chain([self.record.name.as_str()]).map(String::from).collect()
     }
 
-    /// The [`Self::needed_names`] of a service from a file or a container. Empty for other
-    /// services.
+    /// The service names that the host's tokens must be allowed to write before this service is
+    /// published. Empty for a service from the HTTP API, whose request had its own ACL check.
     fn guarded_names(&self) -> Vec<String> {
         match self.source {
             Source::File | Source::Found(_) => self.needed_names(),
@@ -81,9 +81,9 @@ impl<R: Runtime> Registry<R> {
         self.bound = bound;
     }
 
-    /// Withholds the services in [`Self::bound`] that the host's token may not write. If
-    /// `may_write` is `None`, the permissions are unknown and nothing changes. Returns whether the
-    /// catalog changes.
+    /// Rechecks the services that were registered with the host's own token, and keeps those out of
+    /// the catalog that the token may no longer write. If `may_write` is `None`, the permissions
+    /// are unknown and nothing changes. Returns whether the catalog changes.
     #[doc(hidden)]
     pub fn check_bound(&mut self, may_write: Option<impl Fn(&str) -> bool>) -> bool {
         let mut changed = Vec::new();

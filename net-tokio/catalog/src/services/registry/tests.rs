@@ -155,8 +155,8 @@ fn the_first_failure_of_a_check_is_published_with_its_reason() {
     assert_eq!(told(&mut registry), [entry("up", Some("critical refused"))]);
     registry.report("up", outcome(CheckStatus::Critical, "refused again"));
     assert_eq!(told(&mut registry), []);
-    // After some time, the new output is published. The time since which the check is critical
-    // stays.
+    // Reset `published_at`, as if the rate limit had expired. The new output is then published, but
+    // `since`, the time at which the check became critical, must not advance.
     let check = registry.checks.get_mut("up").unwrap();
     let since = std::mem::replace(&mut check.published_at, 0);
     registry.report("up", outcome(CheckStatus::Critical, "refused again"));
