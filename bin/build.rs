@@ -9,7 +9,7 @@ fn git(what: &[&str]) -> Option<String> {
     done.status.success().then(|| text.trim().to_owned())
 }
 
-/// The commit of a package from a registry: Cargo writes it into a file.
+/// The commit ID that Cargo has recorded in a published crate, which has no Git repository.
 fn packaged() -> Option<String> {
     let text = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
     let (_, rest) = text.split_once("\"sha1\": \"")?;
@@ -22,7 +22,8 @@ fn main() {
         println!("cargo::rustc-env=QUORATE_COMMIT={commit}");
         return;
     }
-    // The sources may be part of another repository, such as that of a distribution.
+    // Record no commit if the sources lie inside another Git repository, such as that of a Linux
+    // distribution: its commit would not be one of quorate.
     if git(&["--show-prefix"]).as_deref() != Some("bin/") {
         return;
     }

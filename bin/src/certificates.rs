@@ -1,5 +1,5 @@
-//! `quorate tls ca create` and `tls cert create`: a CA of your own, and certificates for
-//! agents and commands. The files are those of Consul's commands.
+//! `quorate tls ca create` and `tls cert create`: create a private CA, and TLS certificates for
+//! agents and the CLI. The files have the same names as with `consul tls`.
 
 use std::{io::Write as _, net::IpAddr, path::Path, process::ExitCode, time::Duration};
 

@@ -4,7 +4,8 @@ use net_tokio::http::MAX_CONNECTIONS;
 
 /// Open files that the agent needs for everything except HTTP.
 const RESERVED_FILES: u64 = 5_000;
-/// The agent warns if fewer HTTP connections fit, because blocking queries could use them all up.
+/// The agent warns if the limit of open files allows fewer HTTP connections than this, because
+/// blocking queries could use them all up.
 const MIN_HTTP_CONNECTIONS: usize = 10_000;
 
 /// Raises the limit of open files as far as the system permits, as Go programs do. Returns the

@@ -1,6 +1,6 @@
-//! The container image takes what Consul's image does: commands with and without `consul` before
-//! them, files in `/consul/config`, JSON in the variable `CONSUL_LOCAL_CONFIG`, and some other
-//! variables. Data is in `/consul/data`, unless a setting says otherwise.
+//! Makes quorate's container image accept the same input as Consul's image: commands with or
+//! without a leading `consul`, files in `/consul/config`, JSON in `CONSUL_LOCAL_CONFIG`, and some
+//! other environment variables. Data is in `/consul/data`, unless a setting says otherwise.
 
 use std::{
     io,
@@ -21,7 +21,8 @@ const INTERFACES: [&str; 2] = ["CONSUL_BIND_INTERFACE", "CONSUL_CLIENT_INTERFACE
 const CONFIG: (&str, &str) = ("CONSUL_CONFIG_DIR", "config");
 const DATA: (&str, &str) = ("CONSUL_DATA_DIR", "data");
 
-/// The arguments without the name of the program, which may come first in the image.
+/// In the container image, strips a leading program name from the arguments, so that `consul agent`
+/// means the same as `agent`.
 pub(crate) fn arguments(words: &[String]) -> &[String] {
     match words {
         [first, rest @ ..] if process::variable_os(PLACE).is_some() && is_own_name(first) => rest,
@@ -58,7 +59,8 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// `variable` returns the value of an environment variable.
+    /// Reads the image's environment variables through the lookup function `variable`. Outside the
+    /// container image, the result has no settings.
     pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Self {
         let given = |name: &str| variable(name).filter(|value| !value.is_empty());
         let Some(place) = given(PLACE).map(PathBuf::from) else { return Self::default() };

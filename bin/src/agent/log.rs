@@ -54,7 +54,7 @@ impl Sink {
         let _ = self.filter.reload(targets(level));
     }
 
-    /// The log for clients of `agent/monitor`.
+    /// The source of the log lines that `GET /v1/agent/monitor` streams to its clients.
     pub(super) fn monitor(&self) -> Arc<dyn LogSource> {
         Arc::new(self.monitor.clone())
     }
@@ -75,7 +75,7 @@ fn write(text: &[u8], file: Option<&Mutex<LogFile>>) {
     let _ = out.write_all(text).and_then(|()| out.flush());
 }
 
-/// Passes each event to the queue, as a line.
+/// A `tracing` layer that formats each event as a line, and queues it for the writer thread.
 struct Lines {
     queue: Queue,
     json: bool,
@@ -100,8 +100,8 @@ pub(crate) fn init(plan: &LogPlan) -> io::Result<Sink> {
     let sink = Sink { file, queue: Some(queue), filter: handle, monitor: monitor.clone() };
     let syslog = plan.syslog.map(|facility| Syslog::new(DEV_LOG, facility));
     let is_missing = syslog.as_ref().is_some_and(|syslog| !syslog.is_connected());
-    // In a list, each layer has a filter of its own. With `and_then`, a layer whose filter is off
-    // silences the others.
+    // Put the layers into a `Vec`, so that their filters are independent. If they were chained with
+    // `and_then`, the monitor's filter, which is off without clients, would silence the normal log.
     let layers = vec![
         lines.and_then(syslog).with_filter(filter).boxed(),
         monitor.with_filter(monitor_filter).boxed(),

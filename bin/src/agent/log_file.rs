@@ -1,7 +1,7 @@
 //! The log file (`-log-file`) and its rotation.
 //!
-//! The current file always has the configured name. An old one gets the time of its end, in
-//! nanoseconds since 1970: `quorate.log` becomes `quorate-1795472399000000000.log`.
+//! The current file always has the configured name. Rotation adds the time, in nanoseconds since
+//! 1970, to the name of the old file: `quorate.log` becomes `quorate-1795472399000000000.log`.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -83,7 +83,7 @@ impl LogFile {
         (stem.to_owned(), extension.to_owned())
     }
 
-    /// Removes the oldest files, except for those to keep.
+    /// Deletes the oldest rotated log files, until at most `rotation.keep` of them remain.
     fn prune(&self) -> io::Result<()> {
         let Some(keep) = self.rotation.keep else { return Ok(()) };
         let (stem, extension) = self.name();

@@ -1,7 +1,8 @@
 //! The form of log lines: `2026-11-23T22:00:00.000Z [INFO]  agent: member alive: web-1
 //! 10.0.0.5:8301`, or JSON with the field names of hclog, as in Consul's log.
 //!
-//! quorate's messages are complete without their fields, so only JSON has those.
+//! quorate's own messages repeat the values of their `tracing` fields, so the text format normally
+//! omits the fields. JSON lines include them.
 
 use std::fmt::{self, Write as _};
 
@@ -62,8 +63,8 @@ pub(super) fn text(event: &Event<'_>) -> String {
     printable(&line, &[]).into_owned()
 }
 
-/// The fields of an event. Its message is called `@message`. Names are constants in the source
-/// code, so no value can add or replace a field.
+/// Collects the fields of a log event into a JSON object, with the message under `@message`. Field
+/// names are constants in the source code, so a logged value cannot add or replace a field.
 struct Fields(serde_json::Map<String, serde_json::Value>);
 
 impl Visit for Fields {

@@ -111,7 +111,8 @@ pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink
     code
 }
 
-/// Reads and checks the configuration at startup. An agent with an invitation enrolls first.
+/// Reads and checks the configuration at startup. If it contains a token from `quorate invite`, a
+/// new host first enrolls: it exchanges that token for the cluster's settings and secrets.
 async fn first_plan(p: &Parsed, host: &Host) -> Result<Plan, SetupError> {
     let (mode, settings) = read_all(p, host)?;
     let is_new = !settings.agent.enrollment.is_on();
@@ -142,8 +143,9 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
     Plan::new(mode, settings, host)
 }
 
-/// Reads all settings. If the agent has enrolled by itself, the files that it wrote into its data
-/// directory are read first, so that all other files override them.
+/// Reads all settings. An agent that has enrolled at startup, with a token from `quorate invite`,
+/// has saved settings in its data directory. Those are read first, so that all other files override
+/// them.
 fn read_all(p: &Parsed, host: &Host) -> Result<(Mode, Settings), ConfigError> {
     let (mode, settings) = read(p, host, Settings::default())?;
     let is_new = mode == Mode::Normal && !settings.agent.enrollment.is_on();
@@ -235,7 +237,8 @@ mod tests {
         let with = plan("-atlas-join -atlas-token=x -atlas-endpoint=10.0.0.5").unwrap();
         let meeting = |plan: &Plan| (plan.agent.rendezvous, plan.agent.meeting_point.clone());
         assert_eq!(meeting(&with), (None, Some(point("10.0.0.5"))));
-        // The agent that runs the rendezvous point also uses it to find the others.
+        // With `-rendezvous`, this agent runs the endpoint at which agents look up each other's
+        // addresses. It uses that endpoint itself, without `-atlas-endpoint`.
         let own = plan("-atlas-join -atlas-token=x -rendezvous -bind=10.0.0.7").unwrap();
         let addr = "10.0.0.7:7223";
         assert_eq!(meeting(&own), (addr.parse().ok(), Some(point(addr))));
@@ -247,7 +250,8 @@ mod tests {
             let e = plan(flags).unwrap_err().to_string();
             assert!(e.starts_with(want), "{e}");
         }
-        // These flags have no effect without an endpoint, but version 0.1.0 accepted them.
+        // Without `-atlas-endpoint`, these flags have no effect. They cause a warning and no error,
+        // because version 0.1.0 accepted them.
         let alone = plan("-atlas-join -atlas-token=x").unwrap();
         assert_eq!(meeting(&alone), (None, None));
         assert!(

@@ -22,8 +22,8 @@ pub(super) struct PidFileError {
 }
 
 impl PidFile {
-    /// Opens the file, and leaves its content as it is: another agent may run. Missing directories
-    /// are created.
+    /// Creates the file and its directories if they are missing. An existing file keeps its
+    /// content, because it may hold the PID of another agent that is still running.
     pub(super) fn open(path: &Path) -> Result<Self, PidFileError> {
         let failed = |cause| PidFileError { path: path.to_owned(), cause };
         if let Some(dir) = path.parent() {
@@ -34,7 +34,8 @@ impl PidFile {
         Ok(Self(path.to_owned()))
     }
 
-    /// Writes the process ID. Call it only once it is certain that no other agent runs instead.
+    /// Writes the process ID. Call it only when it is certain that this process is not a duplicate
+    /// of a running agent, whose PID it would overwrite.
     pub(super) fn write(&self) {
         if let Err(e) = fs::write(&self.0, process::id().to_string()) {
             let path = self.0.display();

@@ -1,7 +1,6 @@
 //! Reloads the configuration, for `quorate reload`, SIGHUP and `PUT /v1/agent/reload`.
 //!
-//! Settings that change at once are marked in their table (`config/table.rs`). All others need a
-//! restart.
+//! `config/table.rs` marks the settings that a reload applies. All others need a restart.
 
 use std::{io::ErrorKind::PermissionDenied, path::PathBuf, sync::Arc};
 
@@ -30,10 +29,12 @@ pub(super) type Replan = Arc<dyn Fn() -> Result<Plan, ConfigError> + Send + Sync
 /// Why a reload has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
-    /// The previous configuration stays in effect. `shown` is the reason for `doctor`.
+    /// The previous configuration stays in effect. `why` is the full reason. `shown` omits values
+    /// that may be secret, and appears in the report of `quorate doctor`.
     #[error("{why}")]
     Refused { why: String, shown: String },
-    /// The new configuration is in effect, but its services are not saved or not announced.
+    /// The new configuration is in effect on this agent, but its services could not be saved to
+    /// disk or published to the other agents.
     #[error(transparent)]
     Incomplete(LocalError),
 }
@@ -102,8 +103,9 @@ impl Reloader {
         }
         reread();
         let mut incomplete = None;
-        // A reload without `consul_addr` ends a migration. It does not apply unchanged service
-        // files again, which would undo what programs have since registered under the same IDs.
+        // Removing `consul_addr` from the configuration ends a live migration from Consul. That
+        // reload skips the service definitions if they are unchanged, because applying them again
+        // would overwrite what programs have since registered under the same IDs.
         let ends = new.agent.consul_addr.is_none() && self.plan.agent.consul_addr.take().is_some();
         let errors = match ends && new.agent.services == self.plan.agent.services {
             true => Vec::new(),
@@ -190,15 +192,15 @@ fn obstacle(replan: &Replan) -> Option<ConfigError> {
     mistakes.into_iter().find(is_sure).map(ConfigError::Local)
 }
 
-/// A notice if the agent may not read a file with the host's token. The proxy runs as the same
-/// user, and would start without a token.
+/// A warning for `quorate doctor` if the agent lacks permission to read one of these ACL token
+/// files. The mesh proxy runs as the same user, so it would start without a token.
 fn unreadable(tokens: &[PathBuf]) -> Option<Notice> {
     let is_closed =
         |path: &&PathBuf| fs::File::open(path).is_err_and(|e| e.kind() == PermissionDenied);
     Some(Notice::about(TOKEN_UNREADABLE, &tokens.iter().find(is_closed)?.to_string_lossy()))
 }
 
-/// Logs why a reload has changed nothing.
+/// Logs why the new configuration was rejected, and returns that reason as an error.
 fn refused(why: impl ToString) -> ReloadError {
     refused_as(why.to_string(), &why)
 }
@@ -218,11 +220,12 @@ async fn run_blocking<T: Send + 'static, E: ToString>(
     done.unwrap_or_else(|e| Err(e.to_string()))
 }
 
-/// The names of changed settings that are read at startup only. `old` is the plan in effect.
+/// The names of the changed settings that only take effect after a restart. `old` is the running
+/// configuration.
 fn needs_restart(old: &Plan, new: &Plan) -> Vec<&'static str> {
     if old.is_same(new) {
-        // The files may differ, by a default that is now written out or omitted, but the effect
-        // does not.
+        // The effective configuration is unchanged, even if a file now spells out or omits a
+        // default value.
         return Vec::new();
     }
     let changed = new.restart_only.iter().filter(|setting| !old.restart_only.contains(setting));

@@ -49,7 +49,8 @@ pub(super) fn refuse(why: &str) -> ExitCode {
     output::fail(&RunState::Down(why).encode())
 }
 
-/// How long a starting agent may still take to start, once the process is asked to exit.
+/// If the process is asked to exit during startup, it waits this long for the startup to finish, so
+/// that the agent can still leave the cluster gracefully.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for leaving the cluster after a signal. When it expires, the process exits anyway.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -82,7 +83,7 @@ struct Requests {
     metrics: Signals,
     /// Reloads over HTTP.
     reloads: mpsc::Receiver<oneshot::Sender<Result<String, String>>>,
-    /// Receives the result of the current reload, if it came over HTTP.
+    /// The channel for the reply to the HTTP request that has triggered the current reload, if any.
     waiting: Option<oneshot::Sender<Result<String, String>>>,
 }
 
@@ -257,7 +258,8 @@ pub(super) async fn run(
     }
 }
 
-/// Stops an agent whose host has new secrets, or was removed. The process goes on.
+/// Stops the agent, but not the process. `next` is the configuration to restart with after the host
+/// has received new credentials. It is `None` if the cluster has removed the host.
 async fn suspend(agent: Agent, reloader: &mut Reloader, next: Option<Box<Plan>>) -> RunEnd {
     reloader.handle = None;
     let handlers = std::mem::take(&mut reloader.watches).finish();
@@ -308,7 +310,8 @@ async fn run_once(
     RunEnd::Exit(exit(agent, requests, reloader, end).await)
 }
 
-/// Ends the process after a request, or after the agent has stopped.
+/// Shuts the agent down and returns the exit code. `end` is the request to exit, such as SIGTERM,
+/// or the reason why the agent has already stopped.
 async fn exit(
     mut agent: Agent,
     requests: &mut Requests,
@@ -412,9 +415,9 @@ async fn leave(
     stopped.inspect_err(|_| error!(%timeout_s, "leave timed out: timeout_s={timeout_s}")).ok()
 }
 
-/// Waits for the handlers of watches, which may ask the agent. Then it shuts the agent down, so
-/// that open requests (such as `quorate leave`) get their answer. A signal or request to exit skips
-/// the rest.
+/// Waits for running watch handlers, which may still call the agent's API. Then shuts the agent
+/// down gracefully, so that open requests (such as `quorate leave`) get their answer. Another
+/// signal to exit cuts both steps short.
 async fn close(agent: Agent, requests: &mut Requests, handlers: impl Future<Output = ()>) {
     let cut_short =
         async { while matches!(requests.next().await, Request::Reload | Request::Metrics) {} };

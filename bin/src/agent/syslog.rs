@@ -38,7 +38,8 @@ struct State {
 }
 
 impl Syslog {
-    /// Connects to the daemon, if there is one. Otherwise, each line tries it again.
+    /// Connects to the syslog daemon at `path`. If that fails, each log line retries the
+    /// connection.
     pub(super) fn new(path: impl AsRef<Path>, facility: Facility) -> Self {
         let path = path.as_ref().to_owned();
         let state = State { socket: connect(&path).ok(), lost: 0 };

@@ -1,4 +1,5 @@
-//! Runs the watches of configuration files: a program or a request after each change.
+//! Runs the `watches` of the agent's configuration. Each one runs a program or sends an HTTP
+//! request whenever the watched data changes.
 
 use std::{fmt, future, io, process::Stdio, slice, sync::Arc, time::Duration};
 
@@ -64,8 +65,8 @@ struct RunningWatch {
 }
 
 impl Watches {
-    /// Starts new watches, and ends those that are gone. What has not changed goes on, so that its
-    /// handler does not run without a reason.
+    /// Makes the running watches match `wanted`. Unchanged watches keep running, because a restart
+    /// would invoke their handlers although no data has changed.
     pub(super) fn set(&mut self, handle: &AgentHandle, wanted: &[Watch]) {
         let mut old = std::mem::take(&mut self.running);
         // A watch that a reload adds skips the events that the agent has already. At the agent's
@@ -87,8 +88,8 @@ impl Watches {
         }
     }
 
-    /// Ends all watches. The result waits until the handlers that run have finished, which takes
-    /// at most [`SHUTDOWN_GRACE`] and the time that a program gets after a signal.
+    /// Stops all watches. The returned future waits for the handlers that are still running: at
+    /// most [`SHUTDOWN_GRACE`], plus the time that a program gets to exit after SIGTERM.
     pub(super) fn finish(self) -> impl Future<Output = ()> {
         let tasks: Vec<_> = self.running.into_iter().map(|running| running.task).collect();
         async {
@@ -121,8 +122,8 @@ async fn run(
     };
     let (refused, refusals) = watch::channel(());
     let mut failed = |e: &HttpError| {
-        // Tell `doctor` only about ACL refusals. Other causes, such as the lack of a leader, have
-        // findings of their own.
+        // Report only ACL refusals to `quorate doctor`. It detects other causes of a failed query,
+        // such as the lack of a leader, by itself.
         if matches!(e, HttpError::Status { code: 403, .. }) {
             refused.send_replace(());
         }
@@ -162,15 +163,15 @@ async fn run(
     tokio::join!(follow, serve(&handle, &watch, client, seen_events, states));
 }
 
-/// Tells `doctor` that a watch fails, until the result is dropped. The notice leaves out the
-/// handler's arguments and output, which may contain secrets.
+/// Makes `quorate doctor` report a failing watch until the returned value is dropped. The report
+/// omits the handler's arguments and output, which may contain secrets.
 fn hold_failure(handle: &AgentHandle, path: &str, why: &str) -> Arc<Notice> {
     let path = path.split('?').next().unwrap_or_default();
     handle.history().notices.hold(Notice::about(WATCH_FAILED, &format!("{path:.128}\n{why}")))
 }
 
-/// Tells `doctor` about refused requests for as long as they repeat. The notice expires by time,
-/// because an accepted request is a blocking query, and shows its success only after minutes.
+/// Makes `quorate doctor` report that ACLs deny a watch's queries, while the denials repeat. The
+/// report ends by timeout, because an accepted blocking query may not return for minutes.
 async fn report_refusals(handle: &AgentHandle, path: &str, mut refusals: watch::Receiver<()>) {
     while refusals.changed().await.is_ok() {
         // Report only from the second refusal on: an agent that has just started may refuse once.
@@ -182,7 +183,8 @@ async fn report_refusals(handle: &AgentHandle, path: &str, mut refusals: watch::
     }
 }
 
-/// Runs the handler for each state. Changes during a run lead to one more run, with the last state.
+/// Runs the handler for each result of the watch's query. Results that arrive during a run lead to
+/// a single further run, with the latest result.
 async fn serve(
     handle: &AgentHandle,
     Watch { handler, path, .. }: &Watch,
@@ -212,7 +214,8 @@ async fn serve(
                 {
                     continue;
                 }
-                // The reload command gets no input, because the state contains the private key.
+                // The reload command gets empty stdin, because the watch's result contains the
+                // certificate's private key.
                 run_program(handler, slice::from_ref(&files.reload), true, index, b"", &mut states)
                     .await
             }
@@ -378,8 +381,8 @@ impl fmt::Display for Handler {
 mod tests {
     use super::*;
 
-    /// Runs a shell script with two states in a row. The clock is not real: it jumps to the next
-    /// timeout whenever nothing else happens.
+    /// Runs a shell script as a watch handler, while a newer result of the watch is already
+    /// waiting.
     async fn run_script(script: &str) -> Result<(), String> {
         let (latest, mut states) = watch::channel(None);
         latest.send_replace(Some((2, Bytes::new())));

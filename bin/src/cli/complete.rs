@@ -1,5 +1,5 @@
-//! Shell completions. The scripts ask the program which words can follow, so they are never older
-//! than the program.
+//! Shell completions. The scripts get their candidates from `quorate completion next`, so an
+//! installed script stays correct after an upgrade.
 
 use std::{env, fs, io, path::Path, process::ExitCode};
 
@@ -101,8 +101,8 @@ fn change_startup(home: &Path, wanted: bool) -> io::Result<Vec<&'static str>> {
     Ok(changed)
 }
 
-/// The words that can replace the last one, with a tab and a description each. Without any, the
-/// shell offers files.
+/// The completions for the last of `words`, one per line, each with a tab and a description. If
+/// there are none, the shell completes file names.
 fn next(words: &[&str]) -> String {
     let Some((current, before)) = words.split_last() else { return String::new() };
     let owned: Vec<String> = before.iter().map(ToString::to_string).collect();

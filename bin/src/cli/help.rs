@@ -28,7 +28,7 @@ pub(crate) fn usage(group: &[String]) -> String {
     )
 }
 
-/// One screen: the most common commands with their summaries, and the names of the others.
+/// The top-level help: the most common commands with their summaries, and the names of the others.
 fn overview() -> String {
     let program = program();
     let [(title, common), others @ ..] = SECTIONS;
@@ -55,7 +55,8 @@ fn examples(topic: Topic) -> String {
     lines.lines().fold("\nExamples:\n".to_owned(), |out, line| out + "    " + line + "\n")
 }
 
-/// The name under which this program was started. Scripts for Consul look for it in the help.
+/// The program name for help texts: `consul` if the binary was started under that name, because
+/// scripts written for Consul search the help for it.
 fn program() -> &'static str {
     let path = std::env::args_os().next().map(PathBuf::from);
     let is_consul = path.is_some_and(|path| path.ends_with("consul"));

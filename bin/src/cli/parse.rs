@@ -133,8 +133,8 @@ fn normalise(spec: &Spec, words: &[String]) -> Vec<String> {
     out
 }
 
-/// Whether the words after the first verbatim operand ask for help. A `-h` among the arguments of
-/// the program that `watch` or `lock` runs belongs to that program.
+/// Whether `later`, the arguments after the first positional one, ask for quorate's help. A `-h`
+/// among the arguments of the program that `watch` or `lock` runs belongs to that program.
 fn wants_help(spec: &Spec, later: &[String]) -> bool {
     let own = match spec.action {
         Action::Ask(Ask::Watch) => 0,
@@ -164,7 +164,7 @@ fn clap_command(spec: &Spec) -> Command {
     cmd.arg(Arg::new(OPERANDS).num_args(0..))
 }
 
-/// Rewrites an error of clap, which names flags with two dashes.
+/// Turns an error of clap into a message that spells flags with one dash, as Consul does.
 fn explain(spec: &Spec, e: &clap::Error) -> String {
     let context = |kind| e.get(kind).map(ToString::to_string).unwrap_or_default();
     let arg = context(ContextKind::InvalidArg);

@@ -24,8 +24,8 @@ pub(crate) enum Operands {
     None,
     /// Any number. The text describes them in the usage line.
     Any(&'static str),
-    /// Any number. They can begin with dashes, except for the first one: they are the arguments of
-    /// a program, or data.
+    /// Any number. Flag parsing stops at the first one, so later ones may begin with a dash. This
+    /// suits data, and the arguments of a program to run.
     Verbatim(&'static str),
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum Action {
     Ask(Ask),
 }
 
-/// What a command asks an agent. `topics.txt` describes each command.
+/// The commands that call an agent's HTTP API. `topics.txt` describes each of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ask {
     /// Tokens, policies and roles.
@@ -94,10 +94,10 @@ pub(crate) enum Ask {
     Members,
     Migrate(migrate::Step),
     Monitor,
-    /// Show the state of the bootstrap quorum.
+    /// Show whether enough servers have met to form the cluster's first Raft quorum.
     BootstrapStatus,
     RaftPeers,
-    /// Continue after the loss of a majority.
+    /// Recover the cluster after it has lost a majority of its servers.
     RaftRecover,
     RaftRemove,
     RaftTransfer,
@@ -106,7 +106,7 @@ pub(crate) enum Ask {
     Rtt,
     SnapshotRestore,
     SnapshotSave,
-    /// Print definitions for what listens on this host.
+    /// Print service definitions for the programs that listen on this host's ports.
     Suggest,
     Watch,
     /// Explain why a service is not in DNS.
@@ -166,8 +166,8 @@ impl Spec {
 /// Hidden flag: the agent exits when its standard input is closed. `demo` uses it.
 pub(crate) const UNTIL_STDIN_ENDS: &str = "until-stdin-ends";
 
-/// Hidden flag: the proxy writes to this file whether it has got the virtual addresses, as `true`
-/// or `false`. `demo` uses it.
+/// Hidden flag for `demo`: the proxy writes `true` or `false` to this file, to say whether it can
+/// accept connections to the virtual IPs of services.
 pub(crate) const VIRTUAL_STATUS_FILE: &str = "virtual-status-file";
 
 /// The flags of `agent` that have no matching key in configuration files.

@@ -181,8 +181,8 @@ impl Requests<'_> {
         if self.p.given("format") == Some("json") {
             return Ok(show::json(&all.into()));
         }
-        // Leave out two fields: scripts read the lines by their position, so no line may be added,
-        // and their output ends up in logs, where no secret belongs.
+        // Omit `SecretID`, because the output may end up in logs. Omit `MaxTokenTTL`, because an
+        // extra line would break scripts that read the lines by position.
         for object in &mut all {
             object.retain(|field, _| !["SecretID", "MaxTokenTTL"].contains(&field.as_str()));
         }

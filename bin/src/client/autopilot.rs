@@ -27,7 +27,7 @@ const NAMES: [&str; 8] = [
     "UpgradeVersionTag",
 ];
 
-/// What `state` shows of a server.
+/// The fields that `operator autopilot state` prints for each server.
 const SERVER_LABELS: [&str; 10] = [
     "Name",
     "Address",
@@ -73,7 +73,7 @@ pub(super) async fn state(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 fn state_lines(state: &Value) -> String {
-    // A field has the name of its label, without the spaces.
+    // The JSON key is the label without spaces: "Last Term" shows `LastTerm`.
     let line = |of: &Value, label: &str, width: usize| {
         let value = match &of[label.replace(' ', "")] {
             Value::String(text) => text.clone(),

@@ -1,4 +1,5 @@
-//! `operator bootstrap status`: the state of the bootstrap quorum.
+//! `operator bootstrap status`: shows whether enough servers (`bootstrap_expect`) have met to form
+//! the cluster's first Raft quorum.
 
 use std::{fmt::Write as _, process::ExitCode};
 

@@ -1,4 +1,4 @@
-//! `connect ca`: how certificates for services are signed.
+//! `connect ca`: shows or changes the configuration of the CA that signs service certificates.
 
 use net_tokio::base::input::read_file;
 use serde_json::{Map, Value};
@@ -16,7 +16,7 @@ use crate::{
 
 const PATH: &str = "/v1/connect/ca/configuration";
 
-/// Prints the settings.
+/// Prints the CA configuration as JSON.
 pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.get_raw::<Value>(&p.with_query(PATH, &[])).await;
     let mut found = answer.context("Error querying CA configuration")?;
@@ -54,7 +54,7 @@ async fn settings(p: &Parsed, client: &Client) -> CommandResult<Vec<u8>> {
     Ok(Value::Object(all).to_string().into_bytes())
 }
 
-/// Replaces the settings.
+/// Replaces the CA configuration with the one that the flags give.
 pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
     client.put(PATH, settings(p, client).await?).await.context("Error setting CA configuration")?;
     Ok(output::print("Configuration updated!\n"))

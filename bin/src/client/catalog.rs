@@ -26,7 +26,8 @@ pub(super) async fn datacenters(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&lines(names)))
 }
 
-/// Adds the parameters, and those for `-node-meta=key=value`.
+/// Builds the request URL from `path`, `parameters`, and a `node-meta=key:value` parameter for each
+/// `-node-meta=key=value` flag.
 fn with_node_meta(p: &Parsed, path: &str, parameters: Parameters<'_>) -> String {
     let pairs = Vec::from_iter(p.many("node-meta").iter().map(|pair| pair.replacen('=', ":", 1)));
     let meta = pairs.iter().map(|pair| ("node-meta", Some(pair.as_str())));
@@ -131,7 +132,8 @@ fn health(body: &[u8], node: Option<&str>, is_tagged: bool) -> Result<Table, Htt
             (counts[2] < sum, Row { cells, is_problem: counts[0] < sum })
         })
         .collect();
-    // As in `why`, the services without any healthy instance come first.
+    // List the services whose instances are all critical first, then those with some unhealthy
+    // instance. `quorate why` uses this order, too.
     rows.sort_by_key(|(is_up, row)| (*is_up, !row.is_problem));
     let head = &["Service", "Instances", "Passing", "Warning", "Critical", "Tags"];
     let head = &head[..head.len() - usize::from(!is_tagged)];

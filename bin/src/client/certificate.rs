@@ -1,8 +1,8 @@
 //! `certificate`: keeps the certificate of a service in files, for programs that know nothing of
 //! quorate.
 //!
-//! All files of a service are in a hidden directory, to which a link points. So a new certificate
-//! and its key take the place of the old ones at the same moment.
+//! The files of a service are in a hidden directory, and are reached through a symlink. Switching
+//! that symlink to a new directory replaces the certificate and its key atomically.
 
 use std::{
     fmt,
@@ -42,8 +42,8 @@ struct Leaf {
     key: String,
 }
 
-/// The CAs for services in the agent's list of roots, in PEM. The list also has the CAs for agents,
-/// which are recognized by their empty trust domain.
+/// Extracts the CA certificates for services, in PEM, from an answer of `/v1/connect/ca/roots`.
+/// Roots with an empty trust domain are skipped, because they sign the certificates of agents.
 fn service_cas(list: &[u8]) -> CommandResult<String> {
     let list: serde_json::Value = serde_json::from_slice(list)?;
     let roots = list["Roots"].as_array().into_iter().flatten();
@@ -139,8 +139,8 @@ impl CertificateFiles {
         let old = dir.read_link(&link);
         let fresh = format!("{link}-{stamp}");
         let replaced = self.replace(&dir, &fresh, owner, &contents);
-        // Remove only a directory that this code has named, because the owner of `dir` can make the
-        // link point anywhere.
+        // The symlink's old target is deleted below, but only if its name has our form
+        // `.SERVICE-TIMESTAMP`. The owner of `dir` could have pointed the symlink anywhere.
         let is_own = |name: &String| {
             let stamp = name.strip_prefix(&link).and_then(|rest| rest.strip_prefix('-'));
             stamp.is_some_and(|stamp| stamp.bytes().all(|byte| byte.is_ascii_digit()))
@@ -165,8 +165,8 @@ impl CertificateFiles {
         owner: Owner,
         contents: &[(String, Vec<u8>, bool)],
     ) -> CommandResult<()> {
-        // Errors name only the directory. The names of the new files change with each attempt, and
-        // a repeated error would look like a new one.
+        // Errors name only the output directory. The subdirectory's name changes with each attempt,
+        // so callers could no longer recognize and suppress a repeated error.
         let here = |e: io::Error| self.cannot_write(&e);
         let fresh = dir.create_subdirectory(fresh_name).map_err(here)?;
         for (name, bytes, is_secret) in contents {
@@ -214,8 +214,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     }
 }
 
-/// Writes each new certificate, using the token of `client`. Returns `Continue` with a new client
-/// if a request fails and the token file has changed, as after `join`.
+/// Watches the service's certificate and writes each new one. If a request fails and the ACL token
+/// file has changed, as after `quorate join`, returns `Continue` with a client that uses the new
+/// token.
 async fn follow(
     p: &Parsed,
     files: &Arc<CertificateFiles>,

@@ -1,4 +1,5 @@
-//! `doctor`: shows the findings of all agents, or why the local one does not answer.
+//! `doctor`: shows the problems that the agents have detected, each with a suggested fix, or
+//! explains why the local agent does not answer.
 
 use std::{
     io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied},
@@ -36,11 +37,11 @@ use crate::{
     text::printable,
 };
 
-/// Exit code if there is advice, and no fault.
+/// Exit code if `doctor` has only recommendations, and has found nothing that is broken.
 const EXIT_ADVICE: u8 = 2;
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks the agent for the findings.
+/// Asks the agent for its diagnosis: the detected problems, each with a cause and a suggested fix.
 pub(super) async fn examine(
     p: &Parsed,
     client: &Client,
@@ -49,7 +50,7 @@ pub(super) async fn examine(
     client.get_raw(&p.with_query("/v1/quorate/doctor", parameters)).await
 }
 
-/// Formats a finding as two lines: its cause, and the suggested fix.
+/// Formats a detected problem as two lines: its cause, and the suggested fix.
 pub(super) fn describe(f: &Finding) -> String {
     describe_as(if f.severity == Severity::Fault { "fault" } else { "advice" }, f)
 }
@@ -57,7 +58,8 @@ pub(super) fn describe(f: &Finding) -> String {
 fn describe_as(severity: &str, f: &Finding) -> String {
     let place =
         if f.nodes.is_empty() { String::new() } else { format!(" on {}", listed(&f.nodes)) };
-    // Escape the texts, because they come from other members.
+    // Escape control characters: the texts come from other agents, and must not control the
+    // terminal.
     let line = format!("{severity} {}{place}: {}", f.id, f.cause);
     format!("{}\n    fix: {}\n", printable(&line, &[]), printable(&f.fix, &[]))
 }
@@ -71,15 +73,16 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if is_elsewhere && p.is_on("local") {
         return p.wrong_usage("-local examines the host of the agent, so it takes no -datacenter");
     }
-    // Root on a client has only the host's token, which may not examine other hosts.
+    // Default to `-local` if the command uses this host's own ACL token, as root on a client does,
+    // because that token lacks the permission to examine other hosts.
     let has_host_token =
         || read_own(&own_dir().join(HOST_TOKEN)).is_ok_and(|t| t == client.token());
     let is_local = p.switch("local").unwrap_or_else(|| !is_elsewhere && has_host_token());
     let path = p.with_query("/v1/quorate/doctor", &[("local", is_local.then_some("1"))]);
     let mut client = client.clone();
     let mut answer = client.get_raw(&path).await;
-    // During a migration, Consul answers at the usual port unless this host is redirected. Ask the
-    // agent that runs beside Consul then.
+    // During a migration from Consul, a 404 may come from Consul, which still has the usual port.
+    // Retry with the quorate agent that runs beside it.
     if matches!(answer, Err(HttpError::Status { code: 404, .. }))
         && let Some(beside) = agent_beside_consul(p)
     {
@@ -108,8 +111,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     }
 }
 
-/// Adds `restore-pending`, which only the files of this host reveal. It is listed first, because
-/// the other findings may be its consequences.
+/// Adds a fault if `init -restore` has created the cluster but not restored the snapshot, which
+/// only a local file reveals. The fault is listed first, because it may cause the other problems.
 fn with_pending_restore(mut examined: Examination, client: &Client) -> Examination {
     if let Some(path) = pending_restore(client.token()) {
         let cause = "'init -restore' has created this cluster, but has not restored the snapshot";
@@ -197,8 +200,8 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     let start = "run 'systemctl start quorate'";
     let down = |cause: String, fix: String| Finding::fault("agent-down", cause, fix);
     let is_service = dir.is_none() && is_local;
-    // The files of a migrated host are not validated: its agent does not read the package's files,
-    // and Consul's files are complete only with the flags in the unit.
+    // Skip the validation of the configuration on a host that was migrated from Consul. Its agent
+    // reads Consul's files, which are complete only with the flags in the systemd unit.
     let is_migrated = is_service && migrated_paths().is_some();
     // The user who runs this command may lack the permission to read the package's files.
     let is_packaged = is_service && !is_migrated && fs::read_dir(CONFIG_DIR).is_ok();
@@ -230,7 +233,8 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     }
 }
 
-/// Whether the agent of the package has learned that its host was removed.
+/// Whether the agent's default data directory has the marker file which says that the cluster has
+/// removed this host. A marker for an earlier token of the host does not count.
 fn is_removed() -> bool {
     let read = |dir: &str, name| read_own(&Path::new(dir).join(name)).ok();
     let tag = read(CONFIG_DIR, HOST_TOKEN).map(|token| host_tag(&token).to_string());

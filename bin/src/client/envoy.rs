@@ -80,8 +80,8 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> CommandResult<
         Ok(defaults) => defaults,
         Err(HttpError::Status { code: 404, .. }) => Value::Null,
         Err(e) => {
-            // Only warn: here the defaults affect only metrics, and the proxy has to start even
-            // while the servers are down.
+            // Only warn: in the bootstrap file, `proxy-defaults` affect just metrics, and Envoy has
+            // to start even while the servers are down.
             eprintln!("Warning: proxy-defaults not used for the bootstrap file: {e}");
             Value::Null
         }
@@ -119,7 +119,8 @@ async fn sidecar(client: &Client, service: &str) -> CommandResult<String> {
     }
 }
 
-/// Replaces this process by Envoy. Returns why that is not possible.
+/// Replaces this process by Envoy, with `content` as its bootstrap file. Returns only on failure,
+/// with the error message.
 fn start(p: &Parsed, mut content: Value, token: &str) -> String {
     if !token.is_empty() {
         bootstrap::hide_token(&mut content);

@@ -12,7 +12,7 @@ type Cause = Box<dyn Error + Send + Sync>;
 /// Why a command fails.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommandError {
-    /// The command itself refuses its flags, its input or what it has found.
+    /// An error that the command detects itself, such as a wrong flag or invalid input.
     #[error("{0}")]
     Refused(String),
     #[error(transparent)]

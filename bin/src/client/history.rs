@@ -11,8 +11,8 @@ use super::{
 };
 use crate::{cli::parse::Parsed, output, text::printable};
 
-/// Reads a time: `1h` ago, the last `03:12`, `yesterday 18:00`, `2026-12-24 18:00`, or as programs
-/// write it. Returns seconds since 1970.
+/// Parses a time into seconds since 1970. Accepts `1h` (an hour ago), `03:12` (its most recent
+/// occurrence), `yesterday 18:00`, `2026-12-24 18:00`, RFC 3339 and Unix timestamps.
 pub(super) fn moment(text: &str, now: &Zoned) -> Option<i64> {
     let text = text.trim();
     let zoned = |time: DateTime| time.to_zoned(now.time_zone().clone()).ok();
@@ -116,7 +116,8 @@ pub(super) fn local(time: Timestamp, now: &Zoned) -> String {
 
 fn line(change: &ChangeJson, now: &Zoned) -> String {
     let time = change.time.parse::<Timestamp>().unwrap_or_default();
-    // Escape the text, because names and check outputs come from other members.
+    // Escape control characters: names and check outputs come from other agents, and must not
+    // control the terminal.
     format!("{}  {}\n", local(time, now), printable(&change.text, &[]))
 }
 

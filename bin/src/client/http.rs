@@ -123,8 +123,9 @@ pub(crate) struct Client {
     /// For HTTPS: the certificates to trust, and the name to verify in the agent's certificate if
     /// it differs from the host name in the address.
     tls: Option<(Arc<Certificates>, Option<String>)>,
-    /// For a process that outlives its agent: remembers which Unix user first listened on the
-    /// agent's port, so that another user who takes the port gets no token.
+    /// Set in long-running processes. Remembers which Unix user first listened on the agent's port,
+    /// so that the ACL token is not sent to another user who takes the port while the agent is
+    /// down.
     port_owners: Option<Arc<PortOwners>>,
     /// Whether ACLs have filtered an answer to this client, or to one of its clones.
     is_filtered: Arc<AtomicBool>,
@@ -146,7 +147,8 @@ impl Client {
         Self { tls: Some((certificates, name)), ..self }
     }
 
-    /// Makes the client send nothing to another local user who has taken the agent's port.
+    /// Makes the client check which local user listens on the agent's port, so that its ACL token
+    /// does not go to an impostor who has taken the port while the agent is down.
     pub(crate) fn with_port_owners(self, owners: Arc<PortOwners>) -> Self {
         Self { port_owners: Some(owners), ..self }
     }
@@ -508,7 +510,7 @@ fn tls_reason(e: &io::Error) -> String {
     }
 }
 
-/// The system's error in Go's words, which scripts look for.
+/// Words an I/O error as Go does, because scripts written for Consul search for those texts.
 pub(super) fn reason(e: &io::Error) -> String {
     connect::words(e, ToString::to_string)
 }

@@ -19,8 +19,8 @@ use crate::{cli::parse::Parsed, output};
 
 /// Number of keys in a transaction. Agents of version 0.2.0 accept no more.
 const MAX_KEYS: usize = 64;
-/// Size of a transaction. Agents accept 512 KiB, unless `limits.kv_max_value_size` is set. A larger
-/// value is written by itself.
+/// Maximum size of one transaction, well below the agent's default limit of 512 KiB. A larger value
+/// is written with a plain PUT of its own.
 const MAX_BYTES: usize = 256 << 10;
 /// Maximum size of an export. It is in memory as a whole.
 const MAX_EXPORT_BYTES: u64 = 1 << 30;
@@ -114,7 +114,8 @@ pub(super) fn read(bytes: &[u8], prefix: &str) -> CommandResult<Vec<Import>> {
     items.into_iter().zip(1..).map(|(item, place)| import(item, place, prefix)).collect()
 }
 
-/// Adds the entries in a value: those of a list, or a single one as `watch -type=key` prints it.
+/// Appends the KV entries in a JSON value to `items`. The value is a list, or a single entry as
+/// `watch -type=key` prints it.
 fn add_items(mut value: Value, items: &mut Vec<Value>) {
     // PowerShell puts a list into an object, next to its length.
     if value.get("Count").is_some()

@@ -13,7 +13,8 @@ use super::{
 use crate::{cli::parse::Parsed, output};
 
 const PATH: &str = "/v1/operator/keyring";
-/// Timeout for a rotation of the gossip key, which asks every member up to six times.
+/// Timeout for a rotation of the gossip key. It is long, because the agent contacts every member up
+/// to six times.
 pub(super) const ROTATE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Largest relay factor that Consul allows.
 const RELAY_MAX: u8 = 5;

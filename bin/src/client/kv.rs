@@ -179,7 +179,8 @@ impl<'a> Write<'a> {
         if key.is_empty() {
             return Err("the key is empty").context(failed);
         } else if key.starts_with('/') {
-            // Refuse a leading slash as Go's client does, because `get` and `delete` drop it.
+            // Refuse a leading slash, as Consul's Go client does. `kv get` and `kv delete` normally
+            // strip that slash, so the key would be confused with the one without it.
             return refuse(format!("{failed}: Invalid key. Key must not begin with a '/': {key}"));
         }
         if cas {

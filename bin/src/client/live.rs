@@ -122,7 +122,8 @@ async fn signals(live: &RefCell<Live>) -> std::io::Result<()> {
 }
 
 impl Live {
-    /// Shows an answer. Breaks if the command cannot go on.
+    /// Shows the table from the agent's latest response, or the error. Returns `Break` if the very
+    /// first request has failed, or standard output is closed.
     fn take(&mut self, answer: Result<Table, String>, failure: &str) -> ControlFlow<ExitCode> {
         match answer {
             Err(why) if self.answered.is_none() => {

@@ -1,11 +1,11 @@
 //! `migrate`: the steps of a live migration from Consul.
 //!
-//! - `prepare` sets up a host, and `remove` has `cleanup` and `abort`.
-//! - `preflight` says what will not work, and checks that each loss is accepted.
-//! - `consul` finds the running agent, `units` writes units, and `record` keeps what was found.
-//! - `environment` has the environment variables of the Consul agent.
+//! - `prepare` starts quorate beside Consul, and `remove` implements `cleanup` and `abort`.
+//! - `preflight` lists the features that will be lost, and checks that the operator accepts that.
+//! - `consul` finds the running Consul agent, and `record` saves its details for later steps.
+//! - `units` writes systemd units, and `environment` copies the environment variables of Consul.
 //! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
-//! - `interrupt` says what a signal has left behind.
+//! - `interrupt` reports the state of the migration if a signal ends a command.
 
 mod changes;
 mod consul;
@@ -53,7 +53,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(660);
 /// How long `migrate start` tolerates errors in copying Consul's data, such as during an election
 /// in Consul.
 const START_PATIENCE: Duration = Duration::from_secs(15);
-/// Time for which `prepare` waits for a leader. Most hosts start before there is one.
+/// How long `migrate prepare` waits for a leader to report the status. It is short, because most
+/// hosts are prepared before quorate's cluster has a leader.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 /// A difference between the catalogs of Consul and quorate counts only if this many comparisons
 /// show it, a second apart.
@@ -99,7 +100,8 @@ struct LastSnapshot {
     losses: Vec<String>,
 }
 
-/// A client for the agent that `prepare` has started beside Consul, unless the operator names one.
+/// A client for the quorate agent that `migrate prepare` has started beside Consul. `None` if this
+/// host is not being migrated, or the operator has given an agent's address.
 pub(super) fn agent_beside_consul(p: &Parsed) -> Option<CommandResult<Client>> {
     Record::read().ok()?.filter(|record| !record.is_complete)?.agent(p)
 }
@@ -162,8 +164,9 @@ async fn run(
     }
 }
 
-/// Runs `migrate prepare`, and returns the status. It takes no snapshot of Consul for that, because
-/// every host runs this command.
+/// Runs `migrate prepare`, and returns the migration's status as text. The status has no preview of
+/// Consul's data, because every host runs this command, and each preview costs a snapshot of
+/// Consul.
 async fn prepare(p: &Parsed, known: Option<Record>) -> CommandResult<String> {
     let Some(record) = prepare::run(p, known).await? else { return Ok(String::new()) };
     let client = record.client(p, Redirect::target(record.addr))?;
@@ -273,7 +276,8 @@ async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandRe
     host.findings.check(client, &accepted).await
 }
 
-/// Redirects this host's clients to quorate. After the handover, it only restores the redirect.
+/// Redirects this host's clients from Consul to quorate. After `migrate finish`, it only reinstalls
+/// the nftables rules, if they are still needed.
 async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
     let sources = redirect::source_rules(p.many("allow-from").iter().map(|cidr| &**cidr))?;
     let mut host: HostStatus = get(client, HOST_PATH).await?;
@@ -318,7 +322,8 @@ async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
 }
 
 /// Sends this host's clients back to Consul. The leader has to agree first, or a concurrent
-/// handover could leave these clients writing to Consul.
+/// `migrate finish` could leave these clients writing to Consul after quorate has taken over the
+/// data.
 async fn undo(client: &Client, is_forced: bool) -> CommandResult<String> {
     match get::<HostStatus>(client, HOST_PATH).await {
         Ok(HostStatus { redirect: None, .. }) => {
@@ -353,7 +358,8 @@ async fn clean(client: &Client) -> CommandResult<String> {
         return refuse("the migration has not finished; to go back, use -undo");
     }
     if let Some(ports) = &host.redirect {
-        // The agent needs a moment to notice the handover and Consul's stop.
+        // Wait for the agent to bind Consul's ports. It needs a moment to notice that the migration
+        // has finished and Consul has stopped.
         let end = Instant::now() + Duration::from_secs(5);
         let mut has_ports = host.has_ports;
         while !has_ports {
@@ -380,8 +386,8 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
         // Check first that the agent reaches Consul. After the start, KV requests are forwarded to
         // Consul, and would all fail.
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
-            // Go on if quorate does not know the operator's token. If the copying of Consul's ACLs
-            // has stalled, only `migrate start` brings that token over.
+            // Go on if quorate does not know the operator's ACL token. The token may exist only in
+            // Consul because copying has stalled, and `migrate start` is what copies it.
             Err(CommandError::Http(e)) if Refusal::of(&e) == Refusal::UnknownToken => {}
             other => drop(other?),
         }
@@ -408,7 +414,8 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
     refuse("no result yet; see 'quorate migrate status', and set -consul-addr on all servers")
 }
 
-/// The hosts that the handover waits for. `of_consul` has the names of Consul's members.
+/// Lists the hosts that have not moved to quorate yet, and so block `migrate finish`. `of_consul`
+/// has the names of Consul's members.
 async fn names_left(
     client: &Client,
     of_consul: &BTreeSet<String>,

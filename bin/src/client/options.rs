@@ -59,8 +59,8 @@ pub(crate) fn client(
         let text = text.map_err(|cause| OptionsError::TokenFile { path, cause })?;
         token = Some(text).filter(|text| !text.is_empty()).or(token);
     }
-    // If the user names a token file, never fall back to the host's token, even if the file is
-    // empty.
+    // If the user names a token file, even an empty one, never fall back to the ACL token that
+    // `init` or `join` has saved on this host.
     let names_file = p.one("token-file").is_some() || var("TOKEN_FILE").is_some();
     let may_use_own = token.is_none() && !names_file && !is_tls;
     let own = if may_use_own { token_of_host(p, &endpoint, &env) } else { None };

@@ -86,7 +86,8 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
         let name = &leader.node;
         return refuse(format!("Error: {name} leads the servers, so there is nothing to recover"));
     }
-    // Take from the error which servers have lost their data. The member list shows them as alive.
+    // The agent's error names the servers that have lost their data. The member list cannot reveal
+    // them, because it shows them as alive.
     let reason = match current.as_ref().map_err(Refusal::of) {
         Err(Refusal::LostData(servers)) => Some(servers),
         _ => None,
@@ -114,8 +115,9 @@ async fn has_leader(client: &Client) -> Option<bool> {
     client.get::<String>("/v1/status/leader").await.ok().map(|leader| !leader.is_empty())
 }
 
-/// Says which servers are lost, and what a recovery means. `reason`: what the agent says about
-/// servers without data.
+/// The text that `operator raft recover` prints before it asks for confirmation: which servers are
+/// missing, and what can be lost. `reason` is the agent's message about servers that lost their
+/// data.
 fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String {
     let voters: Vec<&Server> = servers.iter().filter(|s| s.voter).collect();
     let member = |s: &Server| members.iter().find(|m| m.tag("id") == s.id);
@@ -206,7 +208,8 @@ mod tests {
         members.remove(2);
         let text = plan(None, &servers, &members);
         assert!(text.contains("needs node:read") && !text.contains("server-2"), "{text}");
-        // A server with an empty disk has another ID.
+        // A server that returns with an empty disk has a new node ID, so its old Raft entry matches
+        // no member and has no name.
         servers[2].node = "(unknown)".into();
         let text = plan(None, &servers, &members);
         assert!(text.starts_with("2 of 3 servers are missing:\n\n    server-1  id-1  failed\n"));

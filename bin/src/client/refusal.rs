@@ -10,7 +10,7 @@ use super::http::HttpError;
 
 const KEYRING_BUSY: &str = "another keyring operation is running";
 
-/// What an agent has refused.
+/// The reason why the agent has refused a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Refusal<'a> {
     UnknownToken,

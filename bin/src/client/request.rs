@@ -22,7 +22,8 @@ pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) type Parameters<'a> = &'a [(&'a str, Option<&'a str>)];
 
 impl Client {
-    /// Reads JSON, to print it. Hidden characters in names and other texts are escaped.
+    /// Sends a GET and parses the JSON answer. Control characters in its strings are escaped, so
+    /// that they are safe to print.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
         Ok(serde_json::from_value(text::escape_all(self.get_raw(path).await?))?)
     }
@@ -64,7 +65,8 @@ struct Created {
 }
 
 impl Parsed {
-    /// Adds the parameters that have a value, and those of `-datacenter` and `-stale`.
+    /// Appends a query string to `path`: those `parameters` that have a value, plus `dc` and
+    /// `stale` from the flags `-datacenter` and `-stale`.
     pub(super) fn with_query(&self, path: &str, parameters: Parameters<'_>) -> String {
         let stale = self.is_on("stale").then_some("");
         let common = [("dc", self.one("datacenter")), ("stale", stale)];

@@ -49,7 +49,8 @@ impl Wanted {
         Some(Import { key: old.key, flags: old.flags, value: old.value, cas, ttl })
     }
 
-    /// Reads a snapshot. Among several, one that is corrupt or has just been removed is skipped.
+    /// Reads the wanted keys from the snapshot `saved`. If it is corrupt or gone, and `all` has
+    /// other snapshots to try, warns and returns `None`.
     fn read(&self, saved: &Saved, all: &[Saved]) -> CommandResult<Option<Vec<SavedKey>>> {
         match saved.read(&self.name, self.is_tree) {
             Err(e @ CommandError::Step { .. }) if all.len() > 1 => {
@@ -60,8 +61,8 @@ impl Wanted {
         }
     }
 
-    /// Whether the key is already back at a value that it had before. If so, another revert would
-    /// likely restore the very value that somebody has just reverted.
+    /// Whether the key seems to have been reverted already: a snapshot has its current value under
+    /// another `ModifyIndex`. A second revert would then probably bring the bad value back.
     fn is_set_back(&self, all: &[Saved]) -> bool {
         let Some(now) = self.current.get(&self.name) else { return false };
         let is_former =
@@ -114,8 +115,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if p.is_on("list") {
         return Ok(output::print(&versions(&wanted, &all)?));
     }
-    // The newest snapshot whose deleted keys are all back already. Going further back would restore
-    // keys that were deleted earlier, perhaps on purpose.
+    // The loop searches from the newest snapshot to the oldest. `reverted` is the first one whose
+    // deleted keys were already restored. Older snapshots are then refused, because they would
+    // bring back keys that were deleted earlier, perhaps on purpose.
     let mut reverted = None;
     for saved in &all {
         let Some(found) = wanted.read(saved, &all)? else { continue };

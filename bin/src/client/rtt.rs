@@ -27,7 +27,8 @@ struct Datacenter {
     coordinates: Vec<NodeCoordinate>,
 }
 
-/// All nodes of this datacenter, or the servers of all datacenters by their full names.
+/// Fetches the network coordinates of this datacenter's nodes, or with `is_wan` those of all
+/// datacenters' servers, named `NODE.DATACENTER`.
 async fn entries(client: &Client, is_wan: bool) -> Result<Vec<NodeCoordinate>, HttpError> {
     if !is_wan {
         return client.get("/v1/coordinate/nodes").await;
@@ -65,7 +66,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&text.map_err(missing)?))
 }
 
-/// Returns the line to print.
+/// Formats the estimated round-trip time between the nodes `one` and `other`.
 ///
 /// # Errors
 /// Returns the name of a node that has no coordinate.

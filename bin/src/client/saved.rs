@@ -127,8 +127,8 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
             let all = client.get_raw::<Vec<String>>("/v1/catalog/datacenters").await;
             (dir, all.context(QUERY_FAILED)?.into_iter().next().unwrap_or_default(), None)
         }
-        // Select only the files with the agent's node name, because `-http-addr` may name an agent
-        // of another host, and of another cluster.
+        // Without `-snapshot`, use this host's scheduled snapshots, but only those with the agent's
+        // node name. Otherwise, `-http-addr` could apply them to an unrelated cluster.
         None => {
             let dir = own_directory()?;
             let own = client.get_raw::<AgentSelf>("/v1/agent/self").await;
@@ -202,7 +202,8 @@ pub(super) fn is_meant(p: &Parsed) -> bool {
     p.one("snapshot").or(p.one("at")).is_some()
 }
 
-/// Prints keys as a snapshot has them. For one file, that needs no agent.
+/// `kv get` with `-snapshot` or `-at`: prints keys from a snapshot. If `-snapshot` names a file,
+/// the agent need not run.
 pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     if p.is_on("keys") {
         return p.wrong_usage("-keys reads no snapshot; use -recurse");

@@ -116,7 +116,8 @@ impl Inventory {
     }
 }
 
-/// The paragraph that names what is not taken over from Consul as it is. Empty: there is nothing.
+/// Formats the notes on what a restore of Consul's snapshot leaves out or changes. Returns an empty
+/// string if there are no notes.
 fn differences(notes: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
     match text::lines(notes.into_iter().map(|note| format!("  {note}"))) {
         lines if lines.is_empty() => lines,
@@ -156,8 +157,9 @@ pub(super) fn scan<T>(
     Ok((index, origin, found))
 }
 
-/// As [`State::inventory`], and adds each KV key to `usage`. A pipe can be read only once, so two
-/// threads share the parts.
+/// Counts a snapshot's records with [`State::inventory`], and adds the size of each KV key to
+/// `usage`. The input may be a pipe, which cannot be read twice, so a second thread does the
+/// counting on copies of the chunks.
 fn measure(
     parts: Iter<'_, Bytes>,
     usage: &mut KeyUsage<'_>,
@@ -262,8 +264,8 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
 
 async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
     upload(p, client, file).await?;
-    // Look twice, because the leader recreates a configured initial management token shortly after
-    // the restore.
+    // The restore may have deleted the caller's token. Check again after a pause before warning,
+    // because the leader soon recreates a configured `initial_management` token.
     let stays_gone = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
         is_token_gone(p, client).await
@@ -283,8 +285,8 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandR
 /// That token can be created only once, so its secret is printed in advance. It is printed again at
 /// the end, unless the snapshot's tokens have replaced it.
 async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResult<()> {
-    // Verify the file before the bootstrap is used up. A pipe cannot be read twice, so it is
-    // skipped.
+    // Verify the snapshot first, so that a corrupt file does not waste the one-time ACL bootstrap.
+    // A pipe is not verified, because it cannot be read twice.
     if user_file::size(&file).is_some() {
         verified(BufReader::new(&mut file))?;
         file.rewind().context("Error reading snapshot file")?;
@@ -303,8 +305,8 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
         _ => format!("Error bootstrapping ACLs: {e}"),
     })?;
     let restored = upload(p, &first, file).await;
-    // With version 0.5, restoring a snapshot from before any ACL bootstrap lets anybody create the
-    // first token. If our token is gone, try to bootstrap again at once.
+    // On servers of version 0.5, restoring a snapshot from before the ACL bootstrap lets anybody
+    // bootstrap again. If the restore has deleted our token, try that before somebody else does.
     let is_replaced = restored.is_ok() && is_token_gone(p, &first).await;
     match if is_replaced { bootstrap(p, client, &secret).await } else { Ok(first) } {
         Ok(owner) => eprintln!("The new servers have this management token: {}", owner.token()),

@@ -40,7 +40,7 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// The advice in the warning that ACLs have filtered a watch's result.
 pub(crate) const FILTERED_ADVICE: &str = "give the watch a token that may read all of it";
 
-/// Prints the current state, or waits for changes if a program is given.
+/// Without a handler program, prints the watched data once. With one, runs it after each change.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if p.one("type").is_none_or(str::is_empty) {
         return p.wrong_usage("Watch type must be specified");
@@ -54,7 +54,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             client.read_if_any(&path, READ_TIMEOUT).await.context("Error querying Consul agent")?;
         return Ok(output::print_data(&shown(&path, body)));
     }
-    // As in Consul, the agent must be there when the command starts. Later, it may be away.
+    // As in Consul, fail if the agent is unreachable at the start. Later outages are retried.
     if let Err(e @ HttpError::Transport { .. }) =
         client.send(Method::GET, "/v1/agent/self", READ_TIMEOUT).await
     {
@@ -129,7 +129,8 @@ pub(crate) struct States<'a> {
     client: &'a Client,
     /// The path to query. It contains a `?`, so that parameters can be appended.
     path: &'a str,
-    /// The path as [`located`] has resolved it. It is fixed after the first answer.
+    /// `path`, without the leading slash of a KV key unless a key with that slash exists. Set after
+    /// the first answer, so that the watch stays on the same key.
     located: Option<String>,
     limit: Duration,
     index: u64,
@@ -164,7 +165,8 @@ impl<'a> States<'a> {
         Self { on_filtered: Some(Box::new(warn)), ..self }
     }
 
-    /// The next answer and its index. The state may be unchanged.
+    /// Sends one blocking query, and returns its index and result. The result may equal the
+    /// previous one.
     pub(super) async fn next(&mut self) -> Result<(u64, Bytes), HttpError> {
         let base = match self.located.clone() {
             Some(base) => base,
@@ -220,8 +222,8 @@ impl<'a> States<'a> {
     }
 }
 
-/// The least time between two requests if only the index changes. The index of an empty prefix
-/// changes with each write to any key.
+/// Minimum time between two blocking queries if the index has changed but the result has not. That
+/// can happen often: the index of a KV prefix without keys changes with every KV write.
 const UNCHANGED_PAUSE: Duration = Duration::from_millis(100);
 
 /// Formats a result as `consul watch` does: a single key is an object instead of a list, and every
@@ -247,8 +249,8 @@ fn shown(path: &str, state: Option<Bytes>) -> Bytes {
     if is_pretty { format!("{value:#}\n") } else { value.to_string() }.into()
 }
 
-/// Runs the program with a state as its input, and waits until it ends. Breaks after a signal,
-/// which ends the program as well.
+/// Runs the handler with the watch's result on stdin, and waits for it. If this process gets a
+/// signal, terminates the handler and returns `Break`.
 async fn run(
     program: &[&str],
     is_shell: bool,

@@ -68,7 +68,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&shown))
 }
 
-/// The agent, and the time and datacenter that it is asked about.
+/// The context of one `why` command: its flags, the HTTP client, and the query parameters that
+/// select the time and datacenter to explain.
 #[derive(Clone, Copy)]
 struct Inquiry<'a> {
     p: &'a Parsed,
@@ -100,15 +101,16 @@ async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     of_service(Inquiry { parameters: &parameters, ..cx }, &wanted).await
 }
 
-/// The findings of `doctor`, except those that `why` reports in its own way. If the examination is
-/// incomplete, the reason goes to standard error, so that the output stays the same for scripts.
+/// Fetches the problems that `quorate doctor` would report, except failing checks, which `why`
+/// explains itself. If the diagnosis is incomplete, says why on standard error, so that standard
+/// output stays the same for scripts.
 async fn findings(cx: Inquiry<'_>) -> Diagnosis {
     if cx.parameters.iter().any(|(name, _)| *name == "at") {
         return Diagnosis::default();
     }
     let note = |why: &str| _ = output::fail(&format!("The cluster was not fully examined: {why}"));
     let found = doctor::examine(cx.p, cx.client, cx.parameters).await.inspect_err(|e| match e {
-        // An older agent has no `doctor`, which needs no note.
+        // An older agent lacks the `doctor` endpoint. That is not worth a warning.
         HttpError::Status { code: 404, .. } => {}
         HttpError::Status { code: 403, .. } => {
             note("that needs an operator's ACL token; 'quorate doctor' names the rules.");
@@ -121,7 +123,8 @@ async fn findings(cx: Inquiry<'_>) -> Diagnosis {
     found
 }
 
-/// Like [`findings`], but does not wait for agents that do not answer.
+/// Fetches the problems that `quorate doctor` would report, without waiting for unresponsive
+/// agents.
 async fn quick_findings(cx: Inquiry<'_>) -> Diagnosis {
     let parameters = &[cx.parameters, &[("quick", Some("1"))]].concat();
     let found = findings(Inquiry { parameters, ..cx }).await;
@@ -131,7 +134,8 @@ async fn quick_findings(cx: Inquiry<'_>) -> Diagnosis {
     found
 }
 
-/// Formats `doctor`'s findings: the full text of all faults, and a short mention of any advice.
+/// Formats the problems that `doctor` has detected. Returns the full text of the faults, and one
+/// line with the IDs of the mere recommendations, if there are any.
 fn faults_and_advice(found: &[Finding]) -> (String, Option<String>) {
     let of = |severity| found.iter().filter(move |f| f.severity == severity);
     let ids: BTreeSet<_> = of(Severity::Advice).map(|f| &f.id).collect();
@@ -245,8 +249,8 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     })
 }
 
-/// What is known of a name that no agent uses now: the host may have left, or the name may have a
-/// typing error.
+/// Answers `why NAME` if no service or node has that name: says that the node has left the cluster,
+/// or fails and suggests a similar name.
 async fn without_trace(client: &Client, name: &str) -> CommandResult<String> {
     // Both lists only serve to suggest what was meant, so errors are ignored.
     let members: Vec<Member> = client.get_raw(MEMBERS).await.unwrap_or_default();
@@ -333,7 +337,8 @@ fn summary(p: &Problem, now: Duration) -> String {
         let before = age(since, Duration::from_secs(event.time));
         format!("    {before:#} before that: {}", event.text)
     });
-    // Escape the lines, because names and check outputs come from other members.
+    // Escape control characters: names and check outputs come from other agents, and must not
+    // control the terminal.
     text::lines(std::iter::once(line).chain(event))
 }
 
@@ -375,7 +380,8 @@ fn explain(i: &Instance, now: Duration) -> String {
         };
         out.push(format!("    {what} for {age:#}{detail}"));
     }
-    // Escape the lines, because names and check outputs come from other members.
+    // Escape control characters: names and check outputs come from other agents, and must not
+    // control the terminal.
     text::lines(out)
 }
 

@@ -31,7 +31,7 @@ pub(crate) enum Acl {
     SetAgentToken,
     ListTemplates,
     ReadTemplate,
-    /// Show the rules that a templated policy has with a variable.
+    /// Show the ACL rules that a templated policy expands to for a given variable.
     PreviewTemplate,
     /// Suggest policies that allow the requests that programs were seen to make.
     Suggest,

@@ -49,11 +49,13 @@ const FLAGS: &[Flag] = &[
         "no-central-config",
         "Do not fetch the proxy's configuration from the agent. It needs -proxy-id.",
     ),
-    // Without effect: the bootstrap file is the same for all versions.
+    // These flags of Consul are accepted and ignored, because the bootstrap file is the same for
+    // all versions of Envoy.
     one("envoy-version", "version", ""),
     switch("ignore-envoy-compatibility", ""),
     switch("omit-deprecated-tags", ""),
-    // Only for gateways, which are refused. Nomad passes -address to sidecars, too.
+    // Consul's flags for gateways, which quorate does not support. They are still parsed, because
+    // Nomad passes -address to sidecars, too.
     one("gateway", "kind", ""),
     switch("mesh-gateway", ""),
     one("address", "address", ""),

@@ -110,7 +110,7 @@ impl Requests<'_> {
             true => {
                 let secret = escape(id);
                 let found = self.get(&format!("/v1/acl/info/{secret}")).await;
-                // An error contains the URL, and the URL contains the secret.
+                // Redact the token's secret, which is part of the URL that the error quotes.
                 found.map_err(|e| e.to_string().replace(&*secret, "<hidden>")).context(step)?
             }
             false => {

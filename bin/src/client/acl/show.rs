@@ -171,7 +171,7 @@ fn expansion(token: &Object, with_meta: bool) -> String {
     out + "\n" + &aligned(defaults, "", 19)
 }
 
-/// A templated policy, and how to use it.
+/// Formats a templated policy with its variables and an example command that uses it.
 pub(super) fn template(object: &Object, with_meta: bool) -> String {
     let name = text(object, "TemplateName");
     let schema = text(object, "Schema");

@@ -84,7 +84,8 @@ impl Requests<'_> {
         Ok(())
     }
 
-    /// The templated policies in a flag for names and a flag for files. `None`: neither is given.
+    /// Collects the templated policies that the flag `name_flag` names, and those in the files of
+    /// the flag `file_flag`. Returns `None` if neither flag is given.
     fn templates(&self, name_flag: &str, file_flag: &str) -> CommandResult<Option<Vec<Value>>> {
         let names = self.p.many(name_flag);
         let files = self.p.many(file_flag);

@@ -20,8 +20,9 @@ const AGENT: &str = "local_agent";
 const ADMIN: &str = "self_admin";
 const REGEX_SIZE: &str = "re2.max_program_size.error_level";
 const HTTP_OPTIONS: &str = "extensions.upstreams.http.v3.HttpProtocolOptions";
-/// Consul's tags for the metrics of an upstream, from names such as `service_db@dc2`. Envoy removes
-/// the first group from the name of a metric, and takes the second one as the value.
+/// Consul's metric tags for upstreams, each with the regex that extracts it from a metric name with
+/// a part such as `service_db@dc2`. Envoy removes the first capture group from the metric's name,
+/// and uses the second as the tag's value.
 const UPSTREAM_TAGS: [(&str, &str); 4] = [
     ("consul.destination.service", r"^cluster\.((?:service|query)_([^.@]+)[^.]*\.)"),
     ("consul.destination.datacenter", r"^cluster\.((?:service|query)_[^.@]+@([^.]+)\.)"),
@@ -109,8 +110,8 @@ fn admin_addresses(text: &str) -> CommandResult<(Value, Value)> {
     Ok((socket(at), socket(SocketAddr::new(ip, at.port()))))
 }
 
-/// Lets Envoy take its token from [`ENVOY_TOKEN_VARIABLE`]: its admin interface shows the whole
-/// file to every local user.
+/// Removes the ACL token from the bootstrap file, which Envoy's admin interface shows to every
+/// local user. Envoy reads the token from [`ENVOY_TOKEN_VARIABLE`] instead.
 pub(super) fn hide_token(file: &mut Value) {
     file["dynamic_resources"]["ads_config"]["grpc_services"][0]["initial_metadata"] = json!([]);
     let value = format!("%ENVIRONMENT({ENVOY_TOKEN_VARIABLE})%");
@@ -272,7 +273,8 @@ fn sinks(proxy: &Proxy) -> CommandResult<Vec<Value>> {
     Ok(sinks)
 }
 
-/// The tags of all metrics. Nomad adds the names of its job to them.
+/// Builds Envoy's `stats_config`: the default metric tags, and those in `envoy_stats_tags`, where
+/// Nomad passes the name of its job, for example.
 fn tags(proxy: &Proxy) -> Value {
     let given = match proxy.config.get("envoy_stats_tags") {
         Some(Value::Array(tags)) => tags.as_slice(),

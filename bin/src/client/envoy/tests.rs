@@ -9,7 +9,8 @@ const PLAIN: &str = "http://127.0.0.1:8502";
 const SECURE: &str = "https://127.0.0.1:8503";
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
 
-/// The file for these flags. `CA` in them is the path of a file with a key and a certificate.
+/// Builds the bootstrap file for the flags in `line`. The placeholder `CA` in `line` is replaced by
+/// the path of a temporary file with a key and a certificate.
 fn made(line: &str, ports: &[&str], config: &Value) -> Result<Value, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, CERTIFICATE.replace("CERTIFICATE", "PRIVATE KEY") + CERTIFICATE).unwrap();
@@ -26,7 +27,8 @@ fn made(line: &str, ports: &[&str], config: &Value) -> Result<Value, String> {
     way.and_then(|way| bootstrap::file(&p, &proxy, &way, "secret")).map_err(|e| e.to_string())
 }
 
-/// The port or path of the agent in the file, and its settings for TLS.
+/// Builds a bootstrap file. Returns the port or socket path at which Envoy would reach the agent,
+/// and the TLS settings for that connection.
 fn agent(line: &str, ports: &[&str]) -> Result<(Value, Value), String> {
     let file = made(line, ports, &Value::Null)?;
     let cluster = &file["static_resources"]["clusters"][0];

@@ -8,7 +8,8 @@ use super::{Row, Table};
 
 /// How long a changed row stays marked as changed.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
-/// A changed cell shows its old text only up to this many characters.
+/// A changed cell shows `(was OLD)` if its old text has at most this many characters, and otherwise
+/// `(changed)`.
 const OLD_TEXT: usize = 24;
 
 /// The latest table, with the last change of each row.
@@ -33,7 +34,8 @@ struct Change {
 }
 
 impl History {
-    /// Takes the next table. Nothing counts as changed in the first one.
+    /// Replaces the stored table, and records which rows are new, changed or removed. The first
+    /// call marks no row.
     pub(super) fn update(&mut self, table: Table, now: &Zoned) {
         let is_first = self.head.is_empty();
         self.head = table.head;

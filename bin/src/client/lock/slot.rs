@@ -112,7 +112,8 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Ends the session. Others can get the lock at once if it was released before.
+    /// Destroys the session. If the lock was released before, other processes can acquire it
+    /// without waiting for the lock delay.
     pub(super) async fn end_session(&self) {
         // If this fails, the session still expires after its TTL.
         let _ = self.change_session("destroy", SESSION_TTL).await;

@@ -132,7 +132,8 @@ impl Change {
     }
 }
 
-/// Replaces a file as a whole, on stable storage. A new directory belongs to root.
+/// Replaces a file atomically and syncs it to disk. `share` sets the new file's owner and mode. A
+/// missing parent directory is created.
 fn replace(path: &Path, text: &str, share: impl Fn(&fs::File) -> io::Result<()>) -> io::Result<()> {
     let dir = path.parent().ok_or(ErrorKind::InvalidInput)?;
     if !dir.is_dir() {

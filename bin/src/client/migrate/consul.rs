@@ -60,8 +60,9 @@ fn normalise(words: &[&str], dir: &Path) -> CommandResult<Vec<String>> {
     Ok(flags)
 }
 
-/// Removes `-config-format=json`, under which the agent could not read its own HCL files. The names
-/// of Consul's files must then show their format.
+/// Removes `-config-format=json` from Consul's flags, because quorate's agent also has to read HCL
+/// files of its own. Fails if one of Consul's files relies on the flag, as it does not end in
+/// `.json`.
 fn without_format(mut flags: Vec<String>) -> CommandResult<Vec<String>> {
     let count = flags.len();
     flags.retain(|flag| !flag.eq_ignore_ascii_case("-config-format=json"));
@@ -108,7 +109,8 @@ fn read(process: &Path) -> Option<(Consul, Vec<String>)> {
         let values = status.lines().find_map(|line| line.strip_prefix(name));
         Vec::from_iter(values.unwrap_or_default().split_whitespace())
     };
-    // quorate may be installed under Consul's name.
+    // Skip a quorate binary that was started under the name `consul`, and processes in another PID
+    // or network namespace (containers).
     let is_other = is_named(&link("exe")?, "quorate").is_some()
         || field("NSpid:").len() > 1
         || link("ns/net") != fs::read_link("/proc/self/ns/net").ok();
@@ -131,7 +133,8 @@ pub(super) async fn find(wanted: Option<&str>) -> CommandResult<Consul> {
         else {
             continue;
         };
-        // `cleanup` stops the unit, so it must not be that of cron or of a supervisor.
+        // Accept only a systemd unit that is dedicated to Consul. `migrate cleanup` stops the unit,
+        // so it must not be cron or a supervisor that has merely started Consul.
         let is_own = match wanted {
             Some(name) => consul.unit == name || consul.unit == format!("{name}.service"),
             None => {

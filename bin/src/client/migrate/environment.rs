@@ -1,4 +1,5 @@
-//! The variables that the running Consul has beyond those of its unit, such as from a wrapper.
+//! Copies the environment variables of the running Consul that its systemd unit does not set, such
+//! as those from a wrapper script, into a file for quorate's unit.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs};
 
@@ -25,8 +26,9 @@ fn assignment(text: &str) -> Option<(String, String)> {
     Some((name.into(), value.trim_start_matches(['"', '\'']).into()))
 }
 
-/// The variables that systemd gives a unit with these settings. `defaults` has those of all units.
-/// A value with unusual quoting is misread, which only makes [`added`] copy that variable, too.
+/// The environment variables that systemd gives a unit with these settings. `defaults` is the
+/// output of `systemctl show-environment`. Unusual quoting may be misread, which is harmless:
+/// [`added`] then copies that variable from Consul's process.
 pub(super) fn given(defaults: &str, settings: &[(String, String)]) -> Variables {
     let values = |wanted: &str| {
         let all = Vec::from_iter(settings.iter().filter(|s| s.0 == wanted).map(|s| &*s.1));

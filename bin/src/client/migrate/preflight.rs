@@ -26,7 +26,8 @@ const ENVOY_TIMEOUT: Duration = Duration::from_secs(10);
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Findings {
     risks: Vec<String>,
-    /// The risks, keyed by their names for `-accept`. An agent of version 0.5.0 does not send them.
+    /// The features that this host would lose by the migration: each description, keyed by the name
+    /// to pass to `-accept`. An agent of version 0.5.0 does not send this field.
     losses: Option<BTreeMap<String, String>>,
     preflight: Option<Preflight>,
 }
@@ -41,7 +42,7 @@ struct Preflight {
     warnings: Vec<String>,
 }
 
-/// The names in `-accept`.
+/// The features whose loss in the migration the operator has accepted with `-accept`.
 pub(super) fn accepted(p: &Parsed) -> CommandResult<Vec<&'static str>> {
     parse_losses(&p.many("accept").join(",")).or_else(|e| refuse(e.to_string()))
 }
@@ -115,7 +116,8 @@ impl Findings {
         out
     }
 
-    /// Fails if clients may notice the move in a way that the operator has not accepted.
+    /// Fails if switching this host from Consul to quorate would lose a feature or change the
+    /// catalog, unless the operator has named that in `-accept`.
     pub(super) async fn check(&self, client: &Client, accepted: &[&str]) -> CommandResult<()> {
         let mut losses = self.losses(self.envoy().await);
         losses.retain(|name, _| !accepted.contains(&name.as_str()));

@@ -157,7 +157,8 @@ async fn lasting_settings(
         let dir = &file[..file.rfind('/').map_or(0, |at| at + 1)];
         let _ = writeln!(out, "log_file = {}", json!(format!("{dir}quorate.log")));
     }
-    // Before version 1.14, Consul's only gRPC port has TLS if HTTPS is on.
+    // Before version 1.14, Consul's only gRPC port has TLS if HTTPS is on, and quorate assumes that
+    // here. A Consul that reports `GRPCTLSAddrs` is newer, so keep its port without TLS.
     if s.grpc_port > Some(0) && s.grpc_tls_port.is_none() && agent.grpc.addrs.is_empty() {
         let step = "cannot ask Consul whether its gRPC port has TLS (the token needs agent:read)";
         let own: Value = api.get("/v1/agent/self").await.context(step)?;
@@ -168,7 +169,8 @@ async fn lasting_settings(
     Ok(out)
 }
 
-/// The operator's token, if quorate's servers need it to accept `migrate start`.
+/// The operator's management token, to configure as `initial_management` so that this server
+/// accepts `migrate start` before it has Consul's ACLs. `None` if no token has to be added.
 async fn management_token(agent: &AgentConfig, api: &Client) -> CommandResult<Option<String>> {
     let known = agent.access.management.as_deref();
     if !agent.role.is_server() || !agent.access.switch.is_some_and(|switch| switch.is_on) {
@@ -214,7 +216,8 @@ fn program() -> CommandResult<String> {
     }
 }
 
-/// Refuses a host on which another agent of quorate runs, or has run: `abort` removes its data.
+/// Fails if a quorate agent already runs on this host, or has left data, because a later
+/// `migrate abort` would delete that data.
 fn check_unused(is_active: bool) -> CommandResult<()> {
     if is_active || record::has_moved() {
         refuse("quorate runs here already; a host that was set up by hand needs no 'prepare'")
@@ -293,8 +296,8 @@ async fn service(
     Ok(service.write())
 }
 
-/// The files that `prepare` writes. The migration record comes first, so that `abort` can clean up
-/// after an interruption.
+/// Plans the files that `migrate prepare` writes. The file that describes this host's Consul
+/// (`Record`) comes first, because `migrate abort` needs it to clean up after an interruption.
 async fn files(
     p: &Parsed,
     consul: &Consul,
@@ -340,8 +343,8 @@ async fn files(
     Ok((record, changes))
 }
 
-/// Prepares this host. Returns its record, unless this is a dry run or the host has moved. `known`
-/// is the record of an earlier run.
+/// Starts quorate beside this host's Consul. Returns what it has found out about that Consul, or
+/// `None` in a dry run or if clients already use quorate. `known` is what an earlier run has saved.
 pub(super) async fn run(p: &Parsed, known: Option<Record>) -> CommandResult<Option<Record>> {
     if !redirect::has_systemd() {
         return refuse(format!("this command needs systemd; {BY_HAND}"));

@@ -24,11 +24,12 @@ use crate::{
 };
 
 pub(super) const FILE: &str = layout::MIGRATION_RECORD;
-/// The directory that the agent reads after Consul's files. The package's directory is not used:
-/// Consul's user cannot read it, and its files would replace Consul's DNS addresses.
+/// The configuration directory that the agent reads after Consul's files. `/etc/quorate.d` is not
+/// used: Consul's user cannot read it, and its packaged files would override Consul's DNS
+/// addresses.
 pub(super) const SETTINGS_DIR: &str = layout::OVERRIDES_DIR;
-/// This file has the permanent settings, and the next one those that `cleanup` removes. Their names
-/// sort first, so that the operator's files override them.
+/// `SETTINGS` stays after the migration, while `migrate cleanup` removes `MIGRATION_SETTINGS`. Both
+/// names sort first in the directory, so that the operator's files override them.
 pub(super) const SETTINGS: &str = "/etc/quorate-consul.d/00-agent.hcl";
 pub(super) const MIGRATION_SETTINGS: &str = "/etc/quorate-consul.d/00-migration.hcl";
 /// While this marker file exists, the agent leaves Consul's ports free, so that Consul can restart.
@@ -59,7 +60,8 @@ pub(super) fn has_moved() -> bool {
     fs::exists(RULES_FILE)
 }
 
-/// Whether the agent has seen the handover. This reads a marker file, so the agent need not run.
+/// Whether the agent has seen `migrate finish` succeed. This reads a marker file, so the agent need
+/// not run.
 pub(super) fn has_finished() -> bool {
     fs::exists(Path::new(DATA_DIR).join("consul-migrated"))
 }
@@ -82,10 +84,11 @@ pub(super) fn agents_files() -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Whether an agent has used the data directory without `consul_addr`, such as after a move by
-/// snapshot. The directory then holds data that Consul lacks.
+/// Whether the data directory may hold data that Consul lacks. That is so if an agent has used it
+/// outside a live migration, such as after restoring a snapshot of Consul.
 pub(super) fn has_own_data() -> io::Result<bool> {
-    // This marker is empty after a move by snapshot, and has content in a live migration.
+    // The agent leaves this marker file empty if it has replaced Consul without a live migration.
+    // In a live migration, the file has content.
     let adopted = Path::new(DATA_DIR).join("consul-adopted").symlink_metadata();
     let is_alone = adopted.is_ok_and(|file| file.len() == 0) || !fs::exists(MIGRATION_SETTINGS);
     Ok(is_alone && !agents_files()?.is_empty())

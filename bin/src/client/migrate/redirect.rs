@@ -24,17 +24,17 @@ pub(super) const RULES_FILE: &str = "/etc/quorate-redirect.nft";
 /// How long to wait after a change of the rules before old connections are closed, so that short
 /// requests can finish.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// How long a connection must be silent before it is closed. By then, its last request has been
-/// answered or is a blocking query. Busy connections get the next shorter time after [`LOOKS`]
-/// polls.
+/// How long a connection must be idle before it is closed to make its client reconnect. By then,
+/// its last request has been answered or is a blocking query. Every [`LOOKS`] polls, the next
+/// shorter time applies, so that busy connections are closed in the end, too.
 const SILENCES_MS: [u64; 4] = [1000, 100, 10, 0];
 const LOOKS: usize = 150;
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Clients are not redirected. The rule for the private port stays, because without any NAT
-    /// rule, open redirected connections would break.
+    /// New connections are not redirected. The NAT rule through which quorate itself reaches Consul
+    /// stays, because without any NAT rule, open redirected connections would break.
     Off,
     NewConnections,
     /// Clients are redirected, and connections that still lead to Consul are refused. Those can
@@ -42,7 +42,8 @@ enum Stage {
     Complete,
 }
 
-/// The rules for `-allow-from`.
+/// The nftables rules that redirect other hosts' connections only from the networks in
+/// `-allow-from`.
 pub(super) fn source_rules<'a>(networks: impl Iterator<Item = &'a str>) -> io::Result<String> {
     let rule = |cidr: &str| {
         let (ip, bits) = cidr.split_once('/')?;
@@ -199,7 +200,8 @@ pub(super) async fn check_firewall(redirect: &Redirect) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends all clients to quorate, also after a reboot. `sources`: from [`source_rules`].
+/// Installs the nftables rules that send Consul's clients to quorate, and saves them for the next
+/// boot. `sources` has the rules that limit which other hosts are redirected.
 pub(super) async fn install(redirect: &Redirect, sources: &str) -> io::Result<()> {
     save(RULES_FILE, &rules(redirect, sources, Stage::Complete))?;
     let untracked = untracked_answers(redirect);

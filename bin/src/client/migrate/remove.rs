@@ -27,8 +27,8 @@ use crate::{
 
 pub(super) const IS_FINISHED: &str = "the migration has finished, and cannot be undone";
 const IS_UNFINISHED: &str = "Consul still has the data; run 'quorate migrate finish' first";
-/// How long `abort` waits for other hosts to go back to Consul, as they may run it at the same
-/// time.
+/// How long `migrate abort` waits for the other hosts to switch back to Consul, since the operator
+/// may be running the command on all of them in parallel.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(20);
 const OTHERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server keeps running after an abort, because the last connections of other hosts to
@@ -89,8 +89,8 @@ pub(super) async fn cleanup(
         ),
     };
     if is_early {
-        // A dry run fails only now, because the operator should see the changes before the
-        // handover, which cannot be undone.
+        // A dry run before `migrate finish` fails only here, after it has printed the changes, so
+        // that the operator can review them before that irreversible step.
         print(&warning);
         return refuse(IS_UNFINISHED);
     } else if is_dry {
@@ -141,8 +141,9 @@ async fn end_migration(client: &Client, is_forced: bool) -> CommandResult<()> {
     send(client, Method::PUT, &format!("{PATH}/abort?force={is_forced}")).await.map(drop)
 }
 
-/// Sends the clients back to Consul, and waits until the other hosts have gone back, too. Hosts
-/// that still use quorate need this agent for its services, and a server for the quorum.
+/// Sends this host's clients back to Consul, and waits until the other hosts have switched back,
+/// too. Until then this agent must keep running: they learn this host's services from it, and need
+/// it for the quorum if it is a server.
 async fn release(
     record: &Record,
     client: CommandResult<Client>,
@@ -161,13 +162,15 @@ async fn release(
         Err(e) if record::has_moved() && !is_forced => {
             return refuse(format!("{e} (if 'finish' has not succeeded, add -force)"));
         }
-        // The servers may be gone already. Going on is safe unless this host is redirected, because
-        // a handover needs the redirect on every host.
+        // Go on without an answer, since quorate's servers may be gone already. Either `-force` is
+        // given, or this host still uses Consul, in which case `migrate finish` cannot have
+        // succeeded.
         Err(_) => return Ok(()),
     };
     match record::has_moved() {
         true => _ = print(&super::undo(&client, false).await?),
-        // After `host -undo -force`, the leader still counts this host as moved.
+        // Tell the leader that this host uses Consul. `migrate host -undo -force` may have removed
+        // the redirect without telling it.
         false => _ = send(&client, Method::DELETE, HOST_PATH).await,
     }
     match end_migration(&client, is_forced).await {

@@ -45,8 +45,8 @@ const PACKAGED_SWITCHES: [&str; 16] = [
     "ProtectKernelModules", "ProtectKernelTunables", "ProtectSystem", "RemoveIPC",
     "RestrictNamespaces", "RestrictRealtime", "RestrictSUIDSGID",
 ];
-/// The beginnings of the keys in `[Service]` that are about Consul's process and its files. The
-/// others, such as limits, variables and the sandbox, also apply to quorate.
+/// Prefixes of the `[Service]` keys that are not copied to quorate's unit, because they concern
+/// only Consul's process and files. Other keys, such as limits and sandboxing, are copied.
 #[rustfmt::skip]
 const CONSULS_OWN: [&str; 26] = [
     "BusName", "Exec", "FailureAction", "FinalKill", "Group", "GuessMainPID", "Kill",
@@ -71,8 +71,8 @@ const DEPENDENCIES: [&str; 14] = [
     "Requires", "Requisite", "StopPropagatedFrom", "UpheldBy", "Upholds", "WantedBy", "Wants",
 ];
 
-/// The dependencies with which a unit stops when another one does, and the properties that list
-/// such units.
+/// `BINDINGS` has the systemd keys that make a unit stop when its dependency stops. `BOUND` has the
+/// reverse properties, with which `systemctl show` lists the units that would stop.
 const BINDINGS: [&str; 5] = ["BindTo", "BindsTo", "PartOf", "Requires", "Requisite"];
 pub(super) const BOUND: &str = "RequiredBy,RequisiteOf,BoundBy,ConsistsOf";
 /// Directories whose units are not edited in place, because they belong to a package or do not
@@ -87,7 +87,8 @@ pub(super) async fn show(unit: &str, properties: &str) -> io::Result<String> {
     Ok(Vec::from_iter(values.filter(|value| !value.is_empty())).join(" "))
 }
 
-/// Like [`show`], for lists of names or paths. Undoes the quoting of items with a backslash.
+/// Reads unit properties that are lists of names or paths. `systemctl show` quotes items that
+/// contain a backslash, and this removes that quoting.
 async fn list(unit: &str, properties: &str) -> io::Result<BTreeSet<String>> {
     let shown = show(unit, properties).await?;
     Ok(shown.split_whitespace().map(|name| name.trim_matches('"').replace("\\\\", "\\")).collect())
@@ -156,13 +157,14 @@ fn flag_variable(position: usize) -> String {
     format!("QUORATE_FLAG_{position}")
 }
 
-/// How quorate runs beside Consul.
+/// The inputs for generating the systemd service that runs quorate beside Consul.
 pub(super) struct Service<'a> {
     /// The name of Consul's unit, and the text of its files.
     pub(super) consul: (&'a str, &'a str),
     pub(super) user: String,
     pub(super) group: u32,
-    /// Consul's working directory, and the variables that its unit does not give it.
+    /// Consul's working directory. `variables` has those environment variables of Consul's process
+    /// that its systemd unit does not set.
     pub(super) dir: &'a Path,
     pub(super) variables: Variables,
     pub(super) command: Vec<String>,
@@ -201,8 +203,8 @@ impl Service<'_> {
                 let to = if section == "[Unit]" { &mut dependencies } else { &mut inherited };
                 let _ = writeln!(to, "{key}={value}");
             } else if key == "StateDirectory" {
-                // Only make the directory writable. As a `StateDirectory` of quorate, systemd would
-                // change its mode.
+                // Give quorate write access to Consul's state directory, but do not copy the
+                // `StateDirectory` key: systemd would then change the directory's mode.
                 for name in value.split_whitespace().filter_map(|dir| dir.split(':').next()) {
                     let _ = writeln!(inherited, "ReadWritePaths=-/var/lib/{name}");
                 }
@@ -278,8 +280,9 @@ impl Service<'_> {
     }
 }
 
-/// Keeps Consul from starting again, and from running commands such as `consul leave` at its stop.
-/// Unlike a mask, it works wherever the unit is, and fails no unit that still requires it.
+/// A systemd drop-in that keeps Consul from starting again, and from running `ExecStop` commands
+/// such as `consul leave`. Unlike `systemctl mask`, it works wherever the unit file is, and units
+/// that still require Consul can start.
 pub(super) fn retire(unit: &str) -> Change {
     let text = format!(
         "# Written by 'quorate migrate cleanup': quorate has replaced Consul.\n\n[Unit]\n\
@@ -319,8 +322,9 @@ fn entries(dir: &Path) -> Vec<(String, PathBuf)> {
     all
 }
 
-/// Moves all dependencies on Consul's unit, which has these names. A drop-in cannot remove one, so
-/// the operator's files change, and those of packages get a copy, as with `systemctl edit --full`.
+/// Plans the changes that make units depend on quorate instead of Consul's unit, which is known by
+/// `names`. A drop-in cannot remove a dependency, so the operator's unit files are edited, and
+/// packaged ones get an edited copy, as with `systemctl edit --full`.
 pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
     let own = Path::new(DIRS[0]);
     let mut files = Vec::new();
@@ -339,7 +343,8 @@ pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
                 let inner = inner.into_iter().filter(|(file, _)| file.ends_with(".conf"));
                 files.extend(inner.map(|(file, path)| (own.join(&name).join(file), path)));
             }
-            // `systemctl enable` makes these links.
+            // Symlinks in `UNIT.wants/` and `UNIT.requires/` are dependencies, too. For each that
+            // involves Consul, add the equivalent one for quorate.
             "wants" | "requires" => {
                 let pairs = inner.iter().filter_map(|(other, _)| match is_consul {
                     true => Some((UNIT, &**other)),
@@ -360,7 +365,7 @@ pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
     let mut seen = BTreeSet::new();
     files.retain(|(path, _)| seen.insert(path.clone()));
     let edits = files.into_iter().filter_map(|(path, original)| {
-        // A link to a file with another name is an alias, or a mask.
+        // Skip a symlink to a file with another name, because it is a unit alias or a masked unit.
         let real =
             original.canonicalize().ok().filter(|f| f.file_name() == original.file_name())?;
         // `systemctl enable` creates a link to a unit that is stored elsewhere. Edit the target

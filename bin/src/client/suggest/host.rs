@@ -135,8 +135,8 @@ pub(super) fn random_ports() -> RangeInclusive<u16> {
     numbers.next().unwrap_or(0).max(32_768)..=numbers.next().unwrap_or(60_999)
 }
 
-/// The first process that has each of these sockets open, by inode. systemd counts last, because it
-/// keeps the sockets that it has passed on.
+/// Maps each socket inode to the lowest PID that has the socket open. systemd is chosen only if no
+/// other process has it, because systemd keeps sockets open after socket activation.
 fn holders(inodes: &BTreeSet<u64>) -> BTreeMap<u64, u32> {
     let entries = |path: &str| fs::read_dir(path).into_iter().flatten().flatten();
     let pids = entries("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -163,15 +163,16 @@ fn read(process: &str, name: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Describes the process that owns a socket. For a forwarder, also returns the target port in its
-/// command line.
+/// Describes the process that owns a socket. For a port forwarder such as `docker-proxy`, also
+/// returns the container port from its command line.
 fn owner(pid: Option<u32>, user: u32, own_unit: Option<&str>) -> (Owner, Option<u16>) {
     let user = name_of(user).unwrap_or_else(|| user.to_string());
     let Some(pid) = pid else {
         return (Owner { about: format!("user {user}"), user, ..Owner::default() }, None);
     };
     let file = |name| read(&pid.to_string(), name);
-    // Ignore the unit in which this command runs: it belongs to a login or a script, not a service.
+    // Ignore the process's systemd unit if this command runs in it, too. Such a unit belongs to a
+    // login or a script, so its name is no good service name.
     let unit = unit(&file("cgroup")).filter(|unit| Some(unit.as_str()) != own_unit);
     let short = file("comm");
     // Recognize quorate by the name of this process, as it may be installed under another name.
@@ -179,8 +180,8 @@ fn owner(pid: Option<u32>, user: u32, own_unit: Option<&str>) -> (Owner, Option<
     describe(pid, short, &file("cmdline"), unit.as_deref(), user)
 }
 
-/// Does the work of [`owner`] on the texts from `/proc`. Arguments can contain secrets, so only
-/// names are taken from the command line.
+/// Derives a process's description and service name from its `comm` (`short`), its command line and
+/// its systemd unit. Only names and a port are taken from the arguments, which may contain secrets.
 fn describe(
     pid: u32,
     short: &str,
@@ -272,7 +273,8 @@ mod tests {
             ("python3.11", "python3 --key=a.py /srv/shop.py", None, Some("shop")),
             ("java", "java -cp a.jar -jar /srv/cart.jar", None, Some("cart")),
             ("MainThread", "node index.js", Some("cart"), Some("cart")),
-            // The unit names the service, but does not make socat a known program that is probed.
+            // socat in a unit called `redis` gets that service name, but must not be probed as
+            // Redis.
             ("socat", "socat", Some("redis"), Some("redis")),
             ("conmon", "conmon -c 12ab -n shop", None, Some("shop")),
             ("docker-proxy", "docker-proxy -container-port 80", None, None),

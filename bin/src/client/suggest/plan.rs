@@ -15,7 +15,8 @@ use super::{
     registered::Registered,
 };
 
-/// Most ports of one service. A program with more probably opens a port for each connection.
+/// Maximum number of ports in a suggested service. A program with more probably opens a port for
+/// each connection.
 const MAX_PORTS: usize = 16;
 /// The usual port of gRPC. It lies in the ephemeral range, but does not count as random.
 const GRPC_PORT: u16 = 50_051;
@@ -51,7 +52,8 @@ pub(super) struct SuggestedPort {
     pub(super) probed: ProbeResult,
 }
 
-/// Probes the ports, and makes the plan. `loopback` includes ports that only this host can reach.
+/// Probes the listening ports, and decides which become services. With `loopback`, ports that
+/// listen only on a loopback address are included.
 pub(super) async fn make(ports: Vec<Port>, registered: &Registered, loopback: bool) -> Plan {
     // If the agent advertises a loopback address, the whole cluster is on this host and reaches
     // loopback ports.
@@ -65,8 +67,8 @@ pub(super) async fn make(ports: Vec<Port>, registered: &Registered, loopback: bo
         match admit(&port, registered, &owners, loopback || is_alone) {
             Ok(ip) => {
                 let is_hidden = ip.is_loopback() && !is_alone;
-                // 127.0.0.1 need not be written down, because the host proxy looks for a service
-                // there anyway.
+                // Omit the address 127.0.0.1 from the service definition, because this host's mesh
+                // proxy tries that address anyway.
                 let is_implied = is_hidden && ip == IpAddr::from([127, 0, 0, 1]);
                 let is_implied =
                     is_implied || ip.is_unspecified() || Some(ip) == registered.address;
@@ -139,8 +141,9 @@ fn admit(
     Err(why.to_owned())
 }
 
-/// What is needed to judge a port by the other ports of its owner. Ports that are registered
-/// already count, too, so that a second run comes to the same result.
+/// The listening ports of each process or container, used to find its main port and to leave out
+/// its random or surplus ports. Already registered ports are included, so that a second run of the
+/// command decides the same way.
 struct Owners {
     random: RangeInclusive<u16>,
     /// The ports of each process or container, the main port first. The key is `Owner::group`.
@@ -176,7 +179,8 @@ impl Owners {
     }
 }
 
-/// The order of the ports of one owner. The main one comes first.
+/// The sort key for the ports of one process or container: the protocol, a rank from the table of
+/// known programs, and the port number. The main port sorts first.
 type Rank = (Protocol, usize, u16);
 
 fn rank(port: &Port) -> Rank {
@@ -210,7 +214,8 @@ fn usual(known: Option<&KnownProgram>, port: &Port) -> Option<DefaultPort> {
     known?.usual(port.inner)
 }
 
-/// Probes the ports of one owner. Returns a name for the service, and its ports.
+/// Probes the ports of one process or container. Returns a service name and the ports to suggest,
+/// and adds the other ports to `left_out`.
 async fn examine(
     mut ports: Vec<(Port, IpAddr)>,
     owners: &Owners,
@@ -263,8 +268,9 @@ fn expect(port: &Port, is_main: bool) -> (Option<&'static KnownProgram>, Option<
         let moved_main = if is_main { known.main() } else { None };
         return (Some(known), known.usual(port.inner).or(moved_main));
     }
-    // Guess by the port number only if the process cannot be inspected, or is a forwarder.
-    // Otherwise its name has already shown that it is no known program.
+    // Guess the program from the port number only if the process cannot be inspected, or merely
+    // forwards the port, as `docker-proxy` does. Otherwise its name has shown that it is no known
+    // program.
     let is_unseen = owner.program.is_none() || owner.is_forwarded;
     let guess = if is_unseen { programs::by_port(port.inner, &owner.user) } else { None };
     (guess, usual(guess, port).or(programs::web(port.inner)))

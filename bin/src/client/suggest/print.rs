@@ -1,4 +1,4 @@
-//! Writes a plan as a configuration file in HCL. Explanations are comments.
+//! Formats the suggested services as an HCL configuration file, with explanations as comments.
 
 use std::{fmt::Write as _, net::SocketAddr};
 

@@ -194,7 +194,8 @@ fn fits(handshake: Handshake, answer: &[u8]) -> bool {
             begins(&["+PONG", "-NOAUTH", "-DENIED", "-LOADING", "-BUSY", "-MASTER"])
         }
         Handshake::Memcached => begins(&["VERSION ", "CLIENT_ERROR"]),
-        // The method Connection.Start, or the header of another version.
+        // The server sends AMQP's Connection.Start frame, or its own protocol header if it wants
+        // another version.
         Handshake::Amqp => {
             matches!(answer, [1, 0, 0, _, _, _, _, 0, 10, 0, 10, ..]) || begins(&["AMQP"])
         }

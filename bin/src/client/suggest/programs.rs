@@ -2,7 +2,7 @@
 
 use Handshake::{Amqp, Greeting, Health, Memcached, Mongo, Mysql, Postgres, Redis, Silent, Web};
 
-/// What may be sent to a port. No handshake logs in or changes anything.
+/// How a port is probed to confirm its protocol. No handshake logs in or changes anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Handshake {
     /// The port is not probed at all.

@@ -76,7 +76,8 @@ impl Registered {
         Ok(())
     }
 
-    /// Adds what the agent knows.
+    /// Adds the services that the agent and the catalog have for this host, and the agent's own
+    /// ports. A failed request only adds a warning.
     pub(super) async fn add_agent(&mut self, client: &Client, warnings: &mut Vec<String>) {
         let advice = "the output may repeat services that are registered already";
         match self.ask(client).await {

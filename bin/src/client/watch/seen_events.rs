@@ -35,8 +35,9 @@ impl SeenEvents {
         }
     }
 
-    /// Like [`Self::new`], but only the events with the IDs in `old` count as old. `old` is ignored
-    /// for a watch that names a datacenter, because it has only local events.
+    /// Creates a filter that withholds only the events with the IDs in `old`, which are from the
+    /// local datacenter. For a watch that names a datacenter, it behaves like [`Self::new`]
+    /// instead.
     pub(crate) fn after(old: impl IntoIterator<Item = String>, path: &str) -> Self {
         match Self::new(path) {
             Self::Events { .. } if !path.contains("dc=") => {

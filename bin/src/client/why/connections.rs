@@ -21,7 +21,7 @@ use crate::{
 const MAX_PROBED_INSTANCES: usize = 32;
 /// Timeout for connecting to an instance, because a firewall may drop the packets silently.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many refusals, and how many dependent services, are shown.
+/// Maximum number of refused mesh connections, and of dependent services, that `why` lists.
 const MAX_LISTED: usize = 20;
 /// The length of a day in seconds.
 const DAY: u64 = 86_400;
@@ -50,8 +50,8 @@ pub(super) async fn explain(
         lines.push(format!("Rules: {}", found.rules));
     }
     lines.extend(refusals(&found, name, now.as_secs()));
-    // Probe only in the local datacenter: an address from another one may belong to an unrelated
-    // host here.
+    // Test whether instances accept connections that bypass their proxy. Skip that with
+    // `-datacenter`, because another datacenter's address may belong to an unrelated host here.
     if is_restricted && p.given("datacenter").is_none() {
         let open = answering(instances).await;
         if !open.is_empty() {
@@ -62,7 +62,7 @@ pub(super) async fn explain(
             ));
         }
     }
-    // Escape the lines, because names come from other members.
+    // Escape control characters: names come from other agents, and must not control the terminal.
     text::lines(lines)
 }
 
