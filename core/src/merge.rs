@@ -1,7 +1,8 @@
-//! The order of claims about one member: which of two is the stronger one.
+//! Decides which of two claims about a member's state overrides the other.
 //!
-//! The higher generation wins. Within a generation `Left` beats everything, since it is final. Then
-//! the higher incarnation wins, then Alive < Suspect < Failed (SWIM §4.2).
+//! The higher generation, which rises with each start of the member, wins. Within a generation
+//! `Left` beats everything, since it is final. Then the higher incarnation wins, then
+//! Alive < Suspect < Failed (SWIM §4.2).
 
 use core::cmp::Ordering;
 
@@ -28,8 +29,9 @@ pub fn compare(known: (Version, State), incoming: (Version, State)) -> Order {
     }
 }
 
-/// Whether a member that was removed from the list at `removed` stays removed when a claim arrives.
-/// All members must agree on that. Otherwise their lists would differ forever.
+/// Whether a member that was removed with the version and state `removed` stays out of the list
+/// when gossip reports it as `claimed`. All nodes must decide alike, or their member lists would
+/// differ forever.
 pub(crate) fn stays_removed(removed: (Version, State), claimed: (Version, State)) -> bool {
     compare(removed, claimed) != Order::Newer || claimed.0 < removed.0
 }
@@ -55,7 +57,8 @@ pub const fn is_plausible(known: Version, incoming: Version) -> bool {
     is_within(LARGEST_STEP, known, incoming)
 }
 
-/// Whether a member at `own` refutes a claim about itself at `claimed`.
+/// Whether a member whose version is `own` would refute gossip about itself with the version
+/// `claimed`. It ignores gossip that is implausibly far ahead.
 pub(crate) const fn is_refutable(own: Version, claimed: Version) -> bool {
     let limit = LARGEST_REFUTED_STEP.generation;
     claimed.generation.saturating_sub(own.generation) <= limit

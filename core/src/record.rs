@@ -40,7 +40,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// The record of a client at the lowest version that speaks only the first protocol version.
+    /// A minimal record: a client with record version zero, protocol version 1 and no tags.
     /// Use it as the base of other records: `Record { role, ..Record::of_client(..) }`.
     pub fn of_client(id: NodeId, name: Name, addr: SocketAddr) -> Self {
         Self {
@@ -266,8 +266,8 @@ pub enum State {
     Suspect,
     /// The member did not refute a suspicion in time.
     Failed,
-    /// The member left, or an operator removed it. It can come back only with a higher generation,
-    /// as after a restart.
+    /// The member left, or an operator removed it. It can come back only by raising its start
+    /// counter (generation), as a restart does.
     Left,
 }
 
@@ -313,8 +313,8 @@ pub enum Statement {
         by: NodeId,
         /// What the probe found instead of an answer.
         evidence: Evidence,
-        /// Number of helpers that got no answer either, or [`Statement::SILENT`], or
-        /// [`Statement::EXITED`].
+        /// Number of members whose indirect pings got no answer either, or one of the special
+        /// values [`Statement::SILENT`] and [`Statement::EXITED`].
         confirmations: u8,
     },
     /// A suspicion was not refuted in time.
@@ -332,12 +332,13 @@ pub enum Statement {
 }
 
 impl Statement {
-    /// A special value of `confirmations`: the member had a good network, has missed a heartbeat,
-    /// and no helper reaches it. Older versions read the value as many confirmations.
+    /// A special value of `confirmations`: the member has missed a heartbeat without earlier packet
+    /// loss, and no indirect ping reaches it, as after a loss of power. Older versions take the
+    /// value for a large number of confirmations.
     pub const SILENT: u8 = u8::MAX;
-    /// A special value of `confirmations`: the member's host has closed a liveness connection and
+    /// A special value of `confirmations`: the member's host has closed an open TCP connection and
     /// then refused a new one, so the process has exited. A refusal alone may come from a firewall.
-    /// Older versions read the value as many confirmations.
+    /// Older versions take the value for a large number of confirmations.
     pub const EXITED: u8 = u8::MAX - 1;
 
     /// The state that is claimed.
@@ -362,7 +363,7 @@ impl Statement {
 /// A statement about a member at one version.
 ///
 /// The record of that version travels with every claim, so all members know the same content for a
-/// version, whichever claim arrives first (S4).
+/// version, whichever claim arrives first (invariant S4).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// The member's record.

@@ -10,7 +10,7 @@ pub struct Instant(u64);
 impl Instant {
     /// The origin of the clock.
     pub const ZERO: Self = Self(0);
-    /// 584 years after the origin. No driver gets there.
+    /// The latest possible instant, 584 years after the origin. No real clock reaches it.
     pub const FAR_FUTURE: Self = Self(u64::MAX);
 
     /// The instant `ns` nanoseconds after the origin.

@@ -18,7 +18,7 @@ const BURST: u32 = 8;
 pub(super) struct ComparisonBudget {
     /// When the bucket is full again.
     full_at: Instant,
-    /// No comparison begins before this.
+    /// The earliest time at which the rate limit allows the next comparison.
     pub(super) next: Instant,
 }
 

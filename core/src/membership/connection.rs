@@ -34,8 +34,8 @@ pub(crate) enum Owner {
 pub(crate) struct Stream {
     pub(crate) remote: SocketAddr,
     pub(crate) owner: Owner,
-    /// Whether received messages stay unread in the buffer, because the join on this stream has to
-    /// wait.
+    /// Whether received messages stay unread in the buffer, because the join on this stream waits,
+    /// either for the member list or for a probe of the member that has the same name or ID.
     pub(crate) paused: bool,
     pub(super) reader: FrameReader,
     /// Whether this side has sent the header with which each side begins a stream.

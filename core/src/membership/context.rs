@@ -29,7 +29,7 @@ use crate::{
 /// The stages of a node's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalState {
-    /// The node waits until its generation is on disk. It sends nothing.
+    /// The node sends nothing until its new generation, which rises with each start, is on disk.
     Starting,
     /// The node is a member.
     Running,
@@ -39,12 +39,12 @@ pub enum LocalState {
     Left,
 }
 
-/// Where a claim comes from.
+/// How this node got a claim (a statement that a member is alive, suspected, failed or has left).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// A datagram from this address.
     Datagram(SocketAddr),
-    /// An exchange over a stream. `spread`: other members may not know the claim yet.
+    /// An exchange of member lists. `spread` says to gossip the claim, because others may lack it.
     Stream { spread: bool },
     /// What a member says about itself on a stream from its own address.
     Introduction { spread: bool },
@@ -62,7 +62,8 @@ pub(crate) enum Reason {
     /// To deliver updates to the member and to compare digests. A missing answer causes no
     /// suspicion.
     Contact,
-    /// To find out whether this node is cut off. Helpers are asked, but nobody is suspected.
+    /// To find out whether this node is cut off. The probe includes indirect pings, but a missing
+    /// answer causes no suspicion.
     RollCall,
 }
 
@@ -80,24 +81,25 @@ pub(crate) enum Action {
     SpreadEvent(EventKey, Arc<[u8]>),
     /// Another member sent an event that is known here. That counts towards its retransmit limit.
     EventReceived(EventKey),
-    /// A member has answered only over a stream, so no digest of its catalog arrives.
+    /// A member has answered a probe only over TCP. Its catalog digest, which travels by UDP,
+    /// therefore does not reach this node.
     MissDigest(NodeId),
-    /// Remove a member from the list. Its version stays remembered.
+    /// Remove a member from the list. A tombstone keeps old gossip from adding it again.
     Remove(NodeId),
     /// Probe a member.
     Probe(NodeId, Reason),
     /// Exchange member lists with the agent at this address.
     Contact(SocketAddr),
-    /// A member was reached: it exists and has this ID.
+    /// Note that this node has had contact with the member itself, and not only gossip about it.
     Verified(NodeId),
     /// Compare member lists with the member `with`, if its digest `root` differs from this node's.
     Compare { with: NodeId, root: u64 },
     /// Raise this node's incarnation, so that others see that it is alive.
     Raise,
-    /// Spread records of this owner, which are encoded already.
+    /// Gossip these encoded catalog records of the given member.
     SpreadRecords(NodeId, Arc<[u8]>),
-    /// Another member sent records of this owner that are known here. That counts towards their
-    /// retransmit limit.
+    /// Gossip has brought catalog records of the given member that this node already has. That
+    /// counts towards their retransmit limit.
     RecordsReceived(NodeId),
 }
 
@@ -107,11 +109,11 @@ pub(crate) enum Outgoing {
     /// A ping. If the target is listed as suspected or gone, that claim is attached so that the
     /// target can refute it.
     Ping { target: NodeId, cookie: Cookie },
-    /// A heartbeat for an observer.
+    /// A heartbeat for the member `id`, which watches this node for failure.
     Heartbeat { id: NodeId, next_ms: u32, steady: bool },
     /// A message. If `piggyback` names the receiver, updates fill the rest of the datagram.
     Message { message: Message, piggyback: Option<NodeId> },
-    /// The known claim about a member.
+    /// What this node's member list says about the member `about`: its record and its state.
     Claim { about: NodeId },
     /// This server's state in the bootstrap agreement.
     BootstrapReport { id: NodeId, echo: Cookie },
@@ -135,8 +137,8 @@ impl Outgoing {
     }
 }
 
-/// Maximum number of outdated claims that are answered with the current one per
-/// [`CORRECTIONS_PER`], so that a storm of old claims does not cause a storm of answers.
+/// Maximum number of corrections per [`CORRECTIONS_PER`]. A correction answers outdated gossip
+/// about a member with its current state. The limit keeps a flood of such gossip from doubling.
 const CORRECTIONS: u32 = 32;
 /// Minimum time between two reports of a gossip key mismatch, and how long a mismatch is
 /// remembered.
@@ -333,7 +335,8 @@ impl Context {
         self.envelope.encryptor().map(|e| e.ring())
     }
 
-    /// Size of a datagram in bytes, without the cluster stamp and what encryption appends.
+    /// Usable bytes of a datagram, after reserving space for the message that identifies the
+    /// cluster (`ClusterStamp`) and for what encryption appends.
     pub(crate) fn datagram_room(&self) -> usize {
         self.config
             .limits

@@ -17,8 +17,8 @@ use crate::{
     stats::Counter,
 };
 
-/// Maximum part of a measurement by which error and coordinate move (`c_e` and `c_c` in the paper),
-/// in parts per million.
+/// Limits how far one measured round trip moves the coordinate and its error estimate (Vivaldi's
+/// `c_c` and `c_e`), in parts per million of the measured deviation.
 const GAIN_PPM: i64 = 250_000;
 /// 1 in parts per million.
 const ONE: i64 = 1_000_000;
@@ -191,7 +191,7 @@ mod tests {
         move |a, b| between[a % 4][b % 4] * MS + mile(a) + mile(b)
     }
 
-    /// In each round, every node measures another one.
+    /// Returns the coordinates of `n` nodes after each has measured `rounds` round trips to others.
     fn run(n: usize, rounds: usize, rtt: impl Fn(usize, usize) -> i64) -> Vec<Coordinates> {
         let mut all: Vec<Coordinates> = (0..n).map(|_| Coordinates::default()).collect();
         let mut rng = Random::new([9; 32]);
@@ -208,8 +208,8 @@ mod tests {
         all
     }
 
-    /// The sorted errors of all pairs in percent of their distance, which counts as at least
-    /// `floor`.
+    /// For each pair of nodes, how far the estimated round trip is from the true one, in percent.
+    /// The percentage refers to `floor` if the true round trip is shorter. The result is sorted.
     fn errors(
         all: &[Coordinates],
         n: usize,

@@ -1,11 +1,11 @@
 //! User events: an application sends each of them to all members, once.
 //!
-//! An event spreads by gossip. If a member missed it, the digest of the recent events shows that,
-//! and the next exchange brings it. So both sides of a healed partition get the events of the other
-//! one.
+//! An event spreads by gossip. A member that missed it has a different digest of recent events, and
+//! gets it with the next exchange of member lists. So after a partition heals, each side gets the
+//! other side's events.
 //!
-//! A process reports an event at most once. The Lamport clock never goes down and never wraps.
-//! Events from before this process met its cluster are remembered but not reported.
+//! A process delivers an event to the application at most once. Events from before it joined are
+//! stored but not delivered. The Lamport clock never goes down and never wraps.
 
 use alloc::{collections::BTreeSet, string::String, sync::Arc, vec::Vec};
 
@@ -25,8 +25,8 @@ use crate::{
     wire::{self, Message},
 };
 
-/// An event this far ahead of the clock is ignored, so that one damaged or forged event cannot use
-/// up the clock.
+/// An event that is further ahead of this node's Lamport clock is ignored, so that one damaged or
+/// forged event cannot push the clock to its maximum.
 const MAX_AHEAD: u64 = 1 << 32;
 /// The highest Lamport time that is accepted in the first exchange. It is far above [`MAX_AHEAD`],
 /// because a new node's clock is 0 and the cluster may be old.

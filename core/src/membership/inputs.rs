@@ -309,7 +309,7 @@ impl Node {
         }
     }
 
-    /// Handles a message. Returns whether the stream has done its work.
+    /// Handles a message on a stream. Returns whether the stream is finished and should be closed.
     fn on_stream_message(&mut self, id: StreamId, m: Message) -> Result<bool, JoinError> {
         let cx = &mut self.cx;
         let members = &mut self.members;
@@ -360,8 +360,9 @@ impl Node {
             cx.close(id);
             return;
         }
-        // This node was refused as a clone. A member that looks for an earlier agent at this
-        // address would let it in unchecked, so refuse the stream and try a proper join.
+        // This node's join was refused because a live member has its ID. A member that now contacts
+        // this address, looking for an earlier agent, would add this node without checking the ID.
+        // So refuse the stream, and try a regular join through that member.
         if cx.id_holder.is_some() && members.is_empty() && !exchange::is_full(h.purpose) {
             cx.say_last(id, Message::Reject(Reject::Unavailable));
             return self.exchange.on_invitation(cx, members, h.record.addr);
@@ -397,9 +398,9 @@ impl Node {
         }
     }
 
-    /// Refuses a stream from another cluster. Only a refused exchange is reported to the operator.
-    /// Other streams are also refused for a moment while a merge spreads, and an exchange follows
-    /// if the cluster IDs keep differing.
+    /// Refuses a stream from an agent with another cluster ID. Only a refused exchange of member
+    /// lists is reported to the operator, because other streams also fail briefly while two
+    /// clusters merge. If the IDs keep differing, such an exchange follows anyway.
     fn refuse_other_cluster(&mut self, id: StreamId, h: &Hello) {
         match h.purpose {
             Purpose::Join | Purpose::Sync | Purpose::Merge | Purpose::Referred => {
@@ -408,7 +409,7 @@ impl Node {
             _ => self.cx.count(Counter::DropCluster),
         }
         self.cx.say(id, &[Message::Reject(Reject::Cluster)]);
-        // A join that had to wait already has a session, which `close_stream` ends as well.
+        // If this join was paused earlier, `exchange` has state for it, which `close_stream` frees.
         self.close_stream(id, Err(JoinError::Unavailable));
     }
 

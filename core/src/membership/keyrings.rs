@@ -114,7 +114,8 @@ fn objection(op: &KeyOp, keys: &[Key]) -> Option<KeyFailure> {
 impl Keyrings {
     // ---- the keyring of this node ----
 
-    /// Changes the keyring of this node. Returns the write to wait for, if anything changed.
+    /// Applies `op` to this node's keyring. If that changes it, returns the token of the disk write
+    /// that saves it.
     pub(crate) fn change(
         &mut self,
         cx: &mut Context,
@@ -214,16 +215,15 @@ impl Keyrings {
     }
 
     /// Sends the running operation's request to the members that have not had it yet, a few at a
-    /// time. Once all have answered, it moves on from the safety check to the change, or ends the
-    /// round.
+    /// time. Once all have answered, `end_round` evaluates the answers and decides how to go on.
     pub(crate) fn proceed(&mut self, cx: &mut Context, members: &Members) {
         while let Some(r) = &mut self.running {
             if !cx.is_running() {
                 return self.end(cx, members, false);
             }
             if r.waiting.is_empty() && r.asked.is_empty() {
-                // Queue all live members without an answer, including any that joined during the
-                // round.
+                // Queue all live members without an answer, including any that have joined since
+                // the keyring operation began.
                 let all = members.live_ids().iter().copied().chain([members.my_id()]);
                 r.waiting.extend(all.filter(|id| !r.answers.contains_key(id)));
                 if r.waiting.is_empty() {
@@ -265,8 +265,9 @@ impl Keyrings {
         }
     }
 
-    /// Evaluates a round after its last answer or timeout. Returns `false` if the next round can
-    /// begin at once, and `true` if the operation has ended or waits for a retry.
+    /// Evaluates the answers once every member has answered or timed out. Returns `false` if they
+    /// show that the keyring change is safe, so that the caller should now request it. Returns
+    /// `true` if the operation has ended or waits for a retry.
     fn end_round(&mut self, cx: &mut Context, members: &Members) -> bool {
         let Some(r) = &mut self.running else { return true };
         // Ignore errors of members that have left. Those of failed members count, because they may
@@ -327,7 +328,8 @@ impl Keyrings {
         Some((*self.targets.get(&id)?, Message::KeyRequest(self.running.as_ref()?.request())))
     }
 
-    /// A member wants to see or change this node's keyring.
+    /// Accepts a stream on which a member wants to list or change this node's keys. Refuses it if
+    /// gossip is not encrypted, or if `target` is another node.
     pub(crate) fn on_hello(
         &self,
         cx: &mut Context,
@@ -345,7 +347,7 @@ impl Keyrings {
         }
     }
 
-    /// A message arrived. Returns whether the stream is done.
+    /// Handles a keyring request or reply. Returns whether the stream should be closed.
     pub(crate) fn on_message(
         &mut self,
         cx: &mut Context,

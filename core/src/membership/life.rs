@@ -51,7 +51,7 @@ struct Leaving {
 
 #[derive(Debug, Default)]
 pub(crate) struct Life {
-    /// Peers of an earlier run that were not met in this one.
+    /// The members that were saved on disk before the restart, and that this node still looks for.
     peers: Vec<Arc<Record>>,
     rejoin_wait: Duration,
     /// When to stop looking for saved peers.
@@ -87,8 +87,8 @@ impl Life {
         for m in members.iter() {
             unknown.remove(&m.addr());
         }
-        // Stop looking for a peer that is alive at another address, and for one that was removed: a
-        // failed contact would list it again.
+        // Stop looking for a saved peer that is alive at another address or was removed. If it did
+        // not answer, a removed peer would be added to the member list again, as failed.
         let is_known = |id: NodeId| members.is_live(id) || members.tombstone(id).is_some();
         let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr) && !is_known(p.id);
         self.peers.retain(|p| missed(p) && cx.now < self.rejoin_until);
@@ -167,8 +167,9 @@ impl Life {
         cx.timers.set_if_idle(Timer::SavePeers, cx.now + wait);
     }
 
-    /// Saves live members, first those that are saved already, so that a large cluster does not
-    /// cause a write for each change. Failed members and peers of an earlier run that were not met
+    /// Saves up to `SAVED_PEERS` members on disk, to rejoin through them after a restart. Live
+    /// members come first, preferably those saved already, so that a large cluster does not cause a
+    /// write for each change. Failed members and saved ones that have not been seen since the start
     /// share the remaining places, in the order of their IDs.
     pub(crate) fn save_peers(&self, cx: &mut Context, members: &Members) {
         // A node that knows a live member has joined: clear the `left` flag of an earlier run, and
@@ -264,8 +265,8 @@ impl Life {
             // explicitly.
             cx.act(Action::Remove(m.claim.id()));
         }
-        // Save the peers at once. Otherwise a crash would bring the member back as failed, and no
-        // other member may be left to correct that.
+        // Update the peers on disk immediately. After a crash, this node would otherwise list the
+        // member as failed again, and there may be no other member to correct that.
         cx.timers.set(Timer::SavePeers, cx.now);
         Ok(())
     }

@@ -1,9 +1,9 @@
 //! The membership protocol of one node.
 //!
 //! [`Node`] takes inputs and hands each of them to the part that it concerns. The parts own their
-//! state and do not call each other. What another part has
-//! to do is left as an `Action` in the shared `Context`, and what changed about a member reaches
-//! all parts as one `Change`. `Node` carries out both.
+//! state and do not call each other. A part that needs something from another one queues an
+//! `Action` in the shared `Context`, which `Node` carries out. `Node` also passes each `Change` of
+//! the member list to the parts.
 //!
 //! | part | question that it answers |
 //! |---|---|
@@ -107,7 +107,7 @@ impl Member {
     }
 }
 
-/// This node.
+/// What a node knows about itself: its record, and whether it is starting, running or leaving.
 #[derive(Clone, Debug)]
 pub struct Local {
     /// The record that the node publishes.
@@ -139,8 +139,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a node. It waits until its new generation is on disk: drain [`Node::poll_persist`],
-    /// then call [`Node::handle_persisted`]. `seed` must differ between nodes and starts.
+    /// Creates a node. It sends nothing until its raised start counter (generation) is on disk:
+    /// drain [`Node::poll_persist`], then call [`Node::handle_persisted`]. `seed` must differ
+    /// between nodes and starts.
     ///
     /// # Errors
     /// [`ConfigError`]: the address cannot be reached, or values do not fit together.
@@ -191,8 +192,8 @@ impl Node {
         })
     }
 
-    /// Keeps received claims in memory that other nodes of this process use, too. That changes
-    /// nothing that the node does.
+    /// Makes this node share decoded member records with other nodes in the same process, to save
+    /// memory in simulations. The node's behavior does not change.
     pub fn share_claims(&mut self, shared: Arc<dyn wire::SharedClaims>) {
         self.members.shared = Some(shared);
     }
@@ -232,7 +233,7 @@ impl Node {
         self.members.next_change()
     }
 
-    /// This node.
+    /// This node's own record, and whether it is starting, running, leaving or has left.
     pub fn local(&self) -> Local {
         Local { record: Arc::clone(self.members.me()), state: self.cx.state }
     }
@@ -253,7 +254,7 @@ impl Node {
         self.members.digest().root().wrapping_add(self.events.digest())
     }
 
-    /// The counters.
+    /// The node's counters and gauges, for metrics.
     pub const fn stats(&self) -> &Stats {
         &self.cx.stats
     }
@@ -280,7 +281,7 @@ impl Node {
         self.cx.keys_differ(addr)
     }
 
-    /// The members that observe this one over a liveness connection.
+    /// The members that watch this node over an idle TCP connection, to notice if its process dies.
     pub fn observers(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.detect.liveness.observers()
     }
@@ -413,8 +414,8 @@ impl Node {
 
     // ---- claims and changes ----
 
-    /// Applies a claim about another member if it is stronger than the known one, and refutes a
-    /// wrong claim about this node.
+    /// Merges a claim about a member's state into the member list, if it overrides the known one. A
+    /// wrong claim about this node is refuted.
     fn learn(&mut self, claim: &Arc<Packed>, origin: Origin) {
         let cx = &mut self.cx;
         let members = &mut self.members;
@@ -444,7 +445,8 @@ impl Node {
         }
     }
 
-    /// Sends the known claim to a member that has sent an outdated one.
+    /// Answers a datagram that had outdated gossip about the member `about` with that member's
+    /// current state, if the rate limit allows.
     fn correct(&mut self, origin: Origin, about: NodeId) {
         if let Origin::Datagram(to) = origin
             && self.cx.may_correct()
@@ -578,7 +580,7 @@ impl Node {
         self.finish();
     }
 
-    /// Starts the protocol, once the generation of this run is on disk.
+    /// Starts the protocol, once the version with which this node announces itself is safe on disk.
     fn start(&mut self, version: Version) {
         let cx = &mut self.cx;
         let members = &mut self.members;

@@ -1,4 +1,5 @@
-//! What the driver takes from a node after each input.
+//! The outputs of a node: datagrams, stream actions, state to save, events and the next timeout.
+//! The code that does the I/O (the driver) polls them after each input.
 
 use alloc::vec::Vec;
 
@@ -60,7 +61,7 @@ impl Node {
                     let own = members.my_claim().message();
                     if !m.is_live() && buf.len() + own.len() <= cx.datagram_room() {
                         // After a partition, the target may list this node as failed, too, so add
-                        // this node's own claim.
+                        // this node's own record and state.
                         buf.extend_from_slice(own);
                     }
                 }

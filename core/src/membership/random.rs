@@ -41,8 +41,8 @@ impl Random {
         }
     }
 
-    /// Up to `k` different elements that match `want`. From a long list, some may be missed if few
-    /// elements match.
+    /// Picks up to `k` distinct random elements that match `want`. A long list is only sampled, so
+    /// if matches are rare, fewer than `k` may be returned although more exist.
     pub(crate) fn pick<T: Copy + PartialEq>(
         &mut self,
         from: &[T],

@@ -1,4 +1,5 @@
-//! Services and checks on their way between members. Their rules are in [`crate::catalog`].
+//! Replicates the catalog (services and checks) between members. Each record has an owner, usually
+//! the agent that registered it. The rules for merging records are in [`crate::catalog`].
 //!
 //! Changes spread by gossip. If a receiver lacks earlier changes, or if the change does not fit a
 //! datagram, it asks the sender over a stream. Pings and acks carry a digest of the catalog. A node
@@ -14,11 +15,12 @@
 //!                                      <-  Done
 //! ```
 //!
-//! To fetch what was announced, the opener begins with `WantRecords`.
+//! `Tops` names the newest change of each owner. To fetch a change that gossip has mentioned but
+//! not delivered, the opener begins with `WantRecords`.
 //!
-//! After its first comparison, a node says that a service does not exist if it has no record of it.
-//! So a node that still expects records itself ends with `Reject` instead of `Done`. The opener
-//! keeps what it got, and tries another one.
+//! After its first comparison, a node takes its catalog for complete, and answers that unknown
+//! services do not exist. So a node that still waits for records itself ends a comparison with
+//! `Reject` instead of `Done`. The opener keeps what it got, and retries with a random member.
 
 mod node;
 
@@ -53,7 +55,7 @@ use crate::{
 const CATALOG_VERSION: u8 = 2;
 /// Size of a digest message in bytes.
 pub(super) const DIGEST_BYTES: usize = 27;
-/// Maximum number of owners whose records one `WantRecords` message asks for. At most two such
+/// Maximum number of agents whose records one `WantRecords` message asks for. At most two such
 /// requests are outstanding, because their answers are buffered in memory.
 const BATCH: usize = 64;
 /// Maximum number of streams on which this node compares or fetches records.
@@ -65,7 +67,8 @@ pub(super) const STALL: Duration = Duration::from_secs(3);
 const COMPARE_DELAY: Duration = Duration::from_millis(250);
 /// Minimum wait after a comparison of catalogs that changed nothing, before the next one.
 const COMPARE_BACKOFF: Duration = Duration::from_secs(1);
-/// A node whose catalog is full asks for the records of new owners only this often.
+/// A node whose catalog is full waits this long before it asks again for the records of agents that
+/// are not in its catalog.
 const FULL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Maximum wait before a node whose first catalog comparison has failed retries with another
@@ -85,15 +88,15 @@ struct Session {
     /// This node's catalog digest at the start of the comparison. `None` unless this node has
     /// opened the stream to compare catalogs.
     compared: Option<u64>,
-    /// The newest change of each owner on the other side, collected until the last `Tops` message
-    /// arrives.
+    /// For each owner of records, the newest change that the other side has. It is collected from
+    /// `Tops` messages, and is `None` after the last of them.
     theirs: Option<BTreeMap<NodeId, Top>>,
     /// The owners whose records are still to be requested, each with whether all records are needed
     /// rather than only the latest changes.
     wanted: BTreeMap<NodeId, bool>,
     /// The owners whose records were requested, each with the entries received so far.
     asked: BTreeMap<NodeId, Vec<Entry>>,
-    /// Whether the opener has asked for everything that it needs.
+    /// Whether the side that opened the stream has sent `Done`, because it has all that it needs.
     done: bool,
     /// Whether this node may lack records that the cluster has.
     is_unsure: bool,
@@ -102,12 +105,13 @@ struct Session {
 #[derive(Debug)]
 pub(crate) struct Sharing {
     pub(super) catalog: Catalog,
-    /// Owners whose records survive the first comparison although they are no members yet. The
-    /// member that this node compares with may have just restarted, too.
+    /// Agents from before this node's restart, whose records are kept after the first catalog sync
+    /// even if they are not in the member list yet. The member that supplied the list may have just
+    /// restarted too, and not know them.
     awaited_owners: BTreeSet<NodeId>,
     sessions: BTreeMap<StreamId, Session>,
-    /// Owners for which gossip has announced records that this node must still fetch, each with the
-    /// address of the announcing member.
+    /// Owners of records for which gossip has shown that this node lacks changes, each with the
+    /// address of the gossip's sender, from which to fetch them.
     announced: BTreeMap<NodeId, SocketAddr>,
     /// The digest of a member whose catalog will be compared.
     differing: Option<CatalogDigest>,
@@ -119,7 +123,8 @@ pub(crate) struct Sharing {
     budget: ComparisonBudget,
     /// Number of times that received records were dropped because the catalog was full.
     drops: u64,
-    /// Until this time, comparisons ask for no new owners, because the catalog is full.
+    /// Until this time, comparisons fetch records only of agents that are already in the catalog,
+    /// because the catalog is full.
     full_until: Instant,
 }
 
@@ -183,7 +188,8 @@ impl Sharing {
         Ok(())
     }
 
-    /// Writes records that belong to no agent: all or none.
+    /// Writes and gossips cluster-wide records, which belong to no agent. Writes none of them if
+    /// they do not all fit into the catalog.
     pub(crate) fn share(
         &mut self,
         cx: &mut Context,
@@ -300,8 +306,8 @@ impl Sharing {
         self.sessions.values().find(|s| s.compared.is_some() && !self.catalog.is_synced())
     }
 
-    /// Whether the first comparison since the start still has owners to request, as happens with a
-    /// large catalog.
+    /// Whether the first catalog sync since the start is running and has not requested all records
+    /// yet. A large catalog is fetched in batches.
     fn is_loading(&self) -> bool {
         self.first_comparison().is_some_and(|s| !s.wanted.is_empty())
     }
@@ -342,8 +348,9 @@ impl Sharing {
     pub(crate) fn on_digest(&mut self, cx: &mut Context, members: &Members, d: CatalogDigest) {
         if d.root == self.catalog.digest() {
             self.differing = None;
-            // Equal digests count as the first comparison, but only if all owners are known
-            // members. After a restart some may be unknown, and then `catch_up` compares later.
+            // With equal digests, the catalog counts as synced without a comparison, but only if
+            // all agents with records in it are in the member list. After a restart some may be
+            // missing, and then `catch_up` compares later.
             let is_first = !self.catalog.is_synced() && !self.expects_records(cx.now);
             if is_first && self.catalog.owners().all(|id| is_kept(members, id)) {
                 self.catalog.synced(|_| true);
@@ -367,7 +374,8 @@ impl Sharing {
         }
     }
 
-    /// Compares the catalog with one that differed, unless the difference is gone.
+    /// Compares catalogs with the member that sent a different digest, unless the digests are equal
+    /// by now.
     pub(crate) fn on_compare_timer(&mut self, cx: &mut Context, members: &Members) {
         if let Some(d) = self.differing.take()
             && d.root != self.catalog.digest()
@@ -403,8 +411,8 @@ impl Sharing {
         }
     }
 
-    /// Fetches the records that gossip has announced but not delivered. One announcing member is
-    /// asked for all of them, because it probably has those that others announced, too.
+    /// Fetches over a stream the catalog changes that gossip has mentioned but not delivered. One
+    /// of the senders is asked for all of them, because it probably has the others, too.
     fn fetch(&mut self, cx: &mut Context) {
         let is_asked = |owner| self.sessions.values().any(|s| s.has_asked(owner));
         let open: Vec<NodeId> = self.announced.keys().copied().filter(|o| !is_asked(*o)).collect();
@@ -440,8 +448,8 @@ impl Sharing {
 
     /// Accepts a stream on which a member wants to compare or fetch records.
     pub(crate) fn on_hello(&mut self, cx: &mut Context, members: &Members, id: StreamId) {
-        // Other members may ask before this node's own join has ended. Its empty catalog must not
-        // pass for a complete one.
+        // Other members may ask before this node's own join has ended. They must not take this
+        // node's still empty catalog for the complete one.
         let is_joining = !self.catalog.is_synced() && members.is_empty();
         let is_unsure = is_joining || self.expects_records(cx.now);
         if let Some(s) = cx.streams.get_mut(&id) {
@@ -483,8 +491,9 @@ impl Sharing {
         Ok(self.proceed(cx, id))
     }
 
-    /// Handles the other side's newest change of each owner, and notes which owners to ask for.
-    /// After the last such message, the opener answers with the owners for which it is ahead.
+    /// Handles a `Tops` message, which lists the other side's newest change for each owner of
+    /// records, and notes whose records to request. After the last such message, the side that
+    /// opened the stream answers with the owners for which it has newer changes.
     fn on_tops(&mut self, cx: &mut Context, members: &Members, id: StreamId, t: &Tops) {
         let mut disputed = false;
         let is_full = cx.now < self.full_until && self.catalog.is_synced();
@@ -542,8 +551,8 @@ impl Sharing {
         let whole = r.whole;
         let was_synced = self.catalog.is_synced();
         match self.learn(cx, members, r, parts) {
-            // Other members may have missed this change, too, so announce its number. What the
-            // first comparison brings is new only to this node.
+            // Other members may have missed this change too, so gossip its sequence number, which
+            // makes them fetch it. Skip that in the first sync, whose records are new only here.
             Learned::New if was_synced => {
                 let entries = BoundedVec::default();
                 announce(cx, Records { owner, top, whole: false, more: false, entries });
@@ -622,7 +631,8 @@ fn ask(catalog: &Catalog, s: &mut Session) -> Option<Message> {
     Some(Message::WantRecords(BoundedVec::truncated(next)))
 }
 
-/// Splits the newest changes of owners into as few `Tops` messages as possible, but at least one.
+/// Packs `all`, the newest change of each owner of records, into as few `Tops` messages as
+/// possible. An empty list still yields one message.
 fn tops(bits: [u64; 4], all: &[(NodeId, Top)]) -> Vec<Message> {
     let message = |(items, last)| Message::Tops(Tops { bits, items, last });
     BoundedVec::parts_with_last(all).map(message).collect()

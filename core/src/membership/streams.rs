@@ -20,8 +20,9 @@ use crate::{
 
 /// Maximum number of received bytes that are buffered for a paused stream, whose join has to wait.
 const PAUSED_BYTES: usize = 1 << 20;
-/// Maximum number of connections that are tried beside a first one. The pause doubles each time:
-/// with 500 ms they begin after 0.5, 1.5 and 3.5 s. A kernel repeats a lost SYN after 1, 3 and 7 s.
+/// Maximum number of parallel connection attempts that are added while the first one hangs. The
+/// wait between them doubles: from 500 ms, they begin after 0.5, 1.5 and 3.5 s. That is sooner than
+/// the kernel, which repeats a lost SYN after 1, 3 and 7 s.
 const HEDGES: u32 = 3;
 
 #[derive(Debug)]
@@ -108,8 +109,8 @@ impl Context {
         }
     }
 
-    /// A stream that this node opened is connected. Returns the stream that it replaces, if it was
-    /// opened beside a slower one.
+    /// Marks an outgoing stream as connected, and aborts parallel attempts for it. If it is such an
+    /// attempt itself, it replaces the original stream, whose ID is returned.
     pub(super) fn on_connected(&mut self, id: StreamId) -> Option<StreamId> {
         let s = self.streams.get_mut(&id)?;
         s.connected = true;
@@ -124,7 +125,7 @@ impl Context {
         Some(first)
     }
 
-    /// Sends the head of an encrypted stream. `false` if this node is not encrypted.
+    /// Sends the header of an encrypted stream. Returns `false` if gossip encryption is off.
     pub(super) fn send_encrypted_head(&mut self, id: StreamId) -> bool {
         let Some(key) = self.keyring().map(wire::Keyring::primary) else { return false };
         self.say_encrypted_head(id, key);
@@ -153,7 +154,8 @@ impl Context {
         !s.paused || s.reader.buffered() <= PAUSED_BYTES
     }
 
-    /// The next thing that arrived on a stream, if it is complete.
+    /// Parses the next message from a stream's buffer, after the header if that is still unread.
+    /// Returns `None` if more bytes are needed or the stream is paused.
     pub(super) fn next_received(&mut self, id: StreamId) -> Result<Option<Received>, JoinError> {
         let Some(s) = self.streams.get_mut(&id).filter(|s| !s.paused) else { return Ok(None) };
         if !s.head_received {
@@ -268,7 +270,7 @@ impl Context {
         Some(s)
     }
 
-    /// Closes a stream at once.
+    /// Closes a stream without waiting for queued bytes to be sent.
     pub(crate) fn abort(&mut self, id: StreamId) -> Option<Stream> {
         let s = self.forget_stream(id)?;
         self.stream_actions.push_back(StreamAction::Abort { id });

@@ -1,8 +1,8 @@
 //! A cluster in virtual time for the tests of all parts.
 //!
-//! Packets arrive at once and in order, unless a test cuts hosts off or pauses a process. Random
-//! faults, races and scale are the simulator's job. Each part has its own tests; the ones below
-//! concern several parts.
+//! Packets arrive without delay and in order, unless a test cuts hosts off or pauses a process.
+//! Random faults, races and scale are the simulator's job. Each submodule has its own tests; the
+//! ones below concern several of them.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 pub(super) use alloc::{sync::Arc, vec, vec::Vec};
@@ -63,7 +63,7 @@ pub(super) fn config(i: usize) -> Config {
     }
 }
 
-/// A host that encrypts with this key.
+/// The configuration of host `i`, with the gossip key number `k`.
 pub(super) fn encrypted(i: usize, k: u8) -> Config {
     Config { keys: Some(Keyring::new(key(k))), ..config(i) }
 }
@@ -78,7 +78,7 @@ pub(super) fn forged(i: usize) -> Claim {
     Claim { record: record(i, version(1, 0)).into(), statement: Statement::Alive }
 }
 
-/// An ID that no host has, for more members or owners than there are hosts.
+/// The `n`-th node ID that no test host uses, for tests that need many made-up members.
 pub(super) fn other_id(n: usize) -> NodeId {
     NodeId::from_bytes((n as u128 + 1).to_le_bytes())
 }

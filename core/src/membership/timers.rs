@@ -1,4 +1,4 @@
-//! Everything the node waits for. Each timer has one deadline, and a pause shifts all of them.
+//! The node's timers. Each has one deadline. After the process was stalled, all are postponed.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
@@ -13,11 +13,11 @@ pub(crate) enum Timer {
     Probe,
     /// Repeat an unanswered ping.
     ProbeRepeat(Cookie),
-    /// No ack came in time: ask helpers and try a stream.
+    /// A direct ping got no ack in time: try indirect pings and a TCP connection.
     ProbeLate(Cookie),
     /// Report that a probe for another member got no answer.
     ProbeNack(Cookie),
-    /// Decide whether a member that has missed a heartbeat has fallen silent.
+    /// Fail the probe of a member that has missed a heartbeat early, if nothing has reached it.
     ProbeSilent(Cookie),
     /// End a probe.
     ProbeEnd(Cookie),
@@ -43,17 +43,17 @@ pub(crate) enum Timer {
     Rejoin,
     /// Try a join again.
     Join(JoinId),
-    /// Send the member list to the agents that were gathered in a join storm.
+    /// Send the member list to the agents that had to wait because many joined at the same time.
     JoinStorm,
     /// A stream has reached its timeout.
     Stream(StreamId),
     /// A stream does not connect: open another one beside it.
     Hedge(StreamId),
-    /// Choose observers and open missing liveness connections.
+    /// Choose the members that watch this node for failure (observers), and connect to them.
     Observers,
-    /// An observed member has not been heard for too long.
+    /// The heartbeat of a member that this node watches is overdue.
     Overdue(NodeId),
-    /// Send a sign of life to the observers.
+    /// Send a keep-alive on the connections to this node's observers.
     KeepAlive,
     /// Resend this node's leave to the members that have not confirmed it.
     Leave,
@@ -73,7 +73,7 @@ pub(crate) enum Timer {
     Restart,
     /// Begin or end a roll call, which pings some members to find out whether this node is cut off.
     RollCall,
-    /// End the `Standing::Returned` of a member that has refuted its failure.
+    /// Stop treating a member as just back from a partition (`Standing::Returned`).
     Returned(NodeId),
     /// Mark a member as down in the saved copy of the catalog, so that a restart remembers it.
     Down(NodeId),

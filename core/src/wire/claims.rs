@@ -1,4 +1,4 @@
-//! Claims in their encoded form, alone and in lists.
+//! The wire encoding of claims (a member's record and its state), alone and in lists.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::{fmt::Debug, ops::Deref};

@@ -22,7 +22,7 @@ use crate::time::Instant;
 
 /// Size of an authentication tag in bytes.
 pub const TAG_BYTES: usize = 16;
-/// Size of a boot ID, and of one side's random part of a stream's keys, in bytes.
+/// Size in bytes of a salt, from which a sender's datagram key or a stream's keys are derived.
 pub const SALT_BYTES: usize = 16;
 /// Size of key ID, boot ID and counter, which precede the encrypted part of a datagram, in bytes.
 pub(super) const ENCRYPTION_HEAD_BYTES: usize = 4 + SALT_BYTES + 8;
@@ -31,12 +31,14 @@ const WINDOW: u64 = 1024;
 /// Maximum number of senders for which a cipher and a replay window are kept. For senders that were
 /// heard less recently, only the highest counter is kept.
 const MAX_ACTIVE_PEERS: usize = 4096;
-/// Number of its earlier boot IDs that a node remembers, to reject replays of its own datagrams.
+/// Number of its earlier boot IDs (the random salts that identify a sender) that a node remembers,
+/// to reject replays of its own datagrams.
 const MAX_OLD_BOOT_IDS: usize = 16;
 /// Number of 64-bit words in the bitmap of a replay window.
 const WORDS: usize = (WINDOW / 64) as usize;
 
-/// Random bytes that are never used again: a boot ID, or one side's part of a stream's keys.
+/// Random bytes for deriving a key from the gossip key. Each side of a stream draws a salt, and so
+/// does each sender of datagrams, whose salt is called its boot ID.
 pub type Salt = [u8; SALT_BYTES];
 
 /// Identifies a key on the wire without revealing it.
@@ -258,8 +260,8 @@ pub enum DecryptError {
 pub struct Encryptor {
     ring: Keyring,
     boot: Salt,
-    /// This node's earlier boot IDs, so that replays of its own datagrams are still recognized
-    /// after an [`Encryptor::restart`].
+    /// Earlier values of `boot`, the salt that identifies this sender, so that replays of its own
+    /// datagrams are still recognized after an [`Encryptor::restart`].
     earlier: Vec<Salt>,
     counter: u64,
     cipher: ChaCha20Poly1305,
@@ -354,7 +356,7 @@ impl Encryptor {
         self.peers.values().find(uses).map(|p| p.heard.1)
     }
 
-    /// Whether the sender at this address encrypts with a key other than this one's primary key.
+    /// Whether the sender at this address encrypts with a key other than this node's primary key.
     pub(crate) fn uses_other_key(&self, addr: SocketAddr) -> bool {
         let sender = self.peers.values().filter(|p| p.heard.1 == addr).max_by_key(|p| p.heard.0);
         sender.is_some_and(|p| p.key != self.ring.primary())
@@ -378,9 +380,10 @@ impl Encryptor {
 
     /// Decrypts everything after the first `head` bytes in place and removes the tag.
     ///
-    /// A sender is identified by its boot ID. It may be known with this key, known with another key
-    /// during a rotation, evicted to `quiet`, or new. In all cases, state changes only after the
-    /// tag is verified, and no counter of a remembered sender is accepted twice.
+    /// A sender is identified by its boot ID, the random salt in the header. It may be known with
+    /// this key, known with another key during a rotation, evicted with only its highest counter
+    /// left in `quiet`, or new. In all cases, state changes only after the tag is verified, and no
+    /// counter of a remembered sender is accepted twice.
     pub(super) fn open(&mut self, head: usize, bytes: &mut Vec<u8>) -> Result<(), DecryptError> {
         let (id, boot, counter, tag) = split_datagram(head, bytes).ok_or(DecryptError::Key)?;
         let known = self.peers.get(&boot).filter(|p| p.key == id);
@@ -444,8 +447,8 @@ impl Encryptor {
     }
 }
 
-/// Removes and returns the sixteenth of the senders that were heard least recently. Evicting many
-/// at once keeps the sorting rare.
+/// Removes and returns the least recently heard senders, 1/16 of all. Evicting in batches avoids
+/// sorting for each new sender.
 fn take_oldest<T>(all: &mut BTreeMap<Salt, T>, heard: fn(&T) -> Instant) -> Vec<(Salt, T)> {
     let mut order: Vec<_> = all.iter().map(|(boot, sender)| (heard(sender), *boot)).collect();
     order.sort_unstable();

@@ -1,4 +1,4 @@
-//! Packet heads, checksums, and the framing of streams.
+//! Packet headers, checksums, and the framing of streams.
 
 use alloc::{borrow::Cow, vec::Vec};
 use xxhash_rust::xxh3::xxh3_64;
@@ -248,8 +248,8 @@ pub fn append_encrypted_frame(m: &Message, cipher: &mut StreamCipher, out: &mut 
     out.extend_from_slice(&tag);
 }
 
-/// Splits a stream into messages. Bytes that were taken are removed only when they make up half of
-/// the buffer, so many small frames in one read cost as much per byte as a few large ones.
+/// Splits a stream into messages. Parsed bytes are removed only when they make up half of the
+/// buffer, so that many small frames in one read do not each cause a copy of the rest.
 #[derive(Debug, Default)]
 pub struct FrameReader {
     buf: Vec<u8>,

@@ -63,7 +63,7 @@ pub struct Ping {
     pub root: u64,
 }
 
-/// Tells an observer that the sender is alive. It gets no answer.
+/// Tells a member that watches the sender (an observer) that it is alive. It gets no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The sender.
@@ -80,12 +80,12 @@ pub struct Heartbeat {
 /// Answers a probe. The cookie identifies the member, since only the target answers with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ack {
-    /// The cookie of the ping, or of the request to a helper.
+    /// The cookie of the `Ping` or `ProbeRequest` that this ack answers.
     #[serde(with = "postcard::fixint::le")]
     pub cookie: Cookie,
     /// The version of the member that answered.
     pub version: Version,
-    /// Digest of the answering member's list; 0 if a helper has relayed the ack.
+    /// Digest of the answering node's member list; 0 in the relayed ack of an indirect ping.
     #[serde(with = "postcard::fixint::le")]
     pub root: u64,
 }
@@ -109,7 +109,7 @@ pub struct NotMe {
     pub from: Sender,
 }
 
-/// Asks a helper to probe a member.
+/// Asks another member, the helper, to probe `target` for the sender (SWIM's indirect ping).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
     /// A random number that the helper echoes in its ack or nack.
@@ -138,13 +138,13 @@ pub enum NackReason {
     NotMe,
 }
 
-/// Tells that a helper's probe got no answer either (Lifeguard §IV.A).
+/// Reports that an indirect ping got no answer either (Lifeguard §IV.A).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nack {
     /// The cookie of the request.
     #[serde(with = "postcard::fixint::le")]
     pub cookie: Cookie,
-    /// The helper.
+    /// The helper: the member that was asked for the indirect ping.
     pub from: NodeId,
     /// What the helper's probe found instead of an answer.
     pub reason: NackReason,
@@ -190,9 +190,9 @@ pub struct BootstrapReport {
 /// The purpose of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
-    /// Merge two clusters by exchanging both complete lists.
+    /// Join a cluster by exchanging both complete member lists.
     Join,
-    /// Exchange the differences between two lists.
+    /// Exchange the differences between two member lists (anti-entropy).
     Sync,
     /// Probe a member over a stream.
     Probe {
@@ -202,7 +202,7 @@ pub enum Purpose {
         /// The member that is being probed.
         target: NodeId,
     },
-    /// Merge two clusters by exchanging the differences between their lists.
+    /// Join two clusters by exchanging only the differences between their member lists.
     Merge,
     /// Stay open, so that each side notices when the other's process exits.
     Liveness {
@@ -216,7 +216,7 @@ pub enum Purpose {
     },
     /// Compare and exchange records of the catalog.
     Catalog,
-    /// Continue a join here, because another member has answered it with `Refer`.
+    /// Fetch the member list for a join that a busy member has redirected here with `Refer`.
     Referred,
 }
 
@@ -267,7 +267,7 @@ pub enum Reject {
     Other(BoundedString<256>),
     /// Only one side is encrypted, or there is no common key.
     Key,
-    /// The sender belongs to another cluster. Only answers a [`ClusterHello`].
+    /// The sender belongs to another cluster. Sent only in answer to a [`ClusterHello`].
     Cluster,
 }
 

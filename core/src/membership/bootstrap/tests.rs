@@ -130,7 +130,8 @@ fn two_quorums_that_meet_stay_apart_and_report_the_conflict() {
     }
 }
 
-/// An old report must not count, because it could contain a promise that its sender has forgotten.
+/// A server must ignore an old bootstrap report, because the report could contain a promise that
+/// its sender has forgotten since.
 #[test]
 fn a_report_counts_only_with_a_recent_cookie_and_from_the_current_run() {
     for (recent, current) in [(false, true), (true, false), (true, true)] {

@@ -1,5 +1,5 @@
 //! Degraded members are alive, but direct pings do not reach them, or their acks do not come back.
-//! Only helpers or streams bring the answers.
+//! They answer only indirect pings through other members, or probes over TCP.
 //!
 //! No member is declared failed for that. But the operator should know: a firewall, a wrong route
 //! or a full NAT table is between the two hosts.
@@ -27,8 +27,8 @@ impl Degraded {
         self.0.iter().filter(|(_, n)| **n >= DEGRADED_AFTER_PROBES).map(|(id, _)| *id)
     }
 
-    /// A member that has missed a direct ack, but not often enough to be degraded. It is probed
-    /// next, to settle the matter.
+    /// A member that has answered only indirectly, but not yet often enough to count as degraded.
+    /// It is probed next, to find out soon whether direct pings keep failing.
     pub(crate) fn next_doubtful(&self) -> Option<NodeId> {
         self.0.iter().find(|(_, n)| **n < DEGRADED_AFTER_PROBES).map(|(id, _)| *id)
     }
@@ -59,8 +59,8 @@ impl Degraded {
         }
     }
 
-    /// Resets the count of a member that did not answer at all, unless it is degraded already.
-    /// Complete silence says nothing about the direct path.
+    /// Resets the count of indirectly answered probes for a member that did not answer at all,
+    /// since that does not point to a fault of the direct path. A degraded member stays degraded.
     pub(crate) fn silent(&mut self, id: NodeId) {
         if self.0.get(&id).is_some_and(|n| *n < DEGRADED_AFTER_PROBES) {
             self.0.remove(&id);

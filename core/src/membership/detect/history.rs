@@ -1,7 +1,8 @@
 //! Members that caused trouble lately get longer suspicion timeouts.
 //!
-//! A member that fails and comes back again and again has a bad link or crashes in a loop. Damping
-//! keeps it from making all others busy. A member that refuted a suspicion lately is slow.
+//! A member that keeps failing and coming back (flapping) has a bad network or crashes in a loop.
+//! Longer timeouts keep it from flooding the cluster with updates. A member that has recently
+//! refuted a suspicion gets more time too, because it is probably just slow.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Maximum number of suspected or failed members that this node pings when its isolation ends, so
-/// that they can refute that. The next exchange of member lists corrects the rest.
+/// that they can announce that they are alive. The next exchange of member lists corrects the rest.
 const MAX_ASKED: usize = 256;
 
 #[derive(Debug, Default)]

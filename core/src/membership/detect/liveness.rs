@@ -1,9 +1,10 @@
-//! Liveness connections: every member keeps an idle stream to a few observers. When its process
-//! dies, the kernel closes the streams, so the observers know within milliseconds.
+//! Liveness connections: every member keeps an idle TCP stream to a few other members, its
+//! observers. When its process dies, the kernel closes the streams, so the observers know within
+//! milliseconds.
 //!
-//! A broken stream proves nothing. But whoever notices one probes the other side at once. The
-//! observers of a member follow from the IDs alone (rendezvous hashing, Thaler and Ravishankar
-//! 1998), so a member that comes or goes moves few streams.
+//! A broken stream does not prove a failure, so it only triggers an immediate probe. The observers
+//! of a member follow from the IDs alone (rendezvous hashing, Thaler and Ravishankar 1998), so few
+//! streams have to be replaced when a member comes or goes.
 //!
 //! A host without power closes nothing. So a member sends a heartbeat in each probe interval, to
 //! one observer after another, and says when the next one is due there. Heartbeats get no answer.
@@ -28,8 +29,8 @@ use crate::{
     wire::{Heartbeat, Message, Reject, Sender},
 };
 
-/// Observers are chosen this long after a change of the member list, or up to twice as long. So
-/// members that join together move the streams only once.
+/// After a change of the member list, this node waits between one and two times this long before it
+/// chooses its observers again. A burst of joins then replaces its connections only once.
 const OBSERVER_DELAY: Duration = Duration::from_millis(500);
 /// Initial and maximum backoff after a failed attempt to connect to an observer. It doubles with
 /// each retry.
@@ -39,20 +40,20 @@ const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// Number of missing keep-alives after which an observer closes a stream.
 const MISSED_KEEP_ALIVES: u32 = 3;
-/// Maximum number of probes after broken streams per probe interval, since many streams can
-/// break at once.
+/// Maximum number of probes per probe interval that broken liveness connections may trigger, since
+/// many connections can break at the same time.
 const PROBES_AFTER_BREAK: u32 = 8;
 /// How late a heartbeat may be. The first value is for a steady member, which has had no packet
 /// loss or delay lately, and the second for any other member.
 const MARGIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(400));
-/// Members understand heartbeats from this protocol version on. Before, they are pinged instead.
+/// The first protocol version with heartbeats. Observers with an older version are pinged instead.
 const HEARTBEAT_VERSION: u8 = 4;
 
-/// A member that was asked to observe this one.
+/// A member that this node has asked to watch it for failure, over the connection `stream`.
 #[derive(Clone, Copy, Debug)]
 struct Observer {
     stream: StreamId,
-    /// The observer's generation, once it has accepted.
+    /// Set once the observer has accepted: its generation, a number that rises when it restarts.
     accepted: Option<u64>,
     /// When the observer was last sent a heartbeat or, before the first one, when it accepted.
     served: Instant,
@@ -90,7 +91,7 @@ fn weight(member: NodeId, observer: NodeId) -> u64 {
 }
 
 impl Liveness {
-    /// The members that observe this one.
+    /// The members that have agreed to watch this node for failure.
     pub(crate) fn observers(&self) -> impl Iterator<Item = NodeId> {
         self.observers.iter().filter(|(_, o)| o.accepted.is_some()).map(|(id, _)| *id)
     }
@@ -151,8 +152,8 @@ impl Liveness {
         }
     }
 
-    /// Closes the streams to members that should not observe this one. Each of them stays until
-    /// another one has taken its place.
+    /// Closes the streams to observers that are not in `wanted`. An established one is kept until
+    /// its replacement has accepted, so that this node stays watched.
     fn dismiss_old(&mut self, cx: &mut Context, wanted: &[NodeId]) {
         let accepted = |id: &&NodeId| self.observers().any(|o| o == **id);
         let mut vacant = wanted.len() - wanted.iter().filter(accepted).count();
@@ -264,8 +265,8 @@ impl Liveness {
         }
     }
 
-    /// Handles an overdue heartbeat. Returns whether the member was steady until now, or `None` if
-    /// this node does not observe it.
+    /// Sets a new deadline for a member whose heartbeat is overdue. Returns whether it was free of
+    /// packet loss and delays until now, or `None` if this node does not observe it.
     pub(crate) fn on_overdue(&mut self, cx: &mut Context, id: NodeId) -> Option<bool> {
         let o = self.observed.get_mut(&id)?;
         set_default_deadline(cx, id);
@@ -392,8 +393,8 @@ fn expect_keep_alive(cx: &mut Context, id: StreamId) {
     cx.timers.set(Timer::Stream(id), cx.now + KEEP_ALIVE * MISSED_KEEP_ALIVES);
 }
 
-/// Sets the deadline for an observed member that has not announced its next heartbeat: two rounds
-/// over all its observers. Members of older versions need that long.
+/// Sets the heartbeat deadline for an observed member that has not said when its next one is due.
+/// It gets enough time to contact each of its observers twice, because older versions need that.
 fn set_default_deadline(cx: &mut Context, id: NodeId) {
     let t = &cx.config.tuning;
     let turns = 2 * u32::try_from(t.observers).unwrap_or(1);

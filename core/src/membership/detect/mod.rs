@@ -1,8 +1,9 @@
-//! Failure detection: finds out which members work.
+//! Failure detection.
 //!
-//! `probe` asks a member, through others if need be. `suspicion` gives it time to answer, and
-//! `timeout` says how much. `liveness` learns from the kernel when a process dies. `isolation` and
-//! `pause` notice when the fault is this node's own.
+//! `probe` pings a member, directly and through others. `suspicion` gives a member that did not
+//! answer time to refute, and `timeout` computes that time. `liveness` notices a dead process by
+//! its closed TCP connections. `isolation` and `pause` notice that this node itself was cut off or
+//! stopped.
 
 mod degraded;
 mod health;
@@ -84,7 +85,7 @@ impl Detector {
 
     // ---- probing ----
 
-    /// A member was heard, so this node is not isolated.
+    /// Notes that a packet from a member has arrived, which shows that this node is not isolated.
     fn heard(&mut self, cx: &mut Context, members: &Members) {
         if self.isolation.heard(cx, members) {
             // The isolation has just ended. Cancel the probes that began during it, because they
@@ -98,8 +99,9 @@ impl Detector {
         self.troubled.is_none_or(|at| cx.now.since(at) >= STEADY_AFTER)
     }
 
-    /// Runs once per probe interval: sends a heartbeat and starts a regular probe. The probe is
-    /// skipped if the one in the previous interval went well and this node has an observer.
+    /// Runs once per probe interval: sends a heartbeat and starts a regular probe. To save packets,
+    /// the probe is skipped if the one in the previous interval got a direct ack to its first ping,
+    /// this node is healthy, and another member watches its heartbeats.
     pub(crate) fn on_probe_timer(&mut self, cx: &mut Context, members: &Members) {
         let interval = health::scaled(cx, cx.config.tuning.probe_interval);
         cx.timers.set(Timer::Probe, cx.now + interval);
@@ -116,7 +118,7 @@ impl Detector {
 
     /// The target of the next regular probe. A member that has just answered only indirectly comes
     /// first. Next is this node's successor in the ring of IDs if it has never answered, because a
-    /// new member has no observers yet. Otherwise the members take turns.
+    /// new member's heartbeats are not watched yet. Otherwise the members take turns.
     fn next_target(&mut self, cx: &mut Context, members: &Members) -> Option<NodeId> {
         if let Some(id) = self.degraded.next_doubtful() {
             return Some(id);
@@ -238,9 +240,9 @@ impl Detector {
     // ---- streams ----
 
     /// Handles the end of a liveness connection that this node did not close. If it broke, the
-    /// other process may have died, so it is probed immediately over TCP and through helpers. A
-    /// member that refuses the connection and has never answered is probed too, because it may have
-    /// died before it had observers.
+    /// other process may have died, so it is probed immediately, also over TCP and by indirect
+    /// pings. A member that refuses the connection and has never answered is probed too, because it
+    /// may have died before any member began to watch it.
     pub(crate) fn on_liveness_end(
         &mut self,
         cx: &mut Context,
@@ -333,8 +335,8 @@ fn is_unmet(members: &Members, id: NodeId) -> bool {
     members.get(id).is_some_and(|m| m.state() == State::Alive && !m.verified)
 }
 
-/// Sends the sender of a packet the known claim about itself, so that it can refute it. This
-/// happens if the sender is listed as suspected or gone, or with another address.
+/// If the sender of a packet is listed as suspected or gone, or with another address, sends it its
+/// entry in the member list, so that it can refute that entry.
 fn correct_sender(cx: &mut Context, members: &Members, to: SocketAddr, s: Sender) {
     if let Some(m) = members.get(s.id)
         && (m.state() != State::Alive || m.addr() != to)

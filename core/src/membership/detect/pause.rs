@@ -1,8 +1,9 @@
 //! A process that was stopped, or that gets too little CPU, must not blame other members for
 //! packets that it did not read.
 //!
-//! Timers that fire late show this. All deadlines are extended by the delay, as far as a credit
-//! allows: a process that is always late has to find out at last which members are gone.
+//! The node notices such a delay because its timers fire late, and extends all deadlines by it. A
+//! budget (the credit) limits the extensions, so that a node that is always late still detects
+//! failed members in the end.
 
 use core::time::Duration;
 
@@ -38,7 +39,8 @@ impl Delays {
         granted
     }
 
-    /// Whether a long delay counts as a pause. It does not if the process is always late.
+    /// Whether to excuse a long delay as a pause of this process, which uses up some of
+    /// `PAUSE_CREDIT`. Returns `false` if long delays are so frequent that the credit has run out.
     pub(crate) fn is_pause(&mut self, now: Instant) -> bool {
         let (cost, max) = PAUSE_CREDIT;
         self.pause_spent = self.pause_spent.saturating_sub(now.since(self.pause_updated));

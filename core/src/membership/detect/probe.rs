@@ -1,11 +1,11 @@
 //! Probes (SWIM §4.1): first a direct ping, then indirect pings through other members, the helpers,
 //! and a TCP stream. This module also runs the probes for which this node is a helper.
 //!
-//! What a probe finds instead of an ack is evidence: see [`Evidence`]. A refused connection alone
-//! proves nothing. Together with an independent second one, it ends the probe at once.
+//! A failed probe records how it failed: see [`Evidence`]. One refused connection does not prove
+//! that the target is dead. If a helper's connection is refused too, the probe fails immediately.
 //!
-//! A probe is urgent if a steady member has missed a heartbeat. It ends early if all helpers report
-//! that nothing gets through. Otherwise it goes on like any other.
+//! A probe is urgent if its target has missed a heartbeat without earlier packet loss or delays. It
+//! fails early if no helper reaches the target either, and otherwise runs to the normal deadline.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -72,8 +72,8 @@ struct Probe {
     /// Whether the target's host closed the liveness connection in an orderly way. No firewall does
     /// that, so it suggests that the process has exited.
     after_close: bool,
-    /// Whether a steady target has missed a heartbeat. The probe then pings faster and may end
-    /// early.
+    /// Whether the target has missed a heartbeat without earlier packet loss or delays, as after a
+    /// loss of power. The probe then pings faster and may fail early.
     urgent: bool,
 }
 
@@ -81,14 +81,14 @@ struct Probe {
 pub(crate) struct Answered {
     pub(crate) target: NodeId,
     pub(crate) regular: bool,
-    /// The round trip, if it is unambiguous.
+    /// The round-trip time. `None` if the ack answers a repeated ping, whose send time is unknown.
     pub(crate) round_trip: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Probes(BTreeMap<Cookie, Probe>);
 
-/// Time between two pings of an urgent probe.
+/// Time between two pings of an urgent probe, the faster kind that follows a missed heartbeat.
 fn urgent_step(cx: &Context) -> Duration {
     cx.config.tuning.probe_interval / URGENT_PINGS
 }
@@ -166,7 +166,8 @@ impl Probes {
         Some((cookie, self.0.entry(cookie).insert_entry(probe).into_mut()))
     }
 
-    /// Probes a member whose liveness connection broke. Helpers and a stream are tried at once.
+    /// Probes a member whose liveness connection broke. Indirect pings and the TCP fallback start
+    /// immediately, without waiting for the direct ping to time out.
     pub(crate) fn start_after_break(
         &mut self,
         cx: &mut Context,
@@ -183,7 +184,8 @@ impl Probes {
         self.on_late(cx, members, cookie);
     }
 
-    /// Probes a steady member that has missed a heartbeat.
+    /// Probes a member that has missed a heartbeat without earlier packet loss or delays. It may
+    /// have lost power, so the probe uses shorter timeouts.
     pub(crate) fn start_urgent(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
         let is_alive = members.get(id).is_some_and(|m| !is_unresponsive(m));
         let Some(cookie) = self.start(cx, members, id, Reason::Doubt) else { return };
@@ -199,14 +201,14 @@ impl Probes {
         self.arm_repeat(cx, cookie);
     }
 
-    /// Turns the urgent probes of a member into ordinary ones, because a packet from it has
-    /// arrived.
+    /// Notes that a packet from a member has arrived. Probes that began because it had missed a
+    /// heartbeat stop being urgent, so they run to the normal deadline.
     pub(crate) fn heard(&mut self, id: NodeId) {
         self.0.values_mut().filter(|p| p.target == id).for_each(|p| p.urgent = false);
     }
 
-    /// Fails an urgent probe early if all helpers have reported, and nothing has reached the
-    /// target. Otherwise the probe goes on as an ordinary one.
+    /// Fails a probe after a missed heartbeat early, if neither the TCP connection nor any indirect
+    /// ping has reached the target. Otherwise the probe runs to the normal deadline.
     pub(crate) fn on_silent_timer(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let Some(p) = self.0.get_mut(&cookie) else { return };
         p.urgent &= p.stream.is_some()
@@ -288,8 +290,8 @@ impl Probes {
     ) {
         let Some(p) = self.end(cx, cookie) else { return };
         let counts = match p.requester {
-            // The failed probe worsens this node's own health score if a helper has not even sent a
-            // nack, or if there was no helper.
+            // The failed probe worsens this node's own health score if a member that was asked for
+            // an indirect ping (a helper) has not even sent a nack, or if none could be asked.
             Requester::Own(Reason::Regular) => {
                 p.helpers.is_empty() || p.nacks.len() < p.helpers.len()
             }
@@ -366,7 +368,7 @@ impl Probes {
         }
     }
 
-    /// Records a helper's report that it got no answer from the target either.
+    /// Records a nack: a member that was asked for an indirect ping got no answer either.
     pub(crate) fn on_nack(&mut self, cx: &mut Context, members: &Members, n: &Nack) {
         let Some(p) = self.0.get_mut(&n.cookie).filter(|p| p.helpers.contains(&n.from)) else {
             cx.count(Counter::StrayReply);
@@ -507,7 +509,7 @@ impl Probe {
         self.found == Some(NackReason::Refused) && self.nacks.iter().any(refused)
     }
 
-    /// Whether the connection was refused and there is no helper to confirm that.
+    /// Whether the target refused the TCP connection, and no other member could be asked to try.
     fn refused_without_helpers(&self) -> bool {
         self.late && self.helpers.is_empty() && self.found == Some(NackReason::Refused)
     }
@@ -528,7 +530,8 @@ impl Probe {
         }
     }
 
-    /// The member did not answer: suspects it, and tells it so.
+    /// Suspects the target of this unanswered probe, and tells the target so. Does nothing if the
+    /// probe ran for another member, or was not meant to detect a failure.
     fn fail(&self, cx: &mut Context, members: &Members, evidence: Evidence) {
         let Requester::Own(Reason::Regular | Reason::Doubt) = self.requester else { return };
         let Some(m) = members.get(self.target).filter(|m| m.state() != State::Left) else { return };

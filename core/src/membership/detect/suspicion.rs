@@ -1,4 +1,5 @@
-//! Suspicions (SWIM §4.2): a member that does not answer can refute that until a timeout ends.
+//! Suspicions (SWIM §4.2): a member that fails a probe is suspected. It is declared failed unless
+//! it refutes the suspicion before a timeout.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
@@ -20,8 +21,8 @@ use crate::{
     wire::Packed,
 };
 
-/// The number of final probes is divided by this for an unresponsive member, because more packets
-/// do not help a slow process.
+/// Several members ping a suspected member once more before it is declared failed. Their number is
+/// divided by this if it still accepts connections, since more packets do not help a slow process.
 const UNRESPONSIVE_FINAL_PROBES: usize = 8;
 /// The node that first found a member unreachable pings it again after this many probe intervals,
 /// so that the member learns of the suspicion.
@@ -31,8 +32,8 @@ const REMINDER: u32 = 2;
 struct Suspicion {
     started: Instant,
     evidence: Evidence,
-    /// Number of helpers of the first suspecting member that got no answer either, or
-    /// [`Statement::SILENT`].
+    /// Number of members whose indirect pings got no answer either. The special value
+    /// [`Statement::SILENT`] means that the member stopped abruptly, as after a loss of power.
     confirmations: u8,
     /// The members that have reported the suspicion, in the order of arrival.
     by: Vec<NodeId>,

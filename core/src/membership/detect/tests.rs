@@ -296,7 +296,7 @@ fn an_idle_member_sends_a_heartbeat_per_second_and_half_as_many_pings() {
         let heartbeats = if observers.contains(&id(i)) { 22 } else { 0 };
         assert_eq!((w.sent(0, i, "Heartbeat"), w.sent(0, i, "Ping")), (heartbeats, 3), "to n{i}");
     }
-    // Pings carry a cluster stamp, while heartbeats and acks do not.
+    // Only pings come with a `ClusterStamp`, the message that identifies the sender's cluster.
     assert_eq!(w.sent.extract_if(.., |s| s.2 == "ClusterStamp").count(), 12 * 33);
     assert_eq!(w.sent.len(), 12 * 66 * 2, "with the acks, each sends two packets per second");
 }
@@ -331,7 +331,7 @@ fn an_answer_counts_only_with_the_cookie_of_its_probe() {
     w.send(0, addr(2), &[ack(0), ack(cookie ^ 2), ack(cookie.wrapping_add(2)), ack(u64::MAX)]);
     assert!(w.hosts[0].node.detect.probes.is_probed(id(2)));
     assert_eq!(w.count(0, Counter::StrayReply), 4);
-    // The lowest bit says that the ping was a repeated one.
+    // An ack with the cookie's lowest bit set is valid, because that bit marks a repeated ping.
     w.send(0, addr(2), &[ack(cookie | 1)]);
     assert!(!w.hosts[0].node.detect.probes.is_probed(id(2)));
     let all: BTreeSet<u64> = (0..100).map(|_| w.hosts[0].node.cx.rng.u64() >> 32).collect();

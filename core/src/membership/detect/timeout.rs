@@ -3,10 +3,10 @@
 //! [`suspicion_timeout`] is the only place that decides this. The table in its test shows all
 //! cases.
 //!
-//! With the defaults, a steady host that loses power is marked failed within 1.9 s: an observer
-//! misses a heartbeat within 1.1 s, its probe takes 0.45 s, and the suspicion 0.35 s. For a host
-//! with recent packet loss or delays, these steps take 1.4 s, 1 s and, with the usual two
-//! confirmations, 1.5 s.
+//! With the defaults, a host that loses power is marked failed within 1.9 s: another member misses
+//! its heartbeat within 1.1 s, the probe takes 0.45 s, and the suspicion 0.35 s. For a host with
+//! recent packet loss or delays, these steps take 1.4 s, 1 s and, if two members confirm the
+//! suspicion as usual, 1.5 s.
 
 use core::time::Duration;
 
@@ -27,10 +27,10 @@ const FLAP_FACTOR: u32 = 4;
 /// suspicion, because it is probably slow rather than dead.
 const SLOW_FACTOR: u32 = 4;
 
-/// A suspicion, as far as its timeout depends on it.
+/// The facts about a suspicion from which its timeout is computed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Case {
-    /// What the suspecting member found.
+    /// How the probe of the suspected member failed, such as by a refused connection.
     pub(crate) evidence: Evidence,
     /// Number of other members that have confirmed the suspicion.
     pub(crate) confirmations: u32,

@@ -39,7 +39,7 @@ pub(crate) fn buckets(members: &Members) -> Message {
     Message::Buckets(BoundedVec::truncated(members.digest().buckets().to_vec()))
 }
 
-/// Claims in as few messages as possible.
+/// Packs member list entries (claims) into as few messages as possible.
 pub(crate) fn claims<'a>(
     all: impl IntoIterator<Item = &'a Arc<Packed>>,
 ) -> impl Iterator<Item = Message> {
@@ -74,9 +74,9 @@ pub(crate) fn answer_want(members: &Members, w: &Want) -> Vec<Message> {
     claims(w.ids.iter().filter_map(|id| members.claim(*id))).collect()
 }
 
-/// What to do about members that the other side has removed from its list. Keeping failed and left
-/// ones would make the digests differ forever. One that counts as alive here is probed, because its
-/// observers have forgotten it.
+/// Decides what to do about members that the other side has removed from its list. Failed and left
+/// ones are removed here too, or the digests would differ forever. One that counts as alive here is
+/// probed, because the members that have removed it will not report its failure again.
 pub(crate) fn on_forgotten(members: &Members, f: &Forgotten) -> Vec<Action> {
     let action = |s: &Summary| {
         let m =

@@ -87,8 +87,8 @@ impl Exchange {
         })
     }
 
-    /// Handles the timeout of a stream. If a join waits on it for a probe of the holder, the probe
-    /// was inconclusive and the join is refused. Returns whether a join was waiting.
+    /// Handles the timeout of a stream. If a join on it still waits to see whether the member with
+    /// the same name or ID is gone, the join is refused. Returns whether such a join was waiting.
     pub(crate) fn on_held_timeout(
         &mut self,
         cx: &mut Context,

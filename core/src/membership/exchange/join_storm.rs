@@ -30,8 +30,8 @@ const FANOUT: usize = 8;
 /// Rate limit for sending the member list to joining agents, in list entries per second. Joins
 /// beyond it are handled as a join storm.
 const CLAIMS_PER_SECOND: u32 = 16_384;
-/// Gathering ends when no agent has joined for the first duration, and at the latest after the
-/// second.
+/// In a join storm, this node collects joins before it sends the member list. It sends the list
+/// once no agent has joined for the first duration, and at the latest after the second.
 const GATHER: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -40,9 +40,10 @@ pub(super) struct JoinStorm {
     /// The agents whose joins are being gathered, in the order of arrival.
     gathered: Vec<SocketAddr>,
     began: Instant,
-    /// The time until which the lists sent so far use up the rate of [`CLAIMS_PER_SECOND`].
+    /// State of the rate limit: the time at which all member lists sent so far would be out, had
+    /// they been sent at [`CLAIMS_PER_SECOND`].
     spent: Instant,
-    /// Whether a join has brought this node a list since it was alone.
+    /// Whether this node has received a full member list since it last knew no live member.
     pub(super) has_list: bool,
 }
 
@@ -99,7 +100,8 @@ impl Exchange {
         first
     }
 
-    /// Takes the joins that were referred to this node, unless it still waits for its own list.
+    /// Removes and returns the waiting joins of agents that were sent here to fetch the member
+    /// list. Returns none while this node still waits for that list itself.
     pub(crate) fn take_referred(&mut self, cx: &mut Context) -> Vec<(StreamId, Hello)> {
         if self.expects_list() {
             return Vec::new();

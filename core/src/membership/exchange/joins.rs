@@ -1,8 +1,8 @@
 //! The joins that this node's operator has asked for.
 //!
 //! An agent that has too many streams closes new ones without an answer. Then the join is tried
-//! again after a random time, which doubles with each attempt. The same happens if the member that
-//! should send the list does not.
+//! again after a random time, which doubles with each attempt. A join is also retried if it was
+//! redirected to another member for the member list, and that member fails to send it.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -53,8 +53,8 @@ impl Joins {
         }
     }
 
-    /// Retries or finishes a join after an attempt has ended. `is_referred` says that the attempt
-    /// went to a member to which this node was referred.
+    /// Retries or finishes a join after an attempt has ended. `is_referred` says that a busy agent
+    /// had redirected the attempt to another member.
     pub(super) fn on_end(
         &mut self,
         cx: &mut Context,

@@ -1,8 +1,8 @@
 //! Exchanges of member lists over streams: joins, and repairs of what gossip missed.
 //!
 //! A node with an empty list gets the complete one. Otherwise both sides exchange only the
-//! differences. `joins` has the joins that this node asks for, `held` those of others that wait for
-//! a name, and `join_storm` what happens if thousands come at once.
+//! differences. `joins` tracks this node's own joins. `held` delays incoming joins whose name or ID
+//! is taken. `join_storm` handles thousands of simultaneous incoming joins.
 
 mod difference;
 mod held;
@@ -36,7 +36,8 @@ use crate::{
 /// Upper limit for the backoff between comparisons of member lists, which doubles while they change
 /// nothing.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
-/// Minimum time between the last exchange and one that [`Exchange::on_invitation`] begins.
+/// Minimum time since the last exchange of member lists before an unexpected datagram may trigger
+/// another one: see [`Exchange::on_invitation`].
 const MIN_INVITATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of one exchange of member lists, which has a stream of its own.
@@ -52,7 +53,7 @@ struct Session {
 }
 
 impl Session {
-    /// An exchange that no join waits for.
+    /// Creates the state of an exchange that does not belong to a join command of this node.
     const fn of(kind: Kind) -> Self {
         Self { kind, join: None, spread: true, learned: 0 }
     }
@@ -85,8 +86,8 @@ enum Kind {
     Serve,
     /// A join under the name or the ID of `holder`, which is being probed.
     Held { hello: Box<Hello>, holder: NodeId },
-    /// A join that waits for the member list: until a join storm has been gathered, or until this
-    /// node has the list itself.
+    /// An incoming join that waits for the member list: until this node has collected a burst of
+    /// simultaneous joins, or until it has received the list itself.
     Waiting(Box<Hello>),
 }
 
@@ -174,8 +175,8 @@ impl Exchange {
         }
     }
 
-    /// The purpose and the first messages of a stream that this node opened. Messages about events
-    /// follow the hello.
+    /// For a stream that this node opened: the purpose to put in its `Hello`, and the messages with
+    /// the member list or its hashes. The caller sends those after the ones about user events.
     pub(crate) fn greeting(&self, members: &Members, id: StreamId) -> (Purpose, Vec<Message>) {
         match self.sessions.get(&id) {
             Some(Session { kind: Kind::Full, .. }) => (Purpose::Join, all_claims(members)),
@@ -187,8 +188,9 @@ impl Exchange {
         }
     }
 
-    /// Handles a member's request for an exchange. Returns the messages about members with which
-    /// the answer ends, or `None` if the request was refused or referred, or has to wait.
+    /// Handles an agent's request to exchange member lists. Returns the messages to append to the
+    /// welcome: the full list, or none if only differences are exchanged. Returns `None` if the
+    /// request was refused, was redirected to another member, or has to wait.
     pub(crate) fn on_hello(
         &mut self,
         cx: &mut Context,
@@ -334,8 +336,8 @@ impl Exchange {
             self.storm.has_list |= matches!(s.kind, Kind::Full | Kind::Referred);
             cx.list_expected_until = Instant::ZERO;
         }
-        // Both the original and its clone claim to hold the ID, so only a refusal by a third member
-        // shows that this node is the clone.
+        // After a machine was cloned, two agents have one node ID and each refuses the other. Only
+        // a refusal by a third member shows that this node is the one that must stay out.
         if let Err(JoinError::IdTaken { addr: holder, .. }) = result
             && holder != addr
         {
@@ -398,7 +400,8 @@ impl Exchange {
         }
     }
 
-    /// A live member sent its digest. If it differs from this node's, the lists are compared.
+    /// Starts a comparison of member lists with the member `with` if its digest `root` differs from
+    /// this node's digest `own`, and the backoff and the rate limit allow it.
     pub(crate) fn compare(
         &mut self,
         cx: &mut Context,
@@ -452,7 +455,7 @@ impl Exchange {
     }
 }
 
-/// Whether both sides send their complete lists on a stream with this purpose.
+/// Whether both sides send their complete member lists on a stream with this purpose.
 pub(crate) const fn is_full(purpose: Purpose) -> bool {
     matches!(purpose, Purpose::Join | Purpose::Referred)
 }

@@ -1,4 +1,4 @@
-//! Joins, the reasons to refuse them, and lists that become equal.
+//! Tests of joins, of the reasons to refuse them, and of the convergence of member lists.
 
 use proptest::prelude::*;
 
@@ -34,8 +34,8 @@ fn a_join_that_cannot_work_fails_with_the_reason() {
     assert!((0..5).all(|i| w.alive(i) == 0));
 }
 
-/// 200 agents join through the first one at once. The last 19 exceed its rate limit, and are
-/// handled as a join storm.
+/// Lets 200 agents join through n0 at the same time. The last 19 exceed its rate limit for sending
+/// the member list, so they have to wait or are redirected to other agents.
 fn crowd(last: Config) -> (World, Vec<JoinId>) {
     let mut w = World::new(200);
     w.start(last);
@@ -207,8 +207,8 @@ fn a_waiting_join_does_not_begin_again_when_another_member_goes() {
     assert_eq!(w.count(0, Counter::JoinsHeld), 1);
 }
 
-/// The node must know that it expects a member list, so that it lets agents that are referred to it
-/// wait for that list.
+/// A joining node must know that its member list is still to come. Agents that are redirected to it
+/// for that list then wait, instead of being refused.
 #[test]
 fn a_node_that_is_alone_again_expects_a_list_from_its_next_join() {
     let mut w = World::joined(2);
@@ -243,9 +243,10 @@ fn joins_at_the_same_time_are_limited() {
     assert_eq!(join(&mut w, 99), Err(CommandError::Busy(limit)));
 }
 
-// ---- lists that become equal ----
+// ---- convergence of member lists ----
 
-/// Claims about hosts from number 50 on, and whether each host is removed from the list then.
+/// Generates a random member list of hosts 50 to 79. Each entry has a flag that says whether to
+/// remove the host again after adding it. The flags are all `false` unless `removed` is set.
 fn list(removed: bool) -> impl Strategy<Value = Vec<(Claim, bool)>> {
     let by = id(99);
     let states =
@@ -259,7 +260,7 @@ fn list(removed: bool) -> impl Strategy<Value = Vec<(Claim, bool)>> {
     prop::collection::vec(one, 0..40)
 }
 
-/// Two nodes with these lists, of which one has joined the other.
+/// Starts two nodes with these member lists, and lets one join the other.
 fn merged(lists: [Vec<(Claim, bool)>; 2]) -> World {
     let mut w = World::new(2);
     for (at, all) in lists.into_iter().enumerate() {
@@ -285,7 +286,7 @@ proptest! {
     ) {
         let w = merged([first, second]);
         // Compare loosely: a failure that one side did not know of counts as a suspicion first, and
-        // `Left` holds for all incarnations of a generation.
+        // `Left` overrides all incarnations until the member restarts.
         let listed = |i: usize| -> Vec<(NodeId, u64, Option<u32>)> {
             let others = w.hosts[i].node.members().filter(|m| m.record.id > id(2));
             let incarnation = |m: &Member| {
@@ -349,7 +350,7 @@ fn summaries_are_answered_once() {
     assert_eq!(answer(vec![]), ["Done"]);
 }
 
-// ---- when lists are compared ----
+// ---- when member lists are compared ----
 
 /// Whether a host will ask another one for its digest.
 fn will_ask(w: &World, i: usize) -> bool {

@@ -185,7 +185,7 @@ fn a_leave_waits_for_confirmations_and_is_never_reported_as_a_failure() {
     w.hosts[2].node.command(w.now, Command::Leave).unwrap();
     let state = |w: &World| w.hosts[2].node.local().state;
     assert_eq!(state(&w), LocalState::Leaving);
-    // The first announcement is lost.
+    // Drop the first `Leave` messages, so that the node has to repeat them.
     w.discard_output(2);
     w.run(ms(200));
     assert_eq!(state(&w), LocalState::Left);

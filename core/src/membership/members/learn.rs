@@ -1,7 +1,8 @@
-//! Decides which claims about other members are believed.
+//! Merges claims into the member list. A claim says that a member, at some version, is alive,
+//! suspected, failed or has left.
 //!
-//! Invariants: a stored version never goes down (S1). A failed or left member becomes alive only at
-//! a higher version, even after it was removed from the list (S2).
+//! A stored version never goes down (invariant S1). A failed or left member becomes alive only at a
+//! higher version, even after it was removed from the list (invariant S2).
 
 use alloc::sync::Arc;
 
@@ -78,7 +79,7 @@ impl Change {
     }
 }
 
-/// Whether two records differ in anything that others act on.
+/// Whether two member records differ in name, address, role, tags or metadata.
 pub(crate) fn differs(a: &Record, b: &Record) -> bool {
     (&a.name, a.addr, a.role, &a.tags, &a.meta) != (&b.name, b.addr, b.role, &b.tags, &b.meta)
 }
@@ -97,7 +98,7 @@ pub(crate) enum Verdict {
 }
 
 impl Members {
-    /// Compares a claim about another member to the known one, and stores it if it is stronger.
+    /// Stores a claim about another member's state if it overrides the one in the member list.
     pub(crate) fn learn(
         &mut self,
         cx: &mut Context,
@@ -114,8 +115,8 @@ impl Members {
                 Verdict::Outdated
             }
             Order::Newer => {
-                // Skip the plausibility check for first-hand claims, because refuting forged claims
-                // may have pushed a member's real version far ahead.
+                // Accept any jump in version if the claim comes from this node or from the member
+                // itself: refuting forged claims may have pushed its real version far ahead.
                 let first_hand = matches!(origin, Origin::Own | Origin::Introduction { .. });
                 if !first_hand && !is_plausible(known.version(), claim.version()) {
                     cx.count(Counter::ImplausibleClaim);
@@ -156,8 +157,8 @@ impl Members {
             }
         }
         if claim.version() < known.version() {
-            // Only `Left` can win with an older incarnation, because it is final for its
-            // generation. Store it with the known record, so that the version does not go down.
+            // Only `Left` can win with an older incarnation, because it holds until the member
+            // restarts. Store it with the known record, so that the version does not go down.
             let record = Arc::clone(&known.record);
             let left = Packed::new(Claim { record, statement: claim.statement });
             return self.store(cx, &left, origin);
@@ -214,8 +215,8 @@ impl Members {
     }
 }
 
-/// Reports a change to the driver, such that replaying the events gives the live members (invariant
-/// S7).
+/// Emits the events for a change of a member. Replaying all events must yield exactly the live
+/// members (invariant S7).
 fn report(cx: &mut Context, c: &Change) {
     let record = || Arc::clone(&c.after.record);
     match (&c.before, c.was_live(), c.is_live()) {

@@ -39,7 +39,7 @@ pub(super) struct List<K, V> {
     len: usize,
 }
 
-/// The number of the part for keys with this head, of `parts` in all.
+/// The index of the part that holds keys whose first 32 bits are `head`, among `parts` parts.
 const fn part_of(head: u32, parts: usize) -> usize {
     ((head as u64 * parts as u64) >> u32::BITS) as usize
 }
@@ -121,7 +121,7 @@ impl<K: Key, V> List<K, V> {
         part.iter().map(|entry| entry.0).filter(move |key| key.head() == head)
     }
 
-    /// All entries, beginning behind this key, and continuing with the first one after the last.
+    /// All entries in key order, starting after `key` and wrapping around at the end.
     pub(super) fn ring(&self, key: K) -> impl Iterator<Item = &(K, V)> {
         let (n, at) = self.find(key);
         let (before, after) = self.parts[n].split_at(at.map_or_else(|at| at, |at| at + 1));

@@ -234,8 +234,8 @@ impl Members {
         common_version(cx.config.tuning.protocol, self.get(id)?.claim.record.protocol)
     }
 
-    /// Whether a sender understands acks with a coordinate. Its record must belong to its current
-    /// run, since it may have restarted with an older program.
+    /// Whether the sender of a ping understands acks with a coordinate. `false` if it has restarted
+    /// since its known record, because it may now run an older release.
     pub(crate) fn takes_placed_acks(&self, cx: &Context, s: Sender) -> bool {
         let known = self.get(s.id).map(|m| m.claim.version().generation);
         known == Some(s.version.generation) && self.version_with(cx, s.id) >= Some(PLACED_ACKS)
@@ -285,7 +285,7 @@ impl Members {
         &self.digest
     }
 
-    /// Size of all claims in bytes.
+    /// Encoded size of the other members' entries, in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -349,7 +349,7 @@ impl Members {
 
     // ---- changing the list ----
 
-    /// Stores a claim and returns the one that it replaces.
+    /// Makes `claim` its member's entry in the list, and returns the previous entry.
     fn put(&mut self, claim: &Arc<Packed>, now: Instant) -> Option<Arc<Packed>> {
         let id = claim.id();
         let before = self.all.get(id).map(|m| Arc::clone(&m.claim));

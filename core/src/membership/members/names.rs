@@ -3,7 +3,8 @@
 //! A join under a taken name is refused. Two live members can still have the same name after a
 //! partition, or if the data directory was copied. Then [`Record::name_order`] decides who keeps
 //! it: DNS and HTTP return that one. The other one keeps running, and every agent reports the
-//! conflict. A member that this node has not reached does not win against one that it has reached.
+//! conflict. A member known only from gossip cannot take the name from one that has answered this
+//! node.
 
 use alloc::{sync::Arc, vec::Vec};
 
@@ -25,7 +26,7 @@ impl Record {
 }
 
 impl Members {
-    /// Marks a member as reached, and continues the name conflicts that waited for its answer.
+    /// Notes that a member has answered this node, and resolves name conflicts that waited for it.
     pub(crate) fn verified(&mut self, cx: &mut Context, id: NodeId) {
         let Some(m) = self.all.get_mut(id).filter(|m| m.is_live()) else { return };
         if !core::mem::replace(&mut m.verified, true) {
@@ -40,7 +41,7 @@ impl Members {
     /// Resolves name conflicts after a member has appeared, changed or gone.
     ///
     /// A host that has lost its disk comes back with its old name and a new ID. Its failed entry is
-    /// removed, but only once the new member has answered a probe, so that a mere claim cannot
+    /// removed, but only once the new member has answered a probe, so that gossip alone cannot
     /// displace a member. If both are listed as alive, a conflict is reported only after both have
     /// answered.
     pub(crate) fn settle_name(&mut self, cx: &mut Context, id: NodeId) {

@@ -1,7 +1,8 @@
-//! This node's own record and version.
+//! This node's own record and its version. A version consists of a generation, which is saved on
+//! disk and rises with each start, and SWIM's incarnation number within that generation.
 //!
-//! Invariants: only this node raises its version (S3), a refutation is above the claim that it
-//! refutes (S6), and a generation is on disk before a packet carries it.
+//! Only this node raises its version (invariant S3). A refutation has a higher version than the
+//! claim that it refutes (invariant S6). A generation is on disk before a packet carries it.
 
 use alloc::sync::Arc;
 use core::{net::SocketAddr, time::Duration};
@@ -19,14 +20,15 @@ use crate::{
     wire::Packed,
 };
 
-/// Minimum time after the last refutation before [`Own::raise`] raises the incarnation without a
-/// claim to refute.
+/// After a long pause, [`Own::raise`] raises the incarnation in case this node is suspected. It
+/// does so only if the last refutation or raise is at least this long ago.
 const RAISE_AGAIN: Duration = Duration::from_secs(30);
 
 /// What this node needs to choose the versions of its own record and to refute claims about itself.
 #[derive(Debug, Default)]
 pub(crate) struct Own {
-    /// A new generation, and the write that must finish before it is used.
+    /// The disk write that saves a new generation (the major part of this node's version), and that
+    /// generation. It must not be used until the write has finished.
     pending: Option<(PersistToken, u64)>,
     /// When this node last raised its incarnation to show that it is alive.
     last_raise: Option<Instant>,
@@ -43,16 +45,16 @@ pub(crate) struct Own {
 #[derive(Debug)]
 struct Other {
     addr: SocketAddr,
-    /// The generation that this node began in order to override the other record. A running copy
-    /// would answer with a higher one.
+    /// The generation (major part of the version) with which this node overrode the other agent's
+    /// record. If that agent still runs, it responds with a higher one.
     begun: u64,
     /// Whether the conflict was reported.
     reported: bool,
 }
 
 impl Own {
-    /// Weighs a claim about this node and refutes it if it is wrong. Returns whether the sender
-    /// needs this node's current claim.
+    /// Handles gossip about this node itself, and refutes it if it is wrong. Returns whether the
+    /// sender is out of date and should be sent this node's current record.
     pub(crate) fn learn(&mut self, cx: &mut Context, members: &mut Members, claim: &Claim) -> bool {
         if !cx.is_running() {
             return false;
@@ -72,8 +74,8 @@ impl Own {
             return false;
         }
         if theirs.generation > mine.generation {
-            // The claim is wrong, or is about an earlier run that the disk does not know of. Either
-            // way, only a higher generation overrides it.
+            // The claim is ahead of this node's own start counter (generation), so it is forged or
+            // the disk was restored from a backup. Only a still higher generation overrides it.
             self.new_generation(cx, theirs.generation);
             return false;
         }
@@ -84,10 +86,10 @@ impl Own {
         true
     }
 
-    /// Handles a claim that this node's ID is alive at another address, by starting a higher
-    /// generation. That settles it if the claim is about an earlier run of this node. A running
-    /// clone answers with a still higher generation. This node then gives up the ID, so that the
-    /// two do not override each other forever.
+    /// Handles gossip that this node's ID is alive at another address, by overriding it with a
+    /// higher generation (the major part of the version). That is enough if the gossip is about an
+    /// earlier run of this node. A running clone answers with a still higher generation. This node
+    /// then gives up the ID, so that the two do not override each other forever.
     fn replace(&mut self, cx: &mut Context, members: &Members, claim: &Claim) {
         let theirs = claim.version().generation;
         let addr = claim.record.addr;
@@ -114,9 +116,9 @@ impl Own {
     fn refute(&mut self, cx: &mut Context, members: &mut Members, claim: &Claim) {
         let mine = members.me().version;
         let theirs = claim.version();
-        // A higher incarnation is not always enough. `Left` is final for its generation, and
-        // members that missed the claim would not believe a very large step. Both cases need a new
-        // generation.
+        // A higher incarnation cannot override `Left`, and members that missed the claim would
+        // reject a very large jump. In both cases, raise the generation (the major part of the
+        // version) instead, as a restart does.
         let step = theirs.incarnation.saturating_sub(mine.incarnation);
         let needs_generation = claim.state() == State::Left || step >= LARGEST_STEP.incarnation;
         let highest = theirs.incarnation.max(mine.incarnation);
@@ -191,7 +193,8 @@ impl Own {
         }
     }
 
-    /// Begins a generation above `above` and all earlier ones. It is used once it is on disk.
+    /// Chooses a generation (the major part of this node's version) that exceeds `above` and all
+    /// earlier ones, and has it saved. It is published only once it is on disk.
     pub(crate) fn new_generation(&mut self, cx: &mut Context, above: u64) -> Version {
         if let Some((_, generation)) = self.pending.filter(|p| p.1 > above) {
             return Version { generation, incarnation: 0 };

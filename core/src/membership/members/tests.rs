@@ -42,7 +42,8 @@ fn statement() -> impl Strategy<Value = Statement> {
     ])
 }
 
-/// A claim about one of `n` hosts from number 50 on. Two of them always have the same name.
+/// A random claim about one of `n` hosts from number 50 on. Hosts 50 and 51 share a name, as do 52
+/// and 53, and so on.
 fn claim(n: usize) -> impl Strategy<Value = Claim> {
     (0..n, 1u64..4, 0u32..4, statement()).prop_map(|(i, generation, incarnation, statement)| {
         let record = record(50 + i, version(generation, incarnation));
@@ -210,8 +211,8 @@ fn a_version_that_its_member_could_not_refute_is_ignored() {
     assert_eq!(w.own(1).version, version(1, 0));
 }
 
-/// The member's generation jumps further than the others believe from gossip, so they must take it
-/// from the member itself.
+/// The member's version jumps so far that the others reject it in gossip as implausible. They must
+/// still accept it from the member itself.
 #[test]
 fn a_member_is_believed_about_itself_however_far_ahead_it_is() {
     let mut w = World::joined(3);
@@ -247,7 +248,7 @@ fn a_full_list_makes_room_for_new_members_by_dropping_those_gone_longest() {
     w.learn(0, forged(53), Origin::Own);
     let listed = [50, 51, 52, 53].map(|i| w.state(0, i).is_some());
     assert_eq!(listed, [true, false, true, true]);
-    // The versions of removed members are limited, too.
+    // The number of tombstones, which remember removed members, is limited too.
     (54..60).for_each(|i| w.learn(0, forged(i), Origin::Own));
     let members = &w.hosts[0].node.members;
     assert_eq!((members.all.len(), members.tombstones.len()), (3, 2));
@@ -269,7 +270,8 @@ fn a_claim_that_a_live_node_is_gone_is_refuted_above_its_version() {
         (version(1, 40), failed, version(1, 41)),
         (version(1, 0), left, version(2, 0)),
         (version(9, 3), failed, version(10, 0)),
-        // Other members would not believe such a large step, so a new generation begins.
+        // Others would reject such a jump of the incarnation (the second number), so the node
+        // raises its generation (the first number) instead.
         (version(1, 1 << 17), failed, version(2, 0)),
         (version(1, u32::MAX), failed, version(2, 0)),
     ] {

@@ -1,4 +1,4 @@
-//! What a driver does with the catalog of its node.
+//! The methods of `Node` that read, restore and poll its catalog of services and checks.
 
 use alloc::vec::Vec;
 
@@ -30,13 +30,14 @@ impl Node {
     }
 
     /// The next service or check that appeared, changed or is gone. Take all of them after each
-    /// input. Several changes of one record count as one. While the first comparison runs, those of
-    /// other agents wait for its end: an index is built much faster from all of them at once.
+    /// input. Several changes of one record count as one. Records of other agents are held back
+    /// until the first catalog sync ends, because indexing them in one batch is much faster.
     pub fn poll_record(&mut self) -> Option<RecordChange> {
         self.sharing.catalog.next_change(self.is_comparing())
     }
 
-    /// Whether [`Node::poll_record`] holds back the records of others.
+    /// Whether the first catalog sync is running, during which [`Node::poll_record`] holds back the
+    /// records of other agents.
     #[doc(hidden)]
     pub fn is_comparing(&self) -> bool {
         self.sharing.first_comparison().is_some()
@@ -50,7 +51,8 @@ impl Node {
         if has_room { Ok(()) } else { Err(CommandError::CatalogFull) }
     }
 
-    /// Takes those versions of shared records that are newer, and spreads them.
+    /// Merges cluster-wide records, which belong to no agent, into the catalog. Those that are
+    /// newer than the known version are stored and gossiped.
     #[doc(hidden)]
     pub fn merge_shared(&mut self, now: Instant, records: Vec<SharedRecord>) {
         self.cx.now = now;
@@ -61,8 +63,9 @@ impl Node {
         self.finish();
     }
 
-    /// Offers the packed records of each new owner at once, with its name if it is a member.
-    /// [`Node::poll_record`] leaves out those for which `take` returns `true`.
+    /// Calls `take` for each new agent in the catalog whose records are stored in compact (packed)
+    /// form, with its ID, its name if it is a member, and all its records. If `take` returns
+    /// `true`, [`Node::poll_record`] does not return those records again.
     pub fn poll_packed_records(
         &mut self,
         mut take: impl FnMut(NodeId, Option<&Name>, &PackedRecords) -> bool,
@@ -73,7 +76,8 @@ impl Node {
         }
     }
 
-    /// Packs the records of others once the catalog has this many bytes, instead of 4 MiB.
+    /// Sets the catalog size in bytes from which other agents' records are stored in compact
+    /// (packed) form. The default is 4 MiB.
     pub const fn pack_records_from(&mut self, bytes: usize) {
         self.sharing.catalog.packed_from = bytes;
     }

@@ -401,7 +401,8 @@ fn a_full_catalog_takes_removals_and_what_the_cluster_needs() {
     w.run(secs(1));
     assert_eq!(shared(&w, "0"), [large(2), large(2)]);
     assert_eq!(w.hosts[0].node.catalog().get(id(1), &lead), large(3).as_ref());
-    // Remove several records to make room for one, because the leader's record takes room, too.
+    // Remove several records to make room for one, because the `lead` record added above takes
+    // room, too.
     for id in ["0", "1", "2"] {
         w.command(1, share(id, None)).unwrap();
     }
@@ -410,8 +411,8 @@ fn a_full_catalog_takes_removals_and_what_the_cluster_needs() {
     assert_eq!(shared(&w, full), [large(1), large(1)]);
 }
 
-/// A comparison would mark the catalog as synced, although this node could keep only the records of
-/// the few owners that it knows so far.
+/// A catalog comparison would mark the catalog as synced, although this node would keep only the
+/// records of the few agents that are in its member list so far.
 #[test]
 fn nothing_is_compared_while_a_long_member_list_arrives() {
     let mut node = World::new(1).hosts.remove(0).node;

@@ -1,7 +1,7 @@
 //! Gossip: updates about members, and events, spread from member to member (SWIM §4.1).
 //!
-//! A new update is sent at once to a few members, as far as the rate allows. Regular rounds repeat
-//! it, and pings and acks carry what fits beside them.
+//! A new update is sent immediately to a few members, within a rate limit. Periodic gossip repeats
+//! it, and it is piggybacked on pings and acks where it fits.
 //!
 //! The catalog has a [`Spread`] of its own, with its own rounds and datagrams. So it never delays
 //! updates about members.
@@ -33,7 +33,7 @@ pub(crate) enum Topic {
     /// Updates about members, and events.
     #[default]
     Membership,
-    /// Services and checks. The key of an update is their owner.
+    /// Services and checks. At most one update is queued for each agent that owns some.
     Catalog,
 }
 
@@ -90,8 +90,8 @@ impl Spread {
         cx.timers.set_earlier(Timer::Gossip(self.topic), cx.now + self.next_round(cx));
     }
 
-    /// Time until the next gossip round. It is shortened while any update has had fewer than two
-    /// rounds.
+    /// Time until this node next sends gossip. It is shortened while any queued update has been
+    /// sent fewer than `2 * gossip_fanout` times, so that news spreads fast.
     fn next_round(&self, cx: &Context) -> Duration {
         let t = &cx.config.tuning;
         let is_new = |sent: Option<u32>| sent.is_some_and(|n| n < two_rounds(cx));

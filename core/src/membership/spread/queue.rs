@@ -20,7 +20,7 @@ pub(crate) struct Queue<K> {
     /// The encoded messages.
     order: BTreeMap<Place, (K, Arc<[u8]>)>,
     pushed: i64,
-    /// Whether an update has been added since the last round.
+    /// Whether an update has been added since this node last sent gossip from this queue.
     pub(crate) has_news: bool,
 }
 

@@ -4,11 +4,12 @@
 //! is: to an agent behind a firewall, all others look dead. This part decides what a failure means
 //! for the failed member's services. It changes nothing in the member list, and is not gossiped.
 //!
-//! Positive evidence counts at once: an observer has seen the member's process exit. Silence counts
-//! only after a `roll_call` has shown that the agent is in a position to judge, as `rule` defines
-//! it. Until then the failure is *unconfirmed*, and lookups use the member's instances rather than
-//! give an empty answer. An agent whose last roll call has failed is *in doubt*. `restart` covers
-//! the time in which an agent does not even know the members.
+//! A failure is confirmed immediately if another member has seen the process exit. A member that
+//! merely stops answering is confirmed as down only after a `roll_call` (pings to the voters and
+//! some members) has shown that this agent reaches enough of the cluster, as `rule` defines it.
+//! Until then the failure is *unconfirmed*, and lookups use the member's instances rather than give
+//! an empty answer. An agent whose last roll call has failed is *in doubt*. `restart` covers the
+//! time in which an agent does not even know the members.
 //!
 //! Invariant: `unconfirmed` has only members that are listed as failed.
 
@@ -42,23 +43,26 @@ use crate::{
     time::Instant,
 };
 
-/// Shortest time between the starts of two roll calls.
+/// Minimum time between the starts of two roll calls, in which this agent pings some members to
+/// find out whether it is cut off.
 const ROLL_CALL_GAP: Duration = Duration::from_millis(100);
 /// Time that members get to refute their failures after a partition has healed.
 const HEALING_TIME: Duration = Duration::from_secs(3);
-/// Members that fall silent within this time of each other have probably lost a switch or got a
-/// firewall rule, and their services may still work.
+/// Members that stop answering within this time of each other are probably behind a broken switch
+/// or a new firewall rule, and their services may still work.
 const GROUP_WINDOW: Duration = Duration::from_secs(10);
-/// The failures of members that fall silent together are confirmed only after this time. Serf takes
-/// up to 24 s for a suspicion, so a shorter time would empty a service in outages that Consul rides
-/// out.
+/// Members that stop answering together are confirmed as down only after this time. Serf takes up
+/// to 24 s to declare a failure, so with a shorter time, lookups would return no instances during
+/// network outages that go unnoticed with Consul.
 const GROUP_PATIENCE: Duration = Duration::from_secs(30);
 /// A member is saved as down only after this time, because all agents may be restarting together.
 const REMEMBER_AFTER: Duration = Duration::from_secs(10);
-/// For this long after its start, an agent that has met nobody blames its own network.
+/// For this long after its start, an agent that reaches no member assumes that its own network is
+/// not up yet, and does not conclude that the others are down.
 const NETWORK_START_TIME: Duration = Duration::from_secs(30);
-/// All agents notice a failure at the same moment. In a larger cluster than this, they spread their
-/// pings to the voters over [`SPREAD_PER_MEMBER`] for each member: 5,000 pings a second.
+/// After a failure, all agents ping the Raft voters to check their own connectivity. With more
+/// members than this, they spread those pings over [`SPREAD_PER_MEMBER`] times the cluster size,
+/// so that a voter gets about 5,000 a second.
 const LARGE_CLUSTER: usize = 1000;
 const SPREAD_PER_MEMBER: Duration = Duration::from_micros(200);
 
@@ -68,15 +72,15 @@ const SPREAD_PER_MEMBER: Duration = Duration::from_micros(200);
 pub enum Standing {
     /// The member's state in the member list decides whether its instances count.
     Certain,
-    /// The member has failed, and no roll call has shown yet whom the agent still hears. Its
-    /// instances count as before, because the members that seem alive may be just as silent.
+    /// The member has failed, and the agent has not yet checked which others it still reaches. The
+    /// member's instances count as before, because those that seem alive may be unreachable too.
     Pending,
     /// The member has failed, but may only be out of this agent's reach. Its instances count if a
     /// lookup would find nothing otherwise.
     Silent,
-    /// The member has just refuted its failure, so a partition is healing. Its instances count, but
-    /// do not displace silent ones yet: the first member to be heard again would get all the
-    /// traffic.
+    /// The member has just refuted its failure, so a partition is healing. Lookups return its
+    /// instances, but for now also those of `Silent` members. Otherwise the first member to come
+    /// back would get all the traffic.
     Returned,
 }
 
@@ -84,11 +88,11 @@ pub enum Standing {
 #[derive(Debug)]
 struct Unconfirmed {
     noticed: Instant,
-    /// Only a roll call that begins at or after this time confirms the failure, so that the member
-    /// has time to answer.
+    /// The member has until this time to answer. Only a check of this agent's own connectivity (a
+    /// roll call) that begins then or later can confirm the failure.
     due: Instant,
-    /// How the member's instances count meanwhile. This is [`Standing::Certain`] only if an earlier
-    /// run of this agent has confirmed the failure.
+    /// Whether lookups return the member's service instances meanwhile. This is
+    /// [`Standing::Certain`] only if an earlier run of this agent has confirmed the failure.
     standing: Standing,
 }
 
@@ -100,23 +104,26 @@ pub(crate) struct Trust {
     has_listed_peers: bool,
     voters: Vec<NodeId>,
     unconfirmed: BTreeMap<NodeId, Unconfirmed>,
-    /// The member that has last fallen silent, and when.
+    /// The member that most recently stopped answering probes, and when.
     last_silence: Option<(NodeId, Instant)>,
-    /// A member that fails before this time counts as part of a group, and gets [`GROUP_PATIENCE`].
+    /// A member that fails before this time is taken for part of a network outage that has hit
+    /// several, so its failure is confirmed only after [`GROUP_PATIENCE`].
     group_until: Instant,
-    /// Suspected or failed members whose process an observer has seen exit.
+    /// Suspected or failed members whose process is known to have exited.
     exited: BTreeSet<NodeId>,
     returned: BTreeSet<NodeId>,
     roll_call: Option<RollCall>,
-    /// No roll call begins before this.
+    /// The earliest time for the next roll call, the pings that show whether this agent is cut off.
     next_roll_call: Instant,
-    /// In a large cluster: when it is this agent's turn to ping the voters.
+    /// In a large cluster: the random time until which roll calls leave out the Raft voters, so
+    /// that not all agents ping them at the same moment.
     turn: Option<Instant>,
-    /// Whether the agent has had a current catalog and been able to judge, at any time in this run.
+    /// Whether the agent has, at some time since its start, had a synced catalog and reached enough
+    /// members to rule out that it is cut off.
     has_seen_cluster: bool,
     doubt_since: Option<Instant>,
-    /// After this agent has regained contact with the cluster, failures keep their standing until
-    /// this time, so that the members can refute them.
+    /// After this agent has regained contact with the cluster, roll calls confirm no failure until
+    /// this time, so that the members that were out of reach can refute theirs.
     healing_until: Instant,
 }
 
@@ -176,8 +183,8 @@ impl Trust {
         !catalog.is_synced() && now < self.started + NETWORK_START_TIME
     }
 
-    /// Counts the members and voters that the agent hears, according to `roll_call` or else to the
-    /// member list.
+    /// Counts the members and Raft voters that this agent can reach: by the answers to the pings of
+    /// `roll_call` if one is given, and otherwise by the member list.
     fn tally(&self, members: &Members, roll_call: Option<&RollCall>) -> Tally {
         let is_heard = |id: NodeId| {
             id == members.my_id() || roll_call.map_or(members.is_live(id), |c| c.has_heard(id))
@@ -187,9 +194,9 @@ impl Trust {
         };
         let live = members.live_count();
         let heard = roll_call.map_or(live, |call| call.heard(members));
-        // An agent that is alone does not count members as silent that were down before its
-        // restart. With other live members, this function runs too often to scan all failures each
-        // time.
+        // Count the failed members that may merely be unreachable. An agent that is alone leaves
+        // out those that it knew to be down before its restart. With other live members, this
+        // function runs too often for that scan.
         let unconfirmed = match live {
             1 => self.unconfirmed.values().filter(|f| f.standing != Standing::Certain).count(),
             _ => self.unconfirmed.len(),
@@ -210,8 +217,8 @@ impl Trust {
 
     // ---- inputs ----
 
-    /// Replaces the voters. An empty list is ignored, because an agent that has lost the records of
-    /// its servers must still notice that it cannot hear them.
+    /// Replaces the Raft voters. An empty list is ignored, because an agent that has lost the
+    /// catalog records of its servers must still notice that it cannot reach them.
     fn set_voters(&mut self, cx: &mut Context, voters: Vec<NodeId>) {
         if !voters.is_empty() && voters != self.voters {
             self.voters = voters;
@@ -219,7 +226,7 @@ impl Trust {
         }
     }
 
-    /// Confirms a failure if the claim says that an observer saw the process exit. That evidence
+    /// Confirms a member as down if the claim says that its process was seen to exit. That evidence
     /// counts even if the claim has not changed the member list.
     pub(crate) fn on_claim(&mut self, cx: &mut Context, members: &mut Members, claim: &Claim) {
         let Statement::Suspect { confirmations: Statement::EXITED, .. } = claim.statement else {
@@ -282,7 +289,7 @@ impl Trust {
     }
 
     /// Handles a member that is back before its failure was confirmed. Unless it has restarted, it
-    /// was only unreachable, so the other silent members will probably return, too.
+    /// was only unreachable, so the other unreachable members will probably return, too.
     fn on_return(&mut self, cx: &mut Context, c: &Change) {
         if c.restarted() {
             return;
@@ -305,7 +312,8 @@ impl Trust {
         self.request_roll_call(cx, cx.now);
     }
 
-    /// Counts a member's answer to a probe, direct or indirect, for the running roll call.
+    /// Counts a member's ack, direct or indirect, for the running check of whether this agent is
+    /// cut off (the roll call).
     pub(crate) fn on_answer(&mut self, id: NodeId) {
         if let Some(call) = &mut self.roll_call {
             call.on_answer(id);
@@ -323,8 +331,9 @@ impl Trust {
         }
     }
 
-    /// Runs after each input: ends a roll call whose result is clear, ends the doubt if no failure
-    /// is unconfirmed, and updates what a restarted agent knows.
+    /// Runs after each input. Ends the check of this agent's connectivity (the roll call) once its
+    /// result is clear, and stops assuming that the agent may be cut off if no failure is left to
+    /// confirm. After a restart, it also checks whether the agent knows enough to answer lookups.
     pub(crate) fn review(&mut self, cx: &mut Context, members: &mut Members, catalog: &Catalog) {
         if let Some(call) = &self.roll_call
             && (call.is_over(members) || self.tally(members, Some(call)).can_judge())
@@ -353,13 +362,14 @@ impl Trust {
         }
         let lists_voter = self.voters.iter().any(|id| members.get(*id).is_some());
         let is_majority = tally.heard > self.restart.missing.len() && catalog.is_synced();
-        // A single server is a quorum by itself, but that tells it nothing about the others.
+        // A sole server always reaches a quorum, namely itself, even if its network is not up yet.
+        // So shortly after the start, a quorum does not count while members are still missing.
         let should_wait = !self.restart.missing.is_empty() && self.may_lack_network(now, catalog);
         let has_quorum = tally.hears_quorum() && !should_wait;
         self.voters.is_empty() || has_quorum || (lists_voter && is_majority)
     }
 
-    // ---- roll calls ----
+    // ---- roll calls: pings that show whether this agent is cut off ----
 
     fn request_roll_call(&self, cx: &mut Context, at: Instant) {
         if !self.unconfirmed.is_empty() && self.roll_call.is_none() {
@@ -367,7 +377,8 @@ impl Trust {
         }
     }
 
-    /// Ends the running roll call at its timeout, or else begins one if a failure is unconfirmed.
+    /// Ends the running roll call (the pings that show whether this agent is cut off) at its
+    /// timeout. If none runs, begins one if a member's failure is still to be confirmed.
     pub(crate) fn on_roll_call_timer(
         &mut self,
         cx: &mut Context,
@@ -401,11 +412,12 @@ impl Trust {
         cx.timers.set(Timer::RollCall, cx.now + cx.config.tuning.probe_interval);
     }
 
-    /// Evaluates the running roll call, and schedules the next one if it could change anything.
+    /// Evaluates which members have answered the pings of the roll call, and schedules the next
+    /// roll call if it could change anything.
     ///
-    /// An agent that hears enough of the cluster confirms the failures that are due. One that does
-    /// not is in doubt, and confirms none. Right after a doubt has ended, no standing changes,
-    /// because the members behind the healed partition need time to refute their failures.
+    /// An agent that reaches enough of the cluster confirms failed members as down once their time
+    /// to answer is over. Otherwise it may be cut off itself, and confirms none. It also confirms
+    /// none right after regaining contact, because the others need time to refute their failures.
     fn end_roll_call(&mut self, cx: &mut Context, members: &mut Members, catalog: &Catalog) {
         let Some(call) = self.roll_call.take() else { return };
         cx.timers.stop(Timer::RollCall);
@@ -426,8 +438,8 @@ impl Trust {
         if can_judge || call.is_complete() {
             self.apply(cx, members, call.began, can_judge);
         }
-        // Schedule another roll call only if it could change a standing. An agent whose member list
-        // already shows that it hears too few members waits for that list to change.
+        // Repeat the pings only if their result could change how lookups treat a failed member. If
+        // the member list already shows that too few members are reachable, wait for it to change.
         if self.unconfirmed.values().any(|failure| failure.standing == Standing::Pending) {
             self.request_roll_call(cx, cx.now);
         } else if can_judge {
@@ -438,9 +450,10 @@ impl Trust {
         }
     }
 
-    /// Applies the result of a roll call to the failures that were noticed before it `began`. A
-    /// failure that is due is confirmed if the agent `can_judge`. Other pending failures become
-    /// silent.
+    /// Applies the result of the connectivity check (roll call) that started at `began`. If this
+    /// agent is not cut off (`can_judge`), failed members whose time to answer was over by then are
+    /// confirmed as down. Other `Pending` failures from before the check become `Silent`: lookups
+    /// then use those members' instances only as a last resort.
     fn apply(&mut self, cx: &mut Context, members: &mut Members, began: Instant, can_judge: bool) {
         let mut confirmed = Vec::new();
         for (id, failure) in &mut self.unconfirmed {
@@ -474,8 +487,8 @@ impl Trust {
 impl Unconfirmed {
     fn new(cx: &Context, c: &Change, was_down: bool) -> Self {
         let wait = match c.before.as_ref().map(|before| before.statement) {
-            // The member's host refuses connections, so it is reachable, and one more ping is
-            // enough to see whether a firewall has opened.
+            // The member's host refuses connections, so the network works. Wait only for one more
+            // ping, in case the refusal came from a firewall rule that is gone again.
             Some(Statement::Suspect { evidence: Evidence::Refused, .. }) => ROLL_CALL_GAP,
             Some(_) => cx.config.tuning.probe_interval,
             // A saved peer has not answered since the restart. Give it time, because it may be

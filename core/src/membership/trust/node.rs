@@ -1,4 +1,4 @@
-//! What a driver tells its node about the cluster, and how far it may trust the node's view.
+//! The methods of `Node` that tell whether failed members are really down or this node is cut off.
 
 use alloc::vec::Vec;
 
@@ -6,9 +6,9 @@ use super::{Knowledge, Standing, Trust};
 use crate::{identity::NodeId, membership::Node, time::Instant};
 
 impl Node {
-    /// From now on, the node judges whether it can trust its view. Without this call, every failure
-    /// counts at once. Call it after [`Node::restore_catalog`] and before the first input, with the
-    /// other agents that have services in that copy.
+    /// Makes the node check that it is not cut off itself before it treats a failed member as down.
+    /// Without this call, every failure counts immediately. Call it after [`Node::restore_catalog`]
+    /// and before the first input, with the other agents that have services in that catalog.
     pub fn judge_view(&mut self, service_owners: Vec<NodeId>) {
         let catalog = &self.sharing.catalog;
         self.trust = Some(Trust::new(&mut self.cx, &self.members, catalog, service_owners));
@@ -42,8 +42,8 @@ impl Node {
         self.trust.as_ref()?.in_doubt_since()
     }
 
-    /// Whether the node has ever trusted its view in this run. If not, its doubt may be much older
-    /// than [`Node::in_doubt_since`] says.
+    /// Whether the node has been in contact with enough of its cluster at any time since its start.
+    /// If not, it may have been cut off for much longer than [`Node::in_doubt_since`] says.
     pub fn has_seen_cluster(&self) -> bool {
         self.trust.as_ref().is_none_or(|trust| trust.has_seen_cluster)
     }

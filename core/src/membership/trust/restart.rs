@@ -1,4 +1,4 @@
-//! Whether an agent knows enough to answer after a restart.
+//! Decides whether a restarted agent knows enough to answer service lookups.
 //!
 //! A restarted agent has the copy of the catalog from its last run, but an empty member list, and
 //! an instance counts only if its owner is a member. So the agent gives no answers until each owner
@@ -51,11 +51,11 @@ impl Restart {
         Self { knowledge, missing: owners, has_usable_copy, with_cluster_since: None }
     }
 
-    /// Checks whether the agent's knowledge is complete now. This runs after each input, so it
-    /// stops at the first owner that is still missing.
+    /// Sets `knowledge` to `Complete` once the state of every agent with services in the saved
+    /// catalog is known. This runs after each input, so it stops at the first one still missing.
     ///
-    /// An owner that was pruned meanwhile is never accounted for. It is given up once the agent
-    /// `is_with_cluster` for long enough to have received what the others know.
+    /// An agent that was pruned during the restart would be missing forever. So the wait also ends
+    /// after `RETURN_TIME` in contact with the cluster (`is_with_cluster`).
     pub(super) fn review(
         &mut self,
         now: Instant,
@@ -82,7 +82,7 @@ impl Restart {
         }
     }
 
-    /// Removes all owners from `missing` that are accounted for.
+    /// Removes those agents from `missing` that are now known to be alive, failed or gone.
     pub(super) fn recount(&mut self, members: &Members, catalog: &Catalog) {
         let mut missing = core::mem::take(&mut self.missing);
         missing.retain(|id| !self.accounts_for(members, catalog, *id));

@@ -1,4 +1,4 @@
-//! A roll call finds out whom an agent hears at this moment.
+//! A roll call finds out which members an agent can reach at this moment.
 //!
 //! The member list cannot say that. An agent that has just been cut off declares the others failed
 //! one by one, so at the first failure its list still shows a healthy cluster. A roll call pings
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Number of random members that a roll call pings. If half of the members that are listed as alive
-/// are in fact silent, only one roll call in 256 misses that.
+/// are in fact unreachable, only one roll call in 256 misses that.
 pub(super) const SAMPLE: usize = 8;
 
 #[derive(Debug)]
@@ -59,7 +59,8 @@ impl RollCall {
         self.answered.contains(&id)
     }
 
-    /// Number of members that this agent is known to hear, including itself.
+    /// Number of members that this agent can reach, including itself. If all pinged members have
+    /// answered, every live member is assumed to be reachable.
     pub(super) fn heard(&self, members: &Members) -> usize {
         if self.is_complete() { members.live_count() } else { self.answered.len() + 1 }
     }

@@ -1,4 +1,4 @@
-//! The rule that says whether an agent may take the silence of other members for their death.
+//! Decides whether an agent may conclude that members are down because they do not answer it.
 
 /// How many members and Raft voters an agent can reach ("hears"). The agent counts itself as heard.
 #[derive(Clone, Copy, Debug)]
@@ -15,9 +15,10 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Both sides of a partition see the other side fall silent, and only one of them may conclude
-    /// that the other is gone. That is the side with a quorum of the servers, however small it is.
-    /// If no side can have a quorum, it is the side with most members.
+    /// Whether this agent may conclude that the members it cannot reach are down.
+    ///
+    /// At most one side of a partition may do so: the side with a quorum of the servers, however
+    /// small it is. If no side can have a quorum, it is the side with most members.
     pub(super) const fn can_judge(&self) -> bool {
         // With at most two members, the agent must judge alone: no third member could ever confirm
         // the failure.
