@@ -55,7 +55,7 @@ mod host;
 mod host_memory;
 mod host_policy;
 mod host_record;
-mod intention;
+pub(crate) mod intention;
 mod invitation;
 mod key_rotation;
 mod legacy_acl;

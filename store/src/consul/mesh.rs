@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     intentions::{ALL, Intention},
-    manage::config,
+    manage::{config, intention::Stored},
     names,
     text::reader::is_empty,
 };
@@ -26,7 +26,7 @@ pub(super) struct Mesh {
     /// The estimated memory of `intentions`, in bytes.
     pub(super) bytes: u64,
     /// The intentions read so far, by destination and source in lower case.
-    intentions: BTreeMap<[String; 2], Intention>,
+    intentions: BTreeMap<[String; 2], Stored>,
 }
 
 /// Whether one of these fields names a namespace or partition that is not the default one.
@@ -61,13 +61,14 @@ impl Mesh {
                 format!("{}: left out, because it is for another namespace", title(&rule)),
             );
         } else {
-            self.add(rule, record["DestinationNS"] == ALL, out);
+            self.add(rule.into(), record["DestinationNS"] == ALL, out);
         }
         Ok(())
     }
 
-    fn add(&mut self, mut rule: Intention, is_for_all_namespaces: bool, out: &mut Output<'_>) {
-        let title = title(&rule);
+    fn add(&mut self, mut stored: Stored, is_for_all_namespaces: bool, out: &mut Output<'_>) {
+        let rule = &mut stored.rule;
+        let title = title(rule);
         // In Consul, an allow for all namespaces loses against a deny from `*` in the default
         // namespace. Without namespaces it would win, so leave it out.
         if is_for_all_namespaces && rule.allows && rule.source != ALL {
@@ -91,12 +92,12 @@ impl Mesh {
                 NoteTopic::Intention,
                 format!("{title}: merged with one for the same names; deny wins"),
             );
-            if !other.allows {
+            if !other.rule.allows {
                 return;
             }
         }
-        self.bytes += (json!(rule).to_string().len() + size_of::<Intention>()) as u64;
-        self.intentions.insert(pair, rule);
+        self.bytes += (json!(stored).to_string().len() + size_of::<Stored>()) as u64;
+        self.intentions.insert(pair, stored);
     }
 
     fn service_intentions(&mut self, entry: &Value, out: &mut Output<'_>) -> io::Result<()> {
@@ -121,7 +122,6 @@ impl Mesh {
                 meta: if has_meta { field(source, "LegacyMeta")? } else { field(entry, "Meta")? },
                 created: field(source, "LegacyCreateTime")?,
                 updated: field(source, "LegacyUpdateTime")?,
-                position,
                 ..Intention::default()
             };
             // A sameness group may include this cluster, so keep a deny for one, and drop only an
@@ -149,7 +149,9 @@ impl Mesh {
                 );
             }
             let namespaces = [&entry["Namespace"], &entry["EnterpriseMeta"]["Namespace"]];
-            self.add(rule, namespaces.iter().any(|name| *name == ALL), out);
+            let entry_meta = if has_meta { Some(field(entry, "Meta")?) } else { None };
+            let stored = Stored::of_source(rule, position, entry_meta);
+            self.add(stored, namespaces.iter().any(|name| *name == ALL), out);
         }
         Ok(())
     }
@@ -195,7 +197,9 @@ impl Mesh {
     }
 
     pub(super) fn finish(self, out: &mut Output<'_>) -> io::Result<()> {
-        self.intentions.values().try_for_each(|rule| out.own("intention", &rule.id, rule))
+        self.intentions
+            .values()
+            .try_for_each(|stored| out.own("intention", &stored.rule.id, stored))
     }
 }
 

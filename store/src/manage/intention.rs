@@ -35,9 +35,9 @@ const MAX_COPIED_META_BYTES: usize = 1 << 20;
 /// `rule`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Stored {
+pub(crate) struct Stored {
     #[serde(flatten)]
-    rule: Intention,
+    pub(crate) rule: Intention,
     /// Incremented when another source is removed from the config entry. That raises the entry's
     /// index, which is the highest index of its sources.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,6 +49,27 @@ struct Stored {
     /// has its own `Meta`.
     #[serde(skip_serializing_if = "Option::is_none")]
     place: Option<u64>,
+}
+
+impl From<Intention> for Stored {
+    fn from(rule: Intention) -> Self {
+        Self { rule, ..Self::default() }
+    }
+}
+
+impl Stored {
+    /// The record for the source at `position` of a config entry. `entry_meta` is the entry's
+    /// `Meta` if `rule` has a `Meta` of its own, and `None` if `rule` carries that of the entry.
+    pub(crate) fn of_source(
+        rule: Intention,
+        position: u64,
+        entry_meta: Option<BTreeMap<String, String>>,
+    ) -> Self {
+        match entry_meta {
+            Some(entry_meta) => Self { place: Some(position), entry_meta, ..rule.into() },
+            None => Intention { position, ..rule }.into(),
+        }
+    }
 }
 
 /// An intention's position among the sources of its config entry. Intentions that were created
@@ -377,13 +398,12 @@ pub(super) fn replace_all(
         }
         let old = cx.acls.intentions().exact(&rule.source, destination);
         let id = old.map_or_else(|| request.id(n), |old| old.id.clone());
-        let mut new = Stored { rule: Intention { id, ..rule }, ..Stored::default() };
-        if own_meta.is_some() {
-            new.place = Some(n as u64 + 1);
-            new.entry_meta = serde_json::from_value(meta.clone()).unwrap_or_default();
+        let entry_meta = if own_meta.is_some() {
+            Some(serde_json::from_value(meta.clone()).unwrap_or_default())
         } else {
-            new.rule.position = n as u64 + 1;
-        }
+            None
+        };
+        let new = Stored::of_source(Intention { id, ..rule }, n as u64 + 1, entry_meta);
         ops.extend(store(cx, old, new));
     }
     let others = cx.acls.intentions().to(destination);

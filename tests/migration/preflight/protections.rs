@@ -295,3 +295,30 @@ fn validate_says_what_changes_on_a_host_of_consul() {
         !warnings("auto_encrypt { tls = true } ports { https = 8501 }").contains("after a move")
     );
 }
+
+#[test]
+fn imported_intentions_keep_their_own_meta_when_their_entry_is_written_back() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", IP).server().start();
+    eventually("a leader", SOON, || agent.request("PUT", "/v1/kv/old").status == 200);
+    let source = |name| json!({ "Name": name, "Action": "allow", "LegacyMeta": { "by": name } });
+    let sources = json!({ "Sources": [source("a"), source("b")] });
+    let file = save(&lab, &[entry("service-intentions", sources)]);
+    assert_eq!(agent.run(&["snapshot", "restore", &file]).code, Some(0));
+    put(&agent, "/v1/config", &agent.get("/v1/config/service-intentions").json()[0]);
+    let all = agent.get("/v1/connect/intentions").json();
+    assert_eq!([&all[0]["Meta"]["by"], &all[1]["Meta"]["by"]], ["a", "b"]);
+}
+
+#[test]
+fn no_loss_can_be_accepted_for_a_snapshot_of_quorate() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", IP).server().start();
+    eventually("a leader", SOON, || agent.request("PUT", "/v1/kv/old").status == 200);
+    let file = lab.path("own.snap").display().to_string();
+    assert_eq!(agent.run(&["snapshot", "save", &file]).code, Some(0));
+    agent.request("PUT", "/v1/kv/new");
+    let out = agent.run(&["snapshot", "restore", "-accept=caller-identity", &file]);
+    assert!(out.code == Some(1) && out.stderr.contains("only for a snapshot of Consul"), "{out:?}");
+    assert_eq!(agent.get("/v1/kv/new").status, 200);
+}

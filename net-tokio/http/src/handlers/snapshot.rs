@@ -167,6 +167,11 @@ async fn replace(
         let holds_sidecars = !accepted.contains(&CALLER_IDENTITY);
         let options = consul::ImportOptions { fence: None, holds_sidecars };
         let read = consul::unpack_with(archive, options, take, |origin| match origin {
+            Origin::Quorate(_) if !accepted.is_empty() => {
+                let why = "nothing is restored: -accept is only for a snapshot of Consul, and \
+                           this one is from quorate; repeat the restore without it";
+                drop(refused.set(ApiError::Parameter(why.into())));
+            }
             Origin::Quorate(extras) => drop(found.set(extras)),
             Origin::Consul(mut report) => {
                 drop(found.set(consul_extras(&mut report)));
