@@ -5,7 +5,7 @@
 /// Which values a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Takes {
-    /// None, or `=true` / `=false`.
+    /// A boolean flag: given alone, or with `=true` or `=false`.
     Switch,
     /// One value. If the flag is repeated, the last one counts.
     One(&'static str),
@@ -18,7 +18,7 @@ pub(crate) struct Flag {
     /// The name without leading dashes.
     pub(crate) name: &'static str,
     pub(crate) takes: Takes,
-    /// One to three sentences. A flag with an empty text is hidden.
+    /// The help text, one to three sentences. If it is empty, the help does not list the flag.
     pub(crate) help: &'static str,
 }
 

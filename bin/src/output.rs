@@ -44,7 +44,8 @@ pub(crate) fn print_data(data: &[u8]) -> ExitCode {
     printed(io::stdout().write_all(data).and_then(|()| io::stdout().flush()))
 }
 
-/// Prints to standard error as it is. There is nobody to tell if that fails.
+/// Prints to standard error without escaping. A failed write is ignored, because there is nowhere
+/// left to report it.
 pub(crate) fn note(text: &str) {
     let _ = process::write_stderr(text);
 }
@@ -56,7 +57,7 @@ pub(crate) fn fail(text: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// The exit code of a command. Prints its error.
+/// Converts the result of a command to its exit code, and prints the error if there is one.
 pub(crate) fn finish(done: Result<(), impl fmt::Display>) -> ExitCode {
     done.map_or_else(|e| fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
 }

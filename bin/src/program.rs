@@ -8,13 +8,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// How long a program may take to exit after a signal, before it is killed. This is shorter than
-/// the lock delay, so the child of `lock` is gone before another process gets a lost lock.
+/// How long a program may take to exit after a signal, before it is killed. This is shorter than a
+/// session's lock delay, so when `quorate lock` loses its lock, its child process is gone before
+/// anybody else can acquire the lock.
 const GRACE: Duration = Duration::from_secs(5);
 /// How often to look whether the program has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A program with its arguments. A shell gets them as one text.
+/// Builds the command for a program and its arguments. With `is_shell`, the words are joined into
+/// one command line for the shell.
 pub(crate) fn command(program: &[&str], is_shell: bool) -> Command {
     if is_shell {
         return process::shell_command(&program.join(" "));
@@ -42,7 +44,8 @@ pub(crate) fn success(status: ExitStatus) -> Result<(), ExitError> {
     }
 }
 
-/// The signals that end the command. They are passed on to the program that it runs.
+/// Handlers for the signals that end a CLI command such as `quorate lock`, which forwards them to
+/// its child process.
 pub(crate) struct Signals {
     /// `None` if SIGHUP is ignored, as under `nohup`, so that the command outlives its terminal.
     hangup: Option<process::Signals>,
@@ -53,8 +56,8 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Catches the signals from now on, so that they do not end the process at once. Other signals
-    /// that would end it, such as SIGUSR1, have no effect.
+    /// Installs handlers for SIGHUP, SIGINT, SIGTERM and SIGQUIT, so that they no longer kill the
+    /// process. Other signals that would kill it, such as SIGUSR1, have no effect from now on.
     pub(crate) fn new() -> io::Result<Self> {
         process::survive_stray_signals()?;
         let catch = process::Signals::catch;

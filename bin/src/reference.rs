@@ -1,4 +1,4 @@
-//! What the tables of commands and settings know, as rows for the manual.
+//! Generates the manual's reference tables from the definitions of commands, flags and settings.
 //!
 //! Only `tests/manual/reference.rs` calls this, so the linker leaves it out of the binary.
 
@@ -15,7 +15,8 @@ use crate::{
     flag::Flag,
 };
 
-/// A name, and the cells in Markdown that follow it.
+/// A row of a table in the manual: the name of a command, flag or setting, and the other cells in
+/// Markdown.
 pub type Row = (String, Vec<String>);
 
 /// The generated tables, each with the name in its `<!-- generated: NAME -->` marker in the manual.

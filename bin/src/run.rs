@@ -67,8 +67,8 @@ pub fn run(words: &[String]) -> ExitCode {
     }
 }
 
-/// Runs `agent`, `connect proxy`, `init`, or a command that asks an agent, as [`run`] does, but on
-/// the caller's event loop and with the caller's log.
+/// Runs `agent`, `connect proxy`, `init`, or a command that calls an agent's HTTP API. Unlike
+/// [`run`], it uses the caller's event loop and does not set up logging.
 pub fn serve(words: &[String]) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     let parsed = table::select(words).and_then(|(spec, rest)| parse(spec, rest).ok());
     let given = words.join(" ");
@@ -83,8 +83,8 @@ pub fn serve(words: &[String]) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     })
 }
 
-/// Moves flags between the words of a command behind them, as in `operator -http-addr=a raft
-/// list-peers`.
+/// Moves flags that precede a subcommand to the end: `operator -http-addr=a raft list-peers`
+/// becomes `operator raft list-peers -http-addr=a`.
 fn flags_last(words: &[String]) -> Vec<String> {
     if table::select(words).is_some() || !words.get(1).is_some_and(|w| w.starts_with('-')) {
         return words.to_vec();

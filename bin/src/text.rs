@@ -48,8 +48,8 @@ fn is_hidden(c: char) -> bool {
         || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
-/// Escapes hidden characters, except for those in `keep`. Text from other members could otherwise
-/// change what a terminal shows, or write a line of its own.
+/// Escapes control characters and invisible characters, except for those in `keep`. Text from other
+/// members could otherwise change what a terminal shows, or forge a line of output.
 pub(crate) fn printable<'a>(text: &'a str, keep: &[char]) -> Cow<'a, str> {
     let is_hidden = |c: char| is_hidden(c) && !keep.contains(&c);
     if !text.contains(is_hidden) {
@@ -62,7 +62,7 @@ pub(crate) fn printable<'a>(text: &'a str, keep: &[char]) -> Cow<'a, str> {
     Cow::Owned(out)
 }
 
-/// A line for each text, with its hidden characters escaped.
+/// Puts each text on a line of its own, with control characters and invisible characters escaped.
 pub(crate) fn lines(all: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     all.into_iter().map(|text| printable(text.as_ref(), &[]).into_owned() + "\n").collect()
 }
@@ -85,7 +85,8 @@ pub(crate) fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, width
 pub(crate) fn pretty_json(value: &Value) -> String {
     let mut out = String::new();
     for c in format!("{value:#}\n").chars() {
-        // A line end inside a string has been escaped already.
+        // A raw newline is part of the layout, because those inside JSON strings are already
+        // escaped.
         if c == '\n' || !is_hidden(c) {
             out.push(c);
         } else {
@@ -95,7 +96,7 @@ pub(crate) fn pretty_json(value: &Value) -> String {
     out
 }
 
-/// Escapes hidden characters in all texts of a value.
+/// Escapes control characters and invisible characters in all strings and keys of a JSON value.
 pub(crate) fn escape_all(value: Value) -> Value {
     match value {
         Value::String(text) => printable(&text, &[]).into(),

@@ -41,7 +41,7 @@ impl<T, const N: usize> BoundedVec<T, N> {
         TooLong::check(v.len(), N).map(|()| Self(v))
     }
 
-    /// The first `N` elements.
+    /// Keeps the first `N` elements of `v`, and drops the rest.
     pub fn truncated(mut v: Vec<T>) -> Self {
         v.truncate(N);
         Self(v)
@@ -52,7 +52,7 @@ impl<T, const N: usize> BoundedVec<T, N> {
         self.0
     }
 
-    /// Splits a list into as few parts as possible.
+    /// Splits a list into chunks of at most `N` elements.
     pub(crate) fn parts(all: &[T]) -> impl Iterator<Item = Self>
     where
         T: Clone,

@@ -11,10 +11,12 @@ use crate::{
     identity::{Name, NodeId},
 };
 
-/// Maximum number of IDs that a cluster keeps. The highest ones are dropped.
+/// Maximum number of cluster IDs that a node remembers after clusters have merged. The highest ones
+/// are dropped.
 const MAX_IDS: usize = 8;
 
-/// The cluster that a node belongs to. The driver keeps it on disk, see [`crate::Node::cluster`].
+/// The cluster that a node belongs to. The program that runs the node must keep it on disk, see
+/// [`crate::Node::cluster`].
 ///
 /// A cluster gets a random ID when its first two agents meet. Clusters that merge keep the IDs of
 /// both, so that a member that was down in the meantime is still recognized.
@@ -33,7 +35,7 @@ pub struct ClusterIdentity {
 }
 
 impl ClusterIdentity {
-    /// The cluster ID, once the node has met another one.
+    /// The cluster ID. `None` until this node has met another node.
     pub fn id(&self) -> Option<u64> {
         self.ids.first().copied()
     }
@@ -43,7 +45,8 @@ impl ClusterIdentity {
         ids.iter().any(|id| self.ids.contains(id) || self.former.contains(id))
     }
 
-    /// Adds IDs. The order of such calls does not change `ids`.
+    /// Adds the IDs of a cluster that merges with this cluster. The resulting `self.ids` does not
+    /// depend on the order of the merges.
     pub(crate) fn add(&mut self, ids: &[u64]) {
         let mut all: Vec<u64> = self.ids.iter().chain(ids).copied().filter(|id| *id != 0).collect();
         all.sort_unstable();
@@ -70,17 +73,19 @@ pub struct ClusterStamp {
     /// The cluster ID. 0: the sender has none.
     #[serde(with = "postcard::fixint::le")]
     pub cluster: u64,
-    /// A hash of the node IDs of the sender and the intended receiver. 0 in a reply to an address.
+    /// A hash of the node IDs of the sender and the intended receiver, by which the receiver
+    /// recognizes a known member despite a different cluster ID. 0 if the sender knows only the
+    /// receiver's address.
     #[serde(with = "postcard::fixint::le")]
     pub pair: u64,
 }
 
 impl ClusterStamp {
-    /// Size in a datagram, with tag and length.
+    /// The encoded size of this message in a datagram, including its tag and length prefix.
     pub(crate) const BYTES: usize = 3 + 16;
 }
 
-/// Why an agent opens a stream.
+/// Why an agent opens a TCP connection to another agent's gossip port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Intent {
     /// The agent expects a member of its own cluster at the address.
@@ -92,11 +97,13 @@ pub enum Intent {
     Fallback,
     /// An operator has asked for the join.
     Join,
-    /// The agent knows from another gossip pool that the node with this ID has the address.
+    /// The agent expects the node with this ID at the address, because another gossip pool lists it
+    /// there.
     Node(NodeId),
 }
 
-/// Names the cluster of one side of a stream. It precedes `Hello` and `Welcome`.
+/// The message with which each side of a gossip TCP connection names its cluster. It precedes the
+/// handshake messages `Hello` and `Welcome`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterHello {
     /// The IDs of the sender's cluster. Empty: it has none.

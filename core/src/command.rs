@@ -35,7 +35,7 @@ pub enum Command {
         /// timeout.
         prune: bool,
     },
-    /// This host has another address now: announce it. It must be one that others can reach.
+    /// Advertise this new gossip address to the other members, who must be able to reach it.
     SetAddr(SocketAddr),
     /// Reseed the random generator and derive a new datagram key. Use it when this process may be a
     /// copy of another one, as in a cloned VM, which would repeat random numbers and nonces.
@@ -50,15 +50,16 @@ pub enum Command {
         /// Its payload; at most [`crate::EVENT_BYTES`] bytes together with the name.
         payload: Vec<u8>,
     },
-    /// Replace the tags that the agent publishes.
+    /// Replace the member tags that this agent gossips.
     SetTags(Pairs),
-    /// Replace the metadata that the operator publishes.
+    /// Replace the node metadata (`node_meta`) that this agent gossips.
     SetMeta(Pairs),
     /// Accept packets that are encrypted with this key, too.
     InstallKey(Key),
     /// Encrypt with this key from now on. It must be in the keyring.
     UseKey(Key),
-    /// Stop accepting this key. Refused while this agent or a member it hears encrypts with it.
+    /// Remove this gossip key. Refused while this agent encrypts with the key, or still receives
+    /// packets that a member has encrypted with it.
     RemoveKey(Key),
     /// Run a keyring operation on all live members. [`crate::Event::KeyringFinished`] has the
     /// result.
@@ -86,7 +87,8 @@ pub enum Command {
         /// that has left or has lost its servers may then enter that other cluster.
         is_fallback: bool,
     },
-    /// Like [`Command::Join`], unless an agent of another cluster has taken the address.
+    /// Like [`Command::Join`], but an agent of another cluster accepts the join only if it has the
+    /// node ID `id`. This guards against a reused address.
     JoinNode {
         /// The gossip address.
         addr: SocketAddr,

@@ -64,15 +64,17 @@ pub struct Tuning {
     /// Average number of members that probe a suspected member once more, just before its suspicion
     /// timeout ends. 0 turns these final probes off.
     pub final_probes: usize,
-    /// Number of helpers that are asked to ping a member that does not answer.
+    /// Number of other members that are asked to ping a member that does not answer (SWIM's
+    /// indirect probe).
     pub indirect_checks: u32,
-    /// In an indirect probe: the percentage of the requester's timeout after which the helper sends
-    /// a nack, to report that it got no answer either.
+    /// In an indirect probe, a member pings the target on behalf of a requester. If it has no
+    /// answer after this percentage of the requester's timeout, it sends the requester a nack.
     pub nack_percent: u32,
     /// Suspicion timeout for a member that no packet reaches.
     pub unreachable: TimeoutRange,
-    /// Suspicion timeout for a host that had a good network and then falls silent: it misses a
-    /// heartbeat, and no helper reaches it. Zero treats it like any unreachable member.
+    /// Short suspicion timeout for a member whose network was reliable, and which then misses a
+    /// heartbeat and answers no indirect probe. With zero, the `unreachable` timeout applies
+    /// instead.
     pub silent: Duration,
     /// Suspicion timeout for a member that accepts connections but does not answer. It must exceed
     /// the longest stall of a process that gets 5% of a CPU.
@@ -84,13 +86,14 @@ pub struct Tuning {
     /// How long to wait after refused connections before declaring a member failed. A restarted
     /// process can answer in this time.
     pub refused_grace: Duration,
-    /// Whether refused and accepted connections count as evidence. If not, every member that does
-    /// not answer is treated as unreachable.
+    /// Whether the suspicion timeout depends on whether the member refuses or accepts a TCP
+    /// connection. If not, every member that does not answer gets the `unreachable` timeout.
     pub graded_evidence: bool,
     /// After this long without a ping or ack from any member, a node considers itself isolated and
     /// pings one member per probe interval. Zero turns this off.
     pub isolated_after: Duration,
-    /// Number of members that watch each member over an idle connection. 0 turns this off.
+    /// Number of members that keep an idle TCP connection to each member, so that they notice its
+    /// crash when the connection closes. 0 turns this off.
     pub observers: usize,
     /// Time between two gossip rounds.
     pub gossip_interval: Duration,
@@ -101,7 +104,8 @@ pub struct Tuning {
     pub ring_targets: usize,
     /// Each update is sent `retransmit_mult * ceil(log10(members + 1))` times.
     pub retransmit_mult: u32,
-    /// Whether receiving an update that this node is spreading counts as having sent it once.
+    /// Whether receiving an update that this node is still gossiping uses up one of its own
+    /// retransmissions of that update.
     pub count_received: bool,
     /// Whether new updates are sent at once instead of in the next gossip round.
     pub immediate_gossip: bool,
@@ -112,8 +116,8 @@ pub struct Tuning {
     pub gossip_to_failed: Duration,
     /// Highest local health score (Lifeguard). 0 is healthy.
     pub awareness_max: u32,
-    /// Time between full exchanges with a random member, multiplied by `log2(members / 32) + 1`.
-    /// Zero turns them off.
+    /// Time between exchanges of the whole member list (push/pull) with a random member. It is
+    /// multiplied by `log2(members / 32) + 1`. Zero turns these exchanges off.
     pub full_sync_interval: Duration,
     /// Members compare the digests of their member lists once the list has been unchanged for this
     /// long. If it keeps changing, they do so after eight times as long. Zero turns this off.
@@ -126,8 +130,8 @@ pub struct Tuning {
     pub tombstone_timeout: Duration,
     /// Timeout for a join or another exchange of member lists over TCP.
     pub stream_timeout: Duration,
-    /// If the stream of a join or an exchange has not connected after this long, a second
-    /// connection is tried in parallel. Zero turns this off.
+    /// If the TCP connection for a join or an exchange of member lists is not established after
+    /// this long, a second connection is tried in parallel. Zero turns this off.
     pub connect_hedge: Duration,
     /// How long a leaving node waits at most for other members to confirm its leave.
     pub leave_timeout: Duration,
@@ -135,8 +139,8 @@ pub struct Tuning {
     pub protocol: (u8, u8),
     /// Whether to measure round trips and publish network coordinates.
     pub coordinates: bool,
-    /// A timer that fires this late means that the process did not listen in the meantime: all
-    /// deadlines are extended by the delay.
+    /// If a timer fires this late, the process was stalled and could not read answers. All
+    /// deadlines are then extended by the delay, so that other members are not blamed.
     pub lateness: Duration,
     /// A timer that fires this late means that the process was paused.
     pub pause_threshold: Duration,
@@ -235,8 +239,8 @@ impl Tuning {
             probe_timeout: Duration::from_millis(1200),
             unreachable: TimeoutRange::millis(6000, 15_000),
             silent: Duration::ZERO,
-            // Reports that a suspected server has failed are ignored for half of this time. Over a
-            // WAN, its refutation needs that long.
+            // Gossip that declares a suspected server failed is ignored for half of
+            // `refused_grace`. Over a WAN, the server needs that long to refute the suspicion.
             refused_grace: Duration::from_secs(4),
             isolated_after: Duration::from_secs(8),
             gossip_interval: Duration::from_millis(500),
@@ -271,7 +275,7 @@ impl Tuning {
     }
 }
 
-/// Limits on everything that other members can make grow.
+/// Size limits for all tables and queues that traffic from other members can fill.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum size of a datagram's payload in bytes.
@@ -304,8 +308,9 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Smallest queue of datagrams or events that a node works with. A full queue costs as much as
-    /// a lost packet, and an application is told how many events it missed.
+    /// The lowest valid value of `transmits` and `events`. Such short queues still work: a datagram
+    /// that does not fit is like a lost packet, and the application is told how many events it
+    /// missed.
     pub const QUEUE_MIN: usize = 4;
 }
 
@@ -334,7 +339,7 @@ pub enum ConfigError {
     /// Other members could not reach the address.
     #[error("other members cannot reach {0}; advertise an address with a port")]
     Address(SocketAddr),
-    /// The generation counter has reached its last value.
+    /// The generation, a counter on disk that is raised at every start, has reached its maximum.
     #[error("the generation counter is exhausted; use another data directory to get a new node ID")]
     GenerationExhausted,
     /// `bootstrap_expect` exceeds the maximum number of initial voters.
@@ -354,7 +359,7 @@ pub(crate) const fn is_reachable(addr: SocketAddr) -> bool {
 }
 
 impl Config {
-    /// Checks everything the node relies on.
+    /// Validates the address, the saved state, `bootstrap_expect`, the timeouts and the limits.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         if !is_reachable(self.addr) {
             return Err(ConfigError::Address(self.addr));

@@ -30,7 +30,7 @@ impl Default for Digest {
     }
 }
 
-/// What a member adds to the digest.
+/// The hash that one member contributes to the digest, and the bucket to which it is added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     bucket: u8,
@@ -54,7 +54,8 @@ impl Fingerprint {
         Self { bucket: hash_of(id), hash: h.finish() }
     }
 
-    /// What the records of an owner add to the digest of the catalog.
+    /// The hash that one node's catalog records contribute to the digest of the catalog. `number`
+    /// and `hash` are the version of those records.
     pub(crate) fn of_records(owner: NodeId, number: u64, hash: u64) -> Self {
         let mut h = SipHasher13::new_with_keys(KEY, 5);
         h.write(owner.as_bytes());
@@ -74,12 +75,12 @@ fn hash_of(id: NodeId) -> u8 {
     h.finish().to_le_bytes()[0]
 }
 
-/// The bucket of a member. It is the same for all its versions.
+/// The index of the digest bucket that covers a member. It depends only on the member's ID.
 pub(crate) fn bucket(id: NodeId) -> usize {
     usize::from(hash_of(id))
 }
 
-/// Whether the bit of a bucket is set.
+/// Whether bit `n` is set in a bitmap with one bit for each of the digest's 256 buckets.
 pub(crate) fn is_set(bits: &[u64; 4], n: usize) -> bool {
     bits[n / 64] >> (n % 64) & 1 == 1
 }

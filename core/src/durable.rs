@@ -7,7 +7,8 @@ use crate::{
     bootstrap::Memory, bounded::BoundedVec, identity::NodeId, record::Record, wire::Keyring,
 };
 
-/// Names one [`Persist`]; handed back through `handle_persisted`.
+/// Identifies one request to write to disk ([`Persist`]). The caller passes it to
+/// `Node::handle_persisted` when the write is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistToken(pub(crate) u64);
 
@@ -25,22 +26,25 @@ pub struct Persist {
     pub keys: Option<Keyring>,
 }
 
-/// The state that survives a crash. The driver must replace it atomically.
+/// The node state that survives a crash. The code that writes it to disk must replace it
+/// atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Durable {
     /// The node's ID.
     pub id: NodeId,
-    /// The highest generation that other members may have seen.
+    /// The highest value of this node's restart counter that other members may have seen. The next
+    /// start uses a higher one.
     pub generation: u64,
     /// Set by a deliberate leave. After a restart the node waits for a join, unless
     /// `rejoin_after_leave` is set.
     pub left: bool,
     /// Members to contact after a restart, as they were when they were saved.
     pub peers: Arc<BoundedVec<Arc<Record>, 1024>>,
-    /// Whether the node has met a member with its keyring, or an operator has changed it. Until
-    /// then the keyring may be wrong, and the configured key replaces it.
+    /// Whether the saved gossip keyring is known to be right: the node has talked to a member with
+    /// it, or an operator has changed it. Until then, the configured key replaces the saved
+    /// keyring.
     pub keys_proven: bool,
-    /// This server's part in the bootstrap agreement.
+    /// This server's state in the agreement on the initial Raft voters.
     pub bootstrap: Memory,
 }
 

@@ -52,13 +52,13 @@ pub enum CommandError {
     /// More services and checks than an agent may have.
     #[error("{0}")]
     TooManyRecords(#[from] TooManyRecords),
-    /// There is no room for another record.
+    /// The catalog has reached its size limit, so it cannot take another record.
     #[error(
         "the catalog is full; remove services that are not needed, or raise \
          limits.catalog_max_size on all agents"
     )]
     CatalogFull,
-    /// The keyring cannot be changed like this.
+    /// The requested change of the gossip keyring is invalid.
     #[error("{0}")]
     Key(#[from] KeyError),
 }

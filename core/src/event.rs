@@ -1,4 +1,4 @@
-//! What a node reports to its driver.
+//! The events that a node reports to the program that runs it.
 
 use alloc::{boxed::Box, sync::Arc};
 use core::net::SocketAddr;
@@ -62,7 +62,7 @@ pub enum Event {
     Refuted {
         /// The member that suspected this node, or reported it as gone.
         by: NodeId,
-        /// This node's new version, which overrides the claim.
+        /// The new version of this node's member record, which overrides the suspicion in gossip.
         version: Version,
     },
     /// A join ended.
@@ -79,10 +79,10 @@ pub enum Event {
         /// Number of members that confirmed the leave.
         confirmed: usize,
     },
-    /// A member may not join, because a live one at another address has its name or its ID. Both
-    /// the member itself and the one that refused it report that.
+    /// A node's join was refused, because a live member at another address has its name or its ID.
+    /// Both the joining node and the member that refused it emit this event.
     Refused {
-        /// The member that may not join.
+        /// The node whose join was refused.
         record: Arc<Record>,
         /// The live member that already has the name or the ID.
         holder: NodeId,
@@ -109,8 +109,8 @@ pub enum Event {
         /// The address of the agent.
         addr: SocketAddr,
     },
-    /// A live member can be reached only through other members or over streams, or it can be
-    /// reached directly again.
+    /// A live member can be reached only through other members or over TCP, or it can be reached
+    /// directly over UDP again.
     Degraded {
         /// The member.
         record: Arc<Record>,
@@ -127,7 +127,8 @@ pub enum Event {
         /// The new status.
         status: Box<BootstrapStatus>,
     },
-    /// A server cannot bootstrap together with this one.
+    /// Another server cannot bootstrap Raft together with this server, or this server's disk is
+    /// outdated.
     BootstrapConflict {
         /// The server.
         server: Arc<Record>,

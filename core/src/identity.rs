@@ -87,7 +87,7 @@ impl FromStr for NodeId {
 
 /// The version of a member's record, ordered by generation, then incarnation.
 ///
-/// Only the member itself raises it. Neither part wraps.
+/// Only the member itself raises its version. Neither counter wraps around.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -141,7 +141,7 @@ macro_rules! text_type {
             /// Maximum length in bytes.
             pub const MAX: usize = $max;
 
-            /// Checks a text.
+            /// Validates the text, and wraps it in this type.
             ///
             /// # Errors
             /// Fails if the text is empty or too long, or contains a space or control character.

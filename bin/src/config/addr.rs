@@ -43,7 +43,7 @@ pub(crate) struct HostAddr {
     /// The state of the interface.
     pub(crate) flags: Flags,
     pub(crate) ip: IpAddr,
-    /// Number of bits that all addresses in its network share.
+    /// The CIDR prefix length of the address's network, such as 24.
     pub(crate) prefix: u8,
 }
 
@@ -95,7 +95,7 @@ impl HostAddr {
         self.flags.contains(Flags::IFF_UP)
     }
 
-    /// The first address of its network.
+    /// The address of the network that contains this address: `10.1.0.0` for `10.1.0.7/16`.
     fn network(&self) -> IpAddr {
         IpNet::new(self.ip, self.prefix).map_or(self.ip, |net| net.network())
     }
@@ -245,7 +245,7 @@ impl Host {
     }
 
     /// Parses several addresses or templates, separated by spaces. Each address is returned once.
-    /// `0.0.0.0` and `::` include all others.
+    /// If a wildcard (`0.0.0.0` or `::`) is among them, the result is that wildcard alone.
     pub(crate) fn several(&self, text: &str) -> Result<Vec<IpAddr>, AddrError> {
         let rendered = template::render(self, text)
             .map_err(|cause| AddrError::Template { text: text.trim().to_owned(), cause })?;

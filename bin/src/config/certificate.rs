@@ -1,5 +1,5 @@
-//! Reads `certificate`: a service whose certificate the agent keeps in files, as the command of the
-//! same name does.
+//! Reads `certificate` blocks. Each names a service whose certificate the agent keeps up to date in
+//! files, as the command `quorate certificate` does.
 
 use std::{path::PathBuf, sync::Arc};
 

@@ -4,11 +4,12 @@ use store::{manage::check_entry, mesh::ENTRY_LISTS, text::Tree};
 
 use super::{error::ConfigError, ignored::CONNECT, key::Found, settings::Settings};
 
-/// The kind of config entry that restricts access, so that an invalid one stops the agent. Other
-/// kinds only cause a warning, because they may have settings for other proxies.
+/// The kind of config entry that restricts access. An invalid entry of this kind keeps the agent
+/// from starting. Invalid entries of other kinds only cause a warning, because they may have been
+/// written for a proxy with other features.
 const PROTECTS: &str = "service-intentions";
 
-/// Adds config entries.
+/// Validates the config entries in `config_entries.bootstrap`, and adds them to the settings.
 ///
 /// # Errors
 /// Fails if an entry has no kind, or has intentions that cannot be enforced as they are written.

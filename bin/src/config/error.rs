@@ -134,7 +134,7 @@ pub(crate) enum ConfigError {
     /// Invalid settings for `auto_encrypt`, the CA or enrollment. The string is the whole message.
     #[error("{0}")]
     Issuing(&'static str),
-    /// An invitation that cannot be read.
+    /// The invitation, the secret with which a new host enrolls in a cluster, cannot be parsed.
     #[error("{0}")]
     Invitation(net_tokio::enrollment::MistypedInvitation),
     /// The operating system lacks a feature.
@@ -169,9 +169,9 @@ pub(crate) enum ConfigError {
 }
 
 impl ConfigError {
-    /// The message for `doctor`, whose output people share. It gives the position but quotes
-    /// nothing from the file, because a syntax mistake can make a secret look like any value or
-    /// key.
+    /// The error message for `quorate doctor`, whose output people share. It gives the position but
+    /// quotes nothing from the file, because after a syntax mistake any value or key may be a
+    /// secret.
     pub(crate) fn without_values(&self) -> String {
         match self {
             Self::Skipped { cause, .. } => cause.without_values(),

@@ -68,10 +68,12 @@ impl ConfigPath {
     /// The current metadata of the configuration files at this path, for detecting changes.
     pub(crate) fn look(&self) -> FileStamps {
         let mut files = fs::read_dir(&self.path).unwrap_or_else(|_| vec![self.path.clone()]);
-        // Other files in a directory do not count, such as a log.
+        // Ignore files that are not configuration, so that a log in the same directory does not
+        // look like a configuration change.
         files.retain(|f| *f == self.path || self.has_any_name || Format::of_file(f).is_some());
         files.sort();
-        // Follow links, because tools swap a link to change several files at once.
+        // Follow symlinks, because deployment tools replace several files atomically by swapping
+        // one symlink.
         files.into_iter().map(|path| (path.clone(), fs::metadata(&path).ok())).collect()
     }
 }
@@ -224,7 +226,7 @@ impl Settings {
             self.check_variables(key.path, &found.value);
         }
         let value = match (key.target, found.value) {
-            // Consul wants a list here, but a single value cannot mean anything else.
+            // Treat a single string as a list with one item, although Consul insists on a list.
             (KeyBinding::List(_), value @ Tree::Text(_)) => Tree::List(vec![value]),
             (_, value) => value,
         };
@@ -240,7 +242,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Warns about names such as `$HOST`. As in Consul, they are taken literally.
+    /// Warns if a value contains what looks like an environment variable, such as `$HOST`. As in
+    /// Consul, variables in configuration files are not expanded.
     fn check_variables(&mut self, key: &str, value: &Tree) {
         let value = match value {
             Tree::Text(text) => text,

@@ -7,7 +7,8 @@ use store::text::Tree;
 
 /// A group of ignored keys that belong to one feature of Consul.
 pub(crate) struct Ignored {
-    /// What Consul would do, for the warning.
+    /// The effect that these keys have in Consul. It completes the warning "settings without
+    /// effect: ... (Consul would ...)".
     pub(crate) would: &'static str,
     /// Whether this value makes Consul behave as quorate does anyway, so that it needs no warning.
     pub(crate) is_same: fn(&Tree) -> bool,
@@ -28,7 +29,7 @@ const fn silent(would: &'static str, keys: &'static [&'static str]) -> Ignored {
     Ignored { would, is_same: |_| true, keys }
 }
 
-/// Settings of the service mesh.
+/// Consul's service mesh settings that have no effect in quorate.
 #[rustfmt::skip]
 pub(crate) const CONNECT: Ignored = on("use a feature of its service mesh that quorate lacks", &[
     "connect.ca_provider",
@@ -65,7 +66,8 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "raft_logstore", "raft_prevote_disabled", "raft_protocol", "raft_snapshot_interval",
         "raft_snapshot_threshold", "raft_trailing_logs", "telemetry.disable_compat_1.9",
     ]),
-    // While no server answers, quorate uses its copy of the ACLs, like Consul's `*-cache` policies.
+    // While no server answers, an agent keeps using its local copy of the ACLs. Consul's down
+    // policies `extend-cache` and `async-cache` do the same, so they need no warning.
     Ignored {
         would: "decide in another way while no server answers",
         is_same: |value| matches!(value, Tree::Text(t) if t.is_empty() || t.ends_with("-cache")),
@@ -80,7 +82,8 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "tls.defaults.use_auto_cert",
         "tls.https.use_auto_cert", "tls.internal_rpc.use_auto_cert",
     ]),
-    // quorate always prefers the server's order of cipher suites.
+    // This key needs no warning, because quorate always prefers the server's order of cipher
+    // suites.
     silent("choose ciphers in another way", &["tls_prefer_server_cipher_suites"]),
     on("connect several datacenters", &[
         "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6",
@@ -150,9 +153,9 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "telemetry.statsite_prefix",
     ]),
     unless("leave out metrics", &["telemetry.filter_default"]),
-    // quorate always serves metrics for Prometheus.
+    // This key needs no warning, because quorate always serves metrics for Prometheus.
     silent("keep metrics for Prometheus", &["telemetry.prometheus_retention_time"]),
-    // quorate always accepts any name for a KV key.
+    // This key needs no warning, because quorate always accepts any name for a KV key.
     silent("accept all names of keys", &["disable_kv_key_validation"]),
     on("let the Atlas service use its API", &["atlas_acl_token"]),
     on("write an audit log", &["audit"]),
@@ -174,8 +177,8 @@ pub(crate) const IGNORED: &[Ignored] = &[
     unless("send unencrypted packets in spite of a key", &["encrypt_verify_outgoing"]),
 ];
 
-/// The keys inside the values of [`IGNORED`], and of the settings of proxies, by section. Other
-/// values can contain anything.
+/// The keys that are valid inside the blocks of [`IGNORED`] and inside a service's `proxy` block,
+/// so that typing errors there are found. A block that is not listed can contain any key.
 #[rustfmt::skip]
 const INSIDE: &[(&str, &[&str])] = &[
     ("auto_config.authorization", &["enabled", "static"]),
@@ -198,7 +201,8 @@ const INSIDE: &[(&str, &[&str])] = &[
         "local_bind_socket_path", "mesh_gateway"]),
 ];
 
-/// Pairs of a section and the section in `INSIDE` whose keys it also allows.
+/// Blocks that allow the same keys as a block in `INSIDE`, as pairs of the block's name and the
+/// name in `INSIDE`.
 const SAME: &[(&str, &str)] =
     &[("service.proxy.upstreams.mesh_gateway", "service.proxy.mesh_gateway")];
 

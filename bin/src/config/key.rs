@@ -15,12 +15,12 @@ use crate::flag::{Flag, many, one, switch};
 /// An accessor for the field of `S` in which a configuration key is stored.
 type Field<S, T> = fn(&mut S) -> &mut T;
 
-/// Reads a value that has its own table of keys.
+/// A function that parses a nested block, such as `service`, and stores the result in `S`.
 type Reader<S> = fn(&mut S, Found<'_>) -> Result<(), ConfigError>;
 
 /// The type of a key and the field of `S` that it sets.
 pub(crate) enum KeyBinding<S: 'static> {
-    /// A single value. The type of the field says which ones it takes.
+    /// A single value. The Rust type of the field determines which values are valid.
     One(fn(&mut S) -> &mut (dyn Value + 'static)),
     /// A list of strings. Later lists are appended.
     List(Field<S, Vec<String>>),
@@ -28,9 +28,10 @@ pub(crate) enum KeyBinding<S: 'static> {
     Map(Field<S, Vec<(String, String)>>),
     /// An object of durations. Later objects replace only the keys that they contain.
     Durations(Field<S, Vec<(String, Duration)>>),
-    /// One or more objects with a table of keys of their own, which this function reads.
+    /// One or more nested blocks, such as `service`. The function in this variant parses them.
     Objects(Reader<S>),
-    /// An object whose keys are in this table.
+    /// A block that only groups settings, such as `ports`. Each setting inside is a key of its own,
+    /// such as `ports.http`.
     Section,
     /// A key that restricts access in Consul, and that quorate lacks. The agent refuses to start if
     /// it is turned on.
@@ -102,8 +103,8 @@ impl<S> Clone for Key<S> {
 impl<S> Copy for Key<S> {}
 
 impl<S> Key<S> {
-    /// Adds a flag with a value, which the help calls `value`. For a list or an object, it may be
-    /// repeated.
+    /// Gives this key the command-line flag `name`. `value` is the placeholder for its argument in
+    /// the help. The flag may be repeated if the key is a list or a map.
     pub(super) const fn flag(self, name: &'static str, value: &'static str) -> Self {
         let flag = match self.target {
             KeyBinding::List(_) | KeyBinding::Map(_) => many(name, value, ""),
@@ -129,11 +130,11 @@ pub(super) const fn key<S>(path: &'static str, target: KeyBinding<S>) -> Key<S> 
     Key { path, target, flag: None, is_reloadable: false }
 }
 
-/// The keys that an object may have: those in the table, and the names of the [`Fields`] that the
-/// function returns.
+/// The keys that a configuration block may have: those in the slice, and those of the [`Fields`]
+/// (of a service or check, for example) that the function returns.
 pub(super) type Keys<S> = (&'static [Key<S>], fn(&mut S) -> Option<&mut dyn Fields>);
 
-/// A value in a file.
+/// A value from a configuration file, with its key and position for error messages.
 pub(crate) struct Found<'a> {
     pub(super) source: &'a Source<'a>,
     /// The name of its key in messages, such as `service.port`.
@@ -152,8 +153,8 @@ fn text(source: &Source<'_>, at: usize, name: &str, value: Tree) -> Result<Strin
 }
 
 impl Found<'_> {
-    /// The objects in the value: one, or those of a list. Each comes with the offset of its first
-    /// key.
+    /// Returns the entries of each object in this value, which is one object or a list of objects.
+    /// Each object comes with the byte offset of its first key in the file.
     pub(super) fn objects(self) -> Result<Vec<(usize, Vec<Entry>)>, ConfigError> {
         match self.value {
             Tree::Null => Ok(Vec::new()),
@@ -166,8 +167,8 @@ impl Found<'_> {
         }
     }
 
-    /// Reads each object in the value, whose name in messages is `section`. They come with the
-    /// offsets of their first keys.
+    /// Parses each object in this value into an `S` of its own, and returns it with its byte offset
+    /// in the file. `section` names the block in error messages.
     pub(super) fn each<S: Default>(
         self,
         section: &str,
@@ -183,7 +184,7 @@ impl Found<'_> {
         each.collect()
     }
 
-    /// Reads all objects in the value into one.
+    /// Parses all objects in this value into the same struct, `into`. Fails on an unknown key.
     pub(super) fn read<S: Default>(
         self,
         (table, fields): Keys<S>,
@@ -226,7 +227,7 @@ impl Found<'_> {
         Ok(())
     }
 
-    /// Stores the value in a field.
+    /// Stores this value in `slot`, a typed reference to a field of a service or check definition.
     pub(super) fn fill(self, slot: Slot<'_>) -> Result<(), ConfigError> {
         match slot {
             Slot::Text(to) => self.store(KeyBinding::One(|to| to), to),
@@ -241,7 +242,7 @@ impl Found<'_> {
         }
     }
 
-    /// Stores the value in the field of its key.
+    /// Checks the type of this value, and stores it in the field of `into` that `target` selects.
     pub(super) fn store<S: Default>(
         self,
         target: KeyBinding<S>,

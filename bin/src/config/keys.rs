@@ -46,7 +46,7 @@ pub(crate) fn other_names(path: &str) -> impl Iterator<Item = &'static str> {
     OTHER_NAMES.iter().filter(move |(_, setting)| *setting == path).map(|(other, _)| *other)
 }
 
-/// The flags of `agent` that set a key, with its full name.
+/// The flags of `quorate agent` that set a configuration key, each with the key's full name.
 pub(crate) fn flags() -> impl Iterator<Item = (&'static str, &'static Flag)> {
     let used = settings().filter_map(|key| Some((key.path, key.flag.as_ref()?)));
     used.chain(OTHER_FLAGS.iter().map(|(path, flag)| (*path, flag)))

@@ -18,7 +18,7 @@ use quorate_host::{
 };
 use serde_json::Value;
 
-/// The directories of the packages.
+/// The configuration and data directories that quorate's OS packages use.
 pub(crate) const CONFIG_DIR: &str = quorate_host::fs::CONFIG_DIR;
 pub(crate) const DATA_DIR: &str = quorate_host::fs::DATA_DIR;
 /// The packages run the agent and the proxy as this user.
@@ -40,15 +40,18 @@ pub(crate) const CREDENTIALS: &str = "cluster";
 pub(crate) const CA: &str = "cluster/ca.pem";
 pub(crate) const HOST_TOKEN: &str = "cluster/host-token";
 pub(crate) const MANAGEMENT_TOKEN: &str = "cluster/management-token";
-/// The next secrets of a host, until `join` has put them in place.
+/// Temporary files for a host's new tokens, until `quorate join` has replaced the old tokens with
+/// them.
 pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";
 pub(crate) const NEW_MANAGEMENT_TOKEN: &str = "cluster/management-token.new";
 /// A marker that exists until the agent and the proxy have restarted with new secrets.
 pub(crate) const RESTART_PENDING: &str = "cluster/restart-pending";
-/// A marker that exists until `init -restore` begins to send its snapshot, or `snapshot restore`
-/// has succeeded. Version 0.5.0 leaves an empty file behind, which does not count.
+/// A marker file for a cluster that still awaits its snapshot. It exists until `init -restore`
+/// begins to send the snapshot, or `snapshot restore` has succeeded. An empty file, as version
+/// 0.5.0 leaves behind, means that no restore is pending.
 pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
-/// In the data directory: `init` has created a cluster here.
+/// A marker file in the data directory, which says that `quorate init` has created a cluster on
+/// this host.
 pub(crate) const FOUNDER: &str = "founder";
 /// A marker in the data directory: the cluster has removed this host. Its content identifies the
 /// host token, so it does not apply after a new enrollment.
@@ -56,7 +59,8 @@ pub(crate) const REMOVED: &str = "removed";
 /// In the data directory: the IP addresses that an enrolled agent has advertised, oldest first.
 const ADDRESS: &str = "address";
 
-/// Beside [`CONFIG_DIR`], which other users cannot enter: a copy of [`CA`] for everybody.
+/// A world-readable copy of the CA certificate [`CA`]. It lies beside [`CONFIG_DIR`], because other
+/// users cannot enter that directory.
 pub(crate) const PUBLIC_CA: &str = "quorate-ca.pem";
 
 /// The path of [`PUBLIC_CA`].
@@ -64,7 +68,9 @@ pub(crate) fn public_ca() -> PathBuf {
     Path::new(CONFIG_DIR).with_file_name(PUBLIC_CA)
 }
 
-/// Where an agent that enrolls by itself keeps its files, as it may not write to [`CONFIG_DIR`].
+/// The directory for the tokens and settings of an agent that enrolls at startup, without
+/// `quorate join`. It lies in the data directory, because the agent is not allowed to write to
+/// [`CONFIG_DIR`].
 pub(crate) fn in_data_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("enrollment")
 }

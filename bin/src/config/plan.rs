@@ -57,13 +57,14 @@ pub(crate) struct LeaveOn {
 /// The checked configuration of an agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// The configuration of the agent, without what only a running process has, such as its log.
+    /// The configuration of the agent. Runtime objects, such as its log, are added at startup.
     pub(crate) agent: AgentConfig,
     pub(crate) leave_on: LeaveOn,
     pub(crate) log: LogPlan,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) watches: Vec<Watch>,
-    /// The tokens in service definitions. Only an enrolled host needs them.
+    /// The ACL tokens in service definitions. They are used only on a host that was enrolled with
+    /// `quorate init` or an invitation.
     pub(crate) service_tokens: Vec<Secret>,
     /// The enrollment invitation, given directly or as the path of a file. It is read only at
     /// startup.
@@ -128,7 +129,8 @@ impl Plan {
         let is_other = |name: &String| !name.eq_ignore_ascii_case(agent.label.as_str());
         agent.access.primary = primary.filter(is_other);
         http::plan(&mut s, mode, &mut agent.http)?;
-        // Checked last, so that errors which depend on the host do not hide others.
+        // The addresses are checked late, so that an address which this host lacks does not hide
+        // mistakes in the settings above.
         pool::plan(&mut s, &mut cx, &mut agent)?;
         client_addrs(&s, host, &mut agent)?;
         tls::plan(&s, &mut cx, &mut agent)?;

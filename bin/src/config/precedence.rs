@@ -12,7 +12,8 @@ use super::{
     table::OTHER_NAMES,
 };
 
-/// Maps an alias of a setting to the key under which the table lists it.
+/// Maps an alias such as `acl_token` to the setting's canonical key, `acl.tokens.default`. Other
+/// names are returned unchanged.
 pub(super) fn setting(name: &'static str) -> &'static str {
     OTHER_NAMES.iter().find(|(other, _)| *other == name).map_or(name, |(_, setting)| setting)
 }
@@ -54,8 +55,9 @@ fn stays(old: &Assignment, new: &Assignment) -> bool {
     if old.place.path == new.place.path {
         return is_newer || old.name != new.name && new.value.is_empty();
     }
-    // Consul 1.8 prefers the newer name in any file, and today's Consul the later file. Where
-    // that makes a difference to the ACLs, the stricter value counts.
+    // Two files set the same setting. Consul 1.8 would prefer the newer key name, and today's
+    // Consul the later file. Here the later file wins, unless it uses an old key name to loosen the
+    // ACLs.
     let is_lax = matches!(
         (new.name, new.value.as_str()),
         ("acl_default_policy", "allow" | "") | ("acl_enable_key_list_policy", "false" | "")
@@ -73,8 +75,8 @@ fn warning(lost: &Assignment, kept: &Assignment) -> Option<String> {
     // Repeated keys have a warning of their own, and flags are meant to override files.
     let is_repeated = lost.name == kept.name && lost.place.path == kept.place.path;
     let is_flag = kept.place.path.as_os_str() == "-hcl" && lost.place.path != kept.place.path;
-    // The files in `OVERRIDES_DIR` are meant to override, too: Consul still needs the old values in
-    // its own files.
+    // After a migration, quorate's files in `OVERRIDES_DIR` override Consul's files on purpose. The
+    // old values cannot be removed there, because Consul still needs them.
     let overrides = |one: &Assignment| one.place.path.starts_with(OVERRIDES_DIR);
     let is_meant = is_flag || overrides(kept) && !overrides(lost);
     (!is_kept && !is_repeated && !is_meant && !lost.value.is_empty()).then(|| {

@@ -19,7 +19,7 @@ use super::{
     value::Secret,
 };
 
-/// Ignores a key.
+/// The reader for keys that are accepted but unused: it discards the value.
 fn skip<S>(_: &mut S, _: Found<'_>) -> Result<(), ConfigError> {
     Ok(())
 }
@@ -29,9 +29,9 @@ fn skip<S>(_: &mut S, _: Found<'_>) -> Result<(), ConfigError> {
 struct Service {
     fields: ServiceFields,
     localities: Localities,
-    /// The only tag, as in older versions of Consul.
+    /// The key `tag`, with which older versions of Consul gave a service a single tag.
     tag: Option<String>,
-    /// The service behind this proxy, as in older versions of Consul.
+    /// The key `proxy_destination` of older versions of Consul: the service behind this proxy.
     destination: Option<String>,
     /// The ACL tokens of the service and of its sidecar.
     tokens: Vec<Secret>,
@@ -42,7 +42,8 @@ struct Service {
     idle: Vec<(&'static Ignored, String, Tree)>,
 }
 
-/// The keys of a service. The table has those that are not in [`ServiceFields`].
+/// The keys of a `service` block. Only those that [`ServiceFields`] does not handle are listed
+/// here.
 #[rustfmt::skip]
 const SERVICE: Keys<Service> = (&[
     key("check", Objects(add_own_checks)),
@@ -53,7 +54,7 @@ const SERVICE: Keys<Service> = (&[
     key("partition", Objects(refuse)),
     key("ports", Objects(add_ports)),
     key("proxy", Objects(add_proxy)),
-    // As in older versions of Consul.
+    // `proxy_destination` and `tag` are keys of older versions of Consul.
     key("proxy_destination", One(|s| &mut s.destination)),
     key("tag", One(|s| &mut s.tag)),
     key("token", Objects(add_token)),
@@ -81,14 +82,14 @@ const CONNECT: Keys<Connect> = (
     |_| None,
 );
 
-/// The keys of a check. The table has those that are not in [`CheckFields`].
+/// The keys of a `check` block. Only those that [`CheckFields`] does not handle are listed here.
 #[rustfmt::skip]
 const CHECK: Keys<CheckFields> = (&[
     key("namespace", Objects(refuse)),
     key("partition", Objects(refuse)),
     key("shell", Objects(skip)),
     key("token", Objects(skip)),
-    // Names of older versions of Consul.
+    // `script` and `scriptargs` are what older versions of Consul had in place of `args`.
     key("script", Objects(add_script)),
     key("scriptargs", List(|c| &mut c.args)),
 ], |check| Some(check));
@@ -123,7 +124,8 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
             }
             return Err(ConfigError::SameId { place, what: "service", id, first: first.clone() });
         }
-        // Only warn, because older versions accepted such a proxy.
+        // An unsupported proxy feature or an invalid upstream only causes a warning, because older
+        // versions of quorate started with them.
         if let Some(why) = definition.missing_feature() {
             settings.warnings.push(format!("{place}: Envoy cannot work for '{id}': {why}"));
         } else if let Some(why) = definition.invalid_upstream() {
@@ -162,7 +164,8 @@ fn define_check(
         }
         None => {
             if let Some(why) = new.probe.fault() {
-                // Only warn, because older versions accepted such a check.
+                // A check with an unusable target only causes a warning, because older versions of
+                // quorate started with it.
                 let warning = format!("{place}: the check '{id}' can never pass: {why}");
                 settings.warnings.push(warning);
             }
@@ -216,7 +219,7 @@ fn add_locality(service: &mut Service, found: Found<'_>) -> Result<(), ConfigErr
     Ok(())
 }
 
-/// Adds named ports.
+/// Reads the `ports` list of a service that has several named ports.
 fn add_ports(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
     let ports = found.each::<PortFields>("service.ports", (&[], |p| Some(p)))?;
     service.fields.ports.extend(ports.into_iter().map(|(_, port)| port));

@@ -25,8 +25,8 @@ use crate::text::escape;
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs, reason = "the table in `table` names and explains them")]
 pub(crate) struct Settings {
-    /// The settings that need no conversion are stored here directly. `Plan::new` fills in the
-    /// other fields.
+    /// The agent's configuration, partly filled in: settings that need no conversion are stored in
+    /// it directly, and `Plan::new` later computes its remaining fields.
     pub(crate) agent: AgentConfig,
     pub(crate) server: bool,
     pub(crate) bootstrap: bool,
@@ -139,9 +139,10 @@ pub(crate) struct Settings {
     /// Security settings of Consul that quorate lacks. Each has the place where it is turned on, or
     /// `None` if its last value turns it off.
     pub(crate) protections: BTreeMap<&'static str, Option<String>>,
-    /// Names of the settings without effect, by what Consul would do with them.
+    /// The names of ignored settings, for warnings. They are grouped by a description of their
+    /// effect in Consul.
     pub(crate) idle: Vec<(&'static str, Vec<String>)>,
-    /// The files and directories that were given.
+    /// The configuration files and directories that were named on the command line.
     pub(crate) paths: Vec<ConfigPath>,
     /// Size of the files that were read, in bytes.
     pub(crate) file_bytes: usize,
@@ -176,7 +177,8 @@ pub(crate) struct ConfigPath {
     pub(crate) stamps: FileStamps,
 }
 
-/// Each file with its inode, size and time. `None`: it cannot be read.
+/// The metadata (inode, size, modification time) of each configuration file, for detecting changes.
+/// It is `None` for a file whose metadata cannot be read.
 pub(crate) type FileStamps = Vec<(PathBuf, Option<Metadata>)>;
 
 /// The settings in `connect.ca_config`.
@@ -208,7 +210,7 @@ impl Watch {
     }
 }
 
-/// What runs after each change.
+/// What a watch does each time that the watched data changes.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Handler {
     /// A program with its arguments, or a text for a shell.
@@ -258,8 +260,8 @@ impl CertificateFiles {
     }
 }
 
-/// Where services and checks are defined, by ID. Two of them with the same ID would replace each
-/// other.
+/// The positions at which configuration files define services, checks and settings. They serve
+/// error messages, and the detection of duplicate IDs and overridden values.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Defined {
     /// The position of each service, and its index in [`Settings::services`].
@@ -267,7 +269,7 @@ pub(crate) struct Defined {
     /// The position of each check, the index of the service that contains it, and its index in that
     /// service. Without a service, the last index is into [`Settings::checks`].
     pub(super) checks: BTreeMap<String, (Place, (Option<usize>, usize))>,
-    /// Where files set other settings, by their keys. Those from flags are missing.
+    /// The position at which a file sets each key. A key that a flag overrides has no entry.
     pub(super) settings: BTreeMap<&'static str, Place>,
     /// For each setting with a single value, the assignment in a file that is in effect.
     pub(super) values: BTreeMap<&'static str, Assignment>,
@@ -278,7 +280,7 @@ pub(crate) struct Defined {
 /// One assignment of a single-valued setting in a configuration file.
 #[derive(Clone, PartialEq)]
 pub(super) struct Assignment {
-    /// Its key, which can be an older name of the setting.
+    /// The key as the file names it, which can be an older alias of the setting.
     pub(super) name: &'static str,
     pub(super) place: Place,
     /// The value as text. An empty value counts as not set.
@@ -289,7 +291,8 @@ pub(super) struct Assignment {
 store::shows!(Assignment { name, place });
 
 impl Settings {
-    /// The invitation in a setting, in a file, or in a variable.
+    /// Reads the invitation, the secret with which this host enrolls in a cluster. It comes from
+    /// `enrollment.invitation` or `enrollment.invitation_file`, or else from the environment.
     pub(crate) fn invitation(&self) -> Result<Option<Invitation>, ConfigError> {
         let variable = |name| process::variable(name).filter(|value| !value.trim().is_empty());
         let given = match (&self.invitation, &self.invitation_file) {
@@ -300,8 +303,8 @@ impl Settings {
             (text, path) => (text.clone().map(|text| text.0), path.clone()),
         };
         let text = match given {
-            // An empty variable is an error, because the command that should fill it may have
-            // failed.
+            // An empty `QUORATE_INVITATION` is an error, because it may come from a failed command
+            // substitution in a script.
             (None, None) if process::variable(process::INVITATION_VARIABLE).is_some() => {
                 return Err(ConfigError::Issuing("QUORATE_INVITATION is empty; set or remove it"));
             }

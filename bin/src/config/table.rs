@@ -1,9 +1,9 @@
-//! The table of settings: the key of each, where its value goes, its flag, and whether a reload
-//! changes it. The type of the field says which values a setting takes, and the default of the
-//! structure is its default.
+//! The table of settings. Each row has the key, the field that stores its value, its flag, and
+//! whether a reload applies it. The field's Rust type determines the valid values, and the field's
+//! default is the setting's default.
 //!
-//! A setting that needs no further check goes to the part that uses it, through
-//! [`Settings::agent`](super::settings::Settings::agent). `plan` computes the others.
+//! A setting that needs no further check is stored directly in the agent's configuration,
+//! [`Settings::agent`](super::settings::Settings::agent). The module `plan` converts the others.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -280,7 +280,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
          need not be in their cluster.",
     ),
     setting("ports.rendezvous", One(|s| &mut s.rendezvous_port)),
-    // The rendezvous reuses the keys that older versions of Consul had for HashiCorp's Atlas.
+    // Joining through a rendezvous point (an agent that tells others each other's addresses) reuses
+    // the keys that older versions of Consul had for HashiCorp's Atlas.
     setting("atlas_join", One(|s| &mut s.atlas_join))
         .switch("atlas-join")
         .help("Join all agents that have the same -atlas and -atlas-token."),

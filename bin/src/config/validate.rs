@@ -91,7 +91,8 @@ pub(crate) fn validate(
 
 /// Warnings about what changes for clients if quorate replaces a Consul agent with these settings.
 fn changes_from_consul(settings: &Settings, agent: &AgentConfig) -> Vec<String> {
-    // The files of `init` and `join` were never Consul's.
+    // Nothing is migrated if `quorate init` or `join` has set up this host, or if quorate has
+    // already run here and no migration is pending.
     if agent.enrollment.is_on() || is_settled(agent) {
         return Vec::new();
     }
@@ -134,8 +135,8 @@ pub(crate) fn check_certificates(
     Ok(told)
 }
 
-/// Makes the plan even if this host lacks the configured addresses, by using loopback instead. In
-/// that case, it also returns the original error.
+/// Checks the settings even if this host lacks the configured addresses, by using loopback instead.
+/// In that case, the error about the address is returned beside the configuration.
 fn plan_anywhere(
     settings: Settings,
     host: &Host,
@@ -171,7 +172,8 @@ fn depends_on_host(e: &ConfigError) -> bool {
     }
 }
 
-/// Why an agent could not start with this plan on this host, as this user.
+/// Finds what would keep the agent from starting on this host as the current user: addresses that
+/// it cannot bind, and paths that it cannot write.
 fn obstacles(plan: &Plan) -> Vec<Warning> {
     let mut found = Vec::new();
     let http = plan.agent.http.addrs.iter().map(|a| ("addresses.http", a.ip()));
@@ -211,7 +213,8 @@ fn agent_user(plan: &Plan) -> Option<User> {
     found.filter(|found| found.id != 0 && user::is_privileged())
 }
 
-/// Where the proxy of an enrolled host finds its token.
+/// The files from which this host's mesh proxy reads its ACL token. Empty unless the host was
+/// enrolled with `quorate init` or an invitation.
 pub(crate) fn host_token_files(plan: &Plan) -> Vec<PathBuf> {
     if !plan.agent.enrollment.is_on() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! The types of values, and where they stand in a file.
+//! The types that configuration values can have, and the positions in a file that errors refer to.
 
 use std::{
     any::Any, borrow::Cow, cell::Cell, fmt, net::IpAddr, num::NonZeroUsize, path::Path,
@@ -11,7 +11,7 @@ use store::text::{Entry, Tree, duration::parse_duration};
 use super::error::{ConfigError, Place};
 use crate::text;
 
-/// A field with a single value. Its type says which values a setting takes.
+/// A field that stores a single-valued setting. Its Rust type determines which values are valid.
 pub(crate) trait Value: Any + fmt::Debug {
     /// The expected type, for error messages.
     fn expects(&self) -> &'static str;
@@ -36,7 +36,7 @@ pub(crate) trait Kind: Clone + fmt::Debug + 'static {
     /// The name of the type in the manual's table of settings.
     const TYPE_NAME: &'static str = "string";
 
-    /// Reads a value, or says what it is instead.
+    /// Converts a parsed value to this type. The error describes what was found, such as "a list".
     fn read(value: Tree) -> Result<Self, Cow<'static, str>>;
 }
 
@@ -128,7 +128,7 @@ impl Kind for String {
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         let Tree::Text(text) = value else { return Err(value.kind().into()) };
-        // The value of a heredoc ends with a line break.
+        // Strip the line break with which the value of an HCL heredoc ends.
         Ok(text.trim_end_matches(['\r', '\n']).to_owned())
     }
 }
@@ -287,7 +287,7 @@ pub(super) fn is_plain_name(name: &str) -> bool {
     name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
 }
 
-/// Sets a key, whether it exists or not.
+/// Inserts a key-value pair, or replaces the value if the key exists.
 pub(super) fn set(map: &mut Vec<(String, String)>, key: String, value: String) {
     match map.iter_mut().find(|(k, _)| *k == key) {
         Some((_, old)) => *old = value,

@@ -21,7 +21,8 @@ struct Fields {
     subject: Subject,
     token: Option<String>,
     args: Vec<String>,
-    /// The old form of `args`.
+    /// The key `handler`: a shell command line, which older versions of Consul had in place of
+    /// `args`.
     script: Option<String>,
     kind: Option<String>,
     http: Option<CheckFields>,
@@ -113,7 +114,8 @@ impl Fields {
     }
 }
 
-/// Builds an HTTP handler as an HTTP health check, whose code can already send such a request.
+/// Builds the HTTP handler of a watch. It is represented as an HTTP health check, to reuse the code
+/// that sends a check's request.
 fn http_handler(mut fields: CheckFields) -> Result<Handler, String> {
     fields.name = Some("watch".to_owned());
     fields.method.get_or_insert_with(|| "POST".to_owned());

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::{AgentAddrs, Cluster, DemoError, system};
 use crate::cli::table::UNTIL_STDIN_ENDS;
 
-/// Children that still run after this time are killed.
+/// How long the demo waits for its child processes to exit before it kills them.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running agents. Dropping this value kills them.

@@ -39,7 +39,7 @@ use screen::Screen;
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time between two checks of a condition that the demo waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time between two updates of the table.
+/// Time between two updates of the member list on the screen.
 const REFRESH: Duration = Duration::from_millis(500);
 
 /// Why the demo failed.
@@ -65,7 +65,7 @@ enum DemoError {
     Interrupted,
 }
 
-/// Names what has failed, in front of the system's error.
+/// Returns a function for `map_err` that prefixes an I/O error with `what`, the step that failed.
 fn system(what: &'static str) -> impl Fn(io::Error) -> DemoError + Copy {
     move |cause| DemoError::System { what, cause }
 }
@@ -166,7 +166,7 @@ async fn members([first, second, last]: &Cluster) -> Result<(&str, Vec<Member>),
     Ok((&last.name, last.client().members().await?))
 }
 
-/// Updates the table forever.
+/// Keeps the member list on the screen up to date. Never returns.
 async fn show(agents: &mut Agents, all: &Cluster, screen: &mut Screen, started: Instant) {
     let mut ticks = interval(REFRESH);
     let mut all_alive = None;

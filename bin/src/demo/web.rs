@@ -1,5 +1,5 @@
-//! A small web service on two of the demo's agents. DNS finds both instances, and only one as soon
-//! as the other agent was killed.
+//! A small web service on two of the demo's agents. The demo shows that DNS returns both instances,
+//! then kills one agent, and shows that DNS returns only the surviving instance.
 
 use std::{
     convert::Infallible,
@@ -26,7 +26,7 @@ use tokio::{
 use super::{AgentAddrs, Agents, Cluster, DemoError, Screen, addrs::client, poll, system};
 use crate::client::http::HttpError;
 
-/// The name in DNS.
+/// The DNS name of the demo's web service.
 const NAME: &str = "web.service.consul";
 /// The pause before the demo kills an agent. The others detect a crash immediately only if the
 /// agent has run for this long.
@@ -112,7 +112,7 @@ async fn serve(listener: TcpListener, text: String) {
             let answer = Response::new(Full::new(text.clone()));
             async move { Ok::<_, Infallible>(answer) }
         });
-        // A client that disconnects early does no harm.
+        // The task's result is ignored, because a client that disconnects early does no harm.
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }

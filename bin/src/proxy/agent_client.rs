@@ -22,15 +22,17 @@ use crate::{client::http::Client, text::escape};
 
 /// Time until an agent that has not answered is asked again.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause before a reconnect grows by [`RECONNECT_INTERVAL`] for each this many destinations.
+/// The pause before reconnecting to the agent grows by [`RECONNECT_INTERVAL`] for every this many
+/// upstream services, because each of them has its own stream to reconnect.
 const DESTINATIONS_PER_INTERVAL: usize = 100;
 
-/// Calls `each` with the state at a path, and again after each change, or with the reason why the
-/// state is not known. Never returns. `what` names the state in the log.
+/// Streams a JSON value from the agent's API at `path`. Calls `each` with the value after every
+/// change, or with an error message if it is unavailable. Reconnects forever. `what` names the
+/// value in the log.
 ///
-/// A proxy has one stream for each destination, and all of them fail together. For these streams,
-/// `many` gives the proxy, to rate-limit the warnings, and the number of streams, to spread out the
-/// reconnects.
+/// A proxy has one stream for each upstream service, and all of them fail together when the agent
+/// is down. For these streams, `many` has the proxy, which rate-limits the warnings, and the number
+/// of streams, by which the reconnects are slowed down.
 pub(super) async fn follow<T: DeserializeOwned>(
     client: &Client,
     method: &Method,

@@ -45,7 +45,7 @@ impl<'a> Arguments<'a> {
         })
     }
 
-    /// The level of the log.
+    /// Translates Envoy's `--log-level` to one of quorate's log levels.
     pub(super) fn level(&self) -> &'a str {
         match self.level {
             Some(level @ ("trace" | "debug" | "warn")) => level,

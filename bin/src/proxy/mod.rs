@@ -1,8 +1,9 @@
 //! `quorate connect proxy`: connects the programs of a host or of one service with other services,
 //! encrypted.
 //!
-//! It is a process of its own, so connections go on while the agent is restarted or upgraded. One
-//! thread talks to the agent and accepts connections. The others carry them.
+//! The proxy is a process of its own, so connections go on while the agent is restarted or
+//! upgraded. One thread talks to the agent and accepts connections, and the other threads forward
+//! their data.
 //!
 //! - `run` starts a proxy, and replaces it by a new program.
 //! - `agent_client` brings certificates, rules and instances from the agent.
@@ -41,7 +42,7 @@ pub(crate) fn command(p: &Parsed) -> ExitCode {
     }
 }
 
-/// Like [`command`], but on the current event loop, and with the caller's log.
+/// Runs a proxy like [`command`], but on the current event loop, and without setting up logging.
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
     let options = match client(p) {
         Ok(client) => Options::of(p, client),
@@ -55,7 +56,8 @@ fn client(p: &Parsed) -> Result<Client, ExitCode> {
     client.map_err(|e| output::fail(&format!("Error connecting to the agent: {e}")))
 }
 
-/// Runs a proxy in the place of Envoy, if these are its arguments.
+/// Runs quorate's proxy as a stand-in for Envoy if `words` are Envoy's command-line arguments.
+/// Otherwise returns `None`.
 pub(crate) fn as_envoy(words: &[String]) -> Option<ExitCode> {
     let arguments = envoy::Arguments::of(words)?;
     Some(start(arguments.level(), false, arguments.options()))

@@ -22,13 +22,15 @@ use crate::{
 
 /// Timeout for requests to the agent, except for blocking queries.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The default port of the host proxy. The ports of sidecar proxies begin right above it.
+/// The default port of a proxy that serves all services of its host. The ports of sidecar proxies
+/// begin right above it.
 const PORT: u16 = 20_999;
 
 /// Which services a proxy serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// All services of the host, at this listen address. Without an IP, it uses the agent's.
+    /// All services of the host. The proxy listens at this address, or at the agent's IP if only a
+    /// port is given.
     Host(Address),
     /// The registered proxy with this ID.
     Registered(String),
@@ -44,7 +46,7 @@ pub(super) enum Purpose {
 pub(super) struct Options {
     pub(super) client: Client,
     pub(super) purpose: Purpose,
-    /// Whether the proxy of a host takes the connections to virtual addresses.
+    /// Whether the proxy accepts connections to the virtual IPs of services (`*.virtual.consul`).
     pub(super) is_virtual: bool,
     pub(super) allows_plain_text: bool,
     /// The networks of this host's containers, from `-containers`.
@@ -55,12 +57,12 @@ pub(super) struct Options {
     pub(super) files: Option<u64>,
     /// Whether the proxy exits when its standard input is closed, as in the demo.
     pub(super) follows_input: bool,
-    /// The file in which the proxy tells the demo whether it has got the virtual addresses.
+    /// The file to which the proxy writes whether it serves virtual IPs. `quorate demo` reads it.
     pub(super) status_file: Option<String>,
 }
 
 impl Options {
-    /// The defaults for a purpose.
+    /// The default options for a proxy that serves the services which `purpose` selects.
     pub(super) const fn new(client: Client, purpose: Purpose) -> Self {
         Self {
             client,
@@ -114,7 +116,8 @@ fn address(flag: &str, text: &str, default: &str) -> Result<Address, ProxyError>
     Ok((if host.is_empty() { default.to_owned() } else { host }, port))
 }
 
-/// Reads the flags of a proxy without a registration.
+/// Parses the flags that describe a proxy in place of a registered definition: `-service`,
+/// `-listen`, `-upstream` and related ones.
 fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
     let local = match (p.given("listen"), p.given("service-addr")) {
         (Some(_), None) => return Err(ProxyError::NoServiceAddress),
@@ -150,8 +153,8 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
 }
 
 impl Purpose {
-    /// Looks up or registers the proxy, if its purpose needs that. Returns the method and path of
-    /// the request that streams the proxy's setup from the agent.
+    /// Looks up the proxy's ID for `-sidecar-for`, or registers the proxy for `-register`. Returns
+    /// the method and path of the request that streams the proxy's configuration from the agent.
     pub(super) async fn begin(&self, client: &Client) -> Result<(Method, String), PrepareError> {
         let asked = match self {
             Self::Host((_, port)) => {

@@ -182,7 +182,8 @@ struct RunningProxy<'a> {
     /// The listeners that are needed. `None`: the agent has not answered yet.
     changes: watch::Receiver<Option<BTreeMap<Address, Role>>>,
     program: &'a Path,
-    /// [`Options::status_file`], until it is written.
+    /// The file in which `quorate demo` is told whether this proxy serves virtual IPs. `None` once
+    /// it is written.
     status_file: Option<&'a str>,
     /// Whether this process accepts the new connections, rather than its predecessor or successor
     /// in a reload.
@@ -195,9 +196,9 @@ impl RunningProxy<'_> {
     /// Serves until another process has taken over, and all connections have ended.
     ///
     /// A reload starts a new process, which inherits the listening sockets. In that process, `old`
-    /// has the connection to its predecessor, and the destinations that were in use there. It takes
-    /// over only after it has its setup and has waited for those destinations, so that the reload
-    /// does not delay new connections.
+    /// has the connection to its predecessor, and the upstream services that were in use there. The
+    /// new process first waits for its configuration and for the instances of those services, so
+    /// that the reload does not delay new connections.
     async fn run(&mut self, old: Option<(UnixStream, Vec<Destination>)>) -> io::Result<()> {
         let mut hangup = Signals::catch(Signal::Hangup)?;
         if let Some((mut line, destinations)) = old {

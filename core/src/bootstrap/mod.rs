@@ -84,16 +84,18 @@ impl fmt::Debug for ClusterId {
 pub struct Voter {
     /// The server's ID.
     pub id: NodeId,
-    /// The instance ID of the server's disk. After losing its disk, a server counts as another one.
+    /// A random ID that the server chose when its disk was empty. A server that loses its disk gets
+    /// a new one, and no longer counts as this voter.
     pub instance: u64,
-    /// The server's `Memory::epoch` when the attempt was proposed. The server can promise the
-    /// attempt only in this epoch.
+    /// The server's `Memory::epoch` when the attempt was proposed. The server raises that counter
+    /// whenever it refuses or abandons an attempt, and can join this attempt only while the counter
+    /// has this value.
     pub epoch: u64,
     /// The server's RPC address (port 8300) at the time when the attempt began.
     pub addr: SocketAddr,
 }
 
-/// A set of servers that may become the voters of a quorum.
+/// A bootstrap attempt: a proposal that these servers become the initial Raft voters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Attempt {
     /// The ID of the quorum if the attempt commits.
@@ -113,21 +115,23 @@ impl Attempt {
     }
 }
 
-/// A round in which the outcome of an attempt is decided. Higher rounds win.
+/// A Paxos round that decides whether a bootstrap attempt commits or aborts. Higher rounds win.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Number of the round. Round 0 decides an attempt that all servers promised.
+    /// Number of the round. Round 0 is the normal case, and higher rounds recover a stalled
+    /// attempt.
     pub round: u32,
     /// The server that began the round. All zeros in round 0.
     pub owner: NodeId,
 }
 
 impl Ballot {
-    /// Round 0. It accepts only `Commit`, and only after all servers have promised.
+    /// The first Paxos round. Its only possible outcome is `Commit`, once all proposed voters have
+    /// promised to take part.
     pub const ZERO: Self = Self { round: 0, owner: NodeId::from_bytes([0; 16]) };
 }
 
-/// The outcome of an attempt.
+/// The decision on a bootstrap attempt, which proposes a set of initial Raft voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
     /// The servers of the attempt become the voters.
@@ -136,47 +140,51 @@ pub enum Outcome {
     Abort,
 }
 
-/// The highest round that a server has seen, and the last outcome that it has accepted.
+/// The highest Paxos round that a server has seen, and the last outcome that it has accepted.
 #[derive(Clone, Copy)]
 struct Vote {
     ballot: Ballot,
     accepted: Option<(Ballot, Outcome)>,
 }
 
-/// A server's state in the agreement.
+/// A server's progress in the agreement on the initial Raft voters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Stage {
     /// The server is not bound to any bootstrap attempt, so it may propose or promise one.
     Free,
-    /// The server has promised this attempt and waits for its outcome.
+    /// The server has promised to take part in this bootstrap attempt and in no other, and waits
+    /// until the attempt commits or aborts.
     Promised {
-        /// The attempt.
+        /// The proposed cluster ID and voters.
         attempt: Arc<Attempt>,
-        /// The highest round seen. Nothing is accepted in lower ones.
+        /// The highest Paxos round seen. The server accepts no outcome from a lower round.
         ballot: Ballot,
         /// The last accepted outcome and its round.
         accepted: Option<(Ballot, Outcome)>,
     },
-    /// The quorum exists.
+    /// An attempt has committed, so the initial Raft voters are fixed for good.
     Final {
         /// The committed attempt, which lists the initial voters.
         attempt: Arc<Attempt>,
         /// Whether this server is one of the initial voters.
         voter: bool,
     },
-    /// The disk is older than what other members know of this server. It may have forgotten a
-    /// promise, so it makes no new one. It can still follow an existing quorum.
+    /// The server's disk is outdated, as after a restore from a backup. The server may have
+    /// forgotten that it promised a bootstrap attempt, so it promises no new one. It can still
+    /// adopt a quorum that other servers have formed.
     Stale,
 }
 
-/// A server's state on disk, which it also sends to the others.
+/// A server's bootstrap state, which it keeps on disk and sends to the other servers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Memory {
-    /// A random ID, chosen when the disk was empty. 0 before that.
+    /// A random ID that is chosen at the first start with an empty disk, so that other servers
+    /// notice a lost disk. 0 until then.
     pub instance: u64,
-    /// Raised when a promise is released or refused. A server makes one promise per epoch.
+    /// A counter that is raised when the server refuses or abandons a bootstrap attempt. The server
+    /// takes part in at most one attempt per epoch.
     pub epoch: u64,
-    /// The server's state.
+    /// The server's progress in the agreement on the initial Raft voters.
     pub stage: Stage,
 }
 
@@ -216,7 +224,7 @@ impl Memory {
     }
 }
 
-/// The agreement from the view of one server.
+/// One server's state machine for the agreement on the initial Raft voters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Agreement {
     me: NodeId,
@@ -230,7 +238,8 @@ pub(crate) struct Agreement {
 }
 
 impl Agreement {
-    /// A server that starts with this state on disk.
+    /// Creates the state machine of the server `me`, which continues from `memory`, its state on
+    /// disk.
     pub(crate) fn new(me: NodeId, expect: u8, memory: Memory) -> Self {
         Self { me, expect: usize::from(expect), memory, heard: BTreeMap::new() }
     }
@@ -249,8 +258,8 @@ impl Agreement {
         self.heard.insert(id, memory);
     }
 
-    /// Removes the states of servers that `keep` rejects and that are not part of this server's
-    /// attempt.
+    /// Forgets the reported states of the servers for which `keep` is false, except for the voters
+    /// of the undecided bootstrap attempt that this server takes part in.
     pub(crate) fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
         let bound = match &self.memory.stage {
             Stage::Promised { attempt, .. } => Some(attempt),
@@ -276,8 +285,9 @@ impl Agreement {
         }
     }
 
-    /// Follows a quorum that another server reports as final. Beginning a new epoch vetoes all open
-    /// attempts that include this server.
+    /// If another server reports a completed bootstrap, returns the state in which this server
+    /// adopts that quorum as a non-voter. The state has a higher epoch, which makes every undecided
+    /// attempt that lists this server as a voter fail.
     fn learn(&self) -> Option<Memory> {
         let finals = self.heard.values().filter_map(|m| match &m.stage {
             Stage::Final { attempt, .. } => Some(attempt),
@@ -287,8 +297,9 @@ impl Agreement {
         Some(self.next_epoch(Stage::Final { attempt, voter: false }))
     }
 
-    /// The state to write if another server's attempt names this one as a voter: a promise, or a
-    /// new epoch, which refuses the attempt for good.
+    /// Answers another server's bootstrap attempt that lists this server as a voter. Returns the
+    /// state to write: a promise to take part or, if the number of voters differs from
+    /// `bootstrap_expect`, a higher epoch, which refuses the attempt for good.
     fn answer(&self) -> Option<Memory> {
         let asks = self.heard.values().filter_map(|m| match &m.stage {
             Stage::Promised { attempt, ballot, .. } => {
@@ -342,8 +353,8 @@ impl Agreement {
         if highest > ballot {
             return promised(highest, accepted);
         }
-        // In round 0, every voter may choose the outcome. In a later round, only the round's owner
-        // may.
+        // In Paxos round 0, every voter may choose the outcome. In a later round, only the server
+        // that began the round may.
         let may_choose = if ballot == Ballot::ZERO {
             accepted.is_none() && self.all_promised(attempt)
         } else {
@@ -356,7 +367,8 @@ impl Agreement {
         promised(ballot, Some((ballot, outcome)))
     }
 
-    /// The outcome that may be accepted in a round, or `None` if too few servers have joined it.
+    /// Chooses whether to commit or abort in the Paxos round `ballot`. `None` if the round still
+    /// needs a majority of the voters to join it.
     fn outcome_at(&self, attempt: &Attempt, ballot: Ballot) -> Option<Outcome> {
         if ballot == Ballot::ZERO {
             return Some(Outcome::Commit);
@@ -385,7 +397,8 @@ impl Agreement {
         None
     }
 
-    /// The votes of the servers that promised the attempt.
+    /// The Paxos state of each voter that is known to have promised `attempt`, including this
+    /// server.
     fn votes(&self, attempt: &Attempt) -> impl Iterator<Item = Vote> {
         attempt.voters.iter().filter_map(|v| {
             let memory = if v.id == self.me { &self.memory } else { self.heard.get(&v.id)? };
@@ -408,7 +421,8 @@ impl Agreement {
         others.any(|v| self.heard.get(&v.id).is_some_and(|m| m.vetoes(attempt.cluster, v)))
     }
 
-    /// Begins an attempt. It must include this server.
+    /// Returns the state to write in order to propose `attempt`. `None` unless this server is free
+    /// to propose, is one of the attempt's voters, and expects that number of voters.
     pub(crate) fn propose(&self, attempt: Attempt) -> Option<Memory> {
         let free = matches!(self.memory.stage, Stage::Free);
         let own = attempt.voter(self.me)?;
@@ -421,7 +435,8 @@ impl Agreement {
         Some(self.stay(stage))
     }
 
-    /// Begins a new round to determine the outcome of the promised attempt.
+    /// Returns the state to write in order to begin a higher Paxos round, which commits or aborts a
+    /// stalled bootstrap attempt. `None` if this server takes part in no undecided attempt.
     pub(crate) fn recover(&self) -> Option<Memory> {
         let Stage::Promised { attempt, ballot, accepted } = &self.memory.stage else { return None };
         let highest = self.votes(attempt).map(|v| v.ballot).max().unwrap_or(*ballot);
@@ -431,7 +446,8 @@ impl Agreement {
         Some(self.stay(Stage::Promised { attempt, ballot, accepted }))
     }
 
-    /// Marks the disk as older than what other members know of this server.
+    /// Returns the state with which this server withdraws from the bootstrap because its disk is
+    /// outdated. `None` if it has withdrawn already, or if the bootstrap is complete.
     pub(crate) fn mark_stale(&self) -> Option<Memory> {
         match self.memory.stage {
             Stage::Free | Stage::Promised { .. } => Some(self.stay(Stage::Stale)),

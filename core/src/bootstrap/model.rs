@@ -23,7 +23,8 @@ use super::*;
 
 /// The position of a state in [`Model::memories`].
 type Number = u16;
-/// What a server knows: its own state, and one that it has heard of each other server, or none.
+/// What one server knows, indexed by server: its own state, and for each other server the state
+/// that it has heard of, if any.
 type ServerKnowledge = [Option<Number>; 4];
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -64,7 +65,7 @@ impl World {
         *self.histories[i].last().unwrap()
     }
 
-    /// What is on all disks.
+    /// The current state on the disk of each server.
     fn disks(&self) -> ServerKnowledge {
         core::array::from_fn(|i| (i < self.histories.len()).then(|| self.now(i)))
     }
@@ -93,8 +94,8 @@ impl World {
     }
 }
 
-/// The model checker. It caches the possible steps of a server, and reuses them in all worlds in
-/// which that server has the same knowledge.
+/// The model checker. It caches the possible steps of a server, and reuses them in every global
+/// state (`World`) in which that server has the same knowledge.
 struct Model {
     bounds: Bounds,
     /// All states that any server had on disk.
@@ -102,7 +103,7 @@ struct Model {
     numbers: BTreeMap<(u64, u64), Number>,
     /// A cache of the states that a server may write next, each with whether it is a proposal.
     writes: BTreeMap<(u64, usize, u32), Vec<(bool, Number)>>,
-    /// The result of [`Model::check_liveness`].
+    /// The cached results of [`Model::check_liveness`], by number of proposals and states on disk.
     ends: BTreeMap<(u32, ServerKnowledge), Result<(), &'static str>>,
 }
 
@@ -209,7 +210,8 @@ impl Model {
     }
 
     /// Checks that no two quorums share a voter (invariant S11), and the two lemmas behind that:
-    /// all voters have promised a final attempt, and none of them has released it.
+    /// every voter of a committed bootstrap attempt has promised it, and none has abandoned it
+    /// later.
     fn check(&self, w: &World) -> Result<(), &'static str> {
         let finals = self.finals(w);
         for (k, a) in finals.iter().enumerate() {
@@ -232,8 +234,8 @@ impl Model {
         Ok(())
     }
 
-    /// Continues a world without further faults: the servers in `up` always hear each other's
-    /// current state. Returns the resulting world.
+    /// Runs the model on from the global state `w` without further faults: the servers in `up`
+    /// always hear each other's current state. Returns the resulting global state.
     fn settle(&mut self, mut w: World, up: &[usize]) -> World {
         for turn in 0..60 {
             let informed = |model: &Self, w: &World, i: usize| {

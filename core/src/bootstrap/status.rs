@@ -17,14 +17,14 @@ pub enum BootstrapState {
     Client,
     /// The server has no `bootstrap_expect` value, and waits for a server that has one.
     Joining,
-    /// Too few servers are in contact, or none of them has made a proposal yet.
+    /// Too few servers are reachable, or none of them has proposed the initial voters yet.
     Waiting,
-    /// The server has accepted a proposal whose outcome it does not know yet.
+    /// The server has agreed to a proposed set of initial voters, and waits for the decision on it.
     Agreeing,
-    /// The quorum exists.
+    /// The bootstrap is complete: the initial Raft voters are chosen.
     Final,
-    /// The server's disk is older than what other members know of it, so it takes no part in the
-    /// agreement.
+    /// The server's disk is outdated, as after a restore from a backup, so it takes no part in
+    /// choosing the initial voters.
     Stale,
 }
 
@@ -72,7 +72,7 @@ pub struct BootstrapStatus {
     pub contact: Vec<Name>,
     /// How many more servers are needed to reach `expect`. 0 once the quorum exists.
     pub missing: usize,
-    /// Servers of the accepted proposal that are not in contact.
+    /// The proposed initial voters that this server cannot reach while the proposal is undecided.
     pub awaited: Vec<(NodeId, Option<Name>)>,
     /// The quorum, once it exists.
     pub quorum: Option<Quorum>,
@@ -108,7 +108,7 @@ pub enum BootstrapConflict {
         /// The quorum of the other one.
         theirs: ClusterId,
     },
-    /// This server's disk is older than what other members know of it, as after a restore from a
-    /// backup. The server may have forgotten a promise, so it does not become an initial voter.
+    /// This server's disk is outdated, as after a restore from a backup. The server may have
+    /// forgotten that it agreed to another set of voters, so it does not become an initial voter.
     Stale,
 }

@@ -1,6 +1,6 @@
-//! The copy of the catalog that is saved on disk. For each owner, it has the newest change and the
-//! records. Packed records are unpacked for encoding, one owner at a time, so packing does not
-//! affect the format.
+//! The copy of the catalog that is saved on disk. For each owner (usually an agent), it has the
+//! records and their version. Records that are compressed ("packed") in memory are unpacked for
+//! encoding, one owner at a time, so packing does not affect the format.
 
 use alloc::vec::Vec;
 
@@ -18,8 +18,8 @@ use crate::identity::NodeId;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatalogCopy {
     sets: Vec<(NodeId, Top, Copied)>,
-    /// The owners that were known to be down. A copy written by version 0.6 lacks this field, and
-    /// [`CatalogDecoder`] reads copies with and without it.
+    /// The agents with records in this copy that were known to be down. A copy written by version
+    /// 0.6 lacks this field, and [`CatalogDecoder`] reads copies with and without it.
     #[serde(skip_serializing_if = "Vec::is_empty", skip_deserializing)]
     down: Vec<NodeId>,
 }
@@ -27,8 +27,8 @@ pub struct CatalogCopy {
 #[derive(Clone, Debug)]
 enum Copied {
     Plain(Vec<Entry>),
-    /// Packed records. Their hash was verified when they were packed, so a restore does not check
-    /// it again.
+    /// Compressed records. Their hash was verified when they were compressed, so loading them into
+    /// the catalog does not check it again.
     Packed(PackedRecords),
 }
 
@@ -75,7 +75,8 @@ impl<'de> Deserialize<'de> for Copied {
     }
 }
 
-/// Decodes a [`CatalogCopy`] from postcard piece by piece, and packs a large one on the way.
+/// Decodes a [`CatalogCopy`] from postcard piece by piece. The records of a large catalog are
+/// compressed as they are decoded, to save memory.
 #[derive(Debug, Default)]
 pub struct CatalogDecoder {
     copy: CatalogCopy,
@@ -146,7 +147,8 @@ impl Catalog {
         CatalogCopy { sets: self.sets.iter().map(copy).collect(), down: down.collect() }
     }
 
-    /// Changes whenever [`Catalog::copy`] does. It is 0 until there is something to save.
+    /// A value that changes whenever the result of [`Catalog::copy`] does, so that the caller knows
+    /// when to save again. It is 0 until there is something to save.
     pub const fn copy_digest(&self) -> u64 {
         self.digest().wrapping_add(self.down_changes)
     }

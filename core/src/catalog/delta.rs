@@ -97,7 +97,8 @@ pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
     write_number(0, out);
 }
 
-/// Takes a result of [`encode`] from `deltas`, and appends its text.
+/// Consumes one delta, as [`encode`] wrote it, from the front of `deltas`, and appends the decoded
+/// bytes to `out`.
 pub(super) fn decode(template: &[u8], deltas: &mut &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     loop {
@@ -162,7 +163,8 @@ mod tests {
         let template = noise(1600);
         let mut text = template.clone();
         text.iter_mut().skip(100).step_by(15).for_each(|byte| *byte ^= 1);
-        // Each of the 100 changes takes its own byte, two lengths and a position.
+        // Each of the 100 changed bytes costs under 7 bytes in the delta: the literal byte, two
+        // lengths and a position.
         for text in [&text[..], &[b"longer", &text[..]].concat()] {
             let size = round_trip(&template, text);
             assert!(size < 700, "{size} bytes");

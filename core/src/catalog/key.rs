@@ -46,7 +46,7 @@ impl RecordKind {
     }
 }
 
-/// Names a record of one node. Clones are cheap.
+/// The key of a catalog record: its kind and ID, unique within one node. Clones are cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordKey {
     /// The kind.

@@ -73,10 +73,11 @@ pub const RESERVED_RECORDS: usize = 256;
 /// Once the catalog has this many bytes, the records of other agents are packed (delta-compressed)
 /// to save memory.
 const PACKED_FROM_BYTES: usize = 4 << 20;
-/// Packing begins earlier if the catalog reaches its size limit divided by this number.
+/// Compression of records begins before `PACKED_FROM_BYTES` if the catalog reaches its size limit
+/// divided by this number.
 const PACKED_FROM_PART: usize = 64;
-/// An owner's records are not packed if they exceed this size, because each change would have to
-/// unpack all of them.
+/// An agent's records are not compressed if together they exceed this size, because each change
+/// would have to decompress all of them.
 const MAX_PACKED_BYTES: usize = 512 << 10;
 
 /// The error for a change after which an agent would own more than [`OWN_RECORDS`] records. The
@@ -99,17 +100,19 @@ pub struct RecordChange {
     pub body: Option<Body>,
 }
 
-/// What one agent tells another about the records of an owner.
+/// A message that replicates the catalog records of one owner to another agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Records {
-    /// The owner.
+    /// The agent that the records belong to, or the synthetic ID of a record that belongs to no
+    /// agent.
     pub owner: NodeId,
-    /// The owner's newest change.
+    /// The version of the owner's records (change number and hash) after `entries` are applied.
     pub top: Top,
-    /// Whether `entries` are all records. Otherwise they are the latest changes. If a receiver
-    /// needs more than those, it asks the sender.
+    /// Whether `entries` are all of the owner's records, rather than only its latest changes. A
+    /// receiver that lacks earlier changes asks the sender for them.
     pub whole: bool,
-    /// Whether more entries follow in another message. Only on streams.
+    /// Whether more entries follow in another message. That happens only over TCP, never in
+    /// datagrams.
     pub more: bool,
     /// The records, sorted by key.
     pub entries: BoundedVec<Entry, 4096>,
@@ -136,7 +139,7 @@ pub(crate) enum Learned {
 #[derive(Debug)]
 pub struct Catalog {
     me: NodeId,
-    /// What each owner has published, this agent included.
+    /// The published records, by the node that owns them. This agent's own are included.
     sets: BTreeMap<NodeId, Replica>,
     templates: Templates,
     pub(crate) packed_from: usize,
@@ -145,18 +148,20 @@ pub struct Catalog {
     bytes: usize,
     /// Changed records that `Node::poll_record` has not returned yet.
     changed: BTreeSet<(NodeId, RecordKey)>,
-    /// New owners with packed records, none of which has been reported to the driver yet.
+    /// Newly learned agents whose records are stored compressed, and have not been returned by
+    /// `Node::poll_record` yet. Their keys are added to `changed` only when needed.
     unreported: BTreeSet<NodeId>,
-    /// The unpacked records of the owner whose changes are being reported, so that they are not
-    /// unpacked again for each change.
+    /// The decompressed records of the agent whose changes `Node::poll_record` is returning, cached
+    /// so that they are not decompressed again for each change.
     reporting: Option<(NodeId, UnpackedRecords)>,
     synced: bool,
     /// The owner IDs of removed shared records (tombstones), the oldest first.
     removed: VecDeque<NodeId>,
-    /// Owners that are known to be down. They are saved with the copy, so that an agent which
-    /// restarts without a network does not take their instances for the last healthy ones.
+    /// Agents that are known to be down. They are saved on disk with the catalog, so that after a
+    /// restart without a network, this agent does not serve their instances as the last known
+    /// healthy ones.
     down: BTreeSet<NodeId>,
-    /// Number of changes of `down`.
+    /// Counts the changes of `down`, so that such a change causes the catalog to be saved again.
     down_changes: u64,
 }
 
@@ -182,8 +187,9 @@ impl Catalog {
 
     // ---- reading ----
 
-    /// The content of a record. If the owner's records are packed, it keeps all of them in unpacked
-    /// form until they change. [`Catalog::find`] does not.
+    /// The content of a record. If the owner's records are stored compressed, this call caches a
+    /// decompressed copy of all of them until they change. [`Catalog::find`] avoids that memory
+    /// cost.
     pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<&Body> {
         if owner == self.me
             && let Some(waiting) = self.own.waiting.get(key)
@@ -193,7 +199,7 @@ impl Catalog {
         self.sets.get(&owner)?.set().get(key)
     }
 
-    /// The content of a record.
+    /// Looks up the content of a record. Unlike `get`, it caches no decompressed records.
     pub fn find(&self, owner: NodeId, key: &RecordKey) -> Option<Body> {
         match self.packed(owner) {
             Some(all) => all.unpack().get(key).map(RecordRef::to_body),
@@ -201,7 +207,7 @@ impl Catalog {
         }
     }
 
-    /// The records of an agent, if they are packed.
+    /// The records of an agent in compressed form, or `None` if they are not stored that way.
     pub fn packed(&self, owner: NodeId) -> Option<&PackedRecords> {
         self.sets.get(&owner)?.packed()
     }
@@ -214,8 +220,8 @@ impl Catalog {
         self.down.contains(&owner)
     }
 
-    /// Whether changes of this agent's records wait for the rate limit. Readers see them already,
-    /// but [`Catalog::digest`] does not.
+    /// Whether the rate limit still holds back changes of this agent's records from gossip. Local
+    /// lookups see those changes already, but [`Catalog::digest`] does not.
     pub fn has_unpublished(&self) -> bool {
         !self.own.waiting.is_empty()
     }
@@ -224,7 +230,8 @@ impl Catalog {
         self.sets.len()
     }
 
-    /// The records of an agent, in no particular order. It unpacks like [`Catalog::get`].
+    /// The records of an agent, in no particular order. Like [`Catalog::get`], it caches a
+    /// decompressed copy if they are stored compressed.
     pub fn records(&self, owner: NodeId) -> impl Iterator<Item = (&RecordKey, &Body)> {
         let waiting = if owner == self.me { Some(&self.own.waiting) } else { None };
         let is_replaced = move |key| waiting.is_some_and(|w| w.contains_key(key));
@@ -233,12 +240,13 @@ impl Catalog {
         published.filter(move |(key, _)| !is_replaced(key)).chain(waiting)
     }
 
-    /// Owners that have published records, or removed all of them.
+    /// The IDs of all owners of published records, including those that have since removed all of
+    /// their records.
     pub fn owners(&self) -> impl Iterator<Item = NodeId> {
         self.sets.keys().copied()
     }
 
-    /// Estimated memory of the published records in bytes, if none of them were packed.
+    /// Estimated memory of the published records in bytes, without compression.
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -249,8 +257,8 @@ impl Catalog {
         (limit - limit / 16).saturating_sub(self.bytes)
     }
 
-    /// Whether this agent has compared its copy with that of another one since its start. Before
-    /// that, a service that is missing here may exist all the same.
+    /// Whether this agent has compared its catalog with another agent's since it started. Until
+    /// then, a service that is missing locally may still exist in the cluster.
     pub const fn is_synced(&self) -> bool {
         self.synced
     }
@@ -260,8 +268,8 @@ impl Catalog {
         self.digest.root()
     }
 
-    /// The catalog's digest with its buckets, which narrow down the owners in which two catalogs
-    /// differ.
+    /// The catalog's digest, with one hash per bucket of node IDs. Comparing the buckets tells two
+    /// agents whose records they need to exchange.
     pub(crate) const fn buckets(&self) -> &Digest {
         &self.digest
     }
@@ -270,7 +278,7 @@ impl Catalog {
         self.sets.get(&owner).map(Replica::top).unwrap_or_default()
     }
 
-    /// The newest change of each owner, sorted by owner.
+    /// The version (change number and hash) of each owner's records, sorted by the owner's ID.
     pub(crate) fn tops(&self) -> impl Iterator<Item = (NodeId, Top)> {
         self.sets.iter().map(|(id, s)| (*id, s.top()))
     }
@@ -301,8 +309,8 @@ impl Catalog {
         Some(RecordChange { owner, key, body })
     }
 
-    /// Passes the packed records of each new owner to `take`. If `take` returns `true`,
-    /// [`Self::next_change`] does not report those records one by one.
+    /// Offers the compressed records of each newly learned agent to `take` in one piece. If `take`
+    /// returns `true`, [`Self::next_change`] does not report those records one by one.
     pub(crate) fn report_packed(&mut self, mut take: impl FnMut(NodeId, &PackedRecords) -> bool) {
         self.unreported.retain(|owner| {
             !self.sets.get(owner).and_then(Replica::packed).is_some_and(|all| take(*owner, all))
@@ -311,7 +319,8 @@ impl Catalog {
 
     // ---- changing ----
 
-    /// Unpacks the records of an owner and changes them, see [`Self::change_replica`].
+    /// Decompresses the records of `owner` if necessary, and applies `change` to them. Returns
+    /// `false` if `change` refuses by returning `None`. See [`Self::change_replica`].
     fn change(
         &mut self,
         owner: NodeId,
@@ -487,8 +496,9 @@ fn has_room(
 /// of its own.
 const PART_BYTES: usize = 65_536;
 
-/// What an owner's records add to the catalog's digest. A removed shared record adds nothing,
-/// because agents forget its tombstone at different times.
+/// The hash that an owner's records contribute to the catalog's digest. A removed shared record
+/// (one that belongs to no agent) contributes nothing, because agents forget its tombstone at
+/// different times.
 fn fingerprint(owner: NodeId, set: &Replica) -> Option<Fingerprint> {
     let top = set.top();
     let is_tombstone = set.len() == 0 && is_shared(owner);

@@ -1,8 +1,9 @@
-//! This agent's own records: when changes are published, and with which number.
+//! Publishes changes of this agent's own catalog records: numbers them, and limits their rate.
 //!
-//! Numbers begin with the generation of the node, which is on disk before it sends anything. So no
-//! number is used twice. An agent publishes a short burst of changes at once, and then at a pace
-//! that depends on the size of the cluster. Changes that wait are published together.
+//! Change numbers start from a multiple of the node's generation, a restart counter that is on disk
+//! before the node sends anything. So no number is used twice. An agent publishes a short burst of
+//! changes without delay, and further ones at a rate that depends on the size of the cluster.
+//! Changes that had to wait are published together.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
@@ -15,17 +16,18 @@ use super::{
 };
 use crate::{bounded::BoundedVec, identity::NodeId, time::Instant};
 
-/// Number of publications that may follow each other without a wait, before the rate limit applies.
+/// How many catalog updates an agent may gossip in a row before the rate limit delays the next one.
 const BURST: u32 = 32;
-/// Shortest and longest time between two publications once the burst is used up. Within this range,
-/// the time is one millisecond per member, so in a cluster of up to 1,000 members an agent receives
-/// at most 1,000 announcements per second. An answer to a disputed change always waits for the
-/// longest time.
+/// Shortest and longest time between two catalog updates of this agent once `BURST` is used up.
+/// Within this range, the time is one millisecond per member, so in a cluster of up to 1,000
+/// members an agent receives at most 1,000 updates per second. An update that overrides records
+/// which another process wrote under this agent's ID always waits for the longest time.
 const PACE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// An announcement repeats the changes since the last pause of this length, as far as they fit. So
-/// it does not matter in which order announcements arrive.
+/// Each gossiped catalog update repeats this agent's changes since its last pause of this length,
+/// as far as they fit. So it does not matter in which order the updates arrive.
 const BURST_GAP: Duration = Duration::from_millis(500);
-/// Maximum size of the changes in an announcement, in bytes. It must fit into a datagram.
+/// Maximum size of the changed records in one gossip message, in bytes, so that it fits into a
+/// datagram.
 const ANNOUNCED_BYTES: usize = 1200;
 /// The range of change numbers for each generation (run) of a node, so that a restarted agent
 /// continues above its earlier numbers.
@@ -38,7 +40,7 @@ pub(crate) enum Publication {
     Nothing,
     /// The rate limit allows the next publication at this time.
     Later(Instant),
-    /// The changes were published, and this announcement must be gossiped.
+    /// The changes were published, and the caller must gossip this message with them.
     Announce(Records),
 }
 
@@ -46,15 +48,16 @@ pub(crate) enum Publication {
 pub(super) struct OwnRecords {
     /// Changes that are not published yet.
     pub(super) waiting: BTreeMap<RecordKey, Option<Body>>,
-    /// When the token bucket of the rate limit is full again. Each publication moves this time on
-    /// by one pace.
+    /// When the token bucket of the rate limit is full again. Each publication adds the time that
+    /// one token takes to refill.
     spent: Instant,
     /// When the last change was published.
     published: Instant,
-    /// The number of the last change before the current burst. Announcements repeat the changes
-    /// after it.
+    /// The number of the last change before the current burst of changes. Each gossip message
+    /// repeats the changes after this number, in case earlier messages were lost or reordered.
     before: u64,
-    /// The highest number that another process with this agent's ID has used.
+    /// The highest change number that another process has used under this agent's node ID, until
+    /// this agent has overridden it.
     disputed: Option<u64>,
 }
 
@@ -79,7 +82,8 @@ pub(super) fn encoded((key, body): &Entry) -> usize {
 }
 
 impl Catalog {
-    /// Changes records of this agent.
+    /// Writes or removes records of this agent, and queues the changes for `publish`. With
+    /// `replace`, all of its other records are removed.
     pub(crate) fn edit(
         &mut self,
         changes: Vec<Entry>,
@@ -138,8 +142,8 @@ impl Catalog {
         self.change(self.me, |set| {
             set.publish(number, changes);
             if disputed.is_some() {
-                // This agent does not know which records the others have, so it must send them the
-                // whole set instead of single changes.
+                // Other agents have unknown records under this agent's ID, so single changes would
+                // not apply there. Dropping the history makes this agent send all of its records.
                 set.forget_history();
             }
             Some(Vec::new())
@@ -147,8 +151,8 @@ impl Catalog {
         Publication::Announce(self.announcement(self.me, self.own.before))
     }
 
-    /// An announcement of an owner's changes after the number `after`. It has only as many of the
-    /// latest changes as fit into a datagram.
+    /// Builds the gossip message with an owner's changes after the change number `after`. It has
+    /// only as many of the latest changes as fit into a datagram.
     pub(super) fn announcement(&self, owner: NodeId, after: u64) -> Records {
         let changes = self.sets.get(&owner).and_then(|s| s.set().changes(after));
         let mut changes = changes.unwrap_or_default();

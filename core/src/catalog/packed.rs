@@ -1,5 +1,6 @@
-//! The records of one owner in a large catalog. Instances of a service differ in a few bytes, and
-//! so do their checks. So each record is a delta against a template that all of them share.
+//! Compresses ("packs") the records of one agent in a large catalog. Instances of a service differ
+//! in a few bytes, and so do their checks. So each record is stored as a delta against a template:
+//! a similar record that all of them share.
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 
@@ -11,15 +12,16 @@ use super::{
     set::OVERHEAD,
 };
 
-/// Maximum size of a template in bytes.
+/// Maximum size in bytes of a template, the sample record against which others are delta-encoded.
 const MAX_TEMPLATE_BYTES: usize = 2048;
 
 /// The ID and body of the record against which similar records are encoded. Each record points to
 /// its template, and the inner `Box` makes that a thin pointer of half the size.
 type Template = Arc<Box<[u8]>>;
 
-/// The templates, by the hash of a record's kind and first field: the name of a service or check.
-/// That is only a guess at what is similar. Any template gives the right result.
+/// The templates for delta encoding, by the hash of a record's kind and first field (the name of a
+/// service or check). Records with the same name are probably similar. If they are not, the delta
+/// is larger but still correct.
 #[derive(Debug, Default)]
 pub(super) struct Templates {
     all: BTreeMap<u64, Template>,
@@ -76,11 +78,11 @@ pub struct PackedRecords(Arc<Deltas>);
 
 #[derive(Debug, Default)]
 struct Deltas {
-    /// The template of each record.
+    /// For each record, the sample record against which it is delta-encoded.
     templates: Box<[Template]>,
     /// For each record: kind, length of the ID, and the delta of ID and body.
     bytes: Box<[u8]>,
-    /// Size of all IDs and bodies.
+    /// The uncompressed size of all IDs and bodies.
     text_bytes: usize,
 }
 
@@ -128,8 +130,8 @@ impl PackedRecords {
         self.0.templates.len()
     }
 
-    /// The size that counts against the catalog's limit. It is the unpacked size, so that agents
-    /// agree on it whether or not they pack.
+    /// The size that counts against the catalog's limit. It is the uncompressed size, so that all
+    /// agents compute the same value whether or not they compress the records.
     pub(super) fn bytes(&self) -> usize {
         self.0.text_bytes + OVERHEAD * self.len()
     }
@@ -163,9 +165,11 @@ impl From<&BTreeMap<RecordKey, Body>> for PackedRecords {
 #[derive(Debug, Default)]
 pub struct UnpackedRecords {
     text: Vec<u8>,
-    /// Where the ID and the body of each record begin, and where it ends.
+    /// For each record, its kind and three offsets into `text`: start of the ID, start of the body,
+    /// and end.
     places: Vec<(RecordKind, [usize; 3])>,
-    /// Where each record begins in packed form.
+    /// The offset of each record in the compressed bytes, so that `repack` can copy unchanged
+    /// records.
     deltas: Vec<usize>,
 }
 

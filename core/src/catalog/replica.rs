@@ -1,4 +1,5 @@
-//! The replica of one owner's records: a [`Set`], or the same in packed form.
+//! The local replica of one owner's catalog records: a plain [`Set`], or a compressed ("packed")
+//! one.
 
 use alloc::{boxed::Box, vec::Vec};
 
@@ -10,7 +11,8 @@ use super::{
     set::{Set, hash_of},
 };
 
-/// A packed set remembers its last change if that has at most this many records.
+/// A `PackedSet` remembers the keys of its last change only if there are at most this many. After a
+/// larger change, agents that missed it are sent all records.
 const MAX_REMEMBERED: usize = 64;
 
 #[derive(Debug)]
@@ -19,8 +21,8 @@ pub(super) enum Replica {
     Packed(PackedSet),
 }
 
-/// A [`Set`] in packed form. It remembers only its last change, so an agent that has missed more
-/// than one change is sent all records.
+/// A [`Set`] of records in compressed form. It remembers only its last change, so an agent that has
+/// missed more than one change is sent all records.
 #[derive(Debug, Default)]
 pub(super) struct PackedSet {
     top: Top,

@@ -1,8 +1,8 @@
-//! A copy of one owner's records.
+//! The local copy of the catalog records of one owner, usually the agent that registered them.
 //!
-//! The owner numbers its changes. Each of them comes with a hash of the whole set after it, and a
-//! copy takes a change only if the result has that hash. So a copy is always a set that the owner
-//! has published. What is missing in between shows at once.
+//! The owner numbers its changes. Each change comes with a hash of the whole set after it, and a
+//! copy accepts the change only if the result has that hash. So a copy is always a set that the
+//! owner has published, and a missed change is detected when the next one arrives.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,8 @@ use super::{
     packed::RecordRef,
 };
 
-/// Number of removed records whose keys a copy remembers, for others that missed their removal.
+/// Maximum number of tombstones (keys of removed records) in one set. They are kept so that the
+/// removals can be sent to agents that missed them.
 const REMOVED_KEPT: usize = 64;
 /// Memory that a record takes besides its ID and content, in bytes.
 pub(super) const OVERHEAD: usize = 128;
@@ -25,8 +26,9 @@ pub(super) const OVERHEAD: usize = 128;
 /// A record to write, or to remove (`None`).
 pub type Entry = (RecordKey, Option<Body>);
 
-/// Identifies an owner's newest change, and thereby a version of its records. Two changes have the
-/// same number only if two processes write under the owner's ID. The higher hash then wins.
+/// The version of the records that one agent owns: the number of its newest change, and their hash.
+/// Two versions have the same number only if two processes write under that agent's ID. The higher
+/// hash then wins.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -39,7 +41,7 @@ pub struct Top {
 }
 
 impl Top {
-    /// The change with this number, after which the owner has these records.
+    /// Computes the version of a set that consists of exactly `records` after the change `number`.
     pub fn of(number: u64, records: &[Entry]) -> Self {
         Self { number, hash: Set::default().hash_after(records) }
     }
@@ -47,7 +49,8 @@ impl Top {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stored {
-    /// The number of the change that wrote the record, or a higher number.
+    /// The change number at which this copy stored the record. It can be higher than that of the
+    /// change which wrote the record, if several changes arrived together.
     number: u64,
     body: Body,
 }
@@ -59,7 +62,7 @@ pub(super) struct Set {
     /// the whole set.
     since: u64,
     records: BTreeMap<RecordKey, Stored>,
-    /// Removed records, with the numbers of their removals.
+    /// The keys of removed records, each with the number of the change that removed it.
     removed: BTreeMap<RecordKey, u64>,
     bytes: usize,
 }
@@ -129,8 +132,9 @@ impl Set {
         self.take(top, changes);
     }
 
-    /// Takes changes of the owner, or its whole set. Returns the keys of records that differ now,
-    /// or `None` if the result is not the owner's set. Then nothing has changed.
+    /// Applies received `entries`: changed records, or with `whole` all records. Returns the keys
+    /// that have changed. Returns `None` and changes nothing if the entries are unsorted, or if the
+    /// result would not have the hash in `top`.
     pub(super) fn learn(
         &mut self,
         top: Top,
@@ -231,8 +235,8 @@ mod tests {
         assert!(copy.iter().eq(owner.iter()));
     }
 
-    /// A record may have been added and removed between changes 1 and 3. The copy would not know
-    /// it, and so could not pass on its removal.
+    /// A copy that receives all records as of change 3 never learns of a record that was removed
+    /// before then. It could not pass on that removal, so it must not offer the changes since 2.
     #[test]
     fn a_copy_that_took_the_whole_set_cannot_tell_earlier_changes() {
         let all = vec![entry(1, 1)];

@@ -1,9 +1,10 @@
 //! Records that belong to no agent, for example services on hosts that run none.
 //!
-//! Every agent may write them, and they stay until one removes them. Each is a set of its own, with
-//! an owner ID that is derived from the key. A change gets the next number. If two agents write a
-//! record at the same time, all take the one with the higher hash. A [`SharedRecord`] brings its
-//! number along, from the Raft log or from a clock.
+//! Every agent may write these "shared" records, and they stay until an agent removes them. Each is
+//! replicated by itself, under a synthetic owner ID that is derived from its key. A change gets the
+//! next change number. If two agents write a record at the same time, the version with the higher
+//! hash wins everywhere. A [`SharedRecord`] already has its number, from the Raft log or from a
+//! clock.
 
 use alloc::vec;
 use core::hash::{Hash, Hasher};
@@ -13,15 +14,16 @@ use siphasher::sip::SipHasher13;
 use super::{Body, Catalog, Entry, RecordKey, Records, Top, has_room, set::OVERHEAD};
 use crate::identity::NodeId;
 
-/// Number of removed records that are remembered. An agent that was cut off while more were removed
-/// brings back the oldest ones.
+/// Maximum number of tombstones for removed shared records. If more records are removed while an
+/// agent is partitioned away, that agent brings the oldest of them back when it returns.
 pub(super) const MAX_TOMBSTONES: usize = 4096;
 
 /// The first half of the owner ID of every shared record. It makes those IDs version 8 UUIDs (RFC
 /// 9562 §5.8), which sets them apart from the IDs of agents.
 const PREFIX: [u8; 8] = *b"quorat\x80\0";
 
-/// The owner ID of a shared record.
+/// Derives the synthetic node ID under which the catalog stores a shared record, which belongs to
+/// no agent.
 pub fn shared_owner(key: &RecordKey) -> NodeId {
     let mut h = SipHasher13::new();
     key.hash(&mut h);
@@ -32,29 +34,30 @@ pub fn shared_owner(key: &RecordKey) -> NodeId {
     NodeId::from_bytes(bytes)
 }
 
-/// Whether this is the owner ID of a shared record.
+/// Whether `owner` is the synthetic ID of a record that belongs to no agent, rather than an agent's
+/// ID.
 pub fn is_shared(owner: NodeId) -> bool {
     owner.as_bytes().starts_with(&PREFIX)
 }
 
-/// [`SharedRecord::next_number`] returns multiples of this step. The numbers in between are left
-/// for agents that write a record by adding 1 to the number in their copy.
+/// [`SharedRecord::next_number`] returns change numbers that are multiples of this step. The
+/// numbers in between are left for `Catalog::share`, which adds 1 to a record's current number.
 const NUMBER_STEP: u64 = 1 << 16;
 
-/// A version of a shared record.
+/// One version of a catalog record that belongs to no agent, such as an external service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedRecord {
     /// The record's kind and ID.
     pub key: RecordKey,
-    /// The number of the change. 0: there has been none.
+    /// The change number of this version. The higher one wins. 0 if the record was never written.
     pub number: u64,
     /// The record's content, or `None` if the record is removed.
     pub body: Option<Body>,
 }
 
 impl SharedRecord {
-    /// The number for the change that follows `last`. It grows with the time, so that it also
-    /// exceeds the numbers of tombstones that the writer does not have.
+    /// The change number to use after `last`. It grows with the clock, so that a new write also
+    /// wins over an earlier removal of the record that the writer does not know of.
     pub fn next_number(last: u64, now_ms: u64) -> u64 {
         (last / NUMBER_STEP + 1).max(now_ms).saturating_mul(NUMBER_STEP)
     }
@@ -75,15 +78,15 @@ impl SharedRecord {
 }
 
 impl Catalog {
-    /// This agent's version of a shared record.
+    /// Looks up the locally known version of a shared record, one that belongs to no agent.
     #[doc(hidden)]
     pub fn shared(&self, key: RecordKey) -> SharedRecord {
         let owner = shared_owner(&key);
         SharedRecord { number: self.top(owner).number, body: self.find(owner, &key), key }
     }
 
-    /// Stores a version of a shared record if it is newer than the local one and fits within
-    /// `limit`. Returns the announcement to gossip.
+    /// Stores a version of a shared record if it is newer than the local one, and the catalog stays
+    /// within `limit` bytes. Returns the message that gossips the change.
     pub(crate) fn merge(&mut self, record: SharedRecord, limit: usize) -> Option<Records> {
         let owner = shared_owner(&record.key);
         let top = record.top();
@@ -102,7 +105,8 @@ impl Catalog {
         has_room(self.bytes, entries, old, self.bytes + self.room(limit))
     }
 
-    /// Writes or removes a shared record. Returns the announcement to gossip.
+    /// Writes or removes a record that belongs to no agent. Returns the message that gossips the
+    /// change, or `None` if nothing has changed.
     pub(crate) fn share(&mut self, key: RecordKey, body: Option<Body>) -> Option<Records> {
         let owner = shared_owner(&key);
         if self.get(owner, &key) == body.as_ref() {

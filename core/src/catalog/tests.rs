@@ -1,4 +1,4 @@
-//! What a catalog learns, and what it reports to the driver.
+//! Tests of which received records a catalog accepts, and which changes it reports to its caller.
 
 use alloc::{vec, vec::Vec};
 
@@ -13,7 +13,7 @@ fn entry(key: &str, body: u8) -> Entry {
     (RecordKey::service(key).unwrap(), Body::new(vec![body]).ok())
 }
 
-/// The catalog of agent 0, which packs the records of all others.
+/// An empty catalog of agent 0 that compresses the records of other agents from the first byte on.
 fn packing() -> Catalog {
     Catalog { packed_from: 0, ..Catalog::new(id(0)) }
 }

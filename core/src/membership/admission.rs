@@ -32,10 +32,11 @@ use crate::{
     wire::{self, Hello, Mark, Message, NotMe, Purpose},
 };
 
-/// Agents name their cluster from this protocol version on.
+/// The first protocol version in which agents send their cluster ID.
 const CLUSTER_IDS: u8 = 5;
-/// How long a node looks for its own cluster after its start. Only then may it count as a client
-/// that has lost its servers, or as the replacement of another cluster's lost member.
+/// How long a node tries only its own cluster after its start. After this time, a client without
+/// live servers may ask another cluster's server to adopt it, and a node without a cluster may be
+/// taken for the replacement of a failed member with its name.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
 /// Minimum time between two `Event::OtherCluster` warnings.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -47,11 +48,11 @@ pub(crate) enum Screened {
     Admitted,
     /// The datagram is from another cluster: drop it.
     Foreign,
-    /// Another cluster pings this very node. Drop the datagram, and start an exchange to find out
-    /// whether the two clusters belong together.
+    /// A ping with another cluster ID is addressed to this node's ID. Drop the datagram, and open a
+    /// TCP connection to the sender to find out whether the two clusters belong together.
     ForeignPing,
-    /// An agent of another cluster answers a probe in place of its target. Start an exchange to
-    /// find out who has taken the target's address.
+    /// An agent of another cluster has answered this node's probe, saying that it is not the
+    /// target. Open a TCP connection to find out who has taken the target's address.
     ForeignNotMe(NotMe),
 }
 
@@ -59,12 +60,13 @@ pub(crate) enum Screened {
 pub(crate) struct Admission {
     pub(super) identity: ClusterIdentity,
     started: Instant,
-    /// Whether this node had members but no cluster ID at the last tick.
+    /// Whether this node had members but no cluster ID at the last call of `on_tick`.
     lacked_id: bool,
     reported: Option<Instant>,
-    /// The servers that this node knew before it left, kept until its member list has a server
-    /// again. A replacement server is recognized by their names, and the saved peers are
-    /// overwritten as soon as this node meets a client.
+    /// The servers that this node knew before it left the cluster, kept until its member list has a
+    /// server again. Their names identify a server that was rebuilt in the meantime. The peers on
+    /// disk cannot serve for that, because they are overwritten as soon as this node meets a
+    /// client.
     former_servers: Vec<Arc<Record>>,
 }
 
@@ -82,10 +84,10 @@ impl Admission {
         }
     }
 
-    /// Runs every few seconds: creates a missing cluster ID, and notes that the cluster is
-    /// bootstrapped. Both happen late on purpose. A node that has met only older agents may still
-    /// receive an ID from others, and servers that start together can merge only until both count
-    /// as bootstrapped.
+    /// Runs every few seconds: creates a missing cluster ID, and marks the cluster as bootstrapped.
+    /// Both are delayed on purpose. A node that has met only agents too old for cluster IDs may
+    /// still receive an ID from a newer one. And two servers that start together no longer merge
+    /// their clusters automatically once both are marked as bootstrapped.
     pub(crate) fn on_tick(&mut self, cx: &mut Context, members: &Members, has_quorum: bool) {
         let lacks_id = is_enabled(cx) && self.identity.id().is_none() && !members.is_empty();
         let lacked_id = core::mem::replace(&mut self.lacked_id, lacks_id);
@@ -120,8 +122,8 @@ impl Admission {
         }
     }
 
-    /// A node that has left may join any cluster. It must not take its old ID there, because the
-    /// two clusters would then admit each other.
+    /// Forgets the cluster ID and the saved peers if this node has left its cluster. It may now
+    /// join a different cluster, and bringing the old ID along would make the two clusters merge.
     fn forget_if_departed(&mut self, cx: &mut Context, members: &Members) {
         if has_departed(cx, members) && self.identity.id().is_some() {
             self.identity = ClusterIdentity::default();
@@ -143,16 +145,17 @@ impl Admission {
 
     // ---- datagrams ----
 
-    /// The stamp that names this cluster in a datagram to the member `to`, or to a bare address.
-    /// `None` if there is no cluster ID, or if either side is too old for stamps.
+    /// Builds the message that carries this node's cluster ID in a datagram. `to` is the receiving
+    /// member, if known. `None` if there is no cluster ID, or if either side's protocol version has
+    /// no cluster IDs.
     pub(crate) fn stamp(
         &self,
         cx: &Context,
         members: &Members,
         to: Option<NodeId>,
     ) -> Option<Message> {
-        // Only a live member's version counts, because an agent of any version may have taken the
-        // address of one that is gone.
+        // Trust the receiver's protocol version only while it is alive, because an agent of any
+        // version may have taken the address of a member that is gone.
         let is_old = |id| members.is_live(id) && members.version_with(cx, id) < Some(CLUSTER_IDS);
         if !is_enabled(cx) || to.is_some_and(is_old) {
             return None;
@@ -162,13 +165,14 @@ impl Admission {
         Some(Message::ClusterStamp(ClusterStamp { cluster, pair }))
     }
 
-    /// The stamp for the answer to a ping of another cluster.
+    /// Builds the message that carries this node's cluster ID when it rejects a ping from another
+    /// cluster.
     pub(crate) fn refusal_stamp(&self) -> Message {
         Message::ClusterStamp(ClusterStamp { cluster: self.identity.id().unwrap_or(0), pair: 0 })
     }
 
-    /// Decides from a datagram's stamp whether it comes from this cluster. If another cluster pings
-    /// an earlier owner of this address, the ping is answered with `NotMe`.
+    /// Decides from the cluster ID in a datagram whether it comes from this cluster. If another
+    /// cluster pings a node that had this address before, the ping is answered with `NotMe`.
     pub(crate) fn screen(
         &mut self,
         cx: &mut Context,
@@ -209,8 +213,9 @@ impl Admission {
 
     // ---- streams that this node opens ----
 
-    /// The `ClusterHello` to send before the `Hello`. `intent` says why an exchange was opened, and
-    /// is `None` for other streams.
+    /// Builds the `ClusterHello`, which names this node's cluster at the start of an outgoing TCP
+    /// stream. `intent` is the reason for a join or an exchange of member lists, and `None` for
+    /// other streams.
     pub(crate) fn greeting(
         &mut self,
         cx: &mut Context,
@@ -231,8 +236,9 @@ impl Admission {
         let former = || self.former_servers.iter().find(|r| r.addr == to).map(|r| &**r);
         let addressee =
             if intent.is_some() { known_at(cx, members, to).or_else(former) } else { None };
-        // Ask to be taken over only where a server is expected. A foreign server that happens to
-        // have the name and address of a lost client must not adopt this node.
+        // A client that has lost all its servers asks to be adopted (`is_orphan`), but only at an
+        // address where it expects a server. Otherwise another cluster's server could adopt it just
+        // by having the name and address of a failed client.
         let seeks_server =
             intent == Some(Intent::Fallback) || addressee.is_some_and(|r| r.role.is_server());
         let intent = match intent {
@@ -250,7 +256,8 @@ impl Admission {
     fn hello(&self, intent: Intent, addressee: Option<&Record>) -> ClusterHello {
         ClusterHello {
             ids: self.identity.ids.clone(),
-            // A server that has never met another agent may join any cluster.
+            // A server without a cluster ID has never met another agent. It does not claim to be
+            // bootstrapped, so that it can still join any cluster.
             is_bootstrapped: self.identity.is_bootstrapped && self.identity.id().is_some(),
             is_orphan: false,
             intent,
@@ -268,9 +275,9 @@ impl Admission {
             && cx.now.since(self.started) >= STARTUP_GRACE
     }
 
-    /// Merges cluster IDs after the other side has admitted this node. A new agent joins several
-    /// addresses at once, and may have entered another cluster since it sent its greeting. In that
-    /// case the conditions for a merge are checked again.
+    /// Merges cluster IDs after the other side has accepted this node's stream. A new agent joins
+    /// several addresses in parallel, and may have entered another cluster since it opened this
+    /// stream. In that case the conditions for a merge are checked again.
     pub(crate) fn on_admitted(
         &mut self,
         cx: &mut Context,
@@ -341,12 +348,13 @@ impl Admission {
         belongs || may_join || self.is_successor(cx, me, theirs, has_quorum)
     }
 
-    /// Whether this node replaces a member that the other side has lost, with an empty disk.
+    /// Whether this node, started with an empty disk, replaces a failed member of the connecting
+    /// agent's cluster, and should therefore admit that agent.
     ///
-    /// This node must have that member's name, or the other side must have found another cluster at
-    /// most of its join addresses. That alone proves little, because clouds derive names from
-    /// addresses. So this node must also not have joined an existing cluster, and a bootstrapped
-    /// server takes over only clients that have no server left.
+    /// This node must have that member's name, or the connecting agent must have found another
+    /// cluster at most of its join addresses. That alone proves little, because clouds derive names
+    /// from addresses. So this node must also not have joined an existing cluster, and a
+    /// bootstrapped server adopts only clients that have no server left.
     fn is_successor(
         &self,
         cx: &Context,
@@ -378,8 +386,9 @@ impl Admission {
         id: StreamId,
     ) -> Option<Message> {
         let theirs = cx.streams.get_mut(&id)?.cluster.take()?;
-        // A bootstrapped server that has left keeps its cluster ID here. With a new ID, its quorum
-        // would count as a second cluster, which the original one refuses.
+        // A node that has left normally forgets its cluster ID when a stranger connects. A
+        // bootstrapped server keeps the ID if the stranger is not bootstrapped: under a new ID it
+        // would count as a second bootstrapped cluster, and its original cluster would refuse it.
         let brings_quorum = members.me().role.is_server()
             && self.identity.is_bootstrapped
             && !theirs.is_bootstrapped;
@@ -407,7 +416,7 @@ fn has_departed(cx: &Context, members: &Members) -> bool {
     cx.is_running() && cx.durable.left && !cx.config.rejoin_after_leave && members.is_empty()
 }
 
-/// The members in any state, and the peers of an earlier run.
+/// All nodes that this node knows of: the members in any state, and the peers saved on disk.
 fn known<'a>(cx: &'a Context, members: &'a Members) -> impl Iterator<Item = &'a Record> {
     members.iter().map(|m| &*m.claim.record).chain(cx.durable.peers.iter().map(|p| &**p))
 }

@@ -1,8 +1,8 @@
-//! Brings the servers of the bootstrap agreement into contact, and its state to disk.
+//! The messages, timers and disk writes with which servers agree on the initial Raft voters.
 //!
-//! Servers send each other the state on their disks. A report counts only if it returns a recent
-//! cookie: then its sender is alive and can be reached in both directions. The next step of the
-//! agreement is sent only after it is on disk.
+//! Servers send each other reports with the bootstrap state on their disks. A report counts only if
+//! it echoes a cookie (a random number) that the receiver has sent recently: then its sender is
+//! alive and can be reached in both directions. A new state is sent only after it is on disk.
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -33,21 +33,24 @@ const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// Once the quorum exists: how often a server sends its bootstrap state to servers that have not
 /// answered yet.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Once the quorum exists, a server that never answers gets at most this many reports.
+/// Once the quorum exists: how many times a server sends its bootstrap state to a server that never
+/// answers.
 const MAX_CHECKS: u8 = 10;
 /// Another server counts as reachable ("in contact") for this long after it has answered a report.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The set of servers that could become voters must be stable for this long before one of them
 /// proposes a quorum.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
-/// The candidate with the lowest ID proposes first. Each following one waits this much longer,
-/// because the first may see too few candidates.
+/// Of the servers that could propose the initial voters, the one with the lowest ID goes first.
+/// Each following one waits this much longer, and steps in if those before it reach too few
+/// servers.
 const PROPOSE_STEP: Duration = Duration::from_millis(500);
 const MAX_PROPOSE_STEPS: usize = 6;
 /// A server with `bootstrap_expect = 1` waits this long after its start before it forms a quorum
 /// alone, because a join may find an existing one.
 const SINGLE_SERVER_WAIT: Duration = Duration::from_millis(200);
-/// Minimum time between a failed attempt and the next one. Up to twice as much is added at random.
+/// Minimum time between an aborted bootstrap attempt and this server's next proposal. Up to twice
+/// as much is added at random.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// If a bootstrap attempt makes no progress for this long, the voter with the lowest ID begins a
 /// new Paxos round. Each following voter waits `STALLED_STEP` longer.
@@ -59,24 +62,26 @@ const MAX_REPORTS: usize = 32;
 /// Maximum number of requests for its bootstrap state that a server answers between two ticks of
 /// its bootstrap timer. Further requests get no answer.
 const MAX_ANSWERS: u32 = 128;
-/// Time between two requests for the quorum by a node that does not take part in the agreement. It
-/// doubles from the first value to the second until the quorum is known.
+/// How long a node that takes no part in the bootstrap, such as a client, waits before it asks a
+/// server for the initial voters again. The time doubles from the first value up to the second
+/// until they are known.
 const OBSERVER_WAIT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 /// How often a node outside the agreement, such as a client, asks a server for the quorum again
 /// once it knows one.
 const OBSERVER_REFRESH: Duration = Duration::from_secs(60);
-/// A received report counts only if it echoes one of this many latest cookies of this node. Each
-/// tick of the bootstrap timer draws a new cookie.
+/// How many of its latest cookies this node remembers. A cookie is a random number, drawn at each
+/// tick of the bootstrap timer, that another server must echo to prove that its message is fresh.
 const MAX_COOKIES: usize = 8;
 /// From this protocol version on, a server without `bootstrap_expect` can be an initial voter.
 const WITHOUT_NUMBER: u8 = 4;
-/// Maximum number of conflicts that are reported per server.
+/// Maximum number of different `Event::BootstrapConflict` warnings about one other server.
 const MAX_CONFLICTS: usize = 8;
 
 /// The state of this node's contact with another live server.
 #[derive(Debug, Default)]
 struct Peer {
-    /// The last cookie that the server has sent. Reports to it echo this cookie.
+    /// The last cookie (a random number) that the server has sent. This node echoes it, to prove
+    /// that its own messages are fresh.
     cookie: Cookie,
     /// When the server last echoed a recent cookie of this node.
     answered: Option<Instant>,
@@ -93,7 +98,8 @@ pub(crate) struct Bootstrap {
     peers: BTreeMap<NodeId, Peer>,
     answers_left: u32,
     started: Instant,
-    /// When the agreement last made progress, and how long to wait before a new round.
+    /// When this server's bootstrap state last changed. If it stays undecided for `patience` after
+    /// that, the server may begin a new Paxos round.
     progress: Instant,
     patience: Duration,
     candidates: Vec<NodeId>,
@@ -101,9 +107,11 @@ pub(crate) struct Bootstrap {
     /// Since when enough servers have been available to propose a quorum.
     enough_since: Option<Instant>,
     propose_after: Instant,
-    /// Whether the disk was empty at the start. Then it cannot be older than what others know.
+    /// Whether the disk was empty when the process started. An empty disk is never treated as an
+    /// outdated one.
     fresh: bool,
-    /// Whether other members know a newer generation of this node than its disk.
+    /// Whether the disk has turned out to be outdated: other members know of a later run of this
+    /// node than the disk records.
     stale: bool,
     observer_wait: Duration,
     status: BootstrapStatus,
@@ -158,7 +166,8 @@ impl Bootstrap {
         self.agreement.memory()
     }
 
-    /// Called when the node starts to run. A server sends its first reports.
+    /// Called when the node starts to run. A server begins to send its bootstrap state to the other
+    /// servers.
     pub(crate) fn start(&mut self, cx: &mut Context, members: &Members) {
         self.started = cx.now;
         self.progress = cx.now;
@@ -168,10 +177,10 @@ impl Bootstrap {
         }
     }
 
-    // ---- rounds of reports ----
+    // ---- sending and receiving bootstrap states ----
 
-    /// Sends this node's bootstrap state to servers with a new cookie, and takes the next step of
-    /// the agreement if one is due.
+    /// Sends this node's bootstrap state to servers, with a new random cookie for their answers to
+    /// echo. Then takes the next step of the bootstrap agreement if one is due.
     pub(crate) fn on_timer(&mut self, cx: &mut Context, members: &Members) {
         self.cookies.rotate_right(1);
         self.cookies[0] = cx.rng.u64().max(1);
@@ -187,8 +196,8 @@ impl Bootstrap {
         self.advance(cx, members);
     }
 
-    /// Whether there is something to agree on: this node is a server, and it or another one waits
-    /// for a quorum.
+    /// Whether this node takes part in choosing the initial voters. It must be a server, and either
+    /// be past the stage `Free`, or know a server (itself included) with `bootstrap_expect`.
     fn takes_part(&self, members: &Members) -> bool {
         let waits = |id: &NodeId| members.claim(*id).is_some_and(|c| expected(c.record.role) != 0);
         let me = members.my_id();
@@ -219,8 +228,8 @@ impl Bootstrap {
         if is_final { CHECK_EVERY } else { REPORT_EVERY }
     }
 
-    /// Asks one random server for the quorum, on a node that does not take part in the agreement.
-    /// Returns the time until the next round.
+    /// Asks one random server for the initial voters, on a node that takes no part in choosing
+    /// them. Returns how long to wait before asking again.
     fn observer_round(&mut self, cx: &mut Context, members: &Members) -> Duration {
         let servers: Vec<NodeId> = self.peers.keys().copied().collect();
         for id in cx.rng.pick(&servers, 1, |_| true) {
@@ -231,8 +240,9 @@ impl Bootstrap {
         if self.is_unsure(members) { wait } else { OBSERVER_REFRESH }
     }
 
-    /// Whether this node should keep asking for the quorum: it knows none, or it is a client that
-    /// no live server has answered. Servers that replace all earlier ones have a different quorum.
+    /// Whether this node should keep asking servers for the bootstrap quorum: it knows none, or it
+    /// is a client that no live server has answered. In the second case, all servers may have been
+    /// replaced, and the known quorum may be outdated.
     fn is_unsure(&self, members: &Members) -> bool {
         let is_client = !members.me().role.is_server();
         self.memory().stage == Stage::Free
@@ -248,7 +258,8 @@ impl Bootstrap {
     pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
         let id = c.id();
         if c.moved() {
-            // The status shows the current addresses of the voters.
+            // The member has a new address, so refresh the bootstrap status, which lists the
+            // voters' addresses.
             self.update_status(cx, members);
         }
         if !(c.is_live() && c.after.record.role.is_server()) {
@@ -304,8 +315,8 @@ impl Bootstrap {
         }
         let id = r.from.id;
         let record = members.get(id).filter(|m| m.is_live()).map(|m| Arc::clone(&m.claim.record));
-        // Ignore a report from an earlier run of its sender, because it may contain a promise that
-        // the sender has since forgotten.
+        // Ignore a bootstrap state that the sender sent before its last restart. If it has lost
+        // disk contents since, that state may bind it to a proposal which it no longer knows.
         let current = |known: &Arc<Record>| r.from.version.generation >= known.version.generation;
         let Some(record) = record.filter(current) else {
             cx.count(Counter::StrayReply);
@@ -376,8 +387,9 @@ impl Bootstrap {
 
     // ---- the agreement ----
 
-    /// Called when other members know a newer generation of this node than its disk has. The disk
-    /// may then also lack a promise, so the server withdraws from the agreement.
+    /// Called when other members know of a later run of this node than its disk records, as after a
+    /// restore from a backup. The server may have forgotten that it agreed to a set of voters, so
+    /// it withdraws from the bootstrap.
     pub(crate) fn on_stale_disk(&mut self, cx: &mut Context, members: &Members) {
         if members.me().role.is_server() && !self.fresh {
             self.stale = true;
@@ -385,7 +397,8 @@ impl Bootstrap {
         }
     }
 
-    /// Takes the next step of the agreement, unless a write is in progress.
+    /// Computes this server's next bootstrap state and starts writing it to disk, unless a write is
+    /// in progress. Then refreshes the status.
     fn advance(&mut self, cx: &mut Context, members: &Members) {
         if cx.is_running() && self.writing.is_none() && members.me().role.is_server() {
             let stale = core::mem::take(&mut self.stale);
@@ -432,8 +445,8 @@ impl Bootstrap {
         answered.is_some_and(|at| now.since(at) <= CONTACT_TIMEOUT)
     }
 
-    /// The servers in contact whose `bootstrap_expect` equals this server's or is unset, sorted by
-    /// ID.
+    /// The other servers that have answered recently, and whose `bootstrap_expect` equals this
+    /// server's or is unset, sorted by ID.
     fn compatible_servers(&self, now: Instant, members: &Members) -> impl Iterator<Item = NodeId> {
         let expect = expected(members.me().role);
         let peers = self.peers.keys().copied().filter(move |id| self.in_contact(now, *id));
@@ -445,8 +458,9 @@ impl Bootstrap {
         })
     }
 
-    /// If enough free servers are in contact, the one with the lowest ID proposes the quorum. If it
-    /// does not, the next one does.
+    /// Proposes the initial voters once `bootstrap_expect` servers are reachable and not bound to
+    /// another proposal. Servers take turns in the order of their IDs, so that their proposals
+    /// rarely collide. Returns the state to write.
     fn propose(&mut self, cx: &mut Context, members: &Members) -> Option<Memory> {
         let me = members.my_id();
         let expect = usize::from(expected(members.me().role));
@@ -498,8 +512,8 @@ impl Bootstrap {
         Some(Voter { id, instance: memory.instance, epoch: memory.epoch, addr })
     }
 
-    /// The promised attempt makes no progress: begins a new round, if enough of its servers are in
-    /// contact.
+    /// Begins a new Paxos round if this server's bootstrap attempt has stalled, and a majority of
+    /// the proposed voters is reachable. Returns the state to write.
     fn recover(&self, cx: &mut Context, members: &Members) -> Option<Memory> {
         let Stage::Promised { attempt, .. } = &self.memory().stage else { return None };
         let me = members.my_id();

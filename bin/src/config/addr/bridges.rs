@@ -15,13 +15,14 @@ const PREFIXES: &[&str] = &[
 
 /// Whether the name is typical of an interface for containers or virtual machines.
 pub(super) fn is_known(interface: &str) -> bool {
-    // Docker names the bridge of each further network after its ID.
+    // Docker names the bridge of a user-defined network `br-` plus 12 digits of the network's ID.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
     interface.strip_prefix("br-").is_some_and(is_id)
         || PREFIXES.iter().any(|prefix| interface.starts_with(prefix))
 }
 
-/// Whether this is a Linux bridge without a port that leads to another host.
+/// Whether the interface is a Linux bridge to which only containers and virtual machines are
+/// attached, so that it leads to no other host.
 pub(super) fn has_only_guests(interface: &str) -> bool {
     let is_guest = |port: &PathBuf| {
         let name = port.file_name().unwrap_or_default().to_string_lossy();

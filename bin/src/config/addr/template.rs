@@ -121,7 +121,7 @@ pub(crate) enum AddrTemplateError {
     Rfc(String),
 }
 
-/// The result of a function.
+/// The result of one function in a template's pipeline, such as `GetAllInterfaces` or `attr`.
 enum Value {
     Addrs(Vec<HostAddr>),
     Text(String),
@@ -194,7 +194,8 @@ fn quoted(
             _ if c == quote => return Ok(word),
             '\\' if quote == '"' => {
                 let escaped = chars.next().unwrap_or(quote);
-                // Regular expressions need the backslash in `\d`.
+                // Keep the backslash of other escapes, because regular expressions such as `\d`
+                // need it.
                 if !matches!(escaped, '"' | '\\') {
                     word.push(c);
                 }
@@ -290,7 +291,8 @@ fn regex(text: &str) -> Result<Regex, AddrTemplateError> {
     regex.map_err(|_| AddrTemplateError::Regex(text.into()))
 }
 
-/// A property of an address.
+/// Returns a function that reads the attribute `name` of an address, for the template functions
+/// `attr` and `join`.
 fn attribute(name: &str) -> Result<fn(&HostAddr) -> String, AddrTemplateError> {
     Ok(match name.to_ascii_lowercase().as_str() {
         "address" => |a| a.ip.to_string(),
@@ -305,7 +307,7 @@ fn attribute(name: &str) -> Result<fn(&HostAddr) -> String, AddrTemplateError> {
 
 type Selector = Box<dyn Fn(&HostAddr) -> bool>;
 
-/// The condition of `include` and `exclude`.
+/// Builds the predicate by which the template functions `include` and `exclude` filter addresses.
 fn selected(selector: &str, value: &str) -> Result<Selector, AddrTemplateError> {
     let alternatives: Vec<String> = value.split('|').map(str::to_ascii_lowercase).collect();
     Ok(match selector.to_ascii_lowercase().as_str() {

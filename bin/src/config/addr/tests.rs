@@ -1,5 +1,5 @@
 //! Tests of literal addresses, and of the default address to advertise. The expected addresses are
-//! those that Consul 1.8.7 chooses on such a host.
+//! those that Consul 1.8.7 chooses on a host with the same interfaces.
 
 use super::*;
 
@@ -63,7 +63,8 @@ fn the_address_to_advertise_by_default() {
         (&[lo, eth, ("down1", "10.2.0.7/16")], Some("10.1.0.7")),
         (&[lo, ("down1", "10.2.0.7/16")], Some("127.0.0.1")),
         (&[lo, ("lo", "10.9.0.1/32"), eth], Some("10.1.0.7")),
-        // Still without an IPv4 address at boot: the loopback address would be wrong.
+        // A booting host whose interface has no IPv4 address yet must not fall back to advertising
+        // the loopback address.
         (&[lo, ("eth0", "fe80::1/64")], None),
     ] {
         assert_eq!(host(addrs).advertised_for(ANY).ok(), want.map(ip), "{addrs:?}");

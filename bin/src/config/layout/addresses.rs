@@ -1,5 +1,6 @@
-//! The addresses that an enrolled host has advertised. It uses the oldest one that it still has, so
-//! it stays where it is when a VPN adds another one, and returns there after an outage.
+//! Records the IP addresses that an enrolled host has advertised. The host advertises the oldest of
+//! them that it still has. So it keeps its address when a VPN adds a second one, and returns to its
+//! original address after an outage.
 
 use std::{net::IpAddr, path::Path};
 
@@ -7,22 +8,22 @@ use net_tokio::base::persist::PersistError;
 
 use super::{ADDRESS, read_own, write_own};
 
-/// Maximum number of addresses. The oldest ones are forgotten.
+/// Maximum number of advertised addresses that are recorded. The oldest ones are forgotten.
 const MAX_ADDRESSES: usize = 16;
 
-/// The addresses in a data directory, oldest first.
+/// Reads the previously advertised addresses from the data directory, oldest first.
 pub(crate) fn read(dir: &Path) -> Vec<IpAddr> {
     let text = read_own(&dir.join(ADDRESS)).unwrap_or_default();
     text.lines().filter_map(|line| line.trim().parse().ok()).collect()
 }
 
-/// Replaces the addresses in a data directory.
+/// Overwrites the list of advertised addresses in the data directory.
 pub(crate) fn write(dir: &Path, all: &[IpAddr]) -> Result<(), PersistError> {
     let kept = &all[all.len().saturating_sub(MAX_ADDRESSES)..];
     write_own(dir, ADDRESS, &String::from_iter(kept.iter().map(|ip| format!("{ip}\n"))), false)
 }
 
-/// Whether the host has had another address before this one.
+/// Whether `ip` differs from the host's original address, the first one recorded in `dir`.
 pub(crate) fn is_substitute(dir: &Path, ip: IpAddr) -> bool {
     read(dir).first().is_some_and(|first| *first != ip)
 }

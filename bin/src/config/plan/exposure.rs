@@ -58,7 +58,7 @@ mod tests {
         settings::Settings,
     };
 
-    /// The first words of the warnings.
+    /// Returns the first word of each security warning that the HCL configuration `text` causes.
     fn warned(text: &str) -> String {
         let mut s = Settings { bind_addr: Some("127.0.0.1".into()), ..Settings::default() };
         s.node_name = Some("one".into());

@@ -13,11 +13,11 @@ use super::{
 };
 use crate::config::settings::Settings;
 
-/// The port with `-dev`.
+/// The default gRPC port in `-dev` mode. In normal mode, gRPC is off by default.
 const DEV_PORT: i64 = 8502;
 
-/// Sets the gRPC addresses. Call it after TLS is planned. `used` has the addresses on which other
-/// parts of the agent listen.
+/// Sets the gRPC listen addresses. `agent.tls` must be filled in already. `used` has the addresses
+/// on which other parts of the agent listen.
 pub(super) fn plan(
     s: &Settings,
     cx: &mut Context<'_>,
@@ -30,8 +30,9 @@ pub(super) fn plan(
         ("addresses.grpc_tls", &s.grpc_tls_addr),
         ("ports.grpc_tls", s.grpc_tls_port.unwrap_or(-1)),
     );
-    // Consul before 1.14 has a single gRPC port, which uses TLS if HTTPS is on. Later versions
-    // refuse such settings, so they can only have the old meaning.
+    // Decide whether `ports.grpc` itself uses TLS, as in Consul before 1.14, which had no
+    // `ports.grpc_tls`. Later versions refuse TLS settings with `ports.grpc` alone, so a file with
+    // that combination must have been written for the old behavior.
     let is_wanted = s.tls_grpc.cert_file.is_some()
         || agent.tls.grpc.verify_incoming
         || s.grpc_has_issued == Some(true)
@@ -69,7 +70,7 @@ pub(super) fn plan(
     }
 }
 
-/// Finds the addresses and the Unix sockets of one port.
+/// Resolves the listen addresses and Unix sockets of one gRPC port (plain or TLS) into `found`.
 fn addresses(
     s: &Settings,
     cx: &Context<'_>,

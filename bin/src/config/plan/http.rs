@@ -53,7 +53,7 @@ fn is_host_pattern(text: &str) -> bool {
     text == "*" || labels.all(|label| !label.is_empty() && is_plain_name(label))
 }
 
-/// The Unix sockets for these words of a setting, which begin with [`UNIX`].
+/// Parses the addresses of the setting `key` that begin with [`UNIX`] into Unix sockets.
 pub(super) fn sockets(s: &Settings, key: &'static str, words: &[&str]) -> Result<Vec<UnixSocket>> {
     // Look up `unix_sockets.user` only if there is a socket: in a file from another host, it may
     // name a user who does not exist here.

@@ -22,8 +22,8 @@ use crate::config::{
     settings::Settings,
 };
 
-/// Consul's newest protocol version. Files written for Consul mean "the newest" by it, so it
-/// selects quorate's newest version.
+/// Consul's newest protocol version. In a file written for Consul, `protocol = 3` means "the
+/// newest", so this value selects quorate's newest version.
 const CONSULS_NEWEST: i64 = 3;
 
 /// The oldest and the newest protocol version to use. As in Consul, 0 means the newest.
@@ -46,7 +46,7 @@ fn protocol(newest: i64, cx: &mut Context<'_>) -> Result<(u8, u8)> {
     }
 }
 
-/// Sets how this agent talks with others, and which ones it joins.
+/// Applies the gossip protocol version, `disable_coordinates` and the LAN join addresses to `pool`.
 pub(super) fn join(s: &Settings, cx: &mut Context<'_>, pool: &mut PoolConfig) -> Result {
     pool.tuning.protocol = protocol(s.protocol, cx)?;
     pool.tuning.coordinates = !s.disable_coordinates;
@@ -108,14 +108,16 @@ pub(super) fn plan(s: &mut Settings, cx: &mut Context<'_>, agent: &mut AgentConf
     agent.pool.allowed = allowed("serf_lan_allowed_cidrs", &s.allowed_lan, advertise)?;
     agent.versions = versions(s, cx)?;
     agent.outside = cx.addr("advertise_addr_wan", &s.advertise_addr_wan)?;
-    // If other agents know only the address of `serf_lan`, the server port listens only there.
+    // If the `serf_lan` address is the only one that this agent advertises, and `bind_addr` is
+    // unset, bind the server RPC port to that address too.
     let is_same = s.bind_addr.is_none() && agent.outside.is_none() && advertise == bind;
     agent.server.bind = if is_same { bind } else { server_bind };
     agent.wan = wan(s, cx, agent, GossipAddrs { is_wan: true, ..addrs })?;
     Ok(())
 }
 
-/// The port in `advertise_addr`, if NAT or a container engine publishes gossip under another one.
+/// The port given in `advertise_addr`, if any. It is needed where NAT or a container engine maps
+/// the gossip port to a different external port.
 fn published_port(s: &Settings) -> Result<Option<u16>> {
     let given = s.advertise_addr.as_deref().unwrap_or_default();
     let Some(port) = addr::split_port(given).1 else { return Ok(None) };
@@ -170,7 +172,8 @@ fn wan(
     let advertise = agent.outside.unwrap_or_else(|| agent.pool.advertise.ip());
     let allowed = match allowed("serf_wan_allowed_cidrs", &s.allowed_wan, advertise) {
         Ok(allowed) => allowed,
-        // Only warn, because version 0.2 accepted such a value.
+        // Turn WAN gossip off instead of failing: version 0.2 accepted an invalid
+        // `serf_wan_allowed_cidrs`, and an upgrade must not stop the agent.
         Err(e) => {
             cx.warn(format!("this server cannot join other datacenters: {e}"));
             return Ok(None);
@@ -202,7 +205,8 @@ fn leaves_port_to_consul(s: &Settings, wan: &PoolConfig) -> bool {
     !asks && s.serf_lan_port.is_some_and(|port| port != 8301)
 }
 
-/// The settings that determine the gossip addresses, together with the addresses of the host.
+/// The settings from which the gossip bind and advertise addresses are computed. They are kept as
+/// text, so that they can be evaluated again when the host's addresses change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct GossipAddrs {
     /// The address to bind if `bind_addr` is not set.
@@ -213,7 +217,8 @@ struct GossipAddrs {
     advertise: Option<String>,
     /// The data directory, in which an enrolled host records its addresses. `None` on other hosts.
     data_dir: Option<PathBuf>,
-    /// Whether this is for the WAN pool, which leaves recording the address to the LAN pool.
+    /// Whether these are the addresses of the WAN pool. Only the LAN pool saves its advertised
+    /// address in `data_dir`.
     is_wan: bool,
 }
 
@@ -242,8 +247,9 @@ impl GossipAddrs {
         if let Some(ip) = addresses::read(dir).into_iter().find(fits) {
             return Ok(ip);
         }
-        // Version 0.5.0 did not record the address, so look for it in the agent's certificate. That
-        // also names all HTTPS addresses, so only a single match counts.
+        // Version 0.5.0 did not save the advertised address. If the host has several candidates,
+        // take the one that the agent's certificate names. The certificate also names the HTTPS
+        // addresses, so more than one match decides nothing.
         host.advertised_for(any).or_else(|e| {
             let AddrError::Several { found, .. } = &e else { return Err(e) };
             let names = read_own(&dir.join(ISSUED)).map(|pem| names_in(&pem)).unwrap_or_default();
@@ -292,8 +298,8 @@ impl GossipAddrs {
         if listen.is_ipv4() != advertise.is_ipv4() {
             return Err(ConfigError::Families { bind: listen, advertise });
         }
-        // If `bind_addr` is not the advertised address, nobody would look for the server port
-        // there. Bind it to the gossip address then.
+        // Other agents connect to the server port at the advertised address. If `bind_addr` is a
+        // different one, bind the server port to the gossip address instead.
         let is_elsewhere = !bind.is_unspecified() && advertise != bind;
         Ok((listen, advertise, if is_elsewhere { listen } else { bind }))
     }
@@ -350,7 +356,8 @@ mod tests {
             // The host no longer has its recorded address.
             ("10.1.0.6", &[public, private], "10.1.0.7"),
             ("8.8.4.7", &[("down0", "8.8.4.7/24"), private], "10.1.0.7"),
-            // The agent once started before the network was up, and recorded a stopgap.
+            // The agent once started before the network was up, and recorded a Docker, loopback or
+            // link-local address, which it must not keep.
             ("172.17.0.1", &[docker, private], "10.1.0.7"),
             ("127.0.0.1", &[lo, private], "10.1.0.7"),
             ("169.254.0.7 10.1.0.7", &[("eth1", "169.254.0.7/16"), private], "10.1.0.7"),

@@ -3,7 +3,8 @@
 use super::{Mode, Plan};
 use crate::config::{addr, files::Format, settings::Settings};
 
-/// The plan for the files `0.hcl`, `1.hcl` and so on.
+/// Loads the texts as the files `0.hcl`, `1.hcl` and so on, and returns the resulting
+/// configuration.
 fn plan(files: &[&str]) -> Plan {
     let mut s = Settings { data_dir: Some("/d".into()), ..Settings::default() };
     for (n, text) in files.iter().enumerate() {

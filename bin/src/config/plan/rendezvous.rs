@@ -26,7 +26,8 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     Ok(())
 }
 
-/// The rendezvous point for `atlas_join`. `own` is the address of this agent, if it is one itself.
+/// The rendezvous point that `atlas_join` asks for the addresses of other agents. `own` is where
+/// this agent listens if it is a rendezvous point itself.
 fn meeting_point(
     s: &Settings,
     own: Option<SocketAddr>,
@@ -58,7 +59,8 @@ fn meeting_point(
             let ip = if own.ip().is_unspecified() { addr::LOOPBACK } else { own.ip() };
             SocketAddr::new(ip, own.port()).to_string()
         }
-        // Only warn: earlier versions accepted this, and the agent may have other ways to join.
+        // A missing `atlas_endpoint` only causes a warning: earlier versions started without it,
+        // and the agent may have other ways to join.
         (None, None) => {
             cx.warn(NO_ATLAS);
             return Ok(None);

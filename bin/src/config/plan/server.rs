@@ -133,8 +133,9 @@ pub(super) fn connections(s: &Settings) -> Result<Option<bool>> {
     allows("default_intention_policy", s.default_intention_policy.as_deref())
 }
 
-/// Whether access control is on, and what it allows by default. `None`: the agent follows its
-/// cluster. As in Consul 1.8, acl_datacenter turns it on, unless acl.enabled turns it off.
+/// Whether ACLs are enabled, and their default policy. `None` if no setting says so, in which case
+/// the agent adopts its servers' choice. As in Consul 1.8, `acl_datacenter` enables ACLs unless
+/// `acl.enabled` is false.
 pub(super) fn access(s: &Settings, cx: &mut Context<'_>) -> Result<Option<Switch>> {
     let denies = !allows("acl.default_policy", s.acl_default_policy.as_deref())?.unwrap_or(true);
     if s.acl_enabled == Some(false) && s.acl_datacenter.is_some() {

@@ -207,7 +207,8 @@ fn listening_addresses() {
         ["127.0.0.1:8500", "127.0.0.1:9500"].map(|a| a.parse().unwrap())
     );
     assert_eq!(p.agent.dns.addrs, ["[::1]:9600".parse().unwrap()]);
-    // The package's file adds port 53 to whatever `client_addr` the operator has chosen.
+    // The configuration file of quorate's OS package adds a DNS listener on 127.0.0.1:53. That must
+    // work with any `client_addr` that the operator has chosen.
     for (own, found) in [
         ("", "127.0.0.1:8600 127.0.0.1:53"),
         (r#", "client_addr": "0.0.0.0""#, "0.0.0.0:8600 127.0.0.1:53"),
@@ -328,8 +329,8 @@ fn gossip_can_listen_on_an_address_of_its_own() {
     }
 }
 
-/// Files as people have them for Consul. It accepts all of them, except for `ui_config`, which
-/// newer versions have.
+/// Loads the typical Consul configuration files in `tests/configs`. Consul accepts all of them,
+/// although the key `ui_config` needs one of its newer versions.
 #[test]
 fn configuration_files_of_users_load() {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/configs");
@@ -411,8 +412,8 @@ fn join_addresses_can_be_templates_and_programs_of_clouds() {
     assert!(p.warnings[1].starts_with(&format!("{start}provider=aws needs tag_key")));
 }
 
-/// For listen addresses, an empty template is an error instead, because a default would accept
-/// connections on other addresses than intended.
+/// An address template that matches nothing is ignored with a warning. For listen addresses it is
+/// an error instead, because the default could accept connections on unintended addresses.
 #[test]
 fn a_template_without_a_result_counts_as_not_given() {
     let none = r#""{{ GetInterfaceIP \"none\" }}""#;
@@ -465,7 +466,8 @@ fn settings_for_other_datacenters_do_not_end_the_start() {
     assert_eq!(wan(r#""ports": {"serf_wan": 0}"#), None);
     assert_eq!(wan(r#""ports": {"serf_wan": -1}"#), None);
     assert_eq!(wan(r#""ports": {"serf_lan": 8302}, "retry_join_wan": ["a"]"#), usual);
-    // With a moved LAN port, the agent may run beside Consul, and leaves it the WAN port.
+    // A non-default LAN port suggests that Consul runs on the same host, so the agent leaves the
+    // WAN port 8302 free.
     assert_eq!(wan(r#""ports": {"serf_lan": 8311}"#), None);
     assert_eq!(wan(r#""ports": {"serf_lan": 8301}"#), usual);
     assert_eq!(wan(r#""serf_wan_allowed_cidrs": ["10.0.0.0/8"]"#), usual);
@@ -485,7 +487,8 @@ fn other_datacenters_reach_a_server_at_its_bind_address() {
         (r#""bind_addr": "0.0.0.0", "serf_lan": "10.0.0.9""#, "0.0.0.0"),
         (r#""bind_addr": "10.0.0.8", "serf_lan": "10.0.0.9""#, "10.0.0.8"),
         (r#""serf_lan": "10.0.0.9", "advertise_addr_wan": "192.0.2.9""#, "0.0.0.0"),
-        // Not the wildcard address, because another agent on this host can have the same port.
+        // With only `serf_lan` set, the server binds that address instead of 0.0.0.0, because
+        // another agent on this host may use the same port.
         (r#""serf_lan": "10.0.0.9""#, "10.0.0.9"),
         (r#""bind_addr": "10.0.0.9""#, "10.0.0.9"),
         // The address of `serf_lan` is advertised, so the server must listen there.

@@ -50,7 +50,8 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     agent.tls.for_checks = s.has_tls_for_checks.then(name);
     let has_certificate = agent.tls.https.cert_file.is_some() || agent.tls.https.issued.is_some();
     if !agent.http.https_addrs.is_empty() && !has_certificate {
-        // Only warn, because Consul also starts like this, with a port that no client can use.
+        // An HTTPS port without a certificate only causes a warning, because Consul starts with
+        // such a configuration too.
         agent.http.https_addrs.clear();
         cx.warn(
             "ports.https has no effect: there is no certificate; set cert_file and key_file, or \

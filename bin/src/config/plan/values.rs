@@ -21,7 +21,8 @@ pub(crate) enum Mode {
 
 pub(super) type Result<T = (), E = ConfigError> = std::result::Result<T, E>;
 
-/// Refuses the value of a setting. `allowed`: what to use instead.
+/// Returns the error for an invalid value of the setting `key`. `allowed` tells the operator what
+/// to use instead.
 pub(super) fn invalid<T>(
     key: &'static str,
     value: impl ToString,
@@ -37,7 +38,8 @@ pub(super) fn port(key: &'static str, value: i64) -> Result<u16> {
     }
 }
 
-/// The mode and the host for which a plan is made, and the warnings collected so far.
+/// The state that all steps of checking a configuration share: whether `-dev` is set, the host's
+/// name and addresses, and the warnings collected so far.
 pub(super) struct Context<'a> {
     pub(super) mode: Mode,
     pub(super) host: &'a Host,
@@ -73,7 +75,7 @@ impl Context<'_> {
     }
 }
 
-/// The networks in a setting.
+/// Parses the CIDRs of the setting `key`.
 pub(super) fn networks(key: &'static str, given: &[String]) -> Result<Vec<IpNet>> {
     let wrong = |text: &str| invalid(key, text.escape_debug(), "a network such as 10.0.0.0/8");
     given.iter().map(|text| network(text).map_or_else(|| wrong(text), Ok)).collect()
@@ -94,10 +96,10 @@ pub(super) fn listen(
         return Ok(Vec::new());
     }
     let port = port(port_key, value)?;
-    // The word `client_addr` stands for that setting, so that a package's file can add an address
-    // to those that the operator has chosen.
+    // In `addresses.*`, the literal word `client_addr` expands to the value of that setting. A
+    // packaged configuration file can thus add an address to those that the operator has chosen.
     let text = own.as_deref().unwrap_or_default().replace("client_addr", chosen);
-    // An address can have a port of its own.
+    // An address such as `127.0.0.1:53` keeps its own port. Bare IP addresses get `port`.
     let parsed = text.split(' ').map(|word| word.parse::<SocketAddr>().map_err(|_| word));
     let (complete, other): (Vec<_>, Vec<_>) = parsed.partition(Result::is_ok);
     let other: Vec<&str> = other.into_iter().filter_map(Result::err).collect();

@@ -1,4 +1,5 @@
-//! Tests of templates. Unless noted, Consul 1.8.7 gives the same results on such a host.
+//! Tests of address templates. Unless noted, Consul 1.8.7 gives the same results on a host with the
+//! same interfaces.
 
 use super::super::tests::host;
 use super::*;
