@@ -42,7 +42,7 @@ fn settings(value: Tree) -> Vec<Entry> {
     }
 }
 
-/// The reference model's reading of a policy that the real parser has accepted.
+/// Parses a policy into rules for the reference model. The real parser must have accepted `text`.
 fn lines(text: &str) -> Vec<Line> {
     let mut lines = Vec::new();
     for rule in settings(hcl::parse(text).expect("it was accepted")) {
@@ -135,7 +135,8 @@ fuzz_target!(|data: &[u8]| {
             if let Some(needed) = NEEDED.into_iter().find(|n| has.is_some_and(|a| a.allows(*n))) {
                 assert!(rules.allows_some(kind, needed), "{word} {name:?}");
             }
-            // Writing a whole tree must be refused if any name in it may not be written.
+            // A write to a whole prefix must be refused if a rule forbids writing any name under
+            // it.
             let mut inside = names.iter().filter(|n| n.starts_with(&**name));
             let is_refused =
                 |n: &String| model_access(&known, word, n).is_some_and(|a| a != Access::Write);

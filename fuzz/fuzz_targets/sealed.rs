@@ -19,7 +19,8 @@ fn envelope(k: u8, boot: u8) -> Envelope {
     Envelope::new(label(), Some(Encryptor::new(Keyring::new(key(k)), [boot; 16], 16)))
 }
 
-/// A recorded packet is accepted once. A changed one is never accepted.
+/// If `data` is a validly encrypted packet, asserts that it is accepted only once, and that a
+/// changed or truncated copy is refused.
 fn recorded(data: &[u8], at: u16, change: u8) {
     assert!(envelope(8, 3).open(data).is_err(), "opened with another key");
     let mut to = envelope(RECORDED, 255);
@@ -36,7 +37,8 @@ fn recorded(data: &[u8], at: u16, change: u8) {
     assert!(envelope(RECORDED, 254).open(&data[..at]).is_err(), "cut at {at}");
 }
 
-/// One sender, one receiver, and a network that delays, repeats and changes packets.
+/// Fuzzes replay protection with one sender, one receiver, and a network that delays, repeats and
+/// changes packets.
 fn window(mut steps: &[u8]) {
     let mut from = envelope(RECORDED, 1);
     let mut to = envelope(RECORDED, 2);
@@ -49,7 +51,7 @@ fn window(mut steps: &[u8]) {
         let n = u64::from(u16::from_le_bytes([*a, *b]));
         let mut packet = Vec::new();
         if what % 4 == 0 {
-            // `n` packets are lost before this one.
+            // Simulate packet loss: advance the sender's counter, then send one packet.
             for _ in 0..n % 1100 {
                 from.begin(&mut packet);
                 counter += 1;

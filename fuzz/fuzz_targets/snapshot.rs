@@ -95,7 +95,8 @@ fn inflated(file: &[u8]) -> Vec<u8> {
     tar
 }
 
-/// Fuzzes a whole snapshot file. The state's last part may be delivered only if the file is intact.
+/// Fuzzes the unpacking of a whole snapshot file. The last chunk of the state completes a restore,
+/// so the unpacker must deliver that chunk only if the file is intact.
 fn file(data: &[u8]) -> bool {
     let mut is_complete = false;
     let mut has_extras = false;

@@ -9,7 +9,8 @@ use libfuzzer_sys::fuzz_target;
 use quorate_core::wire::{self, FrameReader, Message};
 use quorate_fuzz::frames;
 
-/// All messages before the first error, and whether there was an error.
+/// Decodes a stream that arrives in `parts`. Returns the messages before the first error, and
+/// whether there was an error.
 fn read<'a>(parts: impl Iterator<Item = &'a [u8]>) -> (Vec<Message>, bool) {
     let mut reader = FrameReader::default();
     let mut out = Vec::new();

@@ -49,8 +49,9 @@ pub fn info() -> AgentInfo {
     }
 }
 
-/// A handle to an agent that has stopped: reads work, commands fail. The servers speak only
-/// protocol version 1, so it passes no queries on to them.
+/// Returns a handle to a fake agent without running tasks, so reads work and commands fail. The
+/// servers in its member list announce only protocol version 1, so that the agent forwards no
+/// queries to them.
 pub fn handle() -> AgentHandle {
     let mut all = vec![
         member(1, "agent-one", "10.0.0.1", SERVER, Status::Alive),

@@ -34,7 +34,8 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Runs `f` and counts what it allocates. Memory must be freed inside `count`, too.
+/// Runs `f` and counts what it allocates and frees. Memory that is later freed outside of `count`
+/// stays counted as allocated.
 pub fn count<T>(f: impl FnOnce() -> T) -> T {
     COUNTING.store(true, Relaxed);
     let result = f();
@@ -47,7 +48,7 @@ pub fn held() -> i64 {
     HELD.load(Relaxed)
 }
 
-/// The highest number of bytes that were allocated at once.
+/// The highest number of bytes that were allocated at the same time.
 pub fn peak() -> i64 {
     PEAK.load(Relaxed)
 }

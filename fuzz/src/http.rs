@@ -21,7 +21,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     RUNTIME.with_borrow_mut(|r| r.block_on(future))
 }
 
-/// Everything that the server answers to the bytes of a connection.
+/// Sends `data` to the server over an in-memory connection, and returns all bytes of the responses.
 pub fn ask(server: &HttpStreams, data: &[u8]) -> Vec<u8> {
     block_on(connection(server, data))
 }

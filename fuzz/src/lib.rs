@@ -44,7 +44,7 @@ pub fn label() -> Label {
 /// seed corpus.
 pub const RECORDED: u8 = 1;
 
-/// One of the simulator's keys, `kN`.
+/// The gossip key number `n`, which the simulator's scenarios call `k1`, `k2` and so on.
 pub fn key(n: u8) -> Key {
     Key::new(&[n; 32]).expect("32 bytes are a key")
 }
@@ -54,8 +54,8 @@ pub fn ring() -> Keyring {
     Keyring::new(key(RECORDED))
 }
 
-/// Small limits, so that short inputs can reach them. Recordings have up to eight members, which
-/// exceeds `members`.
+/// Small limits for a gossip node, so that short inputs can reach them. The simulator runs in the
+/// seed corpus have up to eight members, so they exceed the `members` limit.
 pub fn limits() -> Limits {
     Limits {
         members: 6,

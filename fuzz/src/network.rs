@@ -2,8 +2,8 @@
 //! changed, streams arrive in pieces and break, processes crash and restart with their disk, and
 //! timers expire late.
 //!
-//! No node forges claims, so all invariants of the simulator apply. Changed packets must have no
-//! effect.
+//! No node lies about a member's state, so all invariants of the simulator apply. Changed packets
+//! must have no effect.
 
 use std::{
     collections::VecDeque,
@@ -104,7 +104,7 @@ fn config(n: usize, roles: u8, sealed: bool, durable: Durable) -> Config {
     }
 }
 
-/// Runs one input.
+/// Starts three nodes, and runs the deliveries, faults and commands that the fuzz input encodes.
 pub fn play(bytes: &[u8]) {
     let mut r = Reader::new(bytes);
     let flags = r.byte();
@@ -201,7 +201,9 @@ impl Network {
         self.drain(n);
     }
 
-    /// Delivers the next data of a stream to one of its ends: `part`/256 of it, or all for 0.
+    /// Delivers the next chunk that the end `side` has written to stream `c`: the fraction
+    /// `part`/256 of the chunk, or all of it if `part` is 0. A stream that is not yet accepted is
+    /// connected instead.
     fn stream(&mut self, c: usize, side: usize, part: u8) {
         let conn = &mut self.conns[c];
         if conn.ends[1].is_none() {
@@ -315,7 +317,7 @@ impl Network {
         }
     }
 
-    /// Runs `turns` rounds without faults, delivering everything in order.
+    /// Completes disk writes, delivers data in order and fires the next timer, `turns` times over.
     fn run_without_faults(&mut self, turns: usize) {
         for _ in 0..turns {
             for n in 0..NODES {

@@ -1,8 +1,9 @@
 //! Passes recorded input to a node and takes the part of the network, the disk, the operator and
 //! all other members.
 //!
-//! The fuzzer changes recordings, so the node chooses other random cookies than when the input was
-//! recorded. The player corrects the cookies in answers.
+//! A reply must echo the random number (cookie) of its request. Because the fuzzer mutates the
+//! recorded input, the node chooses other cookies than in the recorded run, so the player corrects
+//! the cookies in replies.
 
 mod streams;
 
@@ -33,10 +34,10 @@ const PENDING_REQUESTS: usize = 32;
 /// The most heap that a node with the fuzzer's limits may hold, apart from data in streams. A
 /// correct node needs much less.
 const HELD_BYTES: i64 = 768 << 10;
-/// How often a recording is played to the same node to reveal memory leaks, if the input asks for
-/// repeats.
+/// How many times the steps of a fuzz input are replayed to the same node to reveal memory leaks,
+/// if the input sets the flag for repeats.
 const ROUNDS: usize = 6;
-/// Maximum number of steps per recording.
+/// Maximum number of steps that are read from one fuzz input.
 const STEPS: usize = 4000;
 
 fn addr(host: u8) -> SocketAddr {
@@ -72,13 +73,14 @@ struct Player {
     now: Instant,
     limits: Limits,
     streams: Streams,
-    /// Encrypts the packets of other hosts. Empty without encryption.
+    /// The encryption state of each simulated peer, by the last byte of its IP address. Empty
+    /// without gossip encryption.
     others: BTreeMap<u8, Envelope>,
     asked: VecDeque<(SocketAddr, Message)>,
 }
 
-/// Plays a recording to a node, once or several times. Returns the node's counters since its last
-/// restart.
+/// Feeds the steps that a fuzz input encodes to a new node, once or several times. Returns the
+/// node's counters since its last restart.
 pub fn play(bytes: &[u8]) -> Option<Stats> {
     heap::reset();
     let mut r = Reader::new(bytes);
@@ -115,7 +117,8 @@ impl Player {
         let waits = self.streams.waiting_bytes() as i64;
         let held = heap::held();
         assert!(held <= HELD_BYTES + 2 * waits, "S8: {held} bytes held, {waits} wait in streams");
-        // Check the queue separately, because it may still hold claims about removed members.
+        // The member limit does not bound the gossip queue, which may still hold updates about
+        // removed members, so check the queue's length too.
         let queued = self.me.node.stats().queued_claims;
         assert!(queued <= self.limits.queued_claims, "S8: {queued} claims queued");
     }
@@ -378,7 +381,8 @@ fn answers(answer: &Message, request: &Message) -> bool {
     }
 }
 
-/// Builds a plausible membership claim from six bytes of input.
+/// Builds a plausible gossip message that declares a member alive, suspect, failed or left, from
+/// six bytes of fuzz input.
 fn claim([who, by, generation, incarnation, what, extra]: [u8; 6]) -> Claim {
     let by = NodeId::from_bytes([by % 16; 16]);
     let id = NodeId::from_bytes([who % 16; 16]);

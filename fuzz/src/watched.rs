@@ -1,8 +1,9 @@
 //! A node whose outputs are all checked by the simulator's invariants.
 //!
-//! Without forged claims ([`Ledger::honest`]), all invariants apply. With them, a node can know
-//! versions and contents that no member has published. Then only rules that hold for any input are
-//! checked for other members: S1, S2 (as long as the node has the tombstone) and S7.
+//! If no gossip about members is forged ([`Ledger::honest`]), all invariants apply. With forged
+//! gossip, a node can hold member records that no member has published. For other members, only the
+//! invariants that hold for any input are then checked. In `sim::invariants`, those are S1, S2 (as
+//! long as the node has the member's tombstone) and S7.
 
 use std::{collections::BTreeMap, hash::Hasher, net::SocketAddr};
 
@@ -38,13 +39,13 @@ fn content(r: &Record) -> u64 {
 }
 
 impl Ledger {
-    /// A ledger for a run without forged claims, in which only `members` exist.
+    /// Creates a ledger for a run in which only `members` exist, and no gossip is forged.
     pub fn honest(members: impl IntoIterator<Item = NodeId>) -> Self {
         let subjects = (0..).zip(members).map(|(i, id)| (id, i)).collect();
         Self { checker: Checker::default(), subjects, honest: true }
     }
 
-    /// A ledger for a run in which the input may forge any claim about any member.
+    /// Creates a ledger for a run in which the fuzz input may forge gossip about any member.
     pub fn forged(own: NodeId) -> Self {
         let checker = Checker::of(0, true);
         Self { checker, subjects: BTreeMap::from([(own, 0)]), honest: false }
@@ -65,18 +66,18 @@ impl Ledger {
     }
 }
 
-/// The outputs after one input.
+/// What a node sends over the network in response to one input.
 #[derive(Default)]
 pub struct Outputs {
     /// Datagrams: destination, bytes, and the decrypted messages.
     pub datagrams: Vec<(SocketAddr, Vec<u8>, Vec<u8>)>,
-    /// Stream actions.
+    /// The node's requests to open, write to or close TCP streams.
     pub streams: Vec<StreamAction>,
 }
 
-/// A node with its disk.
+/// A gossip node with its simulated disk. All its outputs are checked against the invariants.
 pub struct Watched {
-    /// The node.
+    /// The gossip state machine under test.
     pub node: Node,
     /// The state that the node has saved, from which it restarts.
     pub disk: Durable,
@@ -151,7 +152,8 @@ impl Watched {
         outputs
     }
 
-    /// Takes and checks all outputs.
+    /// Takes the node's pending disk writes, packets and events, and checks them against the
+    /// invariants. Returns what the node sends over the network.
     pub fn drain(&mut self, now: Instant, ledger: &mut Ledger) -> Outputs {
         let mut out = Outputs::default();
         while let Some(p) = heap::count(|| self.node.poll_persist()) {
@@ -202,8 +204,8 @@ impl Watched {
         }
     }
 
-    /// Passes the node's events to the checker. Also reports dropped tombstones, because those
-    /// members may then return at any version.
+    /// Passes the node's events to the invariant checker. Also tells the checker if the node has
+    /// dropped tombstones of removed members, because it may then accept outdated records of them.
     fn events(&mut self, ledger: &mut Ledger) {
         let dropped = self.node.stats().get(Counter::TombstonesDropped);
         let is_full = std::mem::replace(&mut self.tombstones_dropped, dropped) != dropped;

@@ -10,8 +10,9 @@
 //! ID and 16 random bytes, and its frames end with an authentication tag instead of beginning with
 //! a checksum.
 //!
-//! Unknown message tags are skipped, so newer members can say more. Decoding never panics and never
-//! allocates for data that is not there. Every body has exactly one encoding (see `strict`).
+//! Unknown message tags are skipped, so that later versions can add message types. Decoding never
+//! panics and never allocates for data that is not there. Every body has exactly one encoding (see
+//! `strict`).
 
 use alloc::vec::Vec;
 
@@ -74,18 +75,19 @@ pub fn messages(body: &[u8]) -> impl Iterator<Item = Result<Option<Message>, Mes
 
 /// The tag of [`ClusterStamp`].
 const CLUSTER_STAMP: u8 = 41;
-/// The tags of the messages that need no cluster stamp: `Ack`, `PlacedAck`, `CatalogDigest` and
-/// `Heartbeat`.
+/// The tags of the messages that may be sent without a `ClusterStamp`, which identifies the
+/// sender's cluster: `Ack`, `PlacedAck`, `CatalogDigest` and `Heartbeat`.
 const INERT: [u8; 4] = [2, 14, 36, 39];
 
-/// The stamp among the messages of a datagram.
+/// Finds and decodes the message of a datagram that identifies the sender's cluster.
 pub(crate) fn cluster_stamp(messages: &[u8]) -> Option<ClusterStamp> {
     let (_, body) = bodies(messages).map_while(Result::ok).find(|m| m.0 == CLUSTER_STAMP)?;
     strict::decode(body)
 }
 
-/// Whether a datagram needs a cluster stamp, because its messages could affect an agent that does
-/// not know the sender. Most datagrams of a quiet cluster need none.
+/// Whether a datagram must identify its sender's cluster with a `ClusterStamp`, because its
+/// messages could affect an agent that does not know the sender. Most datagrams of an idle cluster
+/// need not.
 pub(crate) fn needs_stamp(messages: &[u8]) -> bool {
     bodies(messages).map_while(Result::ok).any(|(tag, _)| !INERT.contains(&tag))
 }

@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Why a message is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// The message ends before its length says.
+    /// The message is shorter than its length field says.
     #[error("the message is truncated")]
     Truncated,
     /// The body of the message with this tag is invalid, or is not in the canonical encoding.

@@ -142,7 +142,7 @@ fn an_event_fits_a_datagram_beside_a_ping() {
         root: u64::MAX,
     });
     // A datagram's largest overhead: the header with the longest datacenter name, the fields for
-    // encryption, and the cluster stamp.
+    // encryption, and the message that identifies the sender's cluster.
     let head = 4 + Label::MAX + 28 + TAG_BYTES + ClusterStamp::BYTES;
     let mut out = vec![];
     append_message(&ping, &mut out);
@@ -215,7 +215,8 @@ fn a_claim_begins_with_the_id_of_its_member() {
 
 #[test]
 fn a_number_has_one_encoding() {
-    // Generation 1 as `81 00`: postcard alone would accept it.
+    // Encode the `generation` field's value 1 as the overlong varint `81 00`. postcard alone would
+    // accept that, but our decoder must refuse it.
     let version = Version { generation: 1, incarnation: 0 };
     let mut body = Vec::new();
     Message::Ack(Ack { cookie: 1, version, root: 2 }).encode_body(&mut body);

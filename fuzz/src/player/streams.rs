@@ -1,4 +1,4 @@
-//! The other ends of a node's streams.
+//! Simulates the peers at the other end of the fuzzed node's TCP streams.
 
 use quorate_core::{
     StreamAction, StreamError, StreamEvent, StreamId,
@@ -24,7 +24,7 @@ pub(super) enum Event {
 }
 
 impl Event {
-    /// The event for the node.
+    /// Borrows this event in the form that `Node::handle_stream` takes.
     pub(super) fn as_event(&self) -> StreamEvent<'_> {
         match self {
             Self::Accepted(from) => StreamEvent::Accepted { from: *from },
@@ -44,7 +44,7 @@ struct Peer {
     head_said: bool,
     /// Encrypts the messages to the node.
     seal: Option<StreamCipher>,
-    /// The cookie of the node's probe.
+    /// The random number in the node's TCP probe, which the ack must echo.
     cookie: Option<u64>,
     /// Number of bytes sent to the node.
     bytes: usize,
@@ -180,7 +180,7 @@ impl Peer {
         wire::encrypted_stream_head(&label(), key(RECORDED).id(), &Self::SALT)
     }
 
-    /// Derives the keys once the node has sent its head.
+    /// Derives the stream's encryption keys, once the node has sent the header with its salt.
     fn agree(&mut self, id: StreamId) {
         let Some((_, theirs)) = self.reader.key() else { return };
         if self.seal.is_some() {

@@ -2,11 +2,11 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - [`published`] is what the driver writes and everybody reads.
+//! - [`published`] is the cluster state that the gossip task writes and all other tasks read.
 //! - [`history`] knows what has changed, and what would have been answered before.
-//! - [`events`] handles user events, and [`notices`] has what the agent has run into.
+//! - [`events`] handles user events, and [`notices`] collects problems for `quorate doctor`.
 //! - [`changes`] remembers what changed when, and wakes blocking queries.
-//! - `jobs` lets other tasks read and merge shared records.
+//! - `jobs` lets other tasks read and merge the catalog records that belong to no agent.
 
 pub mod changes;
 pub mod events;

@@ -1,4 +1,5 @@
-//! The DNS server. It answers lookups of local nodes and services from the view, without waiting.
+//! The DNS server. It answers lookups in the local datacenter without waiting, from the agent's
+//! in-memory copy of the catalog (the view).
 //!
 //! - [`answer`](answer()) is a pure function: it computes a reply from zone, view and question.
 //! - [`quorate_catalog::dns::wire`] does the same for the usual queries, from bytes to bytes.

@@ -1,10 +1,11 @@
-//! Collects the reports of all agents, from which [`quorate_catalog::doctor`] computes findings.
-//! It needs no server, and sends nothing until somebody asks.
+//! The agent's part of `quorate doctor`: collects a diagnostic report from every agent, from which
+//! [`quorate_catalog::doctor`] derives the problems to show. It works without Raft servers, and
+//! sends nothing until a diagnosis is requested.
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `arrival` notices that the catalog does not arrive.
-//! - `facts` reads the state of this agent, and `ports` tests those of other hosts.
+//! - `arrival` warns if this agent has joined but receives no catalog.
+//! - `facts` reads the state of this agent, and `ports` tests the ports of other hosts.
 //! - `scrape` fetches the metrics of other agents over the same connections.
 //! - `wire` has the connections and their messages.
 //! - `latest` shares results between callers.
@@ -52,16 +53,18 @@ const MAX_REUSE: Duration = Duration::from_secs(20);
 const MIN_REPORT_REUSE: Duration = Duration::from_secs(1);
 /// Time that [`Doctor::quick_survey`] waits for fresh reports before it answers without them.
 const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Longest time that a survey waits for an election to end, and for gossip to decide whether an
-/// unresponsive member has failed.
+/// Longest time that the collection of reports waits for a Raft election to end, and for gossip to
+/// decide whether an unresponsive member has failed.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent requests for other agents' reports.
 const MAX_ASKED: usize = 2048;
 /// Number of report requests that are started before yielding to other tasks, such as gossip.
 const ASKED_IN_A_ROW: usize = 32;
-/// Maximum number of authenticated doctor connections from other agents that are served at once.
+/// Maximum number of concurrent authenticated connections on which other agents request a report,
+/// metrics or a port test.
 const MAX_ANSWERED: usize = 256;
-/// Maximum number of notices, and of services, in a report that is sent to another agent.
+/// Maximum number of noticed problems, and of services that ACLs hide from DNS, in a report that is
+/// sent to another agent.
 const MAX_SENT_ITEMS: usize = 48;
 
 /// Collects the diagnostic reports of other agents, and serves this agent's report to them.
@@ -78,7 +81,8 @@ pub struct Doctor {
 }
 
 impl Doctor {
-    /// Creates the doctor, and a future that must be run to answer other agents.
+    /// Creates the collector of diagnostic reports, and a future that must be run to answer the
+    /// requests of other agents.
     pub fn new(
         handle: AgentHandle,
         sockets: TestSockets,
@@ -131,15 +135,15 @@ impl Doctor {
         self.survey_within(Duration::ZERO)
     }
 
-    /// Like [`Self::survey`] for callers that poll. It reuses a survey for up to a minute, unless
-    /// the membership has changed.
+    /// Like [`Self::survey`], for callers that poll: reuses the collected reports for up to a
+    /// minute, unless the membership has changed.
     pub fn cached_survey(self: &Arc<Self>) -> BoxFuture<'_, Option<Arc<Survey>>> {
         self.survey_within(MAX_AGE)
     }
 
-    /// Like [`Self::survey`], without waiting for silent agents. If the survey is slow, the result
-    /// is the previous survey, or has only this agent. This agent's in-memory state is always
-    /// current.
+    /// Like [`Self::survey`], but waits only briefly for the agents' reports. If they take longer,
+    /// returns the previously collected ones, or only this agent's. The in-memory state in this
+    /// agent's own report is always current.
     pub async fn quick_survey(self: &Arc<Self>) -> Option<Arc<Survey>> {
         let handle = &self.dialer.handle;
         let reuse = Reuse { if_unchanged: MAX_REUSE, ..Reuse::default() };
@@ -212,8 +216,8 @@ impl Doctor {
         let has_refuted = |m: &&Member| {
             before.member(m.record.id).is_some_and(|old| old.record.version < m.record.version)
         };
-        // Wait for gossip to tell whether a silent member has failed, or is only unreachable from
-        // here.
+        // If a member has not sent its report, wait for gossip to tell whether it has failed, or is
+        // only unreachable from this agent.
         let is_doubtful = |m: &Member| {
             let is_silent = matches!(responses.get(&m.record.id), Some(Response::Missing(_)));
             is_silent && m.status == Status::Alive && !has_refuted(&m)

@@ -44,7 +44,8 @@ use crate::{
 /// The kinds of external records that the Raft log stores, each depending on those before it.
 /// Network coordinates are not among them, because they are only gossiped.
 const KINDS: [RecordKind; 3] = [RecordKind::NODE, RecordKind::SERVICE, RecordKind::CHECK];
-/// Time between the leader's checks of whether the log or the gossiped copy has changed.
+/// How often the leader checks whether external nodes have changed, either in the Raft log or in
+/// the copy that gossip spreads.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The leader pauses this long per record after comparing the Raft log with the gossiped copy,
 /// which limits that work to about 5% of a core.
@@ -52,8 +53,8 @@ const PAUSE_PER_RECORD: Duration = Duration::from_micros(50);
 /// Before this agent rejects a write, it waits this long for the leader to confirm that the records
 /// behind the decision are current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of tombstones in the log. An agent that was away during more removals than this
-/// brings the oldest removed records back.
+/// Maximum number of tombstones of external records that Raft keeps. If an agent is offline during
+/// more removals than this, its stale copy brings the oldest removed records back.
 const MAX_TOMBSTONES: usize = 65_536;
 /// Maximum number of old tombstones that one Raft entry deletes.
 const MAX_FORGOTTEN: usize = 4096;
@@ -78,10 +79,11 @@ pub enum WriteError {
     Contended,
 }
 
-/// A write to the catalog, as planned from one view.
+/// A planned write of external nodes, services or checks, based on one snapshot of the catalog.
 #[derive(Clone, Debug, Default)]
 pub struct Draft {
-    /// The shared records that the decision depends on, besides those that it writes.
+    /// The records that were read to plan the write. If one of them turns out to be stale, the
+    /// write is planned again.
     pub reads: BTreeSet<RecordKey>,
     /// The records to write or remove, in order.
     pub writes: Vec<Entry>,
@@ -199,8 +201,8 @@ pub async fn write<T>(
         keys.extend(draft.keys().cloned());
         let wanted = if draft.is_refused { Vec::new() } else { draft.writes.clone() };
         let seen = copies(handle, keys.iter().cloned().collect(), wanted).await?;
-        // Plan again if the view has changed, or `seen` could name newer versions than the plan
-        // used.
+        // Plan again if the catalog has changed meanwhile. Otherwise `seen` could have newer record
+        // versions than the plan used, and the commit would not detect that the plan is stale.
         if !used.ptr_eq(&Arc::downgrade(&handle.view())) {
             (draft, decision) = decide(&handle.view());
             if draft.needs_order != needs_order || !draft.keys().all(|key| keys.contains(key)) {
@@ -257,7 +259,8 @@ pub async fn write_keys(
     }
 }
 
-/// Writes a change and KV keys in one Raft entry, and merges the result into this agent's copy.
+/// Commits a catalog change and the KV operations `ops` in one Raft entry, and merges the result
+/// into this agent's gossiped copy of the external nodes.
 async fn commit(
     handle: &AgentHandle,
     caller: &Caller,
@@ -294,7 +297,8 @@ async fn commit(
     }
 }
 
-/// Writes the KV keys, and then the change to this agent's copy.
+/// Runs the KV operations `ops`. If they succeed, applies the catalog change only to this agent's
+/// gossiped copy of the external nodes, bypassing Raft.
 async fn commit_locally(
     handle: &AgentHandle,
     caller: &Caller,
@@ -358,7 +362,7 @@ pub async fn replace(handle: &AgentHandle, changes: Vec<Entry>) -> Result<(), Wr
     Ok(handle.set_all_shared(others).await?)
 }
 
-/// The keys of all external records in this agent's copy.
+/// The keys of all external nodes, services and checks in this agent's gossiped catalog.
 async fn copied_keys(handle: &AgentHandle) -> Result<Vec<RecordKey>, RequestError> {
     on_node(handle, |node, _| {
         let catalog = node.catalog();
@@ -368,13 +372,14 @@ async fn copied_keys(handle: &AgentHandle) -> Result<Vec<RecordKey>, RequestErro
     .await
 }
 
-/// Makes this agent's copy and the log equal: of each record, both get the newer version. Returns
-/// the number of records.
+/// Makes the external nodes in this agent's gossiped catalog and in Raft equal: both get the newer
+/// version of each record. Returns the number of records that Raft had.
 pub async fn reconcile(handle: &AgentHandle) -> Result<usize, WriteError> {
     reconcile_and_list(handle, &mut BTreeSet::new()).await
 }
 
-/// Does the work of [`reconcile`], and collects the keys of the log's checks of the type `session`.
+/// Does the work of [`reconcile`]. Also adds to `session_checks` the keys of the external health
+/// checks in Raft that have the type `session`, and so pass only while a session exists.
 async fn reconcile_and_list(
     handle: &AgentHandle,
     session_checks: &mut BTreeSet<RecordKey>,

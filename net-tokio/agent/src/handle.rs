@@ -55,7 +55,8 @@ pub(crate) struct Proxies {
 /// The cached addresses at which proxies can reach the instances of one service.
 #[derive(Debug)]
 pub(crate) struct CachedEndpoints {
-    /// The combined index of the catalog data behind this entry. A different index makes it stale.
+    /// The combined index of the catalog data from which this entry was computed. The entry is
+    /// stale once that data has another index.
     pub index: u64,
     /// The addresses and weights of the instances, as sent to proxies.
     pub reach: Arc<Endpoints>,
@@ -71,7 +72,7 @@ impl Deref for AgentHandle {
     }
 }
 
-/// The counterparts of an [`AgentHandle`], for the tasks that serve it.
+/// The other ends of an [`AgentHandle`]'s channels, for the tasks that carry out its requests.
 #[derive(Debug)]
 pub struct HandleParts {
     /// The cluster state that the handle reads, and that the serving tasks must update.
@@ -100,7 +101,8 @@ pub struct HandleConfig {
 }
 
 impl AgentHandle {
-    /// Creates the handle of a client agent, and its counterparts. Up to 256 commands are queued.
+    /// Creates the handle of a client agent, and the other ends of its channels for the tasks that
+    /// carry out its requests. Up to 256 commands are queued.
     pub fn new(
         info: AgentInfo,
         published: impl Into<Published>,
@@ -170,15 +172,17 @@ impl AgentHandle {
     /// The network coordinates, cached for up to a second.
     ///
     /// # Errors
-    /// Fails if the agent has stopped, or if the node is busy and nothing is cached.
+    /// Fails if the agent has stopped, or if the gossip task is too busy to answer and no
+    /// coordinates are cached.
     pub async fn distances(&self) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
         self.distances.get(&self.node).await
     }
 
-    /// The current network coordinates, read afresh from the node.
+    /// The current network coordinates, read afresh from the gossip task.
     ///
     /// # Errors
-    /// Fails if the agent has stopped, or if the node is busy and nothing is cached.
+    /// Fails if the agent has stopped, or if the gossip task is too busy to answer and no
+    /// coordinates are cached.
     pub async fn latest_distances(&self) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
         self.distances.latest(&self.node).await
     }

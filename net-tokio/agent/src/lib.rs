@@ -4,13 +4,13 @@
 //! A module uses only those below it in this list:
 //!
 //! - [`dns`] is the DNS server.
-//! - [`doctor`] asks all agents how they are.
+//! - [`doctor`] collects diagnostic reports from all agents.
 //! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
-//! - [`proxy_config`] tells proxies what they need.
+//! - [`proxy_config`] computes the configuration of service mesh proxies.
 //! - [`enrollment`] admits hosts by invitation.
 //! - [`snapshots`] saves scheduled snapshots.
 //! - `external` writes external nodes, and keeps their copies equal to the Raft log.
-//! - [`handle`] is what the servers and the program have of a running agent.
+//! - [`handle`] gives the DNS and HTTP servers and the main program access to a running agent.
 //! - [`services`] has this node's services, and runs their health checks.
 //! - [`servers`] has the KV store, sessions and ACLs: the Raft server and its clients.
 //! - [`pool`] is the gossip with other agents.

@@ -70,7 +70,7 @@ fn variants() -> Vec<Message> {
     ]
 }
 
-/// The variants about cluster IDs that [`samples`] lacks.
+/// Sample messages of the cluster ID check, with the enum variants that [`samples`] lacks.
 fn cluster_variants() -> impl Iterator<Item = Message> {
     let node = Intent::Node(NodeId::from_bytes([2; 16]));
     let hello = |intent| {

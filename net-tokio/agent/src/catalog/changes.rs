@@ -47,8 +47,8 @@ struct Table {
 }
 
 impl Table {
-    /// Hashes a topic, because the names of each node's two topics would take ten times the memory.
-    /// A collision only makes a blocking query return early.
+    /// The key of a topic in `changed`. It is a hash, because storing topics with their node names
+    /// would take ten times the memory. A collision only makes a blocking query return early.
     fn key(&self, topic: &Topic) -> u64 {
         self.changed.hasher().hash_one(topic)
     }
@@ -60,7 +60,8 @@ impl Table {
     }
 }
 
-/// The last change of each topic, and the queries that wait.
+/// The state behind blocking queries: the index at which each topic (such as one service, or the
+/// node list) last changed, and the queries that wait for its next change.
 #[derive(Debug, Default)]
 pub struct Changes(Mutex<Table>, Jobs);
 
@@ -71,14 +72,15 @@ impl Changes {
         Self(Mutex::new(table), Jobs::default())
     }
 
-    /// The queue through which the gossip driver runs jobs on shared records.
+    /// The queue through which other tasks have the gossip task read or write the catalog records
+    /// that belong to no agent.
     pub(crate) const fn jobs(&self) -> &Jobs {
         &self.1
     }
 
-    /// The index of the last change of a topic. For a node or service that does not exist, this is
-    /// the index of the latest removal of any name, because the removed name may have been this
-    /// one.
+    /// The index of the last change of a topic. For a node or service that does not exist, returns
+    /// the index at which any name was last removed, because the table does not remember which
+    /// names were removed.
     pub fn index(&self, topic: &Topic) -> u64 {
         let table = self.0.locked();
         let unknown = if topic.is_named() { table.forgotten } else { table.first };
@@ -111,7 +113,8 @@ impl Changes {
         }
     }
 
-    /// Records a change of a topic whose data is not in the view, such as intentions.
+    /// Gives a topic a new index and wakes its blocking queries. This is for data that is kept
+    /// outside of the catalog's `View`, such as intentions.
     pub fn change(&self, topic: Topic, since_epoch: Duration) {
         let index = next_index(self.0.locked().latest, since_epoch);
         self.publish(index, Touched(vec![(topic, true)]));
@@ -136,8 +139,8 @@ impl Changes {
         self.wait_until(topic, limit, || self.index(topic) > since).await;
     }
 
-    /// Waits until `is_done` returns true, but no longer than `limit`. It is called at once, and
-    /// after each change of the topic.
+    /// Waits until `is_done` returns true, but no longer than `limit`. `is_done` is called
+    /// immediately, and again after each change of the topic.
     pub async fn wait_until(
         &self,
         topic: &Topic,
@@ -254,7 +257,8 @@ mod tests {
             assert!(start.elapsed() < 2 * FOREIGN_WAIT);
             changes.publish(5 * STEP, touched(&[Topic::Nodes]));
         }
-        // A query with a lower index returns at once, even if the index is from another agent.
+        // A query with an index below the current one returns immediately, even if that index is
+        // from another agent.
         let start = Instant::now();
         changes.wait(&Topic::Nodes, 3, LONG).await;
         assert_eq!(start.elapsed(), Duration::ZERO);
@@ -275,7 +279,8 @@ mod tests {
         assert_ne!(at(id(1), now) % STEP, at(id(2), now) % STEP);
         let in_28_years = now + 28 * 365 * 86_400_000;
         assert!(at(id(255), in_28_years) < 10_u64.pow(14));
-        // An index tells the time of its change, unless there are more than 100 a second.
+        // An index encodes the time of its change, as long as there are at most 100 changes a
+        // second.
         let later = next_index(at(id(1), now), Duration::from_millis(now + 70));
         assert_eq!(changed_at(later), Duration::from_millis(now + 70));
         assert_eq!(later % STEP, at(id(1), now) % STEP);

@@ -50,7 +50,8 @@ impl EventLog {
         self.changes.wake(&Topic::Events);
     }
 
-    /// Hides all current events from listings. They stay stored, so that they are not added again.
+    /// Hides all current events from listings. They stay stored, so that `is_missing` does not
+    /// report them, which would add them again.
     #[doc(hidden)]
     pub fn hide_all(&self) {
         let events = self.events.locked();

@@ -1,9 +1,9 @@
 //! What has changed in the cluster: nodes, services, checks and the leader, and all user events.
 //!
-//! The driver tells [`History`] each change with the state before and after it. So an agent can say
-//! what it would have answered at an earlier time (`past`). `Log` has the changes in memory, `file`
-//! on disk. Agents compare their histories with that of the leader (`servers/history.rs`), which
-//! also fills what they have missed.
+//! The gossip task reports each change to [`History`], with the state before and after it. An agent
+//! can therefore reconstruct the catalog of an earlier time (`past`). `Log` has the changes in
+//! memory, `file` on disk. Agents compare their histories with the leader's (`servers/history.rs`),
+//! and thereby get the changes that they have missed.
 //!
 //! Times are whole seconds, as in the records of checks, so most agents record identical entries
 //! even before they compare.
@@ -99,7 +99,8 @@ pub struct History {
     /// Since which second connections to the leader fail, why, and whether that has lasted long
     /// enough to be reported.
     unreachable: Mutex<Option<(u64, String, bool)>>,
-    /// For each silent datacenter: since which second, and whether that is long enough to report.
+    /// For each datacenter that does not answer: since which second, and whether that is long
+    /// enough to report.
     silent: Mutex<BTreeMap<String, (u64, bool)>>,
     /// The service certificates that this agent cannot renew, by service name.
     expiring: Mutex<BTreeMap<String, Expiring>>,
@@ -145,7 +146,8 @@ impl History {
         self.note(&mut *self.expiring.locked(), certificates);
     }
 
-    /// Records the result of a join round. `why` is the failure if the agent has found nobody.
+    /// Records the result of trying all join addresses. `why` is the error if the agent has reached
+    /// no other member, and `None` otherwise.
     pub fn looked(&self, why: Option<String>) {
         let mut known = self.cut_off.locked();
         let since = known.as_ref().map_or_else(now, |(since, _)| *since);
@@ -166,7 +168,8 @@ impl History {
         }
     }
 
-    /// Increments [`History::lessons`], after a change that the view's index does not reflect.
+    /// Increments the counter [`History::lessons`], to tell readers that the history or the
+    /// recorded problems have changed although the catalog's index has not.
     pub(crate) fn learned(&self) {
         self.lessons.fetch_add(1, Ordering::Relaxed);
     }
@@ -261,12 +264,12 @@ impl History {
         found.map(|(_, why)| why)
     }
 
-    /// Since which second this agent looks for its cluster in vain, and why.
+    /// If this agent cannot find its cluster: since when (in seconds since 1970), and why.
     pub fn cut_off(&self) -> Option<(u64, String)> {
         self.cut_off.locked().clone()
     }
 
-    /// Since which second no connection to the leader works, and why.
+    /// If connections to the leader keep failing: since when (in seconds since 1970), and why.
     pub fn unreachable(&self) -> Option<(u64, String)> {
         let known = self.unreachable.locked();
         known.as_ref().filter(|(.., counts)| *counts).map(|(since, why, _)| (*since, why.clone()))
@@ -284,7 +287,8 @@ impl History {
         self.expiring.locked().clone()
     }
 
-    /// The services that vanished because their node left after this second, with time and node.
+    /// The services that vanished because their node left later than `after` (seconds since 1970).
+    /// Maps each service name to the time and the node.
     pub fn left(&self, after: u64) -> BTreeMap<String, (u64, NodeId)> {
         let log = self.log();
         let ends = || log.within((after, u64::MAX)).filter(|(_, change)| change.after.is_none());
@@ -309,7 +313,8 @@ impl History {
         self.log().away_before(node, second)
     }
 
-    /// A counter that grows when missed changes arrive, or the recorded problems change.
+    /// A counter that grows when another agent supplies history that this agent had missed, or when
+    /// the recorded connection or certificate problems change.
     pub fn lessons(&self) -> u64 {
         self.lessons.load(Ordering::Relaxed)
     }
@@ -347,7 +352,8 @@ impl History {
 pub struct ChangeRecorder<'a> {
     log: MutexGuard<'a, Log>,
     at: u64,
-    /// During warm-up, this agent's ID: only its own services and checks are recorded then.
+    /// This agent's ID while it is still learning the cluster's state after startup. Only its own
+    /// services and checks are recorded then.
     only: Option<NodeId>,
 }
 
@@ -397,7 +403,7 @@ impl ChangeRecorder<'_> {
         self.add(self.at, What::Node, id, change);
     }
 
-    /// Records that the named server leads.
+    /// Records that the server `name` is now the Raft leader.
     pub fn leader(&mut self, name: &str) {
         let after = encode(&name);
         let before = std::mem::replace(&mut self.log.leader, after.clone());

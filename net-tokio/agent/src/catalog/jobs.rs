@@ -1,5 +1,6 @@
-//! A queue through which other tasks run closures on the gossip node, which only the driver may
-//! access. It mainly serves shared records: catalog entries that belong to no agent.
+//! A queue through which other tasks run closures on the gossip state machine, which only its own
+//! task (the driver) may access. It mainly serves shared records: catalog entries that belong to no
+//! agent.
 
 use std::{
     panic::RefUnwindSafe,
@@ -16,8 +17,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Maximum number of jobs queued for the gossip driver.
 const QUEUE_CAPACITY: usize = 256;
 
-/// A closure that the driver runs on the gossip node. It returns a callback, which the driver calls
-/// after publishing the view.
+/// A closure that the gossip task runs on its state machine. It returns a callback, which that task
+/// calls once readers of the catalog can see the closure's changes.
 pub(crate) type Job = Box<dyn FnOnce(&mut Node, Instant) -> Box<dyn FnOnce()> + Send>;
 
 #[derive(Debug)]
@@ -25,8 +26,8 @@ pub(crate) struct Jobs {
     sender: mpsc::Sender<Job>,
     receiver: Mutex<Option<mpsc::Receiver<Job>>>,
     revision: AtomicU64,
-    /// Held from validating a write of shared records until it is applied, so that writes that
-    /// bypass Raft cannot interleave.
+    /// Serializes the writes of catalog records that belong to no agent, because those writes
+    /// bypass Raft. Held from validating a write until it is applied.
     pub(crate) turn: tokio::sync::Mutex<()>,
 }
 
@@ -47,12 +48,13 @@ impl Default for Jobs {
 }
 
 impl Jobs {
-    /// Takes the driver's end of the queue. Later calls get a closed channel.
+    /// Takes the receiving end of the queue, for the gossip task. Later calls get a closed channel.
     pub(crate) fn receiver(&self) -> mpsc::Receiver<Job> {
         self.receiver.locked().take().unwrap_or_else(|| mpsc::channel(1).1)
     }
 
-    /// Runs a job, and returns once the view reflects it. Returns `None` if no driver runs.
+    /// Runs `job` in the gossip task, and returns once readers of the catalog can see its changes.
+    /// Returns `None` if that task is not running.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
@@ -75,7 +77,7 @@ impl Jobs {
         self.revision.fetch_add(has_changed.into(), Ordering::Relaxed);
     }
 
-    /// Increases when a shared record changes.
+    /// A counter that increases with changes of the catalog records that belong to no agent.
     pub(crate) fn revision(&self) -> u64 {
         self.revision.load(Ordering::Relaxed)
     }

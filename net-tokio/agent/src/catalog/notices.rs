@@ -33,8 +33,8 @@ struct CurrentNotices {
 pub(crate) struct Inspection(Arc<Mutex<dyn Fn() -> Option<Notice> + Send>>);
 
 impl Inspection {
-    /// Runs the inspection, which may block. Concurrent calls return `None` at once, so that a hung
-    /// inspection ties up only one thread.
+    /// Runs the callback, which may block. While it runs, further calls return `None` immediately,
+    /// so that a hung callback ties up only one thread.
     pub(crate) fn run(&self) -> Option<Notice> {
         (self.0.try_lock().ok()?)()
     }

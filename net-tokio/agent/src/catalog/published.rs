@@ -10,9 +10,9 @@ use crate::catalog::{changes::Changes, history::History};
 /// What an agent knows of the cluster, now and before. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Published {
-    /// The current view.
+    /// The current snapshot of the members and the catalog.
     pub view: Arc<ArcSwap<View>>,
-    /// When the data of each topic last changed. Call [`Changes::publish`] after storing the view.
+    /// The indexes and waiters of blocking queries. Call [`Changes::publish`] after storing `view`.
     pub changes: Arc<Changes>,
     /// The history of past changes.
     pub history: Arc<History>,

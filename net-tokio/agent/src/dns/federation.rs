@@ -44,8 +44,9 @@ const DATACENTERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The JSON field in which a forwarded query carries the DNS settings of the forwarding agent.
 const SETTINGS: &str = "AgentSettings";
 
-/// The JSON that accompanies a forwarded query. Version 0.5 ignores the settings. Without a
-/// prepared query, `ID` is `null`, so that no version can parse the JSON as a prepared query.
+/// Builds the JSON that accompanies a DNS query to another datacenter: the prepared query, if any,
+/// and this agent's DNS settings, which version 0.5 ignores. Without a prepared query, `ID` is
+/// `null`, so that no version can parse the JSON as one.
 fn details(prepared: Option<&Prepared>, zone: &Zone) -> String {
     let mut all = prepared.map_or_else(|| json!({ "ID": null }), |query| json!(query));
     all[SETTINGS] = json!(zone.answer_settings());
@@ -84,9 +85,9 @@ impl RemoteDatacenters {
         is_in(&self.names.locked().insert((Instant::now(), all.unwrap_or_default())).1)
     }
 
-    /// Forwards a query, which may be for a prepared query, to a datacenter. If that is
-    /// unreachable, uses its last answer as long as `zone` allows. Also returns whether it was
-    /// unreachable. Returns `None` if the datacenter is unknown.
+    /// Forwards a DNS query to `datacenter`. Returns the answer and whether the datacenter was
+    /// unreachable, or `None` if it is unknown. For an unreachable datacenter, the answer is the
+    /// cached one, or SERVFAIL if none is within the maximum age that `zone` sets.
     pub(super) async fn ask(
         &self,
         handle: &AgentHandle,

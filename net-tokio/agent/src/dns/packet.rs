@@ -52,8 +52,8 @@ fn has_opt(packet: &[u8]) -> Option<bool> {
     Some(head[4..] == [0, 1, 0, 0, 0, 0, 0, 1] && rest.get(5..8)? == &EMPTY_OPT[..3])
 }
 
-/// Writes a FORMERR reply with the ID, opcode and RD flag of the query. Without an OPT record, a
-/// client would take this for a server without EDNS (RFC 6891 §7).
+/// Writes a FORMERR reply with the ID, opcode and RD flag of the query. If the query has an OPT
+/// record, so does the reply, or the client would conclude that EDNS is unsupported (RFC 6891 §7).
 fn form_error(head: &[u8; 12], packet: &[u8], out: &mut Vec<u8>) {
     let has_opt = has_opt(packet).unwrap_or(false);
     out.extend([head[0], head[1], 0x80 | (head[2] & 0x79), 1, 0, 0, 0, 0, 0, 0, 0, has_opt.into()]);

@@ -89,7 +89,8 @@ pub struct Responder {
     pub counters: Arc<DnsCounters>,
 }
 
-/// The view and permissions for answering queries, loaded once for each batch of received queries.
+/// The catalog snapshot and ACL permissions for answering queries, loaded once for each batch of
+/// received queries.
 pub(super) struct ResponderState<'a> {
     pub responder: &'a Arc<Responder>,
     view: Arc<View>,
@@ -99,8 +100,8 @@ pub(super) struct ResponderState<'a> {
 }
 
 impl ResponderState<'_> {
-    /// The hot path: writes the reply to a common query into the empty `out`. After `None`, the
-    /// query needs the general path, and the content of `out` must be discarded.
+    /// Writes the reply to a common query directly into the empty `out`, without decoding it with
+    /// hickory. If this returns `None`, the caller must discard `out` and use `Responder::respond`.
     pub(super) fn write_reply(
         &self,
         packet: &[u8],
@@ -148,9 +149,9 @@ impl Responder {
             // Serial numbers wrap by definition (RFC 1982).
             now_unix_s: now.as_secs() as u32,
             is_outside: other.is_some_and(|other| other.is_outside),
-            // Leave a large gap, because the queries of a batch count up from this seed. The gap
-            // must differ from the random generator's own step, or each answer would repeat the
-            // previous answer's draws.
+            // The seed for shuffling instances. Leave a large gap, because the queries of a batch
+            // count up from this seed. The gap must differ from the random generator's own step, or
+            // each answer would reuse the previous answer's random numbers.
             seed: self.seed.fetch_add(1 << 32, Ordering::Relaxed),
         }
     }
@@ -175,7 +176,8 @@ impl Responder {
         let zone = theirs.as_deref().unwrap_or(&self.zone);
         let access = self.handle.access();
         let caller = other.map_or_else(|| access.dns_caller(), |other| other.caller.clone());
-        // Outside names and `addr` lookups reveal nothing about the cluster, so they need no token.
+        // Names outside of the agent's domain and `addr` lookups reveal nothing about the cluster,
+        // so they are answered even if the ACL token is unknown.
         let is_public = || {
             let name = zone.parse(question.name);
             matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, QueryTarget::Addr(_)))
@@ -186,7 +188,8 @@ impl Responder {
             None => return Answer::bare(ResponseCode::ServFail),
         };
         let prepared = other.and_then(|other| other.prepared.as_ref());
-        // The slow futures are boxed. Otherwise each query would allocate and copy room for them.
+        // The futures that wait for other servers are boxed, because they are large. Otherwise
+        // every query would allocate and copy room for them.
         match answer(zone, &view, question, cx, &who, prepared) {
             Outcome::Reply(reply) => reply,
             Outcome::Forward => {
@@ -294,8 +297,9 @@ impl Responder {
         self.first_of(&self.zone, request, self.handle.store().nearest_first(all).await, None).await
     }
 
-    /// The answer of the first datacenter that knows the name, even without a record of this type.
-    /// Cached answers of unreachable datacenters are used only if there is no fresh one.
+    /// Asks `datacenters` in order, and returns the first NOERROR answer, even if it has no
+    /// records. A cached answer of an unreachable datacenter is used only if no other datacenter
+    /// has one.
     async fn first_of(
         &self,
         zone: &Zone,

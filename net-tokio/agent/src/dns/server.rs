@@ -35,7 +35,7 @@ use super::{
 };
 use crate::handle::AgentHandle;
 
-/// Maximum number of open TCP connections. Further ones are closed at once.
+/// Maximum number of open TCP connections. Further ones are accepted and immediately closed.
 pub const MAX_CONNECTIONS: usize = 10_240;
 /// Time after which an idle TCP connection is closed.
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ pub enum DnsError {
     Socket(#[from] io::Error),
 }
 
-/// A running DNS server. Dropping it stops it at once.
+/// A running DNS server, which stops immediately when it is dropped.
 #[derive(Debug)]
 pub struct DnsServer {
     tasks: JoinSet<()>,
@@ -146,7 +146,7 @@ impl DnsServer {
         Ok(())
     }
 
-    /// The counters since the start.
+    /// The server's counters of queries, dropped packets and refused connections.
     pub fn counters(&self) -> Arc<DnsCounters> {
         Arc::clone(&self.responder.counters)
     }

@@ -20,7 +20,7 @@ use crate::handle::{AgentHandle, HandleParts};
 const SERVER: Role = Role::Server { port: 8300, expect: 1, bootstrap: false };
 const SOA: &str = "consul. 0 IN SOA ns.consul. hostmaster.consul. 77 3600 600 86400 0";
 
-/// The SOA record of names below `owner`, which is in the domain `consul`.
+/// The SOA record, as text, that negative answers for names below `<owner>.consul` must have.
 fn soa_of(owner: &str) -> String {
     format!("{owner}.{SOA}")
 }
@@ -229,8 +229,9 @@ fn names_with_others_below_them_exist() {
         }
         other => panic!("{name}: {other:?}"),
     };
-    // Each name comes with the expected owner of its SOA record. The owner must not lie above the
-    // subdomain that a resolver forwards to the agent.
+    // Each row has a queried name and the expected name of the SOA record in its answer, both
+    // without `consul.`. A resolver may forward only a subdomain such as `service.consul` to the
+    // agent, so the SOA record must not name a zone above that subdomain.
     for (name, owner) in [
         ("", ""),
         ("dc1.", "dc1."),

@@ -17,7 +17,7 @@ use super::encode::encode;
 /// Largest UDP reply with EDNS. It is not fragmented on common networks, and limits the use of this
 /// server for amplification attacks.
 pub(super) const EDNS_UDP_BYTES: u16 = 1232;
-/// Largest UDP reply to clients on the same host: the largest datagram.
+/// Largest UDP reply to clients on the same host. It is the maximum UDP payload over IPv4.
 const LOCAL_UDP_BYTES: u16 = 65_507;
 /// Size of an OPT record without options.
 const OPT_BYTES: u16 = 11;
@@ -90,8 +90,8 @@ pub(super) fn fit(
     Ok(())
 }
 
-/// The number of additional records that are addresses of the first `answers` instances. Both are
-/// in the same order, but several instances can share an address.
+/// Counts the additional records that hold the addresses for the first `answers` SRV records. The
+/// two sections are in the same order, but several SRV records can share an address record.
 fn addresses(reply: &Answer, answers: usize) -> usize {
     reply.answers[..answers].iter().fold(0, |found, answer| match &answer.data {
         RData::SRV(srv) if reply.additionals.get(found).is_some_and(|a| a.name == srv.target) => {

@@ -30,9 +30,9 @@ use super::{
 
 /// Maximum number of threads per socket. More would only contend for the socket's queue.
 const MAX_THREADS: usize = 4;
-/// Maximum number of queries that wait for other DNS servers, and the length of the queue before
-/// them. The receiving threads can outrun the event loop, so they drop queries when that queue is
-/// full.
+/// Maximum number of queries that wait for other DNS servers. It is also the capacity of the queue
+/// that hands such queries from the receiving threads to the event loop. The threads drop queries
+/// when that queue is full.
 const MAX_PENDING: usize = 1024;
 
 pub(super) async fn serve_udp(

@@ -1,5 +1,5 @@
-//! Notices that the catalog does not arrive, although the agent has joined its cluster. Gossip and
-//! the join get through a path that drops large packets, and the catalog does not.
+//! Warns if the agent has joined its cluster but receives no catalog. That happens on a network
+//! path that drops large packets: the join and gossip probes get through, and the catalog does not.
 
 use std::time::Duration;
 

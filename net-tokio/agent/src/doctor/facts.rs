@@ -1,4 +1,4 @@
-//! Reads the state of this agent for its report.
+//! Reads the state of this agent for the report that `quorate doctor` collects.
 
 use std::{collections::BTreeSet, net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -35,11 +35,11 @@ use crate::{
     rpc::keys::ServerTls,
 };
 
-/// Time after its start in which an enrolled agent reports that it is starting, because it may not
-/// have its certificate yet.
+/// For this long after its start, an agent that was enrolled by invitation tells `quorate doctor`
+/// that it is still starting, because it may not have its certificate yet.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
 
-/// What the doctor needs of an agent's configuration.
+/// The parts of an agent's configuration that its report for `quorate doctor` needs.
 #[derive(Clone, Debug, Default)]
 pub struct DoctorConfig {
     /// The data directory.
@@ -85,7 +85,8 @@ pub(super) fn read(
     let keys = handle.store().keys();
     let history = handle.history();
     let mut notices = history.notices.all();
-    // `measured` may be a complete earlier report, so keep only the notices that `measure` adds.
+    // `measured` may be a complete earlier report. Keep only the problems that `measure` detects,
+    // because all others are determined afresh here.
     let is_measured = |n: &&Notice| {
         n.kind == NoticeKind::Unknown
             && [CONFIG_INVALID, DATA_REMOVED, TOKEN_UNREADABLE, USER_UNKNOWN].contains(&&*n.subject)
@@ -153,7 +154,7 @@ async fn invalid_configuration(handle: &AgentHandle) -> Option<Notice> {
     timeout(OPEN_TIMEOUT, spawn_blocking(move || inspection.run())).await.ok()?.ok()?
 }
 
-/// The services whose `connect.user` this host does not have.
+/// Returns a problem report for each local service whose `connect.user` is no user on this host.
 async fn unknown_users(handle: &AgentHandle) -> Vec<Notice> {
     // There are no users to look up in a simulation, or on a platform without the proxy.
     if require_os().is_err() || lacks(Feature::Proxy).is_some() {
@@ -185,8 +186,8 @@ async fn disk(dir: Option<PathBuf>) -> Option<(Option<(u64, u64)>, bool)> {
     timeout(OPEN_TIMEOUT, spawn_blocking(look)).await.ok()?.ok()
 }
 
-/// The number of the leader's current log entries that this server has not applied after a short
-/// wait.
+/// Measures this server's Raft lag: asks the leader for its last index, waits briefly, and returns
+/// how many entries up to that index are still not applied here.
 async fn lag(handle: &AgentHandle) -> Option<u64> {
     let leader = handle.view().lead()?.0;
     let store = handle.store();

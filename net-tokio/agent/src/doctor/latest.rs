@@ -1,4 +1,5 @@
-//! Caches the result of expensive work, such as a survey, so that concurrent callers share one run.
+//! Caches the result of expensive work, such as collecting a report from every agent, so that
+//! concurrent callers share one run.
 
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -57,7 +58,7 @@ impl<T: Send + Sync + 'static> Latest<T> {
     }
 
     /// Returns a recent result, waits for a run in progress, or runs `work`. The work continues if
-    /// its caller gives up, so that it never runs twice at once. Returns `None` if the agent stops.
+    /// its caller gives up, and two runs never overlap. Returns `None` if the agent stops.
     pub(super) async fn get_or_run(
         &self,
         view: &View,

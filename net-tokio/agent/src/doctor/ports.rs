@@ -17,8 +17,9 @@ use tokio::{
 use super::wire::{Dialer, MAX_MESSAGE_BYTES, OpenError, REPORTS_SINCE, Session, SessionKind};
 use crate::pool::gossip::DatagramCounter;
 
-/// How many of the next members in node ID order have their ports tested. The limit applies
-/// separately to members in any state, to live ones, to degraded ones, and to those with a proxy.
+/// How many members this agent tests the ports of, taking those that follow it in node ID order.
+/// The limit applies separately to members in any state, to live ones, to degraded ones (without
+/// direct UDP contact), and to those with a mesh proxy.
 const NEIGHBOURS: usize = 3;
 /// How many of the next members in node ID order are searched for degraded ones (without direct UDP
 /// contact). This limits how many agents test the same degraded member.
@@ -26,13 +27,13 @@ const MAX_TESTERS: usize = 32;
 /// Maximum number of servers per gossip pool whose ports this agent tests.
 const MAX_SERVERS: usize = 16;
 const TEST_TIMEOUT: Duration = Duration::from_millis(2400);
-/// A UDP test has this many rounds, each with this many small datagrams and one large datagram. A
+/// A UDP test sends this many bursts, each with this many small datagrams and one large datagram. A
 /// path counts as lossy if it drops a quarter of the small ones. At 5% packet loss, that happens in
 /// fewer than one test in a million.
 const ROUNDS: u8 = 8;
 const SMALL_DATAGRAMS: u8 = ROUNDS * ROUNDS;
 const ROUND_INTERVAL: Duration = Duration::from_millis(5);
-/// Number of round intervals for which the receiver waits for late datagrams.
+/// The receiver of a UDP test waits up to this many times `ROUND_INTERVAL` for late datagrams.
 const LATE_ROUNDS: usize = 30;
 
 /// The other members in the order of node IDs, starting after this agent and wrapping around.
@@ -62,8 +63,8 @@ fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAdd
         Some((m.record.id, Port::Proxy, addr))
     };
     if view.local().and_then(proxy).is_some() {
-        // Find the hosts with a proxy through the service's listing. Looking on each node instead
-        // would decode all of a large catalog.
+        // Find the hosts with a mesh proxy by looking up the proxy's service name. Searching each
+        // node's services instead would decode all of a large catalog.
         let hosts = view.services.listing(HOST_PROXY).into_iter().flat_map(|s| s.nodes());
         let hosts: BTreeSet<_> = hosts.collect();
         let hosts = others.iter().filter(|m| hosts.contains(&m.record.id));
@@ -79,7 +80,8 @@ fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAdd
     all
 }
 
-/// Tests concurrently whether this agent can reach the ports of the servers and its neighbours.
+/// Tests concurrently whether this agent can reach the ports of the servers, and of the few members
+/// that follow it in node ID order.
 pub(super) async fn test(lan: &Dialer, wan: Option<&Dialer>) -> Vec<PortTest> {
     let pool = lan.handle.datacenters().map(|all| all.node().view());
     let mut tests = JoinSet::new();

@@ -24,7 +24,8 @@ use crate::metrics::{
 const SCRAPES_SINCE: u8 = 6;
 /// Time limit for fetching an agent's metrics. It is below Prometheus's own timeout of 10 seconds.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(9);
-/// The size limit for metrics. It fits the maximum number of service pairs with the longest names.
+/// The size limit for an agent's metrics. It leaves room for the mesh traffic counters of the
+/// maximum number of source and destination pairs, with the longest service names.
 const MAX_METRICS_BYTES: usize = 32 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -110,7 +111,8 @@ impl Scraper {
 
     async fn read(&self, request: &Request) -> Response {
         let handle = &self.dialer.handle;
-        // Unlike `Caller::Anybody`, an empty secret does not stand for the agent's default token.
+        // Use `Caller::Token` even for an empty token, because `Caller::Anybody` would give the
+        // remote caller this agent's default token.
         let who = handle.access().who(&Caller::Token(request.token.clone())).await;
         if !who.map_err(|e| e.to_string())?.may_scrape() {
             return Err("its replica of the ACLs does not let this token read them".into());

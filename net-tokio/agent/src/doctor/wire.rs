@@ -1,5 +1,5 @@
-//! The doctor's connections: those of RPC, but on the gossip port, and with messages in JSON.
-//! docs/internals/protocol.md describes them.
+//! The connections between agents for `quorate doctor`. They use the handshake and framing of RPC,
+//! but on the gossip port and with JSON messages. docs/internals/protocol.md describes them.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -34,7 +34,7 @@ const ATTEMPTS: u32 = 5;
 /// The iteration of `Dialer::dial` that opens a second connection if the first handshake hangs.
 const SECOND_HANDSHAKE_ROUND: u32 = 3;
 
-/// What a connection to another agent's doctor is for.
+/// What a diagnostic connection requests from the other agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionKind {
     Report,
@@ -46,7 +46,8 @@ pub(super) enum SessionKind {
 #[derive(Serialize, Deserialize)]
 struct SessionRequest {
     to: NodeId,
-    /// The nonce of the test datagrams that follow. `None` asks for the report.
+    /// For a UDP test, the random number that identifies its datagrams. `None` if the report or the
+    /// metrics are requested.
     nonce: Option<u64>,
     /// Whether metrics are requested instead of the report. The ACL token follows after the
     /// greeting.
@@ -98,7 +99,8 @@ impl Session {
     }
 }
 
-/// Opens and accepts the doctor's connections with the members of one gossip pool.
+/// Opens and accepts connections for diagnostic reports, port tests and metrics, with the members
+/// of one gossip pool.
 #[derive(Clone, Debug)]
 pub(super) struct Dialer {
     pub(super) handle: AgentHandle,
@@ -121,9 +123,9 @@ impl Dialer {
         Some(Self { handle, sockets, label, keys })
     }
 
-    /// Connects to `addr`, and runs the handshake `begin`. Each round without a connection starts
-    /// another attempt, so that lost packets do not look like a firewall. Rounds beyond
-    /// [`ATTEMPTS`] only wait for a handshake in progress.
+    /// Connects to `addr`, and runs the handshake `begin`, within `rounds` short intervals. Each
+    /// interval without a connection starts another attempt, so that lost packets do not look like
+    /// a firewall. Intervals beyond [`ATTEMPTS`] only wait for a handshake in progress.
     async fn dial<T: Send + 'static>(
         &self,
         addr: SocketAddr,
@@ -183,8 +185,8 @@ impl Dialer {
         self.dial(addr, ATTEMPTS, begin).await
     }
 
-    /// Opens a session with an agent. Also returns the lower and upper bound of how many ms that
-    /// agent's clock is ahead.
+    /// Opens a diagnostic connection to the agent `to`. Also returns the lower and upper bound of
+    /// how many milliseconds that agent's clock is ahead of the local one.
     pub(super) async fn open(
         &self,
         to: NodeId,

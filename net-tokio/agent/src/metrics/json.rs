@@ -74,7 +74,7 @@ struct SampleJson<T> {
 }
 
 impl SampleJson<u64> {
-    /// Consul treats a counter as samples with the value 1.
+    /// Converts a counter to Consul's format, in which each increment is a sample with the value 1.
     fn counter(name: String, count: u64, uptime_s: f64) -> Self {
         let one = u64::from(count > 0);
         let rate = count as f64 / uptime_s;

@@ -25,7 +25,7 @@ pub(super) const PREFIX: &str = "quorate";
 pub struct Sources {
     /// The counters of the HTTP server.
     pub http: Arc<HttpCounters>,
-    /// The counters of the gossip driver.
+    /// The network IO counters of the gossip task.
     pub io: Arc<IoCounters>,
     /// The counters of the DNS server, if there is one.
     pub dns: Option<Arc<DnsCounters>>,
@@ -39,7 +39,8 @@ pub struct Snapshot {
     pub(super) gauges: Vec<(&'static str, u64)>,
     pub(super) members: [(Status, usize); 4],
     pub(super) counters: Vec<(&'static str, u64)>,
-    /// Metrics whose names get no prefix: those with Consul's names, and those of the store.
+    /// Metrics that already have their full names, so that `PREFIX` is not added: those with
+    /// Consul's names, and those of the Raft store.
     pub(super) named: Vec<Metric>,
     /// The mesh traffic that local proxies have counted, per source and destination service.
     pub pairs: Vec<Count>,
@@ -57,8 +58,8 @@ pub(super) const OF_PAIRS: [OfPair; 5] = [
     ("proxy_received_bytes", "bytes from the destination to the source", |pair| pair.received),
 ];
 
-/// The labels of a pair's counters. The proxies at both ends count a connection, so `side` tells
-/// them apart.
+/// The labels of the mesh traffic counters for one source and destination service. The proxies at
+/// both ends count a connection, so `side` tells their counts apart.
 pub(super) fn labels(pair: &Count) -> [(&'static str, &str); 3] {
     let side = if pair.is_incoming { "destination" } else { "source" };
     [("source", &pair.source), ("destination", &pair.destination), ("side", side)]
@@ -106,8 +107,8 @@ impl Snapshot {
         Self { gauges, members: statuses.map(|s| (s, view.count(s))), counters, named, pairs }
     }
 
-    /// All metrics except those of service pairs, with their complete names. The name of a member
-    /// gauge ends with the status that it counts.
+    /// All metrics except the mesh traffic counters, with their complete names. The name of a
+    /// member gauge ends with the status that it counts.
     pub(super) fn all(&self) -> Vec<(String, Value)> {
         let name = |name: &str| format!("{PREFIX}.{name}");
         let gauges = self.gauges.iter().map(|(n, value)| (name(n), Value::Gauge(*value)));

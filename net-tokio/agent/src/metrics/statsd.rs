@@ -70,8 +70,9 @@ pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
     }
 }
 
-/// The lines for the counters of service pairs that have grown. With `tags` (DogStatsD), the labels
-/// become tags. Without, they are appended to the name, as in Consul.
+/// Formats statsd lines for the mesh traffic counters that have grown since `before`. With `tags`
+/// (DogStatsD), source, destination and side become tags. Otherwise they are appended to the
+/// metric's name, as in Consul.
 fn lines_of_pairs(now: &[Count], before: &[Count], tags: Option<&[String]>) -> Vec<String> {
     let before: HashMap<_, _> = before.iter().map(|pair| (labels(pair), pair)).collect();
     // Replace characters that are statsd syntax. Dots separate the parts of a name, so only tags

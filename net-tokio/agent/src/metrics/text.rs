@@ -53,7 +53,7 @@ fn weight(accepted: &str, wanted: &str) -> f32 {
 }
 
 impl Snapshot {
-    /// All metrics in a format.
+    /// Renders all metrics as text in `format`.
     ///
     /// # Errors
     /// Fails if `prometheus_client` cannot encode a metric.
@@ -121,8 +121,8 @@ fn named(metrics: &[Metric], format: Format) -> String {
     out
 }
 
-/// Formats the counters of service pairs by hand, because `prometheus_client` does not escape
-/// labels.
+/// Formats the mesh traffic counters of each source and destination service. This is done by hand,
+/// because `prometheus_client` does not escape label values.
 fn pairs(all: &[Count]) -> String {
     if all.is_empty() {
         return String::new();

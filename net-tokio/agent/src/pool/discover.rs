@@ -65,9 +65,9 @@ pub enum Source {
 }
 
 impl Source {
-    /// Parses what [`parse_join_addr`] does, `exec:PROGRAM ARGUMENTS`, `mdns`, which Consul writes
-    /// as `provider=mdns service=NAME`, `provider=aws` or `provider=gce`. Addresses without a port
-    /// get the `default_port`.
+    /// Parses a `retry_join` entry: an address as for [`parse_join_addr`], `exec:PROGRAM
+    /// ARGUMENTS`, `mdns`, or one of Consul's forms `provider=mdns`, `provider=aws` and
+    /// `provider=gce`. Addresses without a port get the `default_port`.
     ///
     /// # Errors
     /// Fails if the text has none of these forms, or lacks a setting that its provider needs.
@@ -96,8 +96,8 @@ impl Source {
         matches!(self, Self::Exec { .. })
     }
 
-    /// The addresses to try now, which may be none if there is no other agent yet. `own` describes
-    /// this agent for mDNS and meeting points.
+    /// Looks up the addresses to join, which may be none if there is no other agent yet. `own`
+    /// describes this agent for mDNS and rendezvous servers.
     pub(crate) async fn addresses(&self, own: &Own) -> Result<Vec<SocketAddr>, DiscoverError> {
         match self {
             Self::Addr(addr) => addr.candidates().await.map_err(DiscoverError::Address),

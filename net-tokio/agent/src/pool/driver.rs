@@ -58,8 +58,8 @@ const BATCH: usize = 64;
 /// Maximum number of input batches read before the node's timers run, so that a flood of input
 /// cannot starve the timers.
 const BATCHES: usize = 8;
-/// While a long member list arrives, the view is published after each part of this size, because
-/// unpublished changes take ten times as much memory.
+/// While a long member list arrives, the new members are published to DNS and HTTP after each part
+/// of this size, because unpublished changes take ten times as much memory.
 const LIST_PART_BYTES: usize = 128 << 10;
 /// Size of the receive buffer: no datagram is larger.
 const DATAGRAM_BYTES: usize = 65_536;
@@ -72,15 +72,16 @@ const RECEIVE_ERRORS_MAX: u32 = 1000;
 /// Storage for the node's state.
 #[derive(Debug)]
 pub enum Disk {
-    /// Nothing is persisted, and every save succeeds at once.
+    /// Nothing is persisted, and every save succeeds immediately.
     None,
-    /// Memory that outlives the driver, for simulated hosts. A save succeeds at once.
+    /// Memory that survives a restart of the agent, for simulated hosts. A save succeeds
+    /// immediately.
     Memory(Arc<Mutex<Durable>>),
     /// A data directory.
     Writer(Writer),
 }
 
-/// Everything that a driver needs.
+/// Everything needed to create a `Driver`, the task that runs the gossip protocol.
 #[derive(Debug)]
 pub struct Parts<N: Net, C> {
     /// The gossip protocol's state machine.
@@ -101,7 +102,7 @@ pub struct Parts<N: Net, C> {
     pub publisher: Publisher,
     /// Receives the commands that other tasks send through a `NodeHandle`.
     pub requests: mpsc::Receiver<Request>,
-    /// The driver's counters.
+    /// Counters of network problems, such as failed sends and refused streams.
     pub io: Arc<IoCounters>,
     /// The list to which received user events are added.
     pub events: Arc<EventLog>,
@@ -114,7 +115,8 @@ fn confirm(reply: Reply<()>, done: Result<CommandOutcome, CommandError>) {
     drop(reply.send(done.map(drop).map_err(RequestError::from)));
 }
 
-/// Owns the node and connects it to the network, the disk and the handles.
+/// The task that owns the gossip state machine, and connects it to the network, the disk and the
+/// commands of other tasks.
 #[derive(Debug)]
 pub struct Driver<N: Net, C> {
     node: Node,
@@ -129,7 +131,7 @@ pub struct Driver<N: Net, C> {
     joins: Vec<(JoinId, Reply<usize>)>,
     keyrings: Vec<(KeyringId, Reply<Box<KeyringReport>>)>,
     /// Pending leave requests. They are answered only after the driver has released its sockets and
-    /// files, so that a new agent can use them at once.
+    /// files, so that a new agent can start as soon as the answer arrives.
     leaves: Vec<Reply<usize>>,
     user_events: UserEvents,
     limit_warnings: full::LimitWarnings,
@@ -182,7 +184,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
         let stopped = loop {
             let mut more = self.read();
             if self.is_due() {
-                // Let the runtime and the stream tasks deliver what has arrived meanwhile.
+                // Before a timer fires, let the stream tasks deliver what has arrived, so that an
+                // ack that is already here does not count as missing.
                 yield_now().await;
                 more = self.read();
             }
@@ -252,7 +255,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
     /// Reads one batch from each source. Returns `true` if one of them was full.
     fn read_batch(&mut self) -> bool {
         let datagrams = self.read_datagrams();
-        // Carry out the node's stream actions before its next input.
+        // The datagrams may have made the gossip node close streams. Carry that out first, so that
+        // it gets no input from a closed stream.
         self.drain_streams(self.clock.now());
         let streams =
             self.batch(|own| own.streams.try_next(), |own, (id, input)| own.on_stream(id, input));
@@ -270,7 +274,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
         true
     }
 
-    /// The next job, if any. Jobs wait during the first catalog sync, when the view lags the node.
+    /// Takes the next closure that another task has queued to run on the gossip node. These wait
+    /// during the first catalog sync, because readers could not see their changes yet.
     fn next_job(&mut self) -> Option<Job> {
         if self.node.is_comparing() { None } else { self.jobs.try_recv().ok() }
     }
@@ -383,7 +388,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             Request::Coordinates { reply } => drop(reply.send(Coordinates::of_node(&self.node))),
             Request::Keyring { op, reply } => match run(Command::Keyring(op)) {
                 Ok(CommandOutcome::Keyring(id)) => self.keyrings.push((id, reply)),
-                // Cannot happen: the other outcomes belong to other commands.
+                // Cannot happen, because a successful keyring command always returns `Keyring`.
                 Ok(_) => drop(reply.send(Err(RequestError::Stopped))),
                 Err(e) => drop(reply.send(Err(e.into()))),
             },
@@ -400,14 +405,15 @@ impl<N: Net, C: Clock> Driver<N, C> {
         }
     }
 
-    /// Sends the first gossip about a catalog change and publishes the view. Call this before
-    /// replying, so that the requester can read its own write.
+    /// After a catalog change, sends the pending gossip datagrams and makes the change visible to
+    /// DNS and HTTP. Call this before replying, so that the requester can read its own write.
     fn tell_all(&mut self, now: Instant) {
         self.transmit(now);
         self.publisher.publish(&mut self.node, now);
     }
 
-    /// Carries out the node's output until there is none left. One output can cause others.
+    /// Carries out the gossip node's disk writes, datagrams, stream actions and events until none
+    /// is left. It loops because handling one of them can produce more.
     fn drain(&mut self, now: Instant) {
         loop {
             let mut idle = true;
@@ -510,8 +516,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 self.ending.get_or_insert((now, Stopped::Left { confirmed }));
             }
             Event::Lost { .. } => {
-                // The results of joins may have been dropped. Report a timeout, so that nobody
-                // waits forever.
+                // The gossip node's event queue has overflowed, which may have dropped the results
+                // of pending joins. Fail them with a timeout, so that no requester waits forever.
                 for (_, reply) in self.joins.drain(..) {
                     let _ = reply.send(Err(JoinError::TimedOut.into()));
                 }
@@ -524,8 +530,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
         }
     }
 
-    /// Logs once when this agent is alive, and once when it has left, and each new cluster ID. The
-    /// node has no events for its own state.
+    /// Logs when this agent becomes alive, when it has left, and when its cluster ID changes. These
+    /// are polled, because the gossip node emits no events for its own state.
     fn log_local_state(&mut self) {
         let id = self.node.cluster().id();
         let previous_id = std::mem::replace(&mut self.logged_cluster, id);

@@ -154,7 +154,8 @@ impl Gossip {
         self.0.bound.load().tcp.local_addr().map(|a| a.port())
     }
 
-    /// The sockets for `quorate doctor`.
+    /// A handle through which `quorate doctor` tests the network and exchanges reports on the
+    /// gossip port.
     pub fn for_doctor(&self) -> TestSockets {
         TestSockets(Arc::downgrade(&self.0))
     }
@@ -171,8 +172,9 @@ impl Gossip {
 pub struct Relocation(Weak<Shared>);
 
 impl Relocation {
-    /// Lets packets leave from `source`. Binds new sockets to `addr`, unless it is `None`. The
-    /// users of the UDP socket notice that when they wait for it the next time.
+    /// Makes `source` the source address of outgoing packets. If `addr` is given, also replaces the
+    /// sockets with new ones bound to it. A task that is waiting on the old UDP socket switches
+    /// only at its next wait.
     ///
     /// # Errors
     /// Fails if the new sockets cannot be bound. The old ones then stay in use.
@@ -281,7 +283,8 @@ impl Net for GossipStreams {
     }
 
     fn abort(stream: TcpStream) {
-        // If this fails, the stream is closed normally.
+        // A linger time of zero makes dropping the stream send a TCP reset. If setting it fails,
+        // the stream is closed normally.
         let _ = stream.set_zero_linger();
     }
 }

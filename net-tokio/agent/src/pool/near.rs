@@ -35,7 +35,8 @@ type Measured = (Instant, Coordinates);
 pub(crate) struct Distances(ArcSwapOption<Measured>);
 
 impl Distances {
-    /// The coordinates. If the node does not answer in time, older ones are used.
+    /// Returns the cached coordinates, refreshing them if they are older than `MAX_AGE`. If the
+    /// gossip task does not answer in time, the old ones are returned.
     pub(crate) async fn get(&self, node: &NodeHandle) -> Result<Arc<Measured>, Unknown> {
         match self.0.load_full() {
             Some(last) if last.0.elapsed() < MAX_AGE => Ok(last),
@@ -58,8 +59,8 @@ impl Distances {
         }
     }
 
-    /// Sorts the members by their distance from `near`. Members without a coordinate come last. If
-    /// that of `near` is not known, the order stays the same.
+    /// Sorts the members by their distance from the node named `near`. Members without a coordinate
+    /// come last. If `near` itself has no coordinate, the order stays the same.
     pub(crate) async fn sort(&self, node: &NodeHandle, view: Arc<View>, near: &str) -> Arc<View> {
         let Ok(known) = self.get(node).await else { return view };
         sorted(&known.1, view, near)

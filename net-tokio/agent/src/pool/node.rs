@@ -28,7 +28,7 @@ const OBJECTION_TIME: Duration = Duration::from_secs(1);
 /// Time between checks of whether a suspected member has refuted the suspicion.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A command to the driver, with a channel for the reply.
+/// A command to the driver (the task that runs the gossip protocol), with a channel for the reply.
 #[derive(Debug)]
 pub enum Request {
     /// Join the cluster of another agent. The reply comes when the join has finished.
@@ -48,16 +48,16 @@ pub enum Request {
     ForceLeave {
         /// The member's name.
         name: Name,
-        /// Whether to remove the member from the list at once.
+        /// Whether to also remove the member from the member list immediately.
         prune: bool,
-        /// The result.
+        /// Receives success, or why the member cannot be marked as left.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
     /// Start a SWIM suspicion of a member that is listed as alive, which a live member will refute.
     Suspect {
-        /// The member.
+        /// The ID of the member to suspect.
         id: NodeId,
-        /// The result.
+        /// Receives success, or why the suspicion was not started.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
     /// Send an event to all members.
@@ -83,21 +83,21 @@ pub enum Request {
     SetMeta {
         /// The new metadata.
         meta: Pairs,
-        /// The result.
+        /// Receives success, or why the metadata was refused.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
     /// Announce another gossip address.
     SetAddr {
         /// The new address.
         addr: SocketAddr,
-        /// The result.
+        /// Receives success, or why the address was refused.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
     /// Reseed the node's random number generator, and derive a fresh encryption key.
     Reseed {
         /// Random bytes.
         seed: [u8; 32],
-        /// The result.
+        /// Receives success, or an error if the agent is leaving.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
     /// Change services and checks of this agent.
@@ -106,14 +106,14 @@ pub enum Request {
         changes: Vec<Entry>,
         /// Whether to remove all other records of this agent.
         replace: bool,
-        /// The result.
+        /// Receives success, or why the changes were refused.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
     /// Change shared catalog records, which belong to no agent, such as external nodes.
     SetShared {
         /// The key of each record, with its new content or `None` to remove it.
         entries: Vec<Entry>,
-        /// The result.
+        /// Receives success, or why the changes were refused.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
     /// Read the network coordinates.
@@ -121,7 +121,8 @@ pub enum Request {
         /// A copy of the coordinates.
         reply: oneshot::Sender<Coordinates>,
     },
-    /// Join an address from the configuration or from discovery, unless another cluster has it.
+    /// Join an address from the configuration or from discovery, unless the agent there belongs to
+    /// another cluster.
     AutoJoin {
         /// The agent's gossip address.
         addr: SocketAddr,
@@ -130,7 +131,8 @@ pub enum Request {
         /// Receives the number of members that the join has learned of.
         reply: oneshot::Sender<Result<usize, RequestError>>,
     },
-    /// Join an agent that is known from another pool, unless another cluster has its address.
+    /// Join an agent whose ID is known from another gossip pool (LAN or WAN), unless an agent of
+    /// another cluster now has its address.
     JoinNode {
         /// The agent's gossip address.
         addr: SocketAddr,
@@ -143,7 +145,7 @@ pub enum Request {
     OwnKeyring {
         /// The operation.
         op: KeyOp,
-        /// The result.
+        /// Receives success, or why the keyring was not changed.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
 }
@@ -189,8 +191,8 @@ pub enum RequestError {
     /// The join failed.
     #[error("{0}")]
     Join(#[from] JoinError),
-    /// The result of a keyring operation was lost because too many events happened at once. The
-    /// operation may have succeeded.
+    /// The result of a keyring operation was lost, because the gossip node's event queue
+    /// overflowed. The operation may have succeeded.
     #[error(
         "the result of the keyring operation was lost because this agent was busy; check the keys \
          with 'keyring -list', and repeat the operation if needed"
@@ -217,9 +219,9 @@ pub enum Stopped {
         /// The addresses, as configured, and why each join failed.
         failures: Vec<(String, String)>,
     },
-    /// No join of `retry_join` succeeded within `retry_max` rounds.
+    /// No join of `retry_join` succeeded within `retry_max` attempts.
     RetryJoinExhausted {
-        /// Number of rounds.
+        /// How many times the list of addresses was tried.
         attempts: u32,
     },
     /// The agent cannot continue.
@@ -261,7 +263,7 @@ impl fmt::Display for Stopped {
     }
 }
 
-/// A handle of the node of a running agent. Clones are cheap.
+/// A handle for reading a gossip pool's state and sending commands to its task. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct NodeHandle {
     /// Data that does not change while the agent runs.
@@ -286,7 +288,7 @@ impl NodeHandle {
         (Self { info, join_port, allowed, published, requests: tx, events }, requests)
     }
 
-    /// The current view. Never waits.
+    /// The current snapshot of the members and the catalog. Never waits.
     pub fn view(&self) -> Arc<View> {
         self.published.view.load_full()
     }
@@ -309,7 +311,7 @@ impl NodeHandle {
             && self.history().is_complete(view.is_synced)
     }
 
-    /// When the data of each topic last changed. Blocking queries wait here.
+    /// The indexes for blocking queries, and the means to wait until one of them changes.
     pub fn changes(&self) -> &Changes {
         &self.published.changes
     }
@@ -361,8 +363,8 @@ impl NodeHandle {
         self.command(|reply| Request::Leave { reply }).await
     }
 
-    /// Marks a failed member as left. `prune` removes it from the list at once. Returns false if
-    /// a member with the name says that it is alive: nothing is removed then.
+    /// Marks a failed member as left. `prune` also removes it from the member list immediately.
+    /// Returns `false`, and removes nothing, if a member with this name proves to be alive.
     ///
     /// # Errors
     /// [`RequestError::Command`] if the name is unknown or belongs to this agent, or
@@ -427,8 +429,9 @@ impl NodeHandle {
     /// [`NodeHandle::events`].
     ///
     /// # Errors
-    /// [`RequestError::Command`] if the name is invalid, the event is too large, there are too many
-    /// events at once, or the agent is leaving. [`RequestError::Stopped`] if it has stopped.
+    /// [`RequestError::Command`] if the name is invalid, the event is too large, too many events
+    /// were fired in a short time, or the agent is leaving. [`RequestError::Stopped`] if it has
+    /// stopped.
     pub async fn fire(
         &self,
         name: String,
@@ -467,8 +470,8 @@ impl NodeHandle {
 
     /// Changes services and checks of this agent: writes records, or removes them (`None`). Other
     /// agents see all of the changes or none. `replace` removes all other records of this agent.
-    /// Returns when the first members have been sent the changes. After 32 calls in a row, they are
-    /// sent up to a second later. Use [`crate::services`] instead, which also saves the changes and
+    /// Returns once gossip of the changes has begun, except after a burst of 32 calls, when gossip
+    /// is delayed by up to a second. Prefer [`crate::services`], which also saves the changes and
     /// runs the checks.
     ///
     /// # Errors
@@ -482,8 +485,8 @@ impl NodeHandle {
         self.command(|reply| Request::SetRecords { changes, replace, reply }).await
     }
 
-    /// Writes a record that belongs to no agent, or removes it (`None`). Returns when the first
-    /// members have been sent the change.
+    /// Writes a catalog record that belongs to no agent, such as an external node, or removes it
+    /// (`None`). Returns once gossip of the change has begun.
     ///
     /// # Errors
     /// [`RequestError::Command`] if the catalog is full or the agent is leaving, or

@@ -32,13 +32,16 @@ use crate::pool::{
     node::{RequestError, Stopped},
 };
 
-/// Maximum number of targets that are joined concurrently, and of concurrent joins per target.
+/// Maximum number of entries of `start_join` or `retry_join` that are tried concurrently, and of
+/// concurrent joins to the addresses of one entry.
 const CONCURRENT_JOINS: usize = 16;
 
-/// Maximum number of failures logged per round, because cloud auto-join can find thousands.
+/// Maximum number of failed joins logged per pass over the join addresses, because cloud auto-join
+/// can find thousands of addresses.
 const LOGGED_FAILURES: usize = 20;
 
-/// Longest pause between rounds while other members are alive, in intervals of `retry_join`.
+/// Longest pause between passes over the join addresses while other members are alive, as a
+/// multiple of `retry_interval`.
 const LONGEST_PAUSE: u32 = 8;
 
 /// Time between two attempts of an agent that reaches none of its join addresses.
@@ -98,9 +101,10 @@ pub fn mdns_services<'a>(targets: impl Iterator<Item = &'a JoinTarget>) -> Vec<O
 /// How often, and how many times, the addresses in `retry_join` are tried.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
-    /// Time between two rounds.
+    /// Time between two passes over the addresses (`retry_interval`).
     pub interval: Duration,
-    /// Maximum number of rounds. 0 means no limit.
+    /// Maximum number of passes over the addresses without a successful join (`retry_max`). 0 means
+    /// no limit.
     pub max: u32,
 }
 
@@ -109,7 +113,8 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// Joins the agent at `addr`. Returns the number of members learned.
     fn join(&self, addr: SocketAddr) -> impl Future<Output = Result<usize, RequestError>> + Send;
 
-    /// Joins `addr` even if it belongs to another cluster, because most join addresses do.
+    /// Joins `addr` even if it belongs to another cluster. Called when most join addresses lead to
+    /// another cluster, which suggests that the servers were replaced.
     fn fall_back(
         &self,
         addr: SocketAddr,
@@ -124,7 +129,8 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// Whether the member list contains a server, alive or not.
     fn lists_server(&self) -> bool;
 
-    /// What the agent announces about itself in mDNS and at a meeting point.
+    /// The agent's gossip address and hashed cluster names, for discovery by mDNS or through a
+    /// rendezvous server.
     fn own(&self) -> Own;
 
     /// The addresses of all other members.
@@ -139,10 +145,11 @@ pub trait Join: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Called when a round has found no address but the agent's own.
+    /// Called when the join targets have yielded no address but the agent's own.
     fn found_only_itself(&self);
 
-    /// Called after each round, with the first failure if the agent is still alone.
+    /// Called after each pass over the join addresses, with the first error if the agent still
+    /// knows no other live member.
     fn looked(&self, _why: Option<String>) {}
 
     /// The suffix of the settings' names in log lines, such as `_wan` for `retry_join_wan`.
@@ -157,10 +164,11 @@ pub const fn is_whole(role: Role) -> bool {
     matches!(role, Role::Server { expect: 1, .. } | Role::Server { bootstrap: true, .. })
 }
 
-/// The result for each address of a target. An address that needs no join has no result.
+/// The result of joining each address of a `JoinTarget`. `None` if the address was skipped, because
+/// it has answered before or belongs to a known member.
 type JoinResults = Vec<(SocketAddr, Option<Result<usize, RequestError>>)>;
 
-/// The state that one round of join attempts passes to the next.
+/// The state that one round (a pass over all join addresses) hands to the next.
 #[derive(Clone, Debug, Default)]
 struct JoinProgress {
     /// Addresses that have answered a join, and that later rounds skip.
@@ -168,14 +176,15 @@ struct JoinProgress {
     /// The addresses that discovery programs have printed, by target. Cloud APIs have rate limits,
     /// so the programs run again only if this agent is alone or has lost its servers.
     printed: BTreeMap<String, Vec<SocketAddr>>,
-    /// Number of rounds since the last server was lost.
+    /// Number of passes over the join addresses since this agent lost its last live server.
     serverless_rounds: u32,
 }
 
 impl JoinProgress {
-    /// Forgets the addresses that need another join. Without a server, discovery programs run again
-    /// only in the rounds 1, 2, 4, 8, 16, 24 and so on, because all clients then query the cloud at
-    /// once.
+    /// Removes the addresses of failed members from `answered`, so that they are joined again.
+    /// While no server is alive, it also drops the cached output of discovery programs, but only
+    /// before retries 1, 2, 4, 8, 16, 24 and so on, because all clients then query the cloud's API
+    /// at the same time.
     fn expire(&mut self, agent: &impl Join, is_serverless: bool) {
         self.answered = &(&self.answered - &agent.lost()) - &agent.lost_servers();
         if is_serverless {
@@ -200,7 +209,7 @@ struct Round {
     found_self: bool,
     /// Whether the agent is leaving or has stopped.
     stopping: bool,
-    /// The progress to carry into the next round.
+    /// The state to carry into the next pass over the join addresses.
     known: JoinProgress,
     /// The targets that failed, and why.
     failures: Vec<(String, String)>,
@@ -216,9 +225,9 @@ impl Round {
         self.failures.len() > self.refused.len() && !self.stopping
     }
 
-    /// The addresses through which this agent should switch to another cluster, if any. These are
-    /// all of `foreign` if they are a majority of the join addresses, not counting `own`. Otherwise
-    /// they are the foreign ones among `lost_servers`, if they are a majority there.
+    /// The addresses through which this agent should switch to another cluster, or none. If most
+    /// join addresses (not counting `own`) belong to another cluster, returns those. Otherwise, if
+    /// most addresses of the `lost_servers` now belong to another cluster, returns those.
     fn fallbacks(&self, own: SocketAddr, lost_servers: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
         let answered = self.known.answered.iter().filter(|addr| **addr != own).count();
         if self.foreign.len() * 2 > answered + self.failures.len() {
@@ -274,12 +283,12 @@ async fn retry_rounds(
         if r.stopping {
             return None;
         }
-        // While other members are alive, a round with only failures is not worth logging.
+        // While other members are alive, failed joins are logged only along with a successful one.
         if is_alone || r.joined > 0 {
             log_round(&format!("retry_join{}", agent.suffix()), &r);
         }
-        // Other agents may have joined this one. If this agent is the only one in its own list,
-        // there is no other agent to wait for.
+        // The agent also counts as joined if another agent has joined it, or if `retry_join` names
+        // only its own address.
         has_joined |= !agent.is_alone() || r.joined > 0 || (r.found_self && r.failures.is_empty());
         known = r.known.clone();
         if !has_joined {
@@ -324,9 +333,9 @@ async fn retry_rounds(
     }
 }
 
-/// Retries the joins between regular rounds, until the agent has found its cluster. These attempts
-/// do not count for `retry_max`, and their failures are not logged. Addresses that have `refused` a
-/// join are skipped.
+/// Retries the joins sooner than `retry_interval`, until the agent has found its cluster. These
+/// attempts do not count for `retry_max`, and their failures are not logged. Addresses that have
+/// `refused` a join are skipped.
 async fn retry_quickly(
     agent: &impl Join,
     targets: &[JoinTarget],
@@ -358,14 +367,15 @@ async fn retry_quickly(
     }
 }
 
-/// Keeps joining the agents that a meeting point knows. Meeting points forget and restart, so they
-/// are polled: often after a start or an error, and rarely later.
+/// Keeps joining the agents that a rendezvous server lists. That server forgets addresses after a
+/// minute and at a restart, so it is polled: often after a start or an error, and rarely later.
 pub async fn meet(agent: impl Join, point: MeetingPoint) {
     let target = JoinTarget { text: point.to_string(), source: Source::Meeting(point) };
     let mut changed = Instant::now();
     let mut last = None;
     loop {
-        // Skip failed members too, because gossip reconnects to them by itself.
+        // Join no address that is already in the member list. That includes failed members, because
+        // gossip reconnects to them by itself.
         let answered = if agent.is_alone() { BTreeSet::new() } else { agent.others() };
         let is_new = answered.is_empty();
         let known = JoinProgress { answered, ..JoinProgress::default() };
@@ -412,8 +422,8 @@ fn log_round(setting: &str, r: &Round) {
     }
 }
 
-/// Tries to join all targets, except for the addresses that have answered. For a host name, each of
-/// its addresses is tried.
+/// Makes one pass over the join targets: resolves each, and joins all of its addresses, except
+/// those that have answered an earlier join.
 async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) -> Round {
     let mut out = Round::default();
     out.known.serverless_rounds = known.serverless_rounds;
@@ -456,8 +466,9 @@ async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) 
     out
 }
 
-/// Joins another cluster at one of the `foreign` addresses. The targets are resolved again first,
-/// because a DNS name may have moved during the round and left its address to an unrelated agent.
+/// Joins another cluster at one of the `foreign` addresses, if the targets still resolve to it. A
+/// DNS name may have changed since the first attempt, leaving its old address to an unrelated
+/// agent.
 async fn fall_back(
     agent: &impl Join,
     targets: &[JoinTarget],
@@ -485,7 +496,8 @@ async fn addresses(
         return Ok(printed.clone());
     }
     let found = target.source.addresses(&agent.own()).await;
-    // While other members are alive, treat a program's failure as no output, so it is not rerun.
+    // While other members are alive, treat a discovery program's failure as an empty list. That
+    // result is cached, so the program is not rerun at every retry.
     let is_excused = target.source.is_program() && !agent.is_alone();
     if is_excused { Ok(found.unwrap_or_default()) } else { found }
 }

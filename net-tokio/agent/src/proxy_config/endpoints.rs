@@ -32,8 +32,8 @@ use crate::{
     servers::leaves::LEAF_POLL_INTERVAL,
 };
 
-/// Maximum number of instances that a connecting proxy lists as acceptable to the destination
-/// host's proxy. Each takes 27 bytes in the TLS handshake.
+/// When a prepared query selects only some of a host's instances, the connecting proxy names them
+/// to that host's proxy in the TLS handshake. This limits their number, as each takes 27 bytes.
 const MAX_SELECTORS: usize = 256;
 
 /// Streams the addresses of an upstream's instances to a proxy, with an update after each change.
@@ -58,7 +58,7 @@ struct EndpointsWatch {
 enum Next {
     /// When this service has changed after this index.
     Change(String, u64),
-    /// At once, with a blocking query for this index in another datacenter.
+    /// Immediately, by sending the other datacenter a blocking query with this index.
     Ask(String),
     Now,
     Later,
@@ -82,8 +82,8 @@ impl WatchedState for EndpointsWatch {
             let was_missing = self.is_missing;
             self.is_missing = found.as_ref().is_err_and(ProxyConfigError::is_missing_query);
             if self.is_missing && !was_missing {
-                // Send an empty list before the error, because proxies keep their instances on
-                // errors.
+                // The prepared query no longer exists. Send an empty list first and the error next,
+                // because a proxy that gets only an error keeps using its old instances.
                 self.next = Next::Now;
                 return Ok(Arc::default());
             }
@@ -131,7 +131,8 @@ impl EndpointsWatch {
         read().ok_or(ProxyConfigError::UnknownAddress(address))
     }
 
-    /// What a prepared query finds here, or in the first datacenter that has a healthy instance.
+    /// Runs the upstream's prepared query. Returns the endpoints in this datacenter, or else those
+    /// in the first failover datacenter that has a healthy instance.
     async fn prepared(&self, client: Who) -> Result<Endpoints, ProxyConfigError> {
         let resolver = self.handle.access();
         let query = resolver.prepared(&self.to.name).await?;
@@ -229,8 +230,8 @@ fn shared(
     if nodes.is_empty()
         && let Some(before) = &before
     {
-        // With no instance left, keep the previous targets on nodes that have gone silent. A proxy
-        // keeps serving while its agent is stopped, although the catalog then lacks its services.
+        // With no instance left, keep the previous TLS addresses on nodes that have failed or list
+        // no services at all. Perhaps only their agent is stopped, and their proxy still serves.
         let is_silent = |node| !view.services.has_node(node) || !is_alive(&view, node);
         nodes.clone_from(&before.nodes);
         reach.clone_from(&before.reach);
@@ -300,8 +301,9 @@ fn targets(
     });
     let mut all = candidates(last_resort.as_ref().unwrap_or(view), wanted, is_outside);
     let rank = |one: &Candidate| (one.is_healthy, one.weight > 0);
-    // Rank the TLS instances among themselves. Most proxies do not connect to plain-text instances,
-    // so such an instance may push only unhealthy TLS instances off the list.
+    // Keep only the instances with the best rank (healthy first, then weight above 0). Most proxies
+    // do not connect to plain-text instances, so a healthy TLS instance is never dropped in favor
+    // of a plain-text one.
     let best = all.iter().filter(|one| one.way != Transport::Plain).map(rank).max();
     let any = all.iter().map(rank).max();
     let is_healthy = any.is_some_and(|(is_healthy, _)| is_healthy);
@@ -335,8 +337,9 @@ fn targets(
     (reach, nodes)
 }
 
-/// Whether a query can select only some of a host's instances. If not, that host's proxy chooses
-/// among them, so that a client with an outdated list also reaches their replacements.
+/// Whether a prepared query has filters that can match some of a host's instances but not others.
+/// Without such filters, the host's proxy picks the instance itself, so that a client with an
+/// outdated list still reaches newly registered instances.
 fn is_selective(wanted: &Wanted) -> bool {
     wanted.only_passing
         || wanted.tags.iter().chain(&wanted.ignore_check_ids).any(|all| !all.is_empty())
@@ -385,7 +388,8 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
     all
 }
 
-/// The instance whose weights a sidecar inherits. `None` if the sidecar has weights of its own.
+/// The service instance behind a sidecar, whose load-balancing weights the sidecar inherits. `None`
+/// if the sidecar has weights of its own.
 fn behind<'a>(view: &'a View, proxy: &Instance) -> Option<&'a Arc<Instance>> {
     let record = proxy.record();
     if record.weights != Weights::default() {

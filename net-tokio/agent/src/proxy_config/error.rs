@@ -10,7 +10,8 @@ use crate::{
     services::{DefinitionError, LocalError},
 };
 
-/// Why a proxy gets no configuration. Proxies of all versions recognize some of these messages.
+/// Why a proxy gets no configuration. Do not reword the messages, because proxies of all versions
+/// match on the text of some.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyConfigError {
     /// The proxy's token cannot be resolved.
@@ -31,7 +32,7 @@ pub enum ProxyConfigError {
     /// A prepared query cannot be used.
     #[error(transparent)]
     Query(#[from] NotPrepared),
-    /// There is no CA.
+    /// The servers have not created a CA for the service mesh yet.
     #[error("the servers have no authority for services yet")]
     NoCa,
     /// The proxy's own service gets no certificate, for the given reason.
@@ -49,10 +50,10 @@ pub enum ProxyConfigError {
     /// The agent has not received the whole catalog yet, so instances could be missing.
     #[error("the agent does not know the services of its cluster yet")]
     CatalogIncomplete,
-    /// The service for the host's proxy is invalid.
+    /// The service definition that registers this host's mesh proxy in the catalog is invalid.
     #[error(transparent)]
     Definition(#[from] DefinitionError),
-    /// The service for the host's proxy cannot be registered.
+    /// This host's mesh proxy cannot be registered as a service in the catalog.
     #[error(transparent)]
     Register(#[from] LocalError),
     /// The named datacenter has answered with an error.

@@ -17,7 +17,8 @@ use crate::{
 
 /// Time between two requests for the CAs of other datacenters.
 const CA_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Longest time that the first proxy waits for the CAs of other datacenters.
+/// Longest time that a proxy's configuration is held back when this agent fetches the CAs of other
+/// datacenters for the first time.
 const FIRST_CA_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends a GET request to another datacenter's HTTP API. Returns the index and the parsed body.
@@ -46,9 +47,10 @@ pub(super) async fn get<T: DeserializeOwned>(
 
 /// The CAs of other datacenters that local proxies trust, in PEM.
 ///
-/// With ACLs, datacenters share a CA or do not trust each other, so there are none. Without ACLs,
-/// each datacenter has its own CA, because anybody could request a replicated key. All of these CAs
-/// are trusted then: whoever can get a certificate there can also change the intentions here.
+/// With ACLs, datacenters share a CA or do not trust each other, so the result is empty. Without
+/// ACLs, each datacenter has its own CA, because anybody could fetch a CA key that is replicated.
+/// Trusting all of these CAs adds no risk: without ACLs, whoever can get a certificate in another
+/// datacenter can also change the local intentions.
 pub(super) async fn cas(handle: &AgentHandle) -> String {
     if handle.access().is_controlled() {
         return String::new();

@@ -38,8 +38,9 @@ use crate::{
 /// Time for which the TCP check of the host's proxy may be critical before it is deregistered.
 const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
 
-/// The ID of the check that warns if the host's proxy leaves out services. Its TTL never ends,
-/// because a separate TCP check says whether the proxy runs.
+/// The ID of the TTL check that warns if the host's proxy cannot serve some local services, for
+/// lack of certificates. It never expires, because a separate TCP check says whether the proxy
+/// runs.
 const COMPLETE: &str = "quorate-proxy:services";
 const ENDLESS_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -50,7 +51,8 @@ pub enum Wanted {
     Host(u16),
     /// The registered proxy with this ID.
     Sidecar(String),
-    /// The service with this name. The proxy has its ports from flags.
+    /// The service with this name, for an unregistered proxy that gets its ports from the command
+    /// line.
     Service(String),
 }
 
@@ -59,7 +61,8 @@ pub fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setu
     follow(setup_watch(handle, caller, wanted))
 }
 
-/// Like [`setup`], but each update also lists the revoked hosts.
+/// Like [`setup`], but each update also lists the revoked hosts, whose certificates the proxy must
+/// refuse.
 #[doc(hidden)]
 pub fn full_setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<FullSetup> {
     follow(FullSetupWatch(setup_watch(handle, caller, wanted)))
@@ -112,9 +115,11 @@ struct SetupWatch {
     as_proxy: Option<ServiceRecord>,
     /// Whether `begin` has recorded this proxy as running.
     has_begun: bool,
-    /// The last output that was reported to the check [`COMPLETE`].
+    /// The last output that was reported to [`COMPLETE`], the health check that lists the services
+    /// which the host's proxy cannot serve.
     told: Option<String>,
-    /// Tells `quorate doctor` that the proxy's token does not exist.
+    /// Set while the proxy's ACL token does not exist. `quorate doctor` reports the problem for as
+    /// long as this value is held.
     _notice: Option<Arc<Notice>>,
 }
 
@@ -163,8 +168,9 @@ impl WatchedState for SetupWatch {
         Ok(Arc::new(setup))
     }
 
-    /// Waits no longer than [`LEAF_POLL_INTERVAL`], because tokens and certificates change without
-    /// a signal.
+    /// Waits until the proxy's configuration may have changed, but no longer than
+    /// [`LEAF_POLL_INTERVAL`], because changes of tokens and certificates can only be found by
+    /// polling.
     async fn wait(&mut self) {
         // A host can have hundreds of sidecars, so each wakes only for its own registration.
         let is_new = || match &self.wanted {
@@ -186,8 +192,8 @@ impl WatchedState for SetupWatch {
 }
 
 impl SetupWatch {
-    /// Builds the configuration, without certificates yet. Also returns the services that
-    /// [`add_host`] calls optional, because they have sidecars of their own.
+    /// Builds the proxy's configuration, without certificates yet. Also returns the services that
+    /// have sidecars of their own, so that no warning is due if the host's proxy cannot serve them.
     fn services(&self, acls: &AclState) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
         let info = &self.handle.info;
         let registry = self.handle.local().registry();
@@ -229,7 +235,8 @@ impl SetupWatch {
     async fn certify(&self, setup: &mut Setup, who: &Who, roots: &[Root]) {
         let store = self.handle.store();
         let resolver = self.handle.access();
-        // Each signing request can take seconds to fail, so one failure counts for all services.
+        // A signing request to the leader can take seconds to fail. After one failure, the
+        // remaining services without a cached certificate get the same error without a request.
         let mut trouble: Option<StoreError> = None;
         let mut gives_addresses = store.trouble().is_none();
         for (name, service) in &mut setup.services {
@@ -261,8 +268,9 @@ impl SetupWatch {
         setup.left_out = left_out.map(|(name, service)| (name, service.instances)).collect();
     }
 
-    /// Reports the services that this host's proxy leaves out, except `optional` ones, in a check,
-    /// so that `quorate why` shows them on every host.
+    /// Updates the health check that lists the services which this host's proxy cannot serve, so
+    /// that `quorate why` shows them on every host. Those in `optional` have their own sidecars,
+    /// and are not listed.
     async fn tell(&mut self, setup: &Setup, optional: &BTreeSet<String>) {
         let missing = || setup.problems.iter().filter(|(name, _)| !optional.contains(*name));
         let names = Vec::from_iter(missing().map(|(name, _)| name.as_str())).join(", ");
@@ -273,12 +281,13 @@ impl SetupWatch {
             None => (CheckStatus::Passing, String::new()),
         };
         if self.told.replace(output.clone()).as_ref() != Some(&output) {
-            // This fails if an operator has removed the check.
+            // Ignore the error that occurs if an operator has deregistered the check.
             let _ = self.handle.local().report_ttl(COMPLETE, Outcome { status, output }).await;
         }
     }
 
-    /// Records that this proxy runs: a sidecar claims its ID, and the host's proxy is registered.
+    /// Records that this proxy runs. A sidecar's ID is marked as served, so that the host-wide
+    /// proxy skips that sidecar. The host-wide proxy is registered in the catalog.
     async fn begin(&self) -> Result<(), ProxyConfigError> {
         match &self.wanted {
             Wanted::Service(_) => Ok(()),
@@ -305,8 +314,9 @@ impl Drop for SetupWatch {
     }
 }
 
-/// Rejects names that cannot appear in a certificate. If the leader refused them instead, that
-/// would count as a failure for all other services too.
+/// Rejects a service name that cannot appear in a certificate, before the leader is asked to sign.
+/// `certify` would take the leader's error for an outage, and request no new certificates for the
+/// remaining services.
 fn fits_certificate(name: &str) -> Result<(), String> {
     match store::names::uri_delimiter(name).or_else(|| name.chars().find(|c| !c.is_ascii())) {
         Some(c) => Err(format!("a certificate cannot have {c:?} in its name; use another name")),
@@ -339,11 +349,13 @@ fn owned(record: &ServiceRecord) -> Instance {
     Instance { unit: text("Unit"), user: text("User"), ..Instance::default() }
 }
 
-/// Adds the services of the whole host. It skips the sidecars that another process runs: those
-/// registered over HTTP, and those from a file that a process has requested by ID (`claims`).
+/// Adds all local services to the configuration of the host-wide proxy. It skips the sidecars that
+/// another process runs: those registered over HTTP, and those from a file whose configuration
+/// another proxy is following (`claims`).
 ///
-/// Returns the optional services, which have only sidecars registered over HTTP. They are added so
-/// that their programs do not get the host's identity, and need this proxy only for virtual IPs.
+/// Returns the services whose instances all have sidecars registered over HTTP. Those need the
+/// host-wide proxy only to reach virtual IPs. They are still added, so that such connections carry
+/// the service's identity instead of the host's.
 fn add_host(
     setup: &mut Setup,
     acls: &AclState,
@@ -429,8 +441,8 @@ async fn register(handle: &AgentHandle, port: u16) -> Result<(), ProxyConfigErro
         // On a full disk, the registration is in effect although it is not saved.
         Ok(()) | Err(services::LocalError::NotSaved(_)) => Ok(()),
         Err(e) => {
-            // Pause, because the failed attempt has changed the registry, which triggers a retry at
-            // once.
+            // The failed registration has signaled a change of the local services, which triggers
+            // an immediate retry. Pause to avoid a busy loop.
             tokio::time::sleep(LEAF_POLL_INTERVAL).await;
             Err(ProxyConfigError::Register(e))
         }

@@ -98,7 +98,8 @@ impl<'a> Defaults<'a> {
         for name in UPSTREAM_CONFIG {
             let [own, central @ ..] =
                 self.upstream_sources(upstream).map(|source| setting(source, &plain_name(name)));
-            // An override that has only zeros counts, because that is how a default is turned off.
+            // Skip only null and empty strings. An override whose values are all zero must still
+            // win, because that is how a default limit is turned off.
             let central =
                 central.into_iter().find(|value| !value.is_null() && **value != "").cloned();
             if own.is_null()
@@ -157,7 +158,8 @@ impl<'a> Defaults<'a> {
     }
 }
 
-/// Completes the field `Proxy` of a service with `Config` and `Expose` of the config entries.
+/// Fills in `Config` and `Expose` in a service's `Proxy` object (`settings`) from the
+/// `service-defaults` and `proxy-defaults` config entries.
 pub fn merge_central_config(acls: &AclState, settings: &mut Value) {
     if let Some(service) = text(&settings["DestinationServiceName"]) {
         Defaults::of(acls, &service).complete(settings);

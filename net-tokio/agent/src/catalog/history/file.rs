@@ -174,7 +174,7 @@ mod tests {
         assert!(first.at == 1 && read.gap.is_some());
         assert_eq!((times(&read), read.since), (vec![2, 3], 2));
 
-        // The disk was full in the middle of a write.
+        // Cut off the file's end, as if the disk had filled up in the middle of a write.
         let path = place.path().join(NAME);
         let bytes = std::fs::read(&path).unwrap();
         std::fs::write(&path, &bytes[..bytes.len() - 3]).unwrap();

@@ -1,4 +1,5 @@
-//! Answers about the past. They are computed after the lock on the log is released.
+//! Reconstructs past states of the catalog from the log of changes. The computation runs after the
+//! lock on the log is released.
 
 use quorate_catalog::{
     history::{
@@ -83,7 +84,7 @@ mod tests {
         assert_eq!(shown(0, 1000), (93, web(all)));
         assert_eq!(shown(105, 115), (105, web("(105, [1, 0, 0]), (110, [0, 0, 1])")));
 
-        // A node that fails takes its services with it.
+        // The services of a failed node count as critical.
         let failed = Member { status: Status::Failed, ..member.clone() };
         let mut changes = history.at(Duration::from_secs(105), true).unwrap();
         changes.node(id, Some(&member), Some(&failed));

@@ -63,7 +63,8 @@ fn query(name: &str, kind: RecordType, edns_bytes: Option<u16>) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-/// Asserts that both paths give the same reply. Returns `false` if the hot path declines the query.
+/// Asserts that the fast `write_reply` and the general `respond` give the same reply to `packet`.
+/// Returns `false` if `write_reply` does not handle this query.
 fn compare(handle: &AgentHandle, zone: &Zone, packet: &[u8], protocol: Protocol) -> bool {
     let seed = packet.iter().map(|byte| u64::from(*byte)).sum();
     let [hot, cold] =

@@ -45,7 +45,8 @@ pub(super) fn with(changes: Vec<RecordChange>) -> View {
     view
 }
 
-/// The answers and additional records, each sorted, with a placeholder for the question's name.
+/// Looks up `name`, and formats the result as `answers | additional records`, each sorted and with
+/// `@` for `name`. For an error, returns the response code.
 fn found(config: &DnsConfig, view: &View, name: &str, kind: RecordType) -> String {
     let got = reply(config.clone(), view, name, kind, UDP);
     assert_eq!(got.authorities.is_empty(), !got.answers.is_empty(), "{name}");

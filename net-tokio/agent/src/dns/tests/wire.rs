@@ -111,7 +111,7 @@ async fn a_compressed_question_is_malformed() {
     let mut packet = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 0xc0, 2, 0, 1, 0, 1];
     let reply = send_udp(b.udp, &packet).await;
     assert_eq!(reply, [0, 7, 0x81, 1, 0, 0, 0, 0, 0, 0, 0, 0], "FORMERR and nothing else");
-    // The same name without compression.
+    // A name that ends in plain labels instead of the compression pointer is looked up normally.
     packet.splice(14..16, *b"\x06consul\x00");
     let reply = Message::from_vec(&send_udp(b.udp, &packet).await).unwrap();
     assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain);

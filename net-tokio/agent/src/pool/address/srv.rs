@@ -24,7 +24,8 @@ const MAX_TIMEOUT_SECONDS: u32 = 30;
 /// Upper bound on the `attempts` option of resolv.conf, as in the C library.
 const MAX_ATTEMPTS: u32 = 5;
 
-/// Returns host names and ports, those with the best priority first.
+/// Looks up the SRV records of `name`. Returns their targets and ports, lowest priority value
+/// first.
 pub(super) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
     let file = quorate_host::net::resolver_config();
     let file = file.unwrap_or_else(|| fs::read_to_string(SERVERS).unwrap_or_default());

@@ -43,8 +43,8 @@ pub(crate) enum DiscoverError {
     RendezvousTimeout(SocketAddr, Duration),
 }
 
-/// The prefixes of the messages that quote a program's output. [`without_output`] gets only the
-/// message, because join failures pass through the public `Join::looked` as text.
+/// The prefixes of the error messages that quote a discovery program's output. [`without_output`]
+/// must recognize these errors by their prefix, because join failures reach it only as text.
 const PROGRAM_FAILED: &str = "the program has failed";
 const PROGRAM_PRINTED: &str = "the program has printed";
 

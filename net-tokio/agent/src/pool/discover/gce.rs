@@ -18,7 +18,8 @@ pub(super) fn parse(text: &str, port: u16) -> Option<Source> {
     {
         return None;
     }
-    // Only a regular expression matches whole values in all versions of the CLI.
+    // Filter with anchored regular expressions (`~`), because no other operator matches whole
+    // values in all versions of `gcloud`.
     let mut filter = vec!["status=RUNNING".to_owned()];
     filter.extend(tag.map(|tag| format!("tags.items~^{tag}$")));
     filter.extend(key.zip(value).map(|(key, value)| format!("labels.{key}~^{value}$")));

@@ -62,7 +62,8 @@ pub(super) fn parse(words: &str) -> Option<Service> {
     Some(Some(name))
 }
 
-/// Returns the lowest addresses among the agents that answer, which can include this agent.
+/// Queries the local network for agents by mDNS. Returns the `MAX_JOIN_TARGETS` numerically lowest
+/// addresses among the answers, which can include this agent's own.
 pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, DiscoverError> {
     let name =
         wanted.clone().or_else(|| service(own.clusters.first()?)).ok_or(DiscoverError::NoName)?;

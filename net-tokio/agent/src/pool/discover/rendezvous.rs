@@ -29,18 +29,20 @@ use tokio::time::{Instant, timeout};
 use super::DiscoverError;
 use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
 
-/// The UDP port of a meeting point. HashiCorp's former Atlas service used the same number.
+/// The UDP port of a rendezvous server (an agent with `-rendezvous`). HashiCorp's former Atlas
+/// service used the same number.
 pub const DEFAULT_PORT: u16 = 7223;
 
 /// The first word of a request.
 const MAGIC: &str = "quorate-rendezvous-1";
 /// Length of a request, and the maximum for an answer.
 const REQUEST_BYTES: usize = 512;
-/// Time to wait for a meeting point's answer.
+/// Time to wait for a rendezvous server's answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a meeting point remembers an agent's address. Live agents renew it sooner.
+/// Time for which a rendezvous server remembers an agent's address. Live agents renew it sooner.
 const EXPIRY: Duration = Duration::from_secs(60);
-/// Maximum number of groups (pairs of name and token) that a meeting point remembers.
+/// Maximum number of groups (agents with the same name and token) that a rendezvous server
+/// remembers.
 const MAX_GROUPS: usize = 1000;
 /// Maximum number of remembered addresses per group. Further agents still get an answer.
 const MAX_AGENTS: usize = 32;
@@ -74,7 +76,8 @@ impl fmt::Display for Group {
     }
 }
 
-/// Where the agents with the same name and token meet.
+/// The client of a rendezvous server, which tells agents that are configured with the same name and
+/// token each other's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeetingPoint {
     text: String,
@@ -90,8 +93,8 @@ impl fmt::Display for MeetingPoint {
 }
 
 impl MeetingPoint {
-    /// `endpoint` is the address of an agent with `-rendezvous`. [`DEFAULT_PORT`] is used if it has
-    /// no port.
+    /// Creates a client that finds the agents with the same `name` and `token` through `endpoint`,
+    /// the address of an agent with `-rendezvous`. [`DEFAULT_PORT`] is used if it has no port.
     ///
     /// # Errors
     /// [`AddressError`] if the address is invalid.
@@ -134,7 +137,7 @@ async fn exchange(to: SocketAddr, request: &[u8], nonce: &str) -> io::Result<Vec
     }
 }
 
-/// Starts a meeting point on `socket`.
+/// Starts a rendezvous server on `socket`, which tells agents each other's addresses.
 pub fn start(socket: DatagramSocket) -> Task {
     Task::start(serve(socket))
 }
@@ -187,7 +190,8 @@ impl Meetings {
         Some(met.iter().fold(nonce.to_owned(), |answer, addr| format!("{answer} {addr}")))
     }
 
-    /// Registers `addr` in its group, and returns the addresses that this agent should join.
+    /// Registers `addr` in its group, and returns the addresses that the requesting agent should
+    /// join.
     fn meet(&mut self, group: Group, addr: SocketAddr, now: Instant) -> Vec<SocketAddr> {
         let is_fresh = |(_, seen): &(_, Instant)| now.duration_since(*seen) < EXPIRY;
         if !self.groups.contains_key(&group) && self.groups.len() >= MAX_GROUPS {

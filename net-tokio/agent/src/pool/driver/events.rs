@@ -28,7 +28,8 @@ pub(super) fn cluster(identity: &ClusterIdentity, pool: Option<&str>) {
     }
 }
 
-/// Logs an event of the node. The driver logs the state of this agent itself.
+/// Logs an event of the gossip node, such as a member's failure. That this agent itself is alive or
+/// has left is logged by `own_state` instead.
 pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
     let words @ Words { member, other_key } = Words::of(pool);
     let subject = subject(event);
@@ -58,7 +59,8 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
     if let Some((level, line)) = line {
         let subject = successor.as_deref().or(subject);
         let level = match event {
-            // A cut WAN link causes a suspicion every second, which would bury important lines.
+            // An outage between datacenters causes a suspicion every second in the WAN pool. Log
+            // those at debug level, so that they do not bury important lines.
             Event::Suspected { .. } | Event::SuspicionRefuted { .. } if pool.is_some() => {
                 Level::DEBUG
             }
@@ -77,7 +79,8 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
     }
 }
 
-/// The notice for `quorate doctor`, if the event shows that an agent cannot become a member.
+/// The problem to report in `quorate doctor`, if the event shows that an agent cannot become a
+/// member: its gossip key differs, or its name or ID is taken.
 pub(super) fn notice(event: &Event, node: &Node) -> Option<Notice> {
     let (other, holder) = match event {
         Event::KeysDiffer { addr } => {

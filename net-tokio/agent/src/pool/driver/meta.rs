@@ -14,7 +14,8 @@ use quorate_core::{
     catalog::{Body, Entry, RecordChange, RecordKey, RecordKind},
 };
 
-/// The catalog entry with this agent's full metadata, or a removal if all fits the member record.
+/// Builds the catalog entry that carries this agent's full node metadata. If all of `meta` fits
+/// into the size-limited gossip record of the member, returns that entry's removal instead.
 pub fn entry(meta: &Pairs) -> Result<Entry, TooLong> {
     let key = RecordKey::new(RecordKind::META, "")?;
     if meta.fitting() == *meta {
@@ -37,12 +38,13 @@ fn decode(body: &[u8]) -> Option<Pairs> {
     Pairs::new(pairs).ok()
 }
 
-/// The metadata of members that have more than fits into their records.
+/// The full node metadata of the members that have more of it than fits into a gossip record.
 #[derive(Debug, Default)]
 pub(super) struct Meta(BTreeMap<NodeId, Pairs>);
 
 impl Meta {
-    /// Removes the metadata records from `records` and stores them. Returns their owners.
+    /// Moves the changes of node metadata out of `records` into this map. Returns the IDs of the
+    /// affected members.
     pub(super) fn take(&mut self, records: &mut Vec<RecordChange>) -> BTreeSet<NodeId> {
         let mut owners = BTreeSet::new();
         for r in records.extract_if(.., |r| r.key.kind == RecordKind::META) {

@@ -1,4 +1,5 @@
-//! Builds and publishes the view for DNS and HTTP after a change of the node.
+//! Builds and publishes the view, the snapshot of members and catalog that DNS and HTTP read, after
+//! each change in the gossip node.
 //!
 //! This is also where the index increases and blocking queries are woken: each change of a member,
 //! service or check is translated to the topics ([`crate::catalog::changes`]) whose answers it
@@ -31,8 +32,8 @@ use crate::{
     rpc::keys::Keys,
 };
 
-/// Shortest time between two changes of [`Topic::Coordinates`], as in Consul. Coordinates change
-/// with almost every probe.
+/// Shortest time between two wake-ups of blocking queries for network coordinates, as in Consul.
+/// Coordinates change with almost every probe.
 const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of catalog records moved from the gossip node into the view in one step. Moving
@@ -59,15 +60,17 @@ fn show_server(m: &mut Member) {
     }
 }
 
-/// The changed members (`None` if removed), each with this agent's judgement of its failure, if
-/// any.
+/// The changed members (`None` if removed). For a failed member, `Standing` says how sure this
+/// agent is that the member is really down, which decides whether lookups still return its
+/// services.
 type Changed = BTreeMap<NodeId, (Option<Member>, Standing)>;
 
-/// Creates and publishes views.
+/// Turns the gossip node's state into views: the snapshots of members and catalog that DNS and HTTP
+/// read.
 #[derive(Debug)]
 pub struct Publisher {
     view: View,
-    /// The node's revision that `view` reflects.
+    /// The value of the gossip node's change counter when `view` was last updated.
     revision: Option<u64>,
     /// The members that this agent cannot reach directly over UDP.
     degraded: BTreeSet<NodeId>,
@@ -93,9 +96,10 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Creates a publisher, which publishes the first view at once. `origin` is the time from 1970
-    /// to the origin of the node's clock. Indexes follow the time, so that they do not fall at a
-    /// restart and tell when something has changed.
+    /// Creates a publisher, and immediately publishes the first snapshot of the node's state.
+    /// `origin` is the time from 1970 to the zero of the node's clock. The indexes of blocking
+    /// queries are derived from the time, so they do not fall at a restart, and show when a change
+    /// happened.
     pub fn new(node: &mut Node, label: Label, origin: Duration) -> Self {
         Self::with_keys(node, label, origin, Keys::default())
     }
@@ -135,7 +139,7 @@ impl Publisher {
         publisher
     }
 
-    /// Where the views and their changes are published.
+    /// The shared state through which other tasks read the catalog and wait for its changes.
     pub const fn published(&self) -> &Published {
         &self.published
     }
@@ -170,7 +174,8 @@ impl Publisher {
             self.view.index = next_index(self.view.index, self.unix_time);
             self.announce(Touched(vec![(Topic::Coordinates, true)]));
         }
-        // Load in bulk only before the first sync. Afterwards the history needs each change.
+        // Load catalog records in bulk only before the first sync with another agent. Afterwards
+        // they are applied one by one, so that the change history records each.
         let mut all = if self.view.is_synced { None } else { self.take_packed(node) };
         if now >= self.released + UNPACKED_IDLE_TIME {
             self.released = now;
@@ -189,7 +194,7 @@ impl Publisher {
         }
         if let Some(touched) = all {
             self.published.view.store(Arc::new(self.view.clone()));
-            // Comes last, so that woken readers find the new view.
+            // Wake blocking queries only after storing the view, so that they read the new data.
             self.announce(touched);
         }
     }
@@ -233,14 +238,17 @@ impl Publisher {
         Some(touched)
     }
 
-    /// The digest of the records in the view. While the view and the node's catalog differ, the
-    /// index is mixed in, so that the digest matches no other agent's.
+    /// A hash of the published catalog records, for comparing the catalogs of agents. It is taken
+    /// from the gossip node. While that has unpublished records, the hash would be wrong, so the
+    /// view's index is mixed in to make it match no other agent's.
     fn catalog_digest(&self, node: &Node) -> u64 {
         let differs = node.catalog().has_unpublished() || node.is_comparing();
         node.catalog().digest().wrapping_add(if differs { self.view.index } else { 0 })
     }
 
-    /// Bulk-loads the packed records of a large catalog, from disk or from the first sync.
+    /// Loads a large catalog, from disk or from the first sync, into the view in its compact
+    /// encoding. Returns the blocking-query topics that have changed, or `None` if nothing was
+    /// loaded.
     fn take_packed(&mut self, node: &mut Node) -> Option<Touched> {
         let next = next_index(self.view.index, self.unix_time);
         let mut touched = None::<Touched>;
@@ -313,7 +321,9 @@ impl Publisher {
         Some(self.merge(members, records, news, |id| node.catalog().packed(id)))
     }
 
-    /// Reads the state of the `changed` members, and of members whose announced restart is overdue.
+    /// Reads the state of the `changed` members from the gossip node. Also includes members that
+    /// said they were stopping without leaving and have not come back in time, because the grace
+    /// period for their services ends.
     fn look(&mut self, node: &Node, now: Instant, mut changed: BTreeSet<NodeId>) -> Changed {
         changed.extend(std::iter::from_fn(|| self.restarts.pop_overdue(now)));
         let has_announced =
@@ -366,8 +376,8 @@ impl Publisher {
         Some(member)
     }
 
-    /// Applies changed members and catalog records to the view. Returns the topics that have
-    /// changed.
+    /// Applies changed members and catalog records to the view. Returns the topics whose blocking
+    /// queries must be woken.
     fn merge<'a>(
         &mut self,
         members: Changed,
@@ -391,7 +401,8 @@ impl Publisher {
         let history = history.at(self.unix_time, self.view.is_synced);
         let mut history = history.map(|history| (history, self.view.clone()));
         if let Some((history, before)) = &mut history {
-            // Drop the old services now: while that copy exists, each update must copy on write.
+            // Take the services out of the old view, so that they are dropped here. They are
+            // copy-on-write, so keeping that reference would make the updates below copy them.
             history.records(&std::mem::take(&mut before.services), &records);
         }
         records.extend(self.merge_members(members, next, &mut news, &mut touched));
@@ -422,8 +433,9 @@ impl Publisher {
         touched
     }
 
-    /// Applies changed members, and returns the resulting changes to the servers' `consul` service.
-    /// External nodes with the same names are added to `news`, because a member hides them.
+    /// Applies changed members to the view, and returns the resulting changes to the servers'
+    /// `consul` service. A member hides an external node of the same name, so such nodes are added
+    /// to `news` for the caller to update.
     fn merge_members(
         &mut self,
         members: Changed,
@@ -469,8 +481,9 @@ impl Publisher {
         offers
     }
 
-    /// Sets how a member's failure is judged. That affects lookups, and so wakes queries, only
-    /// while some member is [`Standing::Silent`].
+    /// Records how sure this agent is that a failed member is really down. Blocking queries are
+    /// woken only if some member is [`Standing::Silent`]: unreachable but perhaps still running, so
+    /// that lookups return its instances when no others are healthy.
     fn change_standing(&mut self, id: NodeId, standing: Standing, touched: &mut Touched) {
         if self.view.silent_count() > 0 || standing == Standing::Silent {
             touched.change(Topic::Checks);
@@ -497,8 +510,8 @@ impl Publisher {
         self.view.hosts.set(id, now);
     }
 
-    /// Compares a node's new state with `before`, and sets the indexes of the changed parts to
-    /// `next`. Also returns whether API clients can see a difference.
+    /// Compares a node's new state `now` with `before`. Returns `now` with the indexes of its
+    /// changed parts set to `next`, and whether API clients can see a difference.
     fn compare(
         &self,
         before: Option<&Member>,
@@ -525,15 +538,16 @@ impl Publisher {
         (Member { create_index, modify_index, check_index, status_index, ..now }, !is_same)
     }
 
-    /// Wakes the queries about a removed node, and forgets its topics.
+    /// Adds a removed node to `touched`, so that the blocking queries about it are woken and the
+    /// indexes kept for its name are dropped.
     fn forget(&self, gone: &Member, touched: &mut Touched) {
         self.touch(Some(gone), &Member { status: Status::Left, ..gone.clone() }, touched);
         touched.forget(Topic::node(gone.record.name.as_str()));
         touched.forget(Topic::node_checks(gone.record.name.as_str()));
     }
 
-    /// Adds the topics whose answers differ between two states of a member. Returns whether its
-    /// entry in the catalog has changed, and whether its health has.
+    /// Adds to `touched` the blocking-query topics whose answers differ between two states of a
+    /// member. Returns whether its entry in the catalog has changed, and whether its health has.
     fn touch(&self, before: Option<&Member>, now: &Member, touched: &mut Touched) -> (bool, bool) {
         let listed = |m: &Member| m.status != Status::Left;
         let before = before.filter(|m| listed(m));

@@ -11,7 +11,8 @@ use quorate_core::{
     catalog::{RecordKey, RecordKind},
 };
 
-/// Time for an agent that stopped without leaving to come back.
+/// How long the services of a failed agent stay available, if the agent had announced that it stops
+/// without leaving, as for a restart.
 const RETURN_TIME: Duration = Duration::from_secs(10);
 
 /// The key of the catalog record with which an agent announces that it stops without leaving.
@@ -22,14 +23,16 @@ pub fn stopping() -> Result<RecordKey, TooLong> {
 /// The failed members, and which of them are expected back.
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
-    /// When each member failed. Kept for all, because a restart announcement may arrive afterwards.
+    /// When each member failed. Kept for all failed members, because the record saying that a
+    /// member is only restarting may arrive after its failure.
     failed: BTreeMap<NodeId, Instant>,
     /// The members that are expected back, ordered by deadline.
     expected: BTreeSet<(Instant, NodeId)>,
 }
 
 impl Restarts {
-    /// Notes that a member is failed. Returns whether its services stay available for now.
+    /// Records that a member has failed. Returns whether its services stay available for now: they
+    /// do for `RETURN_TIME` if the member `has_announced` that it stops without leaving.
     pub(super) fn note_failed(&mut self, now: Instant, id: NodeId, has_announced: bool) -> bool {
         let end = *self.failed.entry(id).or_insert(now) + RETURN_TIME;
         let is_expected = has_announced && now < end;

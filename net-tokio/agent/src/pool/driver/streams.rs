@@ -42,9 +42,11 @@ const STREAM_BYTES: usize = 16 << 20;
 /// Maximum bytes queued on all streams together, on top of twice the size of the catalog and
 /// [`CONCURRENT_LISTS`] member lists.
 const TOTAL_BYTES: usize = 64 << 20;
-/// Number of member lists that may be queued at once, as needed when many agents join together.
+/// Number of full member lists that may wait to be sent at the same time. Each joining agent is
+/// sent one, and many may join together.
 const CONCURRENT_LISTS: usize = 8;
-/// Time that a closing stream gets to send its queued data, per started [`FLUSH_BYTES`] of data.
+/// Time that a closing stream gets to send its queued data, for each [`FLUSH_BYTES`] of that data,
+/// rounded up.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_BYTES: usize = 2 << 20;
 /// Time that a closing stream, after sending its data, waits for the remote end to close. Closing
@@ -68,7 +70,8 @@ pub(super) enum Input {
     Failed(StreamError),
 }
 
-/// From a stream's task to the driver. The first message of an accepted stream carries its link.
+/// A message from a stream's task to the gossip driver. The first message of an accepted stream
+/// carries the channel (`Link`) through which the driver writes to that stream.
 type Message = (StreamId, Input, Option<Link>);
 
 #[derive(Debug)]
@@ -77,7 +80,8 @@ enum Output {
     Close,
 }
 
-/// The driver's link to a stream's task. Dropping it aborts the stream.
+/// The channel through which the gossip driver has a stream's task write or close, with the count
+/// of queued bytes. Dropping it aborts the stream.
 #[derive(Debug)]
 struct Link {
     outputs: mpsc::UnboundedSender<Output>,
@@ -122,7 +126,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Both ends of the channels of a new stream.
+    /// Creates the channels of a new stream. Returns the gossip driver's end and the end for the
+    /// task that serves the socket.
     fn link(&self, id: StreamId) -> (Link, Task) {
         let (sender, outputs) = mpsc::unbounded_channel();
         let waiting = Arc::new(Waiting { here: 0.into(), all: Arc::clone(&self.waiting) });
@@ -179,7 +184,7 @@ impl<N: Net> Streams<N> {
                 return next;
             }
         }
-        // Cannot happen: `self` holds a sender.
+        // Never reached: the channel cannot close, because `self` holds one of its senders.
         std::future::pending().await
     }
 
@@ -193,7 +198,8 @@ impl<N: Net> Streams<N> {
         is_open.then_some((id, input))
     }
 
-    /// Connects in the background.
+    /// Starts a task that opens the stream `id` to `to`. Its result arrives as `Input::Connected`
+    /// or `Input::Failed`.
     pub(super) fn open(&mut self, id: StreamId, to: SocketAddr) {
         let (link, task) = self.shared.link(id);
         self.links.insert(id, link);
@@ -223,7 +229,7 @@ impl<N: Net> Streams<N> {
         }
     }
 
-    /// Closes a stream at once. Queued data is lost.
+    /// Resets a stream immediately. Queued data is lost.
     pub(super) fn abort(&mut self, id: StreamId) {
         self.links.remove(&id);
     }
@@ -377,7 +383,8 @@ impl<N: Net> Pump<N> {
         // EOF.
         let mut received = None;
         let mut is_finished = false;
-        // A clone, because a permit must not borrow from `self`.
+        // Clone the sender, so that the permit from `inputs.reserve()` below does not borrow
+        // `self`.
         let inputs = self.task.inputs.clone();
         loop {
             let head = self.queue.front().map_or(&[][..], |b| &b[self.written..]);

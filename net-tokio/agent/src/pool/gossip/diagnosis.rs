@@ -1,5 +1,5 @@
-//! What `quorate doctor` does on the gossip port, which is the only one that all agents have: RPC
-//! connections, and test datagrams. The node sees neither.
+//! Lets `quorate doctor` share the gossip port, the only port that all agents have. Its RPC
+//! connections and test datagrams are diverted here before they reach the gossip protocol.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +25,7 @@ const MAGIC: &[u8; 2] = b"Qt";
 const LARGE_BYTES: usize = 1400;
 /// A connection that sends nothing for this long is treated as gossip, and not as RPC.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of RPC connections that wait for the doctor's task.
+/// Maximum number of RPC connections that wait for the task that answers `quorate doctor`.
 const MAX_QUEUED: usize = 128;
 
 /// How many small and large test datagrams have arrived.
@@ -33,7 +33,7 @@ pub(crate) type Arrivals = [u8; 2];
 
 pub(crate) struct DivertedStream {
     pub(crate) stream: TcpStream,
-    /// Until this is dropped, the connection counts against the limit of the gossip port.
+    /// Until this is dropped, the connection counts against the gossip port's connection limit.
     pub(crate) gossip_slot: oneshot::Sender<()>,
 }
 
@@ -44,7 +44,8 @@ pub(super) struct Diversion {
 }
 
 impl Diversion {
-    /// Counts a datagram of a running test, without answering it. Returns `None` for any other.
+    /// Counts `datagram` if it belongs to a running UDP test of `quorate doctor`. Otherwise returns
+    /// `None`, and the caller treats it as gossip.
     pub(super) fn count(&self, datagram: &[u8]) -> Option<()> {
         let nonce = u64::from_le_bytes(*datagram.strip_prefix(MAGIC)?.first_chunk()?);
         let mut all = self.expected.locked();
@@ -54,7 +55,7 @@ impl Diversion {
     }
 }
 
-/// The doctor's weak handle to the gossip sockets, which does not keep them open.
+/// The handle through which `quorate doctor` uses the gossip sockets. It does not keep them open.
 #[derive(Clone, Debug)]
 pub struct TestSockets(pub(super) Weak<Shared>);
 
@@ -68,7 +69,8 @@ impl TestSockets {
         streams
     }
 
-    /// Hands a new connection to the doctor if it begins like RPC, and otherwise returns it.
+    /// Hands a new connection to the task for `quorate doctor` if its first bytes are those of RPC.
+    /// Otherwise returns the connection, to be handled as gossip.
     pub(super) async fn divert(self, stream: TcpStream) -> Option<TcpStream> {
         let doctor = self.0.upgrade().and_then(|shared| shared.diversion.streams.get().cloned());
         let Some(doctor) = doctor else { return Some(stream) };
@@ -84,7 +86,7 @@ impl TestSockets {
         None
     }
 
-    /// The address from which gossip leaves.
+    /// The source IP address of this agent's gossip packets.
     pub(crate) fn source(&self) -> io::Result<IpAddr> {
         self.0.upgrade().ok_or(io::ErrorKind::NetworkDown)?.bound.load().source()
     }

@@ -1,4 +1,4 @@
-//! Tests of the rounds of joins, with a fake agent.
+//! Tests of `start_join` and `retry_join`, with a fake agent.
 
 use std::sync::{Arc, Mutex};
 
@@ -147,7 +147,7 @@ async fn addresses_that_have_not_answered_are_tried_again_beside_other_members()
     assert_eq!(calls[..2], [2, 9]);
     calls[2..4].sort_unstable();
     assert_eq!(calls[2..], [2, 9, 9, 9, 9, 9, 9, 9]);
-    // The pauses grow to 8 intervals.
+    // The pause between retries doubles, up to 8 times `retry_interval`.
     assert_eq!(began.elapsed().as_secs(), 1 + 2 + 4 + 8 + 8 + 8 + 8);
 }
 
@@ -195,7 +195,7 @@ async fn retry_join_stops_the_agent_after_the_last_round() {
 
 #[tokio::test]
 async fn an_agent_that_lists_itself_is_not_stopped() {
-    // Finding only its own address does not count as a failed round.
+    // If the agent finds only its own address, the attempt does not count against `retry_max`.
     let fake = Fake::until(5);
     assert_eq!(run(fake.clone(), targets(&[1]), targets(&[1]), policy(1)).await, None);
     assert_eq!(fake.calls().len(), 5);

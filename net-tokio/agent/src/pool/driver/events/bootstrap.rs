@@ -50,7 +50,7 @@ fn quorum(s: &BootstrapStatus) -> Option<String> {
     Some(format!("quorum {cluster} of {count} voter{plural}: {voters}; this agent is {part}"))
 }
 
-/// The line for a server that cannot form a quorum with this one, with advice.
+/// The log line, with advice, for a `server` with which the local server cannot bootstrap Raft.
 pub(super) fn conflict(server: &Record, why: BootstrapConflict) -> String {
     let name = &server.name;
     let addr = server.addr;

@@ -8,7 +8,7 @@ use quorate_core::{Name, Version, catalog::RecordKey};
 
 use super::*;
 
-/// Record, status, and whether the member is suspected and verified.
+/// A member's record, its status, and the values of `Member::suspect` and `Member::verified`.
 type MemberState = (Arc<Record>, Status, bool, bool);
 
 fn record(n: u8, incarnation: u32) -> Arc<Record> {
@@ -56,7 +56,8 @@ fn merge<const N: usize>(p: &mut Publisher, members: [MemberState; N]) -> Touche
     p.merge(changed, Vec::new(), News::default(), |_| None)
 }
 
-/// The index of the view, and the create, modify and check indexes of member `n`, counted in steps.
+/// The index of the view, and the create, modify and check indexes of member `n`. Each is divided
+/// by the amount that one change adds to an index.
 fn indexes(p: &Publisher, n: u8) -> (u64, [u64; 3]) {
     let m = p.view.member(NodeId::from_bytes([n; 16])).unwrap();
     let step = next_index(0, Duration::ZERO);
@@ -184,8 +185,8 @@ fn the_services_of_a_node_change_with_it() {
     assert!(p.view.services.get("consul").is_none());
 }
 
-/// Counts the steps of work when an external node appears and changes, and when a member does, in a
-/// view with `others` further nodes of each kind.
+/// Measures the work, as counted by `steps`, of four updates: an external node is added and
+/// changed, then a member is added and changed. The view already has `others` nodes of each kind.
 fn steps_with(others: u32) -> [usize; 4] {
     let mut p = publisher();
     let history = Arc::clone(&p.published.history);
