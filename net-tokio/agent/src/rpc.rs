@@ -1,12 +1,12 @@
-//! The connections between agents, beside gossip.
+//! RPC between agents, over TCP connections to the server port.
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `remote` keeps a connection to each server that is asked.
-//! - `message` has what agents ask each other, and the answers.
-//! - `enroll` has the messages of hosts with an invitation.
-//! - `link` begins connections and encrypts them.
-//! - `keys` has the keys and certificates for that.
+//! - `remote` keeps a connection to each server that this agent sends requests to.
+//! - `message` defines the requests and responses, and their encoding.
+//! - `enroll` defines the messages with which a host joins the cluster by invitation.
+//! - `link` does the handshake, framing and encryption of a connection.
+//! - `keys` holds the gossip keys and TLS certificates that protect connections.
 //! - `failures` remembers why connections fail.
 
 pub(crate) mod enroll;

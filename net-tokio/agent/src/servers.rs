@@ -6,10 +6,10 @@
 //! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
 //! - `reads` has queries, and avoids servers that lag.
 //! - `detour` lets another server forward requests if this agent cannot reach the leader.
-//! - `reconnect` keeps the agents of a large cluster from connecting to a new leader at once.
-//! - `leader_transfer` lets another server lead, before this one stops and during an upgrade.
+//! - `reconnect` spreads out the connections of a large cluster's agents to a new leader.
+//! - `leader_transfer` transfers Raft leadership before a shutdown and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
-//! - `sessions` says whether a session may go on.
+//! - `sessions` decides whether a session's node and health checks invalidate it.
 //! - `disk` writes in the background, many changes at a time.
 //! - `datacenters` forwards requests to other datacenters.
 //! - `listener` accepts connections of other agents.
@@ -139,7 +139,7 @@ pub type LocalRequest = (Call, oneshot::Sender<Response>);
 /// A copy of the local Raft server's state, from which a snapshot is saved.
 pub(crate) struct ReplicaCopy {
     pub(crate) cluster: ClusterId,
-    /// The last index of the log. After a restart, the state can be behind it.
+    /// The last index of the Raft log. After a restart, `state` may not have applied it yet.
     pub(crate) last_index: u64,
     pub(crate) state: Box<State>,
 }
@@ -152,9 +152,9 @@ pub struct Store {
     server: Option<mpsc::Sender<LocalRequest>>,
     /// Whether the local server is still loading its database file.
     pub(crate) is_reading: AtomicBool,
-    /// The local server's acknowledgement of the leader, which is attached to reads so that the
-    /// leader can confirm its leadership. It must be updated before a Raft packet that contradicts
-    /// it is sent.
+    /// The local server's statement of which leader it follows. It is attached to reads, so that
+    /// the leader can count this server toward the quorum that confirms its leadership. It must be
+    /// updated before this server sends a Raft packet that contradicts it, such as a vote.
     ack: Mutex<Option<Ack>>,
     /// The leader and the term according to the local server's Raft replica.
     raft_leader: Mutex<Option<(NodeId, u64)>>,
@@ -254,7 +254,7 @@ impl Store {
         &self.links.keys
     }
 
-    /// Writes a command. Returns its index and its result.
+    /// Commits a command through the Raft leader. Returns the command's Raft index and result.
     pub async fn write(
         &self,
         caller: &Caller,
@@ -263,8 +263,8 @@ impl Store {
         let operations = if let Command::Keys(ops) = &command { ops.len() } else { 0 };
         match self.ask_leader(caller, Request::Write(command), REQUEST_TIMEOUT).await? {
             Response::Written(index, mut outcome) => {
-                // A leader of version 0.3.0 treats the write ID as one more operation, and returns
-                // an extra result for it.
+                // Each write carries an ID by which retries are recognized. A leader of version
+                // 0.3.0 treats that ID as one more KV operation, so drop its extra result.
                 if let Outcome::Found(found) = &mut outcome {
                     found.truncate(operations);
                 }
@@ -280,8 +280,8 @@ impl Store {
         Ok(response != Response::SessionEnds)
     }
 
-    /// Lets the leader answer a request of the HTTP API. Returns the Raft index of the leader's
-    /// state, and the response.
+    /// Sends a management request (ACLs, intentions, CAs and so on) to the leader. Returns the Raft
+    /// index of the leader's state, and the HTTP status and body.
     pub async fn manage(
         &self,
         caller: &Caller,
@@ -293,7 +293,8 @@ impl Store {
         }
     }
 
-    /// Lets the leader carry out an operation. The inner result is the leader's answer.
+    /// Runs a typed management operation at the leader. The inner result is the operation's output,
+    /// or the leader's reason to refuse it.
     #[doc(hidden)]
     pub async fn run<O: Operation>(
         &self,
@@ -349,8 +350,8 @@ impl Store {
                 return Some(self.forward_change(&caller, &primary, &asked).await);
             }
             let mut proof = None;
-            // The server asks to verify a login again if its auth method has changed meanwhile, so
-            // allow a few rounds.
+            // The request is submitted again after each piece of IO that the server asks for. Allow
+            // three tries, because a login is verified again if its auth method changes meanwhile.
             for _ in 0..3 {
                 let request = Manage { proof: proof.take(), ..(*asked).clone() };
                 let request = Request::Manage(Box::new(request));
@@ -410,8 +411,8 @@ impl Store {
         let own = self.view.load().local_id;
         let end = Instant::now() + LEAVE_TIMEOUT;
         let is_needed = || self.view.load().is_needed();
-        // A learner may be in the middle of its promotion to voter, so it keeps asking until its
-        // replica has been removed.
+        // A non-voting server (learner) may be in the middle of its promotion to voter, so it also
+        // keeps requesting its removal, until it no longer has a Raft log.
         let is_learner = !is_needed();
         while self.server().is_some() && Instant::now() < end {
             let leader = self.view.load().lead().map(|(node, _)| node).filter(|l| *l != own);
@@ -427,8 +428,8 @@ impl Store {
         }
     }
 
-    /// Another server that is alive and has data that this one lacks. If there are several, the one
-    /// with the newest data.
+    /// Finds the live server with the most recent Raft log. Returns `None` if no server that
+    /// answers is ahead of the local server.
     pub async fn newer_server(&self) -> Option<NodeId> {
         let view = self.view.load_full();
         let mut newest = None;

@@ -6,9 +6,9 @@
 //! - `store` keeps them in the data directory.
 //! - `runner` decides when checks run, and `probe` runs them.
 //!
-//! [`Local`] connects them. After each change, one task tells the node, which tells all other
-//! agents, and another one saves. Neither waits for the other, so a slow disk does not delay the
-//! news that a service is down.
+//! [`Local`] connects these modules. After each change, one task publishes it through gossip, and
+//! another saves it to disk. Neither waits for the other, so a slow disk does not delay the news
+//! that a service is down.
 
 mod adopt;
 mod catalog_requests;
@@ -107,12 +107,14 @@ pub struct Local {
     /// The definitions in configuration files, which registrations may have replaced in the
     /// registry. To avoid deadlocks, lock `registry` before this field.
     files: Mutex<LocalConfig>,
-    /// Counts the calls of [`Local::hold`], to give each registration a distinct source.
+    /// Counts the calls of [`Local::hold`], which ties a service to a client's connection. The
+    /// count tells such a registration from a later one with the same service ID.
     connections: AtomicU64,
     changes: watch::Sender<u64>,
-    /// The number of the latest change that must be saved without delay.
+    /// The sequence number of the latest registry change that must be saved to disk without delay.
     urgent: watch::Sender<u64>,
-    /// Whether the agent is stopping, in which case the journal is folded into `services.json`.
+    /// Whether the agent is stopping. If so, the next save rewrites `services.json` instead of
+    /// appending to its journal.
     stops: AtomicBool,
     published: watch::Receiver<Progress>,
     saved: watch::Receiver<Progress>,
@@ -200,8 +202,8 @@ impl Local {
         }
     }
 
-    /// Registers a service with its checks. One with the same ID is replaced. `replace_checks`:
-    /// also remove its checks that are not in the definition.
+    /// Registers a service with its checks, replacing any service with the same ID. With
+    /// `replace_checks`, the service's existing checks that are not in the definition are removed.
     ///
     /// # Errors
     /// Fails if the definition is refused, or cannot be published or saved. After
@@ -214,8 +216,8 @@ impl Local {
         self.register_by(service, replace_checks, false).await
     }
 
-    /// Like [`Local::register`]. `is_by_host` says that the request used this host's own token, so
-    /// the service is subject to the host's policy.
+    /// Like [`Local::register`]. `is_by_host` says that the request used the token that this host
+    /// got when it joined, so the service must be one that the host's ACL policy allows.
     #[doc(hidden)]
     pub async fn register_by(
         self: &Arc<Self>,
@@ -244,8 +246,8 @@ impl Local {
         Ok(())
     }
 
-    /// Registers a service that exists as long as the returned value. One with the same ID is
-    /// replaced.
+    /// Registers a service until the returned guard is dropped, replacing any service with the same
+    /// ID.
     ///
     /// # Errors
     /// Fails if the definition is refused, or cannot be published.
@@ -336,7 +338,8 @@ impl Local {
             }
             match registry.report(id, result) {
                 Some(change) => (Some(change), self.signal(&mut registry)),
-                // Nothing has changed, but an earlier report of this failure may not be saved yet.
+                // The check's result is unchanged. If it is critical, still wait for the disk
+                // below, because the earlier report of that failure may not be saved yet.
                 None if fails => (None, *self.changes.borrow()),
                 None => return Ok(()),
             }
@@ -346,7 +349,8 @@ impl Local {
         }
         if fails && self.saved.borrow().0 < number {
             self.urgent.send_replace(number);
-            // A disk error is only logged, because the result is in effect regardless.
+            // A failed save does not fail the TTL update, whose status is in effect regardless. The
+            // saving task logs the error.
             reached(&self.saved, number).await?;
         }
         match reached(&self.published, number).await? {
@@ -392,7 +396,8 @@ impl Local {
         registry.set_found(source, found);
     }
 
-    /// Changes which services this host announces. `change` returns whether it changed anything.
+    /// Lets `change` alter which of the local services this host may publish to the catalog.
+    /// `change` returns whether it altered anything.
     pub(crate) fn restrict(self: &Arc<Self>, change: impl FnOnce(&mut Registry) -> bool) {
         let mut registry = self.registry();
         if change(&mut registry) {
@@ -400,7 +405,8 @@ impl Local {
         }
     }
 
-    /// Removes a service that was critical for too long, or whose holding connection has ended.
+    /// Deregisters a service that was critical for too long, or that was tied to a client's
+    /// connection which has now closed.
     fn expel(self: &Arc<Self>, id: &str) {
         let (_, number) = self.edit(|registry| registry.remove_service(id));
         self.urgent.send_replace(number);
@@ -482,7 +488,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// Waits until another registration or a removal has replaced this one.
+    /// Waits until the held service is deregistered, or replaced by another registration of its ID.
     pub async fn replaced(&self) {
         let mut changes = self.local.changes();
         while self.exists() && changes.changed().await.is_ok() {}
@@ -520,8 +526,8 @@ pub struct LocalTasks {
     _tasks: [Task; 3],
 }
 
-/// Reads what was saved, adds what the configuration says, and starts all checks. `dir`: the data
-/// directory, or `None` to save nothing.
+/// Restores the saved services and checks, adds those from the configuration, and starts all
+/// checks. `dir` is the data directory, or `None` to save nothing.
 ///
 /// # Errors
 /// Fails at the first invalid definition in the configuration, or with [`LocalError::Newer`] if a
@@ -571,7 +577,8 @@ fn load(dir: &Path) -> Result<Stored, LocalError> {
 /// Passes each change of the local services and checks to the gossip node, which spreads it.
 async fn publish(local: Arc<Local>, node: NodeHandle, done: watch::Sender<Progress>) {
     let mut changes = local.changes();
-    // The first update replaces all records, because the node may have some from an earlier run.
+    // The first update replaces all service and check records that this agent gossips, because the
+    // gossip node may still have some from an earlier run.
     let mut replace = true;
     loop {
         let number = *changes.borrow_and_update();

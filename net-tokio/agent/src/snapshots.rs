@@ -42,8 +42,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// `snapshots.command` may run for one snapshot interval, but at least for this long.
 const MIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time from a restore to the next snapshot. The delay lets the snapshot include the external nodes
-/// and the first server's tokens, which are written after the restore.
+/// Time from a snapshot restore to the next scheduled snapshot. The delay lets that snapshot
+/// include what is written just after a restore: the external nodes and the first server's tokens.
 const RESTORE_DELAY: Duration = Duration::from_secs(3);
 /// Grace period in which `doctor` does not expect a new server to copy its snapshots elsewhere.
 const SETUP_TIME: Duration = Duration::from_hours(24);
@@ -51,7 +51,7 @@ const SETUP_TIME: Duration = Duration::from_hours(24);
 /// The settings in `snapshots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotConfig {
-    /// Whether snapshots are scheduled. They are not if the configuration leaves this unset.
+    /// Whether this server saves snapshots on a schedule. `None` (not configured) means no.
     pub enabled: Option<bool>,
     /// Time between two snapshots.
     pub interval: Duration,
@@ -97,7 +97,8 @@ enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// The notice for `quorate doctor`. A missing leader gets none, because it has its own finding.
+    /// Describes this failure for `quorate doctor`. Returns `None` for a missing leader, which
+    /// `doctor` already reports separately.
     fn notice(&self) -> Option<Notice> {
         let why = match self {
             Self::NotReady => return None,
@@ -141,7 +142,8 @@ pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
     }
 }
 
-/// Holds a notice for `quorate doctor` if the snapshots stay on the same disk as the data.
+/// Makes `quorate doctor` report, for as long as this future runs, that the snapshots are stored
+/// only on the same disk as the data directory. Returns if that is not the case.
 #[doc(hidden)]
 pub async fn note_if_local(handle: AgentHandle, config: SnapshotConfig, data_dir: PathBuf) {
     if !config.command.is_empty() {
@@ -149,8 +151,8 @@ pub async fn note_if_local(handle: AgentHandle, config: SnapshotConfig, data_dir
     }
     let Some(dir) = config.directory(Some(&data_dir)) else { return };
     let look = spawn_blocking(move || {
-        // Treat file systems of equal size as the same disk. Any other file system may be remote,
-        // so it gets no notice.
+        // Guess whether the snapshots share the data directory's disk by comparing the sizes of the
+        // two file systems. One of another size may be remote, so `doctor` does not warn of it.
         let size =
             |dir: &Path| dir.ancestors().find_map(|dir| Some(fs::disk_space(dir).ok()?.total));
         let created = fs::metadata(data_dir.join("node-id")).ok().and_then(|file| file.modified);
@@ -180,7 +182,8 @@ struct Schedule<'a> {
     due: Option<Instant>,
     /// The Raft index of the newest snapshot.
     index: u64,
-    /// The newest snapshot and its time since 1970, until `snapshots.command` has succeeded for it.
+    /// The path and Unix time of the newest snapshot, as long as `snapshots.command` has yet to
+    /// succeed in copying it elsewhere.
     pending: Option<(PathBuf, Duration)>,
 }
 
@@ -215,9 +218,9 @@ impl Schedule<'_> {
         }
     }
 
-    /// Continues the schedule of an earlier run, so that frequent restarts do not rotate old
-    /// snapshots out. That run may have ended before the command did, so the command gets the
-    /// newest file again.
+    /// Computes when the next snapshot is due from the newest file of an earlier run, so that
+    /// frequent restarts do not rotate old snapshots out. That run may have ended before
+    /// `snapshots.command` finished, so the command is run on that file again.
     async fn resume(&mut self) -> Result<Instant, SnapshotError> {
         let (series, ..) = self.copy().await?;
         self.pending = spawn_blocking(move || series.newest()).await??;
@@ -228,8 +231,9 @@ impl Schedule<'_> {
         Ok(Instant::now() + wait)
     }
 
-    /// Copies the replica once it is current, so that an outage does not replace good snapshots
-    /// with stale ones.
+    /// Copies this server's Raft state for a snapshot, and chooses the series of files to add it
+    /// to. Waits until the server has caught up with a leader, so that an outage does not replace
+    /// good snapshots with stale ones.
     async fn copy(&mut self) -> Result<(Series, Box<State>, Extras), SnapshotError> {
         let info = &self.handle.info;
         let store = self.handle.store();
@@ -268,7 +272,8 @@ impl Schedule<'_> {
 
     async fn save(&mut self) -> Result<Instant, SnapshotError> {
         let (series, state, mut extras) = self.copy().await?;
-        // If reconciling fails, the gossiped copy of the external nodes is still worth saving.
+        // Bring the gossiped external nodes in line with the Raft store before exporting them. If
+        // that fails, they are still worth saving as they are.
         let _ = crate::external::reconcile(self.handle).await;
         let began = Instant::now();
         let time = clock::since_epoch();

@@ -1,11 +1,13 @@
-//! The driver's monotonic clock. It is a trait, so that tests can use simulated time.
+//! The gossip driver's monotonic clock, and date formatting. The clock is a trait, so that tests
+//! can use simulated time.
 
 use std::{future::Future, time::Duration};
 
 use jiff::Timestamp;
 use quorate_core::Instant;
 
-/// Formats the time since 1970 as `2020-11-23` and `22:05:09`. The last year is 9999.
+/// Formats a Unix time as a UTC date and time, like `2020-11-23` and `22:05:09`. Times beyond the
+/// year 9999 are clamped.
 pub fn date_and_time(since_epoch: Duration) -> (String, String) {
     let seconds = i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX);
     let time = Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);

@@ -27,7 +27,8 @@ pub enum ConnectError {
         /// The system's error.
         cause: io::Error,
     },
-    /// No address accepted the connection. Reports the last address to which there is a route.
+    /// No address of the host accepted the connection. Holds the failure of the last address whose
+    /// error was not "network unreachable", if there is one.
     #[error("{to}: {cause}")]
     Address {
         /// The address.
@@ -235,7 +236,8 @@ fn lookup_failure(host: &str, e: &io::Error) -> String {
         e if e.to_string().contains("emporary failure") => {
             "no such host, or the DNS servers of this host do not answer"
         }
-        // C libraries word an unknown name in several ways, so all other errors count as one.
+        // Report every other error as an unknown host, because each C library has its own wording
+        // for that.
         _ => "no such host",
     };
     format!("lookup {host}: {why}")

@@ -28,11 +28,11 @@ counters! {
     io_send_blocked,
     /// Errors while receiving datagrams.
     io_receive_errors,
-    /// Errors while accepting streams, for example because of too many open files.
+    /// Errors while accepting gossip TCP connections, for example because of too many open files.
     io_accept_errors,
-    /// Streams refused because a limit was reached.
+    /// Gossip TCP connections refused because a connection limit was reached.
     io_streams_refused,
-    /// Streams aborted because the remote end did not read the data.
+    /// Gossip TCP connections aborted because the remote end did not read the data.
     io_streams_stalled,
 }
 
@@ -54,7 +54,7 @@ counters! {
     HttpCounters:
     /// Accepted connections.
     http_connections,
-    /// Connections closed at once because too many were open.
+    /// Connections closed right after accepting them, because too many were open.
     http_connections_refused,
     /// Connections that ended with an error or timeout.
     http_connections_broken,

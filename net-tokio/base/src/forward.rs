@@ -3,7 +3,7 @@
 //! They are tried in order, each with its own timeout, until one can answer. A truncated UDP reply
 //! is requested again over TCP. A reply is accepted only with the address, random ID and question
 //! of the query (RFC 5452). Only servers that refuse a query may leave the question out.
-//! Invariant: at most `MAX_FORWARDS` queries wait for a reply. Further ones fail at once.
+//! Invariant: at most `MAX_FORWARDS` queries wait for a reply. Further ones fail immediately.
 
 use std::{io, net::SocketAddr, time::Duration};
 

@@ -9,7 +9,7 @@
 //! - [`transport`] and [`clock`] are traits for sockets and time, so that tests can simulate them.
 //! - [`sockets`] waits for ports that are in use.
 //! - [`connect`] connects to hosts by name.
-//! - [`counters`] counts traffic that the node does not see, [`limit`] limits open connections.
+//! - [`counters`] counts gossip, DNS and HTTP IO for metrics. [`limit`] limits open connections.
 //! - [`input`] reads files up to a size limit, and `cache` is a cache of bounded size.
 //! - [`text`] decodes text from files and requests.
 //! - `program` and `task` run child processes and tasks that stop when their handle is dropped.

@@ -31,8 +31,9 @@ pub(super) async fn resolve(
     if caller.secret().is_empty() || is_current && is_uuid(caller.secret()) {
         return Err(why);
     }
-    // Only the leader knows a user-chosen secret, or a token that is newer than the saved ACLs.
-    // Report the token as unknown only if the leader says so, and not if it fails to answer.
+    // This agent's copy of the ACLs may lack a valid token: one with a user-chosen (non-UUID)
+    // secret, or one created after the copy was saved. Report the token as unknown only if the
+    // leader says so, and not if the leader fails to answer.
     match handle.store().run(&caller, ReadOwnToken {}).await {
         Err(StoreError::Denied(_)) | Ok(Err(Refusal::Denied(_))) => Err(why),
         Ok(_) => Err(ProxyConfigError::TokenNotReplicated),

@@ -19,7 +19,7 @@ pub type News<T> = mpsc::Receiver<Result<Arc<T>, ProxyConfigError>>;
 pub(super) trait WatchedState: Send + 'static {
     type State: PartialEq + Send + Sync;
 
-    /// The state now, or why there is none.
+    /// Computes the current value of the watched proxy configuration.
     fn look(&mut self) -> impl Future<Output = Result<Arc<Self::State>, ProxyConfigError>> + Send;
 
     /// Waits until the state may have changed since the last call of `look`.
@@ -34,7 +34,8 @@ pub(super) fn follow<S: WatchedState>(mut source: S) -> News<S::State> {
         let each = async {
             loop {
                 let state = source.look().await;
-                // Errors are compared by their messages.
+                // A result is sent only if it differs from the previous one. For that comparison,
+                // errors are reduced to their messages.
                 let seen = state.as_ref().map(Arc::clone).map_err(ToString::to_string);
                 let is_same = match (&last, &seen) {
                     (Some(Ok(old)), Ok(new)) if Arc::ptr_eq(old, new) => true,

@@ -41,7 +41,8 @@ struct Failure {
     is_logged: bool,
 }
 
-/// Recent failures by address and cause. Inbound and outbound connections can fail differently.
+/// Recent connection failures by peer address and cause (`None` if TCP does not reach the peer).
+/// One peer can have several causes, because inbound and outbound connections can fail differently.
 type RecentFailures = BTreeMap<(IpAddr, Option<LinkError>), Failure>;
 
 /// Why connections have failed lately.
@@ -123,8 +124,8 @@ impl Failures {
         self.recent().contains_key(&(ip.to_canonical(), Some(LinkError::UnknownCa)))
     }
 
-    /// Whether the agent at this address has kept closing connections for longer than its startup
-    /// could explain.
+    /// Whether the agent at this address closed a connection at least `STARTUP_GRACE` ago, and no
+    /// success has been recorded since. The delay excuses an agent that is only starting.
     pub(crate) fn keeps_closing(&self, ip: IpAddr) -> bool {
         let key = (ip.to_canonical(), Some(LinkError::Closed));
         let recent = self.recent();
@@ -156,7 +157,7 @@ mod tests {
             failures.with(at(1).ip()).map(|why| why.to_string()).as_deref(),
             Some("expired")
         );
-        // Both directions fail, again and again. The log has each reason once.
+        // Each cause is logged once: when an earlier cause recurs, it gets no new entry.
         failures.recent().values_mut().for_each(|failure| assert!(failure.is_logged));
         failures.add("connection", at(1), &broken("no TLS"));
         assert_eq!(failures.recent().len(), 2);

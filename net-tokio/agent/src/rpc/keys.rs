@@ -28,8 +28,9 @@ pub struct ServerTls {
     pub domain: String,
     /// The issuer of agent certificates. Set only on servers that issue them.
     pub issuer: Option<Issuer>,
-    /// Whether the cluster admits hosts by invitation. The gossip key then proves no role: servers
-    /// sign their own certificates, and every connection has TLS.
+    /// Whether hosts join the cluster by invitation (enrollment). If so, knowing the gossip key
+    /// does not prove that a peer is a server: servers sign their own certificates, and every
+    /// connection has TLS.
     pub is_enrolled: bool,
 }
 
@@ -66,14 +67,15 @@ impl Keys {
     /// Whether the key in the `encrypt` setting has been removed from the keyring.
     pub(crate) fn is_configured_key_gone(&self) -> bool {
         let id = *self.configured.read().unwrap_or_else(PoisonError::into_inner);
-        // The setting does not matter to an enrolled agent, which can always fetch the current key.
+        // An outdated `encrypt` setting does not matter to an agent that joined by invitation,
+        // because that agent can always fetch the current gossip key.
         if self.tls().is_some_and(|tls| tls.is_enrolled) {
             return false;
         }
         id.zip(self.get()).is_some_and(|(id, ring)| ring.keys().all(|key| key.id().0 != id))
     }
 
-    /// Sets the keys, if they have changed.
+    /// Replaces the gossip keyring. Takes the write lock only if the keyring has changed.
     #[doc(hidden)]
     pub fn set(&self, keys: Option<&Keyring>) {
         if self.ring.read().unwrap_or_else(PoisonError::into_inner).as_ref() != keys {

@@ -167,13 +167,13 @@ pub(crate) enum Purpose {
     Raft,
     /// Only a certificate request, from an agent whose own certificate may be missing or expired.
     Certificate,
-    /// The messages are parts of a stream, over which a server answers HTTP requests for snapshots.
-    /// Members know it from protocol version 4 on.
+    /// The connection tunnels a byte stream, over which a server answers HTTP requests for Raft
+    /// snapshots. Supported from protocol version 4 on.
     Stream,
 }
 
-/// Sets the time after which a silent server's connection is closed. `is_near` says whether the
-/// server is in this datacenter.
+/// Sets the TCP timeout after which the connection is closed if the server's host stops responding.
+/// `is_near` says whether the server is in this datacenter.
 pub(crate) fn set_timeout(stream: &TcpStream, purpose: Purpose, is_near: bool) {
     // If an option cannot be set, the connection still works.
     let _ = match purpose {
@@ -244,8 +244,8 @@ pub(crate) async fn accept(
     Err(invalid("it has no TLS, which verify_incoming requires"))
 }
 
-/// Runs the handshake on an outgoing connection. `node` is this agent's ID, which may be given only
-/// if the peer speaks protocol version [`NODE_ID_SINCE`].
+/// Runs the handshake on an outgoing connection. `node` is this agent's ID. It must be `None` if
+/// the peer's protocol version is below [`NODE_ID_SINCE`].
 pub(crate) async fn begin(
     connection: Connection,
     label: &Label,

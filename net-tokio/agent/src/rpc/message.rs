@@ -25,8 +25,8 @@ use store::{
 const PACKET: u32 = 0;
 const REQUEST: u32 = 1;
 
-/// The tags of requests that are not for the store. The next free tag is 66, because the store
-/// continues its own sequence in the lower numbers.
+/// The wire tags of requests that the agent handles itself instead of passing them to the store.
+/// The next free tag is 66, because unused lower tags are reserved for new store requests.
 const SIGN: u32 = 7;
 const PASS: u32 = 9;
 const HISTORY: u32 = 10;
@@ -39,7 +39,7 @@ const PASSED: u32 = 13;
 const NO_PATH: u32 = 14;
 const REMEMBERED: u32 = 15;
 
-/// The protocol version since which agents know the requests that are not for the store.
+/// The first protocol version with the `Sign`, `Pass` and `History` requests.
 pub(crate) const SINCE: u8 = 3;
 
 /// What an agent asks a server.
@@ -51,7 +51,8 @@ pub(crate) enum Request {
     Sign(Application),
     /// A request to forward to a datacenter, with the client's ACL identity.
     Pass(Caller, Box<Passed>),
-    /// A step in comparing histories with the leader. `servers/history.rs` defines the payload.
+    /// Synchronizes the sender's history of cluster changes with the leader's. `servers/history.rs`
+    /// defines the payload.
     History(Bytes),
     /// A store request that the receiver should forward to the leader with this ID.
     Forward(NodeId, Call),
@@ -83,7 +84,7 @@ pub(crate) enum Response {
 pub(crate) struct Passed {
     /// The datacenter that has to answer.
     pub(crate) datacenter: String,
-    /// What the client wants.
+    /// The HTTP request, DNS query or ping to answer.
     pub(crate) asked: Asked,
 }
 
@@ -179,7 +180,7 @@ impl From<server::Response> for Response {
 pub(crate) enum Received {
     /// A Raft packet from another server. It gets no response.
     Packet(Box<Packet>),
-    /// A request with a number, which the answer repeats.
+    /// A request with its sequence number, which the response repeats so that they can be matched.
     Request(u64, Request),
     /// A request of a kind that only newer versions know. Holds its number, for the response.
     UnknownRequest(u64),
@@ -202,7 +203,7 @@ pub(crate) fn encode_packet(packet: &Packet) -> Vec<u8> {
     encode(&(PACKET, packet))
 }
 
-/// Encodes a request. The answer has the same number.
+/// Encodes a request with its sequence `number`, which the response will repeat.
 pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
     let (mut bytes, caller, attempt) = match request {
         Request::Store(Call { request, caller, attempt }) => {

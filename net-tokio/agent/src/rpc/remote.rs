@@ -35,8 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests within this time share one connection attempt. Later requests start their own, because
 /// the older attempt may have lost its SYN, which TCP repeats only after a second.
 const SHARED_ATTEMPT_TIME: Duration = Duration::from_millis(100);
-/// Time per member that a new leader is given to accept everybody's connections. It is about twice
-/// the CPU time of one handshake.
+/// Estimated time that a server needs to accept one agent's connection, when all agents connect to
+/// it after an election. It is about twice the CPU time of one handshake.
 const HANDSHAKE_TIME_PER_MEMBER: Duration = Duration::from_micros(500);
 /// Time between checks of whether either end of a connection has changed its address.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,7 +50,7 @@ const MAX_QUEUED_PACKETS: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     server: NodeId,
-    /// This agent's own address, by which the others know it.
+    /// This agent's advertised IP address.
     own: Option<IpAddr>,
     to: SocketAddr,
 }
@@ -95,7 +95,7 @@ type PendingResponses = (Request, oneshot::Sender<Response>);
 struct Link {
     requests: mpsc::Sender<PendingResponses>,
     opened: Instant,
-    /// Closes the connection at once, which fails its pending requests.
+    /// Closes the connection immediately, which fails its pending requests.
     close: oneshot::Sender<()>,
 }
 
@@ -185,8 +185,9 @@ impl Links {
         }
     }
 
-    /// Lets the next request open another connection, unless the present one is younger than `age`.
-    /// Requests on the present one still get their answers, if it was only slow.
+    /// Makes the next request to `server` open a new connection, unless the current connection is
+    /// younger than `age`. The old connection stays open for its pending responses, in case it was
+    /// only slow.
     pub(crate) fn replace(&self, server: NodeId, age: Duration) {
         let mut open = self.open.locked();
         open.retain(|id, link| *id != server || link.opened.elapsed() < age);
@@ -208,8 +209,8 @@ impl Links {
         Ok(decode_response(&answer).map_or(unknown, |(_, response)| response))
     }
 
-    /// Opens the connection for requests. All blocking queries of an agent need a new one at the
-    /// same moment, so they share the attempt.
+    /// Opens the RPC connection to `server`, and returns its request queue. Concurrent callers
+    /// share one attempt, because all blocking queries of an agent reconnect at the same moment.
     pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let attempt = {
             let time = self.patience().max(SHARED_ATTEMPT_TIME);
@@ -258,7 +259,7 @@ impl Links {
 }
 
 /// Sends requests and receives answers, until the connection breaks or nobody needs it.
-/// `outdated` completes when the connection must be closed at once.
+/// `outdated` completes when the connection must close without waiting for pending responses.
 async fn run(
     mut rd: Reader,
     mut wr: Writer,
@@ -285,7 +286,8 @@ async fn run(
             encode_request(number, &request)
         };
         wr.send_all(requests.recv().await, &mut requests, encode).await?;
-        // Another connection has replaced this one. Stay open for the pending responses.
+        // The request queue has closed, because a newer connection takes over. Keep the old
+        // connection open while callers still wait for responses on it.
         while waiting.locked().values().any(|reply| !reply.is_closed()) {
             sleep(ROUTE_POLL_INTERVAL).await;
         }

@@ -61,9 +61,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which the agent caches which token a user-chosen (non-UUID) secret belongs to.
 const SECRET_CACHE_TTL: Duration = Duration::from_secs(30);
 
-/// The rules under default allow for an agent that has never reached its cluster. Callers can
-/// inspect it and make it join. They cannot read the gossip key, or write anything that the agent
-/// would later carry into the cluster.
+/// The ACL rules that restrict `default_policy = "allow"` on an agent that has never reached its
+/// cluster. Callers can inspect the agent and make it join. They cannot read the gossip key, or
+/// write anything that the agent would later carry into the cluster.
 const BEFORE_THE_JOIN: &str = r#"
     node_prefix "" { policy = "read" }
     service_prefix "" { policy = "read" }
@@ -96,7 +96,7 @@ pub struct AclResolver {
     copy: RwLock<AclReplica>,
     deletions: Deletions,
     started: Instant,
-    /// Whether the leader has confirmed the copy since this agent started.
+    /// Whether the leader has confirmed, since this agent started, that `copy` is up to date.
     is_confirmed: AtomicBool,
     /// Whether an earlier run saved a copy of the ACLs, even if the file is now unreadable.
     had_copy: AtomicBool,
@@ -168,7 +168,8 @@ impl AclResolver {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether ACLs are enabled by the local configuration, the copy, or the leader's announcement.
+    /// Whether ACLs are enabled according to the local configuration, this agent's copy of the
+    /// ACLs, or the state that the leader gossips.
     fn is_on(&self, copy: &AclReplica) -> bool {
         let wanted = self.config.switch.is_some_and(|switch| switch.is_on);
         wanted || copy.book.is_on() || self.published.view.load().is_controlled()
@@ -270,7 +271,8 @@ impl AclResolver {
         let chosen = || {
             let all = self.chosen.locked();
             let (accessor, then) = all.get(secret)?;
-            // Without a leader to refresh it, a cached secret stays valid while its token exists.
+            // While there is no leader to resolve the secret again, its cache entry outlives the
+            // TTL. It still stops working when its token expires or is deleted.
             let is_fresh = then.elapsed() < SECRET_CACHE_TTL || self.store.known_leader().is_none();
             let owner = copy.book.owner(accessor, now_ms());
             if is_fresh { owner } else { None }
@@ -302,8 +304,9 @@ impl AclResolver {
 
     /// Resolves a token that this agent's copy of the ACLs lacks, by asking the leader.
     async fn look_up(&self, caller: &Caller) -> Result<Who, AccessError> {
-        // Check this before asking the leader: the primary datacenter's tokens may arrive just
-        // after the leader's refusal, and a valid token would then be reported as unknown.
+        // Find out whether this datacenter still awaits its first tokens from the primary before
+        // asking the leader. In the other order, the tokens could arrive just after the leader's
+        // refusal, and a valid token would be reported as unknown.
         let awaited = self.awaited_primary().await;
         // Ask only if there is a leader, because no other server is trusted to have newer tokens.
         if self.store.known_leader().is_some()
@@ -335,7 +338,8 @@ impl AclResolver {
     pub async fn elsewhere(&self, caller: &Caller) -> Caller {
         let is_local = || self.copy().book.is_local(caller.secret());
         if is_local().is_none() && !caller.secret().is_empty() && self.is_controlled() {
-            // The token may be newer than the copy. Resolving it waits until the copy has it.
+            // The token may be newer than this agent's copy of the ACLs. Resolving the token waits
+            // until it has been replicated, so that `is_local` can tell its scope.
             let _ = timeout(CATCH_UP_TIMEOUT, self.who(caller)).await;
         }
         match is_local() {
@@ -377,9 +381,9 @@ impl AclResolver {
         }
     }
 
-    /// Asks the leader to resolve a secret that the copy lacks. Either the token is newer than the
-    /// copy, or a user chose its secret. Agents get no hash of a user-chosen secret, because the
-    /// secret could be guessed from it.
+    /// Asks the leader to resolve a secret that this agent's copy of the ACLs lacks. Either the
+    /// token is newer than the copy, or a user chose its (non-UUID) secret. Agents get no hash of a
+    /// user-chosen secret, because a weak secret could be guessed from its hash.
     async fn ask(&self, caller: &Caller) -> Result<Who, AccessError> {
         let Ok(Ok(OwnToken { accessor })) = self.store.run(caller, ReadOwnToken {}).await else {
             return Err(AccessError::Unknown);
@@ -435,8 +439,8 @@ impl AclResolver {
         if query.token.is_empty() || !self.is_controlled() {
             return Ok(client);
         }
-        // A copy from before ACLs were enabled may have the token but lack the default policy, so
-        // the token counts only if the copy is usable.
+        // If this agent's copy of the ACLs dates from before ACLs were enabled, it may have the
+        // token but lack the default policy. Reject the token until the copy has been updated.
         let copy = self.copy();
         let owner = copy.book.owner(&query.token, now_ms());
         if !copy.is_usable() {
@@ -450,13 +454,15 @@ impl AclResolver {
     pub async fn catch_up(&self) {
         let start = Instant::now();
         while self.store.known_leader().is_none() {
-            // Keep waiting only without a copy: a new agent may find the leader in a moment.
+            // Wait for a leader only while this agent has no copy of the ACLs at all: it has
+            // probably just started, and may find the leader in a moment.
             if self.has_copy() || start.elapsed() > CATCH_UP_TIMEOUT {
                 return;
             }
             sleep(ACL_POLL_INTERVAL).await;
         }
-        // Wait for the first copy, because a query with index 0 would transfer all ACLs again.
+        // Wait until the background replication has fetched the ACLs once. Before that, the query
+        // below would have index 0, and the leader would send all ACLs a second time.
         while !self.has_copy() {
             if start.elapsed() > CATCH_UP_TIMEOUT {
                 return;
@@ -508,7 +514,7 @@ impl AclResolver {
             sleep(REPORT_INTERVAL).await;
             let caller = self.dns_caller();
             if self.is_controlled() && self.somebody(&caller).is_none() {
-                // A failure is retried in the next round.
+                // If the lookup fails, the next iteration of the loop tries again.
                 let _ = timeout(CATCH_UP_TIMEOUT, self.who(&caller)).await;
             }
         }
@@ -548,8 +554,8 @@ impl AclResolver {
             // which must be available during an outage.
             if self.store.known_leader().is_some() {
                 let (query, mut reading) = next_acl_query(&self.copy(), self.is_confirmed());
-                // After a change, all agents query at once. Jitter keeps them from timing out
-                // together.
+                // An ACL change restarts the blocking queries of all agents at the same moment.
+                // Jitter keeps those queries from also timing out together.
                 if let Some((_, wait)) = &mut reading.blocking {
                     *wait -= jitter(*wait / 3);
                 }
@@ -574,8 +580,8 @@ impl AclResolver {
         let dir = dir.to_owned();
         let index = self.copy().index;
         let write = spawn_blocking(move || resolver.deletions.add(&dir, index, keys));
-        // The result can be ignored: a failed write truncates the saved ACLs, so the token cannot
-        // come back. `keep` then saves them again, and reports errors.
+        // The result can be ignored: a failed write truncates the file of saved ACLs, so a restart
+        // cannot bring a deleted token back. The `keep` task rewrites that file and logs errors.
         let _ = timeout(DELETION_TIMEOUT, write).await;
     }
 
@@ -600,7 +606,8 @@ impl AclResolver {
                 write_until_saved(save, report).await;
                 saved = index;
                 if has_failed {
-                    // Skip the pause below: the elapsed time reflects retries, not the copy's size.
+                    // The pause below grows with the duration of the save, to throttle large
+                    // writes. Skip it, because this save was slow only due to its retries.
                     continue;
                 }
             }

@@ -151,7 +151,8 @@ impl Datacenters {
         self.node.force_leave(server, prune).await.ok()
     }
 
-    /// Keeps a connection to each datacenter but `own`.
+    /// Keeps a connection to each datacenter except `own`, by running a task that pings it and a
+    /// task that fetches its CAs. Never returns.
     pub async fn keep_ways(self: Arc<Self>, own: String) {
         let mut tasks = BTreeMap::<String, [Task; 2]>::new();
         loop {
@@ -211,13 +212,14 @@ impl Datacenters {
         (last.elapsed() < UNREACHABLE_TIMEOUT).then_some(server)
     }
 
-    /// Whether a datacenter has been silent for so long that a request should fail at once.
+    /// Whether a datacenter has answered no ping for so long that requests to it should fail
+    /// immediately, instead of waiting for it to come back.
     fn is_lost(&self, datacenter: &str) -> bool {
         let ways = self.ways.locked();
         ways.get(datacenter).is_some_and(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
     }
 
-    /// The datacenters except `own` that do not answer.
+    /// The names of the datacenters, other than `own`, that have not answered a ping recently.
     pub fn silent(&self, own: &str) -> Vec<String> {
         let others = self.all().into_keys().filter(|name| !name.eq_ignore_ascii_case(own));
         let ways = self.ways.locked();
@@ -333,8 +335,8 @@ impl Store {
         all
     }
 
-    /// Sorts datacenters by round-trip time from this one. Those with an unknown distance come
-    /// last.
+    /// Sorts datacenter names by round-trip time from the local datacenter. Those with an unknown
+    /// distance come last.
     pub async fn nearest_first(&self, names: &[String]) -> Vec<String> {
         let known = self.datacenter_names().await;
         let mut sorted = names.to_vec();
@@ -350,8 +352,9 @@ impl Store {
         let start = Instant::now();
         let repeats = passed.asked.can_repeat();
         let request = Request::Pass(caller.clone(), Box::new(passed));
-        // Choose the result in case no other server answers. On a server, it is "unknown
-        // datacenter". A client reports instead that it has reached no server.
+        // `last` is returned if no other server forwards the request. It starts as "unknown
+        // datacenter" on a server, which may be the only one, and as "no server reached" on a
+        // client agent.
         let is_alone = view.local().is_some_and(|m| m.record.role.is_server());
         let mut last = if is_alone { Response::NoPath(false) } else { refused() };
         for server in other_servers(&view) {
@@ -398,7 +401,7 @@ impl Store {
                 Some(reply) => reply,
                 None => answers.answer(caller, asked).await,
             }),
-            // There is no handler while this agent starts or stops.
+            // The HTTP and DNS handler (`answers`) is missing while this agent starts or stops.
             (_, None) => refused(),
         }
     }

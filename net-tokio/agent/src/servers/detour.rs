@@ -30,10 +30,11 @@ pub(super) struct Detour {
 }
 
 impl Store {
-    /// Sends a request to the leader, directly or through the server of the current detour.
+    /// Sends a request to the leader: directly, or through another server (a detour) if the direct
+    /// connection has failed.
     pub(super) async fn deliver(&self, leader: NodeId, call: Call, time: Duration) -> Delivery {
-        // Snapshot queries take no detour: their answer would lack the agent CAs, which only a
-        // snapshot streamed from a server includes.
+        // Never send a snapshot query through another server: the answer would lack the CAs that
+        // sign agent certificates, which only a snapshot streamed from a server includes.
         let is_snapshot =
             matches!(call.request, server::Request::Query { query: Query::Snapshot, .. });
         let detour = self.via(leader);
@@ -94,7 +95,8 @@ impl Store {
 
     /// Forwards another agent's request to the leader, which checks it as if it had come directly.
     pub(super) async fn forward(&self, leader: NodeId, call: Call) -> Response {
-        // Never forward to the local server, which would trust the request like one of this agent.
+        // Refuse if this server is the leader itself: the request would be handed in as a local
+        // one, and skip the restrictions on what other agents may ask.
         if leader == self.view.load().local_id {
             return Response::NoPath(false);
         }

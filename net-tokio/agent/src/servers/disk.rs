@@ -240,8 +240,8 @@ impl WriterState {
             return;
         }
         self.is_copying = disk.step().unwrap_or_else(|e| {
-            // No data is lost, because the log is intact. Another snapshot follows as the log
-            // grows.
+            // A failed snapshot loses no data, because the Raft log is intact. Another snapshot is
+            // taken as the log grows.
             let path = self.file.display();
             tracing::warn!(%path, error = %e, "store: cannot write a snapshot to {path}: {e}");
             false

@@ -69,7 +69,8 @@ async fn answer(
     link::answer(Connection::Tls(Box::new(stream)), &pools, allowed, |_, _| async { Ok(()) }).await
 }
 
-/// Feeds `bytes` to a server. Returns the pool that they name, and the messages up to any error.
+/// Feeds `bytes` to a server as an incoming connection. Returns the gossip pool named in the
+/// handshake and the messages read before the first error, or `None` if the handshake fails.
 fn receive(bytes: &[u8], allowed: Purpose) -> Option<(&'static Label, Vec<Vec<u8>>)> {
     block_on(async {
         let (mut client, server) = duplex(PIPE_BYTES);
@@ -222,8 +223,8 @@ pub fn snapshot_stream(answers: Arc<dyn Answers>, data: &[u8]) -> bool {
         }
         writer.finish().await?;
         let reply = reader.receive().await.unwrap_or_default();
-        // Advance the paused clock by hand, because it stands still while a thread awaits an
-        // upload.
+        // Let the server's timeouts expire. Tokio does not advance its paused clock while a
+        // blocking thread waits for the rest of an upload, so advance it by hand.
         for _ in 0..16 {
             advance(Duration::from_secs(60)).await;
         }

@@ -21,13 +21,15 @@ use crate::{
 
 /// Time between two syncs of this agent's history with the leader's. Jitter can double it.
 const SYNC_INTERVAL: Duration = Duration::from_secs(15);
-/// Initial time between attempts to sync the history, until one has covered the agent's startup.
+/// Initial time between attempts to sync the history of changes with the leader. It applies until a
+/// sync has fetched the changes that this agent missed while starting.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Time between sync attempts while they fail for a known cause, which an operator may fix soon.
 const KNOWN_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 /// Longest time between sync attempts. The pause doubles after each unexplained failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
-/// Maximum number of time spans in one request.
+/// Maximum number of time spans of the history whose checksums are sent to the leader in one
+/// request.
 const SPANS_PER_REQUEST: usize = 32;
 /// If the leader has more changes than this in a time span, it does not send them. The agent then
 /// splits the span into [`PARTS_PER_SPAN`] parts, and asks again.
@@ -61,14 +63,16 @@ struct Answer {
 }
 
 impl Answer {
-    /// Whether `agent`, and not the leader, is the authority for the change with this key.
+    /// Whether the history of `agent` wins over the leader's for this change. It does for the
+    /// agent's own services and checks, and for times that the leader's history does not cover.
     fn defers_to(&self, agent: NodeId, key: &Key) -> bool {
         let is_own = key.node == agent && matches!(key.what, What::Record(_));
         is_own || key.at < self.since || (self.gap.0..self.gap.1).contains(&key.at)
     }
 }
 
-/// Divides a span at multiples of [`STEP`].
+/// Splits a time span of the history into about `PARTS_PER_SPAN` shorter spans, at multiples of
+/// [`STEP`] seconds.
 fn parts((from, to): Span) -> impl Iterator<Item = Span> {
     let width = ((to - from) / PARTS_PER_SPAN).next_multiple_of(STEP).max(STEP);
     let starts = (0..).map(move |n| from + n * width).take_while(move |start| *start < to);
@@ -102,7 +106,8 @@ impl Store {
                 let is_complete = comparison.until > self.history.log().ready.unwrap_or(u64::MAX);
                 pause = if is_complete { SYNC_INTERVAL } else { INITIAL_BACKOFF };
             } else {
-                // Back off, because a firewall may keep some agents from the server port for good.
+                // The sync has failed. Back off, because a firewall may block this agent from the
+                // leader's server port permanently.
                 pause = match self.trouble() {
                     Some(_) => KNOWN_FAILURE_BACKOFF,
                     None => MAX_BACKOFF.min(2 * pause),
@@ -163,7 +168,7 @@ struct Comparison<'a> {
     until: u64,
     /// The spans that are not compared yet, the latest at the end.
     todo: Vec<Span>,
-    /// The spans in the last request.
+    /// The time spans whose checksums were sent to the leader in the last request.
     asked: Vec<Span>,
     /// Changes that the leader lacks, which are offered to it at the end.
     offers: Vec<(Key, Change)>,
@@ -220,7 +225,8 @@ fn answer(history: &History, question: SyncRequest) -> Answer {
     match question {
         SyncRequest::Compare(spans) => {
             let copy = |(key, change): (&Key, &Change)| (key.clone(), change.clone());
-            // A span of one `STEP` cannot be split, so it is sent however many changes it has.
+            // `STEP` seconds is the shortest time span. The agent cannot split such a span further,
+            // so all its changes are sent, however many there are.
             let is_small = |span: Span| {
                 log.within(span).nth(MAX_CHANGES_PER_SPAN).is_none() || span.1 - span.0 <= STEP
             };
@@ -289,7 +295,8 @@ mod tests {
     fn the_leader_is_right_except_about_the_services_of_others() {
         let all: Vec<(u64, u8)> = (10..900).map(|at| (at, 7)).collect();
         let leader = agent(&all);
-        // A change on the agent's own node, one unknown to the leader, and one that both know.
+        // The agent on node 2 has seen three changes, as (time, node): one on its own node, one on
+        // node 3 that the leader lacks, and one that the leader has too.
         let other = agent(&[(15, 2), (16, 3), (500, 7)]);
         let mut since = 0;
         compare(&other, 2, &mut since, &leader);
@@ -371,7 +378,7 @@ mod tests {
         });
     }
 
-    /// Client 1, which follows the history of server 2.
+    /// Starts client agent 1, and the task that syncs its history with the leader, server 2.
     fn follower(rig: &Rig) -> (Agent, Task) {
         rig.set([server(2)]);
         rig.lead(2, 1);
@@ -395,7 +402,8 @@ mod tests {
         simulate(async |rig| {
             let leader = agent(&[(15, 7)]);
             let (follower, _task) = follower(&rig);
-            // This change happens during the agent's initial sync, so the agent does not record it.
+            // This change happens while the agent is still joining the cluster, so the agent does
+            // not record it and must get it from the leader's history.
             let (key, change) = service(START + 1, 7);
             leader.log().put(key, change);
             follower.history().expect_cluster(true);

@@ -70,8 +70,9 @@ impl Store {
                     if reconnects_if_lost && matches!(delivery, Delivery::Lost) {
                         let age = timeout.max(self.links.patience());
                         self.links.replace(to, age);
-                        // A firewall that has lost the state of one connection may have lost all,
-                        // so replace the connection of the detour too.
+                        // A firewall that has lost the state of one connection may have lost all.
+                        // If another server forwards requests to the leader, reconnect to that
+                        // server too.
                         if let Some(via) = self.via(to) {
                             self.links.replace(via, age);
                         }
@@ -104,7 +105,8 @@ impl Store {
         Some(KnownLeader { id, term, knows_write_ids: self.links.knows(id, NAMES) })
     }
 
-    /// Adds the cause to an error. `obstacle`: why no leader can be elected.
+    /// Converts a failed request into a `StoreError` that names the cause. `obstacle` is the reason
+    /// why no leader can be elected, if one is known.
     fn explain(&self, error: RetryError, obstacle: Option<String>) -> StoreError {
         let RetryError::NoLeader { unreachable } = error else { return StoreError::Unknown };
         let why = obstacle.unwrap_or_else(|| self.why_not(unreachable));
@@ -146,7 +148,8 @@ impl Store {
         }
     }
 
-    /// Why there was no answer in time. `unreachable`: the leader, if no connection to it works.
+    /// Explains to the user why no leader has answered a request in time. `unreachable` is the
+    /// leader, if one is known but no connection to it works.
     fn why_not(&self, unreachable: Option<NodeId>) -> String {
         if let Some(why) = unreachable.and_then(|id| self.failure(id)) {
             return why;
@@ -228,7 +231,8 @@ impl Store {
                 Err(_) if Instant::now() >= end => return Delivery::Lost,
                 Err(_) => {}
             }
-            // A dead host or a hung process leaves its connections open, so check gossip as well.
+            // Stop waiting if gossip says that the server has failed or no longer leads. The
+            // connection cannot tell, because a dead host or a hung process leaves it open.
             let view = self.view.load();
             let is_deposed = leads
                 && view.lead().is_some_and(|(leader, _)| leader != server)

@@ -24,8 +24,9 @@ use super::{LEADER_POLL_INTERVAL, Store};
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a server stops, so that its last responses are still sent.
 const FLUSH_TIME: Duration = Duration::from_millis(20);
-/// Time for which all servers must have been alive before a transfer. An older leader could
-/// otherwise pick a server that has just started and cannot lead, which stalls writes for a second.
+/// Time for which the other servers must have been alive before a leader of an older version is
+/// asked to transfer its leadership. It could otherwise pick a server that has just started and
+/// cannot lead, which stalls writes for a second.
 const STABILIZATION_TIME: Duration = Duration::from_secs(5);
 /// A leader counts as working if this follower has heard from it within this many Raft ticks.
 const MAX_SILENT_TICKS: u64 = 3;
@@ -49,7 +50,8 @@ impl Store {
     pub(super) fn relieve(self: &Arc<Self>, leader: NodeId) {
         let store = Arc::clone(self);
         task::spawn(async move {
-            // A leader that is asked to remove itself only transfers leadership.
+            // The request serves to trigger a leadership transfer: a leader that is asked to remove
+            // itself from the Raft configuration transfers its leadership instead.
             store.attempt(leader, Request::Remove(leader).into(), RETIRE_TIMEOUT, true).await;
         });
     }

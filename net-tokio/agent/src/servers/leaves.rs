@@ -35,8 +35,8 @@ const VERSION: u32 = 3;
 /// Limits the average rate of disk writes: the larger the saved file, the later the next save.
 const SAVED_BYTES_PER_SECOND: usize = 40_000;
 
-/// Minimum seconds between renewals for a service, in case clock skew makes each new certificate
-/// due at once. A short-lived certificate waits only a third of its lifetime.
+/// Minimum seconds between renewals of a service's certificate, in case clock skew makes each new
+/// one look due immediately. It is capped at a third of the certificate's lifetime.
 const MIN_RENEWAL_SECONDS: u64 = 60;
 /// Time before a failed signing request to the leader is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
@@ -46,8 +46,8 @@ const FAILURE_TTL_SECONDS: u64 = 600;
 /// Seconds for which an expired certificate stays cached, so that its failed renewal is reported.
 const KEEP_EXPIRED_SECONDS: u64 = 3600;
 
-/// A certificate in the file: the service, the key, the certificate, the ID of the CA that
-/// has signed it, and the index.
+/// A leaf certificate as saved on disk: the service name, the private key, the certificate, the ID
+/// of the signing CA, and the index for blocking queries.
 type Saved<T> = (T, T, T, T, u64);
 
 /// A certificate with its key, both in PEM.
@@ -55,14 +55,16 @@ type Saved<T> = (T, T, T, T, u64);
 pub struct Leaf {
     /// The private key in PEM.
     pub key: String,
-    /// The certificate, and that of the CA if others may not know it yet.
+    /// The leaf certificate in PEM, followed by its CA's certificate if peers may not know that CA
+    /// yet.
     pub certificate: String,
     /// The parsed fields of the certificate.
     pub content: IssuedAuthority,
     /// The index for blocking queries, which grows with each renewal.
     pub index: u64,
-    /// The ID of the CA that was active at the request, plus this host's tag if it is enrolled. It
-    /// is emptied to force a renewal if an unknown CA has signed the certificate.
+    /// The ID of the CA that was active when the certificate was requested. On a host that joined
+    /// by invitation, a tag derived from the host's token is appended. The certificate is renewed
+    /// when either changes. Emptied to force a renewal if an unknown CA has signed it.
     root: String,
     /// When the certificate arrived, in seconds since 1970. `index` cannot serve for this, because
     /// it can be far ahead after a clock step.
@@ -128,7 +130,8 @@ struct LeafCache {
 pub struct Leaves {
     known: Mutex<LeafCache>,
     /// Serializes signing requests, so that concurrent callers get the same certificate. Holds the
-    /// last failure other than a denial, so that other renewals need not wait for it again.
+    /// last failed renewal, unless ACLs denied it. For a short time, other renewals reuse that
+    /// error instead of each waiting for an unavailable leader.
     asking: tokio::sync::Mutex<Option<(Instant, StoreError)>>,
     /// The data directory.
     dir: OnceLock<PathBuf>,
@@ -180,8 +183,8 @@ impl Leaves {
         let LeafCache { leaves, failures, .. } = &mut *known;
         leaves.retain(|_, leaf| leaf.content.end + KEEP_EXPIRED_SECONDS > now);
         failures.retain(|service, (at, why)| {
-            // Keep reporting an ACL denial without time limit, because the caller might never ask
-            // again.
+            // Failed renewals are forgotten after a while, except for ACL denials: a denied client
+            // might never retry, and its certificate would expire unreported.
             let counts = matches!(why, StoreError::Denied(_)) || *at + FAILURE_TTL_SECONDS > now;
             counts && leaves.contains_key(service)
         });
@@ -258,7 +261,8 @@ impl Leaves {
         caller: &Caller,
     ) -> Result<Arc<Leaf>, StoreError> {
         let known = self.known.locked().leaves.get(service).cloned();
-        // Do not check a brand-new certificate, because its CA may not have reached this agent yet.
+        // Force a renewal if the cached certificate chains to none of `roots`. Exempt a brand-new
+        // certificate, because its CA may not have been replicated to this agent yet.
         let is_settled =
             |leaf: &Leaf| (now_ms() / 1000).abs_diff(leaf.received) > RETRY_BACKOFF.as_secs();
         if let Some(leaf) = known
@@ -284,7 +288,8 @@ impl Leaves {
         (service, root): (&str, &str),
         caller: &Caller,
     ) -> Result<Arc<Leaf>, StoreError> {
-        // A host that has enrolled again needs new certificates, as after a rotation of the CA.
+        // The tag identifies this host's token. Append it to the CA's ID, so that a host that has
+        // rejoined with a new token renews its certificates, as it does after a CA rotation.
         let root = &*store.host.tag.get().map_or(root.to_owned(), |tag| format!("{root}/{tag}"));
         let admitted = self.known.locked().active.admit(service);
         if let (Some(leaf), true) = self.find(service, root) {
@@ -332,7 +337,8 @@ impl Leaves {
 }
 
 impl Store {
-    /// Whether the caller has the token of another enrolled host.
+    /// Whether the caller uses a host token (issued when a host joins by invitation) that is not
+    /// this host's own.
     pub fn is_other_host(&self, who: &Who, caller: &Caller) -> bool {
         who.is_host() && self.host.tag.get() != Some(&host_tag(caller.secret()))
     }
@@ -347,8 +353,8 @@ impl Store {
         if self.is_other_host(who, caller) { Err(REFUSAL.into()) } else { Ok(()) }
     }
 
-    /// Saves new certificates soon after they have come, and notes which ones cannot be renewed.
-    /// Never returns.
+    /// Periodically saves new leaf certificates to disk, and reports those whose renewal is
+    /// failing. Never returns.
     pub async fn keep_leaves(self: Arc<Self>) {
         let mut next = Instant::now();
         loop {

@@ -1,7 +1,7 @@
 //! The server port: packets from other servers, and requests from all agents.
 //!
-//! Only members are heard, and with encryption only holders of a key. An agent says which member it
-//! is, because behind NAT its connections come from another address than the advertised one.
+//! Only cluster members may connect, and if gossip is encrypted they need a gossip key. An agent
+//! sends its node ID, because behind NAT its connections do not come from its advertised address.
 
 use std::{
     io,
@@ -166,7 +166,8 @@ async fn admit(
         Some(wan) if !is_near => wan.node(),
         _ => &port.node,
     };
-    // Wait briefly, because during a join the peer may learn of this server first.
+    // Wait briefly before refusing: a joining agent may connect before gossip has told this server
+    // about it.
     let end = Instant::now() + UNKNOWN_PEER_TIMEOUT;
     while !is_member(pool, ip, named, has_key) {
         if Instant::now() >= end {
@@ -193,8 +194,8 @@ struct Secured {
     may_replicate: bool,
 }
 
-/// Accepts TLS where it is configured. Returns `None` if the connection carried an enrollment,
-/// which has then been served.
+/// Accepts TLS where it is configured. If the peer is a host that wants to join by invitation,
+/// serves that request here and returns `None`.
 async fn secure(
     port: &ServerPort,
     stream: TcpStream,
@@ -223,7 +224,8 @@ async fn secure(
     Ok(Some(Secured { connection, purpose: Purpose::Certificate, may_replicate: false }))
 }
 
-/// Runs the TLS and RPC handshakes. Returns `None` after serving an enrollment.
+/// Runs the TLS and RPC handshakes. Returns `None` if the peer only wanted to join by invitation,
+/// and has already been answered.
 async fn begin(
     port: &ServerPort,
     stream: TcpStream,

@@ -29,8 +29,8 @@ pub use jwt::{JwtError, Key as Jwk, Signed as Jws};
 
 /// Time for which the public keys of an identity provider are cached.
 const JWKS_TTL: Duration = Duration::from_secs(3600);
-/// Minimum time between fetches of keys for tokens that no cached key verifies. It limits the rate,
-/// because anybody can send such tokens.
+/// A JWT that no cached key verifies causes the identity provider's keys to be fetched again. This
+/// is the minimum time between such fetches, because anybody can send such a JWT.
 const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(2);
 /// The annotation of a service account that has the name of its service, as in Consul.
 const SERVICE_NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";

@@ -62,8 +62,9 @@ impl Read {
 /// Tracks when the local server was last caught up with a leader.
 ///
 /// A heartbeat alone does not prove freshness, because the server may still be applying a backlog.
-/// The time of a contact therefore counts only once the commit index of that moment is applied. A
-/// pending contact is kept until then, so that steady writes cannot keep moving the target.
+/// The time of a heartbeat therefore counts only once the server has applied the commit index that
+/// the leader had then. Later heartbeats do not raise that target index, or a server under steady
+/// writes might never reach it.
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
     level_at: Option<Instant>,
@@ -156,8 +157,8 @@ impl Store {
             let (request, time) = reading.request(query.clone());
             let call = Call { caller: caller.clone(), ..request.into() };
             let read = self.read_at(self.any_server()?, call, time).await?;
-            // A stale snapshot never goes to the leader: operators use it to save one server's
-            // data.
+            // If the answering server lags, the leader is asked below for a fresher answer. A stale
+            // snapshot is exempt, because operators use it to save that one server's data.
             if !read.lags() || *query == Query::Snapshot || self.known_leader().is_none() {
                 return Some(read);
             }
@@ -204,7 +205,8 @@ impl Store {
     ) -> F::Output {
         if matches!(call.request, Request::Query { after: Some(_), .. }) {
             let left_behind = async {
-                // Wait first, or an agent that cannot reach the leader would retry in a busy loop.
+                // Block for at least `MAX_LAG` even if this server already lags. Otherwise an agent
+                // that cannot reach the leader would repeat its query here in a busy loop.
                 sleep(MAX_LAG).await;
                 drop(self.is_left_behind.subscribe().wait_for(|is_behind| *is_behind).await);
             };

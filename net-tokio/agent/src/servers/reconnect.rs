@@ -26,8 +26,8 @@ pub(super) const fn can_wait(request: &Request) -> bool {
 }
 
 impl Store {
-    /// Delays a request that [`can_wait`] by a random time, if it needs a new connection to the
-    /// leader.
+    /// Sleeps for a random time if this client agent needs a new connection to the leader, so that
+    /// agents do not all connect together after an election. Only for requests that [`can_wait`].
     pub(super) async fn await_turn(&self) {
         let mut turn: Option<(NodeId, Instant)> = None;
         while let Some(leader) = self.unconnected_leader() {

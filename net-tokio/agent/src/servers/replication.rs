@@ -30,8 +30,8 @@ const MAX_UNKNOWN_TOKENS: usize = 1024;
 const PRIMARY_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The parameters that select what a read of tokens, policies or roles returns.
 const READ_PARAMETERS: [&str; 5] = ["policy", "role", "authmethod", "servicename", "expanded"];
-/// Marks [`CompareUsedAcls`] as the request of a server. Clients cannot forge it, because agents do
-/// not forward this header. Version 0.5 ignores it.
+/// The HTTP header that marks a [`CompareUsedAcls`] request as coming from a secondary datacenter's
+/// server. Clients cannot forge it, because agents do not forward it. Version 0.5 ignores it.
 const REPLICA_HEADER: &str = "x-quorate-replica";
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,8 @@ pub(super) enum ReplicationError {
     NoToken,
     #[error("some servers here are too old for that; upgrade them")]
     OldServers,
-    /// The primary datacenter lacks the endpoint. Holds its name, and advice for the message.
+    /// The primary datacenter is too old to have the replication endpoint. Holds the datacenter's
+    /// name, and further advice to append to the error message.
     #[error("{0} is too old for that; upgrade it{1}")]
     OldPrimary(String, &'static str),
     /// The request to the primary datacenter failed. The replication status shows the same text.
@@ -80,7 +81,7 @@ pub(super) struct PrimaryState {
     name: Option<String>,
     /// The caller whose permissions are used to replicate intentions.
     copier: Caller,
-    /// The datacenter whose intentions and config entries replace those of this one.
+    /// The primary datacenter, if its intentions and config entries replace the local ones.
     intention_source: Option<String>,
     /// Secrets that the primary datacenter does not know either, and when it said so.
     unknown: BTreeMap<String, Instant>,
@@ -106,15 +107,15 @@ impl Store {
     }
 
     /// The primary datacenter, if `request` changes intentions or config entries and must go there.
-    /// The Raft state names the primary only after the first replication, which would overwrite a
-    /// change made locally before it.
+    /// This uses the configured primary, because the Raft state names it only after the first
+    /// replication. That replication would overwrite a change that was made locally before it.
     pub(super) fn primary_for(&self, request: &Manage) -> Option<String> {
         let primary = self.replication.locked().intention_source.clone()?;
         if request.changes_rules() { Some(primary) } else { None }
     }
 
-    /// Forwards a change to the primary datacenter, and replicates right away, because the client
-    /// may use the result in this datacenter at once.
+    /// Forwards a write to the primary datacenter, and replicates it back before responding,
+    /// because the client may use the result in this datacenter immediately.
     pub(super) async fn forward_change(
         &self,
         caller: &Caller,
@@ -131,13 +132,14 @@ impl Store {
             true => ReplicationScope::All(caller),
             false => ReplicationScope::Connections(&copier),
         };
-        // If this fails, the next regular round of replication copies the change.
+        // If replicating fails now, the periodic replication copies the change later.
         let _ = Box::pin(self.follow(what, primary)).await;
         Response::Managed(0, answer)
     }
 
-    /// Merges the primary datacenter's answer to an ACL read into the local answer. A partial copy
-    /// lacks unused records, and a client that edits a record from it could write stale data back.
+    /// Merges the primary datacenter's answer to an ACL read into the local answer `here`. This is
+    /// needed without a replication token, when only the ACLs in use here are replicated: the local
+    /// answer is incomplete, and a client that edits it could write stale data back.
     pub(super) async fn complete_read(
         &self,
         caller: &Caller,
@@ -257,7 +259,8 @@ impl Store {
         let before = *changes.lock().await;
         let Some(mut answer) = self.fetch(what, primary).await else { return Ok(false) };
         let mut changes = changes.lock().await;
-        // Another round has overtaken this one, so fetch again, this time under the lock.
+        // If a concurrent call has applied changes during the fetch, `answer` may be older than
+        // those. Fetch again, this time under the lock.
         if *changes != before && answer.as_ref().is_ok_and(|groups| !groups.is_empty()) {
             let Some(again) = self.fetch(what, primary).await else { return Ok(false) };
             answer = again;
@@ -266,7 +269,8 @@ impl Store {
             Ok(groups) => (News::Groups(groups), Ok(())),
             Err(e) => (News::Failed(e.to_string()), Err(e)),
         };
-        // The local store may ignore some of the primary's records, so it decides what is new.
+        // The local store may ignore some of the primary's records, so only the store's reply tells
+        // whether anything has changed.
         let followed = fetched.and(self.tell_self(what, Some(news.into())).await)?;
         let is_new = matches!(followed, Some(Followed::Applied(true)));
         *changes += u64::from(is_new);
@@ -292,8 +296,8 @@ impl Store {
         }
     }
 
-    /// Asks the primary datacenter for the records that differ. `None` if this server does not
-    /// lead.
+    /// Asks the primary datacenter for the records that differ from the local ones. Returns `None`
+    /// if this server is not the leader.
     async fn fetch(
         &self,
         what: ReplicationScope<'_>,

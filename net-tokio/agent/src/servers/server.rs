@@ -59,13 +59,15 @@ const QUEUE_CAPACITY: usize = 4096;
 const MAX_BATCH_INPUTS: usize = 256;
 /// Ticks between cleanups of abandoned queries and of servers that were replaced.
 const CLEANUP_TICKS: u64 = 200;
-/// Time before the leader is announced again, after the gossip node has refused the record.
+/// Time before this server tries again to gossip who the Raft leader is, after the local gossip
+/// node has refused that record.
 const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
 /// Ticks between checks of whether the leader runs an older version than this server.
 const LEADER_VERSION_TICKS: u64 = 60;
 /// Minimum ticks between two requests that a leader step down because gossip lists it as failed.
 const UNSEEN_LEADER_TICKS: u64 = 10;
-/// Time that a server without data waits to hear from the members of its previous run.
+/// Longest time that a server with an empty Raft database waits at startup for a gossip sync with
+/// its former peers, which may have the data.
 const FORMER_SERVERS_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time after which a failed server that is not in the Raft configuration is marked as left.
 const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -136,7 +138,8 @@ async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<
 /// Waits for the first gossip sync if this agent remembers peers. A server that has lost its
 /// database must not start a new Raft log before it knows whether other servers have the data.
 async fn hear_of_servers(node: &NodeHandle) {
-    // The node runs this job only once gossip has started, so the loop also waits for that.
+    // The gossip node answers `has_peers` only once it has started, so the loop below also waits
+    // for that start.
     let has_peers = || node.changes().jobs().run(|node, _| node.has_saved_peers());
     while !node.view().is_synced && has_peers().await != Some(false) {
         sleep(TICK / 5).await;
@@ -175,7 +178,7 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
             _ = &mut stopped => return,
             found = read(found, &mut packets) => found,
         };
-        // Sending fails if nobody waits any more.
+        // The sends on `opened_tx` fail only if nobody waits for the database to load any more.
         match found {
             Ok(image) => {
                 driver_store.is_reading.store(false, Ordering::Relaxed);
@@ -315,8 +318,9 @@ impl Driver {
         let view = self.look();
         self.store.stats.look(self.server.replica());
         let is_full = self.store.history.notices.has_event(NoticeKind::LimitReached);
-        // Record which node ID and check states a session starts from (its anchor) only once the
-        // catalog is complete, because a catalog loaded from disk may be older than the session.
+        // The server remembers each session's initial node ID and check states (its anchor), to
+        // detect later failures. Supply an anchor only once the catalog is complete, because a
+        // catalog loaded from disk may be older than the session.
         let is_complete = self.node.is_complete(&view);
         self.server.tick_with(Some(&|session, anchor| {
             let (health, now) = judge(&view, session, anchor, is_full);
@@ -344,8 +348,8 @@ impl Driver {
         {
             self.store.relieve(leader);
         }
-        // Check on every tick: a leader that can still send refutes its failure in gossip quickly,
-        // so it appears failed only briefly.
+        // Ask the Raft leader to step down if gossip lists it as failed. Check on every tick,
+        // because a leader that can still send packets quickly refutes its failure.
         if self.ticks >= self.relieves_from
             && let Some(leader) = self.server.replica().and_then(|r| unseen_leader(&view, r))
         {
@@ -371,7 +375,7 @@ impl Driver {
             let state = Box::new(replica.copy());
             let cluster = replica.identity().log_id.cluster;
             let last_index = replica.last().index;
-            // Sending fails if nobody waits any more.
+            // Sending fails only if the caller of `copy_replica` has stopped waiting.
             let _ = to.send(ReplicaCopy { cluster, last_index, state });
         }
     }
@@ -382,7 +386,7 @@ impl Driver {
         if let Some(state) = state.filter(|state| !state.is_migrating())
             && let Answer::Sessions(all) = state.answer(&Query::Sessions(None))
         {
-            // Sending fails if nobody waits any more.
+            // Sending fails only if the caller of `own_sessions` has stopped waiting.
             let _ = to.send(all);
         }
     }
@@ -411,7 +415,7 @@ impl Driver {
                 if let Some(all) = store.datacenters() {
                     all.force_leave(name.as_str(), node.info.label.as_str(), false).await;
                 }
-                // A failure is retried at the next cleanup.
+                // If the force-leave fails, the next periodic call of this function retries it.
                 let _ = node.force_leave(name, false).await;
             });
         }
@@ -431,8 +435,8 @@ impl Driver {
     fn drain(&mut self) {
         while let Some(output) = self.server.poll() {
             *self.store.ack.locked() = self.server.ack();
-            // Publish the progress before replying, so that a client sees its write reflected in
-            // it.
+            // Update the Raft indexes in the statistics before sending any reply, so that a client
+            // that reads them after its write sees that write included.
             self.store.stats.set_progress(self.server.replica());
             match output {
                 Output::Send(to, packet) => self.peers.send(to, packet),
@@ -473,7 +477,7 @@ impl Driver {
         }
         let node = self.node.clone();
         task::spawn(async move {
-            // If the announcement fails, a later tick repeats it.
+            // Gossip the record that tells agents who leads. If that fails, a later tick retries.
             if let Err(RequestError::Command(e)) = node.set_records(vec![record], false).await
                 && e != CommandError::Leaving
             {

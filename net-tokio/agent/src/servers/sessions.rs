@@ -27,16 +27,18 @@ pub(crate) fn followed_session(check: &CheckRecord) -> Option<String> {
     Some(name.and_then(|(_, name)| name.as_str()).unwrap_or_default().to_owned())
 }
 
-/// Whether a critical check forbids a session on this node. An external node's `session` check that
-/// tracks this session is exempt, because it is critical until the session exists.
+/// Whether `check` is critical, and so forbids or invalidates `session`. On an external node, a
+/// check of type `session` that tracks this very session is exempt, because it is critical until
+/// the session exists.
 #[doc(hidden)]
 pub fn rules_out(check: &Check, node: &Member, session: &Session) -> bool {
     let follows = || followed_session(&check.record()).is_some_and(|name| name == session.name);
     check.status == CheckStatus::Critical && !(node.external.is_some() && follows())
 }
 
-/// The current anchor of a session: the ID of its node, and the highest stamp of its checks. A
-/// stamp rises when a check fails, so comparing anchors reveals even a brief failure.
+/// Computes a session's anchor: the ID of its node, and the highest stamp of its checks. A stamp is
+/// a number that rises whenever a check fails, so comparing the anchor with the one from the
+/// session's creation reveals even a brief failure.
 #[doc(hidden)]
 pub fn anchor(view: &View, node: &Member, session: &Session) -> Anchor {
     let checks = check_ids(session).filter(|id| *id != NODE_CHECK);
@@ -45,29 +47,34 @@ pub fn anchor(view: &View, node: &Member, session: &Session) -> Anchor {
     Anchor::new(node.external.is_none().then_some(node.record.id), stamp)
 }
 
-/// Decides whether a session is still valid. `began` is the result of `anchor` at its creation.
-/// Also returns the current anchor, if the node and all checks are known and healthy.
+/// Decides whether a session is still valid. `began` is its anchor from its creation: the node ID,
+/// and a number (stamp) that rises whenever one of its checks fails. Also returns the current
+/// anchor, if the node and all checks are known and healthy.
 ///
 /// The leader learns of checks by gossip, so it can miss a short failure, or hear of one that ended
-/// before the session began. Comparing the anchors' stamps tells these cases apart. If the local
-/// catalog `is_full`, a missing node or check may only have been dropped, and ends no session.
+/// before the session began. Comparing the stamps tells these cases apart. If the local catalog is
+/// at its size limit (`is_full`), a missing node or check might just not have fit in, and ends no
+/// session.
 pub(super) fn judge(
     view: &View,
     session: &Session,
     began: Option<Anchor>,
     is_full: bool,
 ) -> (Health, Option<Anchor>) {
-    // The node may be so new that gossip has not brought it here yet.
+    // An unknown node counts at worst as failed, and not as having left, because it may be so new
+    // that gossip has not brought it here yet.
     let Some(node) = view.by_name(&session.node) else {
         return (if is_full { Health::Good } else { Health::NodeFailed }, None);
     };
     let now = anchor(view, node, session);
     let sampled = sample(view, node, session);
     let health = match (began, sampled) {
-        // The node ID differs: the host was replaced, or its predecessor still has the name here.
+        // The node has another ID than when the session began. Either the host was replaced since,
+        // or this server still lists an earlier host under that name.
         (Some(began), _) if !began.has_host_of(now) => Health::CheckMissing,
         (Some(began), _) if now.stamp() > began.stamp() => Health::Bad,
-        // The check's failure is older than the session, so news of the recovery is on its way.
+        // The check is critical here, but that failure predates the session. The check has
+        // recovered since, and gossip has not delivered the recovery yet.
         (Some(began), Health::Bad)
             if node.status == Status::Alive && (1..began.stamp()).contains(&now.stamp()) =>
         {

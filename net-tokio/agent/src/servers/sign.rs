@@ -1,5 +1,5 @@
-//! Signs certificates for other agents, and asks other servers for one. The log has the
-//! CAs with their keys, so that each server can sign.
+//! Signs TLS certificates for other agents, and requests this agent's own from the servers. The CAs
+//! and their private keys are replicated through Raft, so that each server can sign.
 
 use std::{io, net::IpAddr};
 
@@ -76,8 +76,8 @@ impl Store {
             key: key(since),
             verb: Verb::Cas(ca.to_pem().into(), 0, 0),
         };
-        // CAs are ordered by the time in their key. Move those with a future time, from a clock
-        // that was ahead, into the past, so that the new CA comes last.
+        // CAs are ordered by the timestamp in their store key. If a wrong clock has given some a
+        // future timestamp, move those into the past, so that the new CA comes last.
         let ahead = known.iter().rev().take_while(|(since, _)| *since > now);
         for ((since, ca), age) in ahead.zip(1..) {
             ops.extend([Op { key: key(*since), verb: Verb::Delete }, add(now - age, ca)]);
@@ -143,8 +143,8 @@ impl Store {
         let end = Instant::now() + LEADER_TIMEOUT;
         loop {
             let cas = self.known_cas().await?;
-            // Wait for the CA from `init`, which enters the Raft log a moment after the start,
-            // because `init -restore` needs it in the snapshot.
+            // In a cluster created by `quorate init`, the first CA enters the Raft log a moment
+            // after the start. Wait for it, because `init -restore` needs it in the snapshot.
             if !cas.is_empty() || !self.is_enrolled() || Instant::now() >= end {
                 return Some(cas.into_iter().map(entry).collect());
             }
@@ -162,7 +162,8 @@ impl Store {
             return Ok(());
         }
         let restored = self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await?;
-        // An old leader is no error: a cluster in the middle of an upgrade already has these CAs.
+        // A leader too old for this operation only causes a warning: the cluster is probably in the
+        // middle of an upgrade, and then already has these CAs.
         if let Err(Refusal::Unsupported(_)) = restored {
             tracing::warn!(
                 "snapshot: the CAs of agents are not restored: the leader is too old; if the \
@@ -199,8 +200,8 @@ impl Store {
             Some(issuer) => self.agent_cas(issuer).await?.unwrap_or_default(),
             None => Vec::new(),
         };
-        // A newly enrolled server needs a certificate before it can receive the Raft log, so it
-        // signs with the CA from its enrollment.
+        // A server that has just joined by invitation needs a certificate before it can receive the
+        // Raft log, which holds the CAs. It signs with the CA that it was given when it joined.
         if known.is_empty() {
             known.extend(self.enrollment_ca().map(|ca| (0, ca.clone())));
         }

@@ -119,7 +119,8 @@ struct ServerGauges {
 }
 
 impl StoreStats {
-    /// Updates the gauges from the replica, which is `None` while it does not run.
+    /// Updates the gauges from the local Raft replica. `replica` is `None` while Raft is not
+    /// running.
     pub(super) fn look(&self, replica: Option<&Replica>) {
         let mut now = self.now.locked();
         let role = replica.and_then(Replica::role);
@@ -134,7 +135,8 @@ impl StoreStats {
         let leads = role == Some(Role::Leader);
         now.gauges = vec![
             ("quorate.store_ready", ready, Value::Gauge(is_ready.into())),
-            // Reported even without a replica: some tools expect it as soon as the agent answers.
+            // Report this gauge even before Raft runs, because some tools expect it as soon as the
+            // agent's HTTP API answers.
             ("consul.server.isLeader", "whether this server leads", Value::Gauge(leads.into())),
         ];
         let Some(replica) = replica else { return };

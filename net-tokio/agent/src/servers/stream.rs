@@ -58,7 +58,8 @@ async fn pump(mut rd: Reader, mut wr: Writer, stream: DuplexStream) {
     let mut received = std::pin::pin!(receive(&mut rd, to));
     let is_sent = tokio::select! {
         sent = send(from, &mut wr) => sent.is_ok(),
-        // The connection has ended. The stream's reader can tell whether the response is complete.
+        // The RPC connection has ended. No error is passed on, because the stream carries HTTP,
+        // whose reader can tell by itself whether the message is complete.
         _ = received.as_mut() => false,
     };
     if is_sent {
@@ -66,8 +67,8 @@ async fn pump(mut rd: Reader, mut wr: Writer, stream: DuplexStream) {
     }
 }
 
-/// Lets this server answer the requests on a stream. `is_near`: the other side is in this
-/// datacenter.
+/// Serves the HTTP requests for snapshots that another agent tunnels through this RPC connection.
+/// `is_near` says whether that agent is in this datacenter.
 pub(super) async fn answer(answers: &Weak<dyn Answers>, rd: Reader, wr: Writer, is_near: bool) {
     let Some(answers) = answers.upgrade() else { return };
     let (own, other) = duplex(PART_BYTES);
@@ -116,7 +117,8 @@ impl Store {
         }
     }
 
-    /// Opens a stream to a server that answers for another datacenter, or passes the request on.
+    /// Opens a snapshot stream toward another datacenter: to one of its servers if this agent is in
+    /// the WAN pool, and otherwise to a local server, which forwards the request.
     /// Returns `None` if that server is too old for streams.
     pub async fn stream_to(&self, datacenter: &str) -> Result<Option<DuplexStream>, StoreError> {
         let Some(all) = self.datacenters().map(Arc::clone) else {

@@ -129,7 +129,8 @@ fn packet() -> Box<Packet> {
     Box::new(Packet { from, body: Body::Join })
 }
 
-/// The first message on the next connection, which stays open.
+/// Accepts the next connection and reads its first message. Also returns the reader and writer, so
+/// that the connection stays open.
 async fn next(listener: &TcpListener) -> (Received, Reader, Writer) {
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
@@ -266,8 +267,8 @@ async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     }
 }
 
-/// A leader that started after a write was sent can never learn its outcome, so retries are
-/// useless.
+/// A leader that started after a write was first sent cannot tell whether that write was committed.
+/// It answers `Unknown` every time, so the client must soon stop retrying.
 #[tokio::test(start_paused = true)]
 async fn a_write_that_the_leader_does_not_remember_fails_soon() {
     let mut view = view(1);

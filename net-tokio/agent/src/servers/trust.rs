@@ -17,8 +17,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 impl Datacenters {
-    /// Keeps the trusted CAs of another datacenter up to date. Returns at once if this server's own
-    /// certificate is not issued by its cluster.
+    /// Keeps the trusted CAs of another datacenter up to date. Returns immediately if this server's
+    /// own certificate is not issued by its cluster.
     pub(super) async fn keep_trust(self: Arc<Self>, datacenter: String) {
         let Some(issuer) = self.keys().issuer().filter(|i| i.serves_servers) else { return };
         let usual = MAX_POLL_INTERVAL.min(issuer.settings.lifetime / 12);

@@ -22,13 +22,15 @@ fn is_current(known: &Service, new: &ServiceRecord, before: Option<&ServiceRecor
             && known.record == ServiceRecord { tags: known.record.tags.clone(), ..new.clone() }
 }
 
-/// Whether Consul's data directory overrides a service or check from this source.
+/// Whether a local service or check must be made to match Consul's data directory. One from the
+/// HTTP API always must. One from a configuration file must only if that directory has its ID too.
 const fn is_aligned(source: Source, is_in_directory: bool) -> bool {
     matches!((source, is_in_directory), (Source::Api, _) | (Source::File, true))
 }
 
-/// Whether Consul has reloaded its configuration files. A reload deletes all registrations that had
-/// replaced a definition in a file, so it shows as such a registration being gone.
+/// Detects whether Consul has reloaded its configuration files. A reload deletes every HTTP
+/// registration that overrode a definition in a file. So look for such an override that `registry`
+/// still has, but that is gone from Consul's `services` or `checks`.
 fn has_read_files(
     registry: &Registry,
     files: &LocalConfig,
@@ -48,10 +50,10 @@ fn has_read_files(
 }
 
 impl Local {
-    /// Updates or removes HTTP registrations that differ from these definitions. As in Consul, the
-    /// definitions also override those in configuration files, which apply again once the override
-    /// is gone. [`Local::adopt`] then adds the missing definitions, and reports those that are
-    /// refused.
+    /// Updates or removes local HTTP registrations that differ from the Consul agent's `services`
+    /// and `checks`. As in Consul, those also override definitions in configuration files, which
+    /// apply again once the override is gone. [`Local::adopt`] then adds the missing definitions,
+    /// and reports those that are refused.
     pub fn align(self: &Arc<Self>, services: &[ServiceDefinition], checks: &[CheckDefinition]) {
         self.align_since(&[], services, checks);
     }
@@ -71,7 +73,8 @@ impl Local {
         self.edit(|registry| {
             let files = self.files.locked();
             if has_read_files(registry, &files, &services, &checks) {
-                // If restoring the files' definitions fails, the stale registrations are removed
+                // Consul has reloaded its configuration files, so reapply their definitions here
+                // too. If that fails, the HTTP registrations that overrode them are still removed
                 // below, and the catalog then differs from Consul's.
                 registry.set_files(files.services.clone(), files.checks.clone());
             }
@@ -130,8 +133,8 @@ impl Local {
                     let CheckDefinition { id, name, service_id, .. } = check;
                     let critical =
                         CheckDefinition::maintenance(id, &name, &service_id, e.to_string());
-                    // This fails if the check's service is missing too, and then no check is
-                    // needed.
+                    // Register an always-critical check in place of the refused one. That fails if
+                    // its service is missing too, but then nothing can wrongly look healthy.
                     let _ = registry.put_check(critical, Source::Api);
                 }
             }

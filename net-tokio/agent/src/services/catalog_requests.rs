@@ -22,22 +22,24 @@ use tokio::time::Instant;
 use super::{Local, Service, Source};
 use crate::pool::node::NodeHandle;
 
-/// Time between cleanups of requests whose target agent is gone for good. It is also the time for
-/// which a service or check survives that the catalog API has registered on this agent's node.
+/// Time between cleanups of catalog API writes that are addressed to agents that are gone for good.
+/// It is also how long a service or check lives if it was registered on this agent's node through
+/// the catalog API.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A request for new tags stays in the catalog for this long after this agent has applied it, so
 /// that gossip has spread the new tags before the request disappears.
 const TAG_REQUEST_TTL: Duration = Duration::from_secs(2);
 
-/// Whether to obey a request that was addressed to this `generation` of the agent. A request from
-/// before a restart does not apply to something that has been registered again since.
+/// Whether a catalog API write (a deregistration or new tags) still applies to the local service or
+/// check `key`. `generation` identifies the run of this agent to which it was addressed. A write
+/// from before a restart applies only if `key` was restored from disk, and not registered anew.
 fn counts(local: &Local, view: &View, key: &RecordKey, generation: u64) -> bool {
     let is_earlier = |m: &Member| generation < m.record.version.generation;
     !view.local().is_some_and(is_earlier) || local.registry().is_restored(key)
 }
 
-/// Does what others have asked of this agent: removes services and checks, and changes tags.
-/// Also deletes the requests for agents that are gone for good.
+/// Applies the catalog API writes that gossip delivers for this agent's node: removes services and
+/// checks, and changes tags. Also deletes pending writes for agents that are gone for good.
 pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
     let me = node.info.id;
     let mut cleans = false;
@@ -94,9 +96,10 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
     }
 }
 
-/// The services and checks from the catalog API that this agent should now remove. One on its own
-/// node ends after [`CLEANUP_INTERVAL`], or when the agent has one with the same ID. One on another
-/// node ends when that agent is gone for good. `known` tracks when each was first seen. `agent`
+/// Finds the expired entries in `all`, the services and checks that were registered on agents'
+/// nodes through the catalog API. An entry on this agent's node (`me`) expires after
+/// [`CLEANUP_INTERVAL`], or when the agent `has` its own with the same ID. An entry on another node
+/// expires when that agent is gone for good. `known` tracks when each entry was first seen. `agent`
 /// limits the search to one node.
 fn ended(
     all: &Temporary,
@@ -119,7 +122,8 @@ fn ended(
     of_agent(all, agent).map(|(target, _)| target).filter(has_ended).cloned().collect()
 }
 
-/// Applies a request for new tags. Returns whether it was applied long enough ago to be deleted.
+/// Applies a tag change from the catalog API to a local service, once. Returns whether it was
+/// applied long enough ago that the gossiped request can be deleted.
 async fn change_tags(
     local: &Arc<Local>,
     view: &View,
@@ -135,8 +139,8 @@ async fn change_tags(
         return is_settled;
     }
     let id = target.1.id();
-    // Loading a configuration file at startup does not supersede an older request, unless the tags
-    // in the file have changed.
+    // A tag change requested before this agent restarted still applies to a service from a
+    // configuration file, unless the tags in that file have changed since.
     let is_same = |s: &Service| s.source == Source::File && tags.from.contains(&s.record.tags);
     let is_in_file = local.registry().services().get(id).is_some_and(is_same);
     if (is_in_file || counts(local, view, &target.1, tags.generation))
@@ -158,12 +162,13 @@ async fn replace_node(node: &NodeHandle, view: &View) {
     for key in keys_of(view, shared_owner(&external)) {
         forget(node, key_on(name, &key)).await;
     }
-    // Does nothing if there is no such node.
+    // Remove the external node itself. This does nothing if no external node has that name.
     forget(node, Ok(external)).await;
     forget(node, coordinate_key(name)).await;
 }
 
-/// Removes a shared record. Errors are ignored, because they occur only while this agent leaves.
+/// Deletes a record from the part of the gossiped catalog that any agent may write. Errors are
+/// ignored, because they occur only while this agent leaves.
 async fn forget(node: &NodeHandle, key: Result<RecordKey, TooLong>) {
     let Ok(key) = key else { return };
     let _ = node.set_shared(key, None).await;

@@ -135,8 +135,9 @@ impl Local {
         };
         let mut lines = Vec::new();
         all.retain_mut(|Found { id, record, .. }| {
-            // An instance that had the port first yields only to a configuration file, so that no
-            // API caller can displace it.
+            // Refuse a discovered instance whose port belongs to a service outside
+            // `allowed_services`. If the instance had the port first, only services from
+            // configuration files count, so that no HTTP registration can displace it.
             let was_first = services.get(id.as_str()).is_some_and(|old| {
                 let is_found = matches!(old.source, Source::Found(_));
                 let old = &old.record;

@@ -25,7 +25,7 @@ use super::{
 const REMOVAL_MIN: Duration = Duration::from_secs(60);
 
 /// Longest time between two evaluations of an alias check that follows another node. A change on
-/// that node triggers one at once.
+/// that node triggers an evaluation immediately.
 const ALIAS_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the tasks that a check needs, and ends those that it no longer needs.
@@ -100,8 +100,8 @@ async fn expire(local: Weak<Local>, check: CheckDefinition) {
         let now = Instant::now();
         let end = local.report_if(&check.id, |check| {
             let end = check.reported + ttl;
-            // A check without any report is critical from the start, but has no output. It still
-            // expires once, so that its output says why.
+            // A TTL check that was never updated is critical from the start, but has no output. Let
+            // it expire once anyway, so that its output says why it is critical.
             let is_told =
                 check.latest.status == CheckStatus::Critical && !check.latest.output.is_empty();
             let is_late = end <= now && !is_told;
@@ -109,12 +109,13 @@ async fn expire(local: Weak<Local>, check: CheckDefinition) {
         });
         drop(local);
         let Some(end) = end else { return };
-        // An expired check sleeps a full TTL, because a new report cannot expire any sooner.
+        // Sleep until the check's deadline. If it has already expired, sleep a full TTL, because an
+        // update that arrives from now on cannot expire any sooner.
         sleep_until(if end > now { end } else { now + ttl }).await;
     }
 }
 
-/// Runs a check at once, and then in each interval. `is_fresh`: it has no result yet.
+/// Runs a check repeatedly at its interval. `is_fresh` says that the check has no result yet.
 async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
     // A random offset keeps checks that were registered together from always running together.
     let random = f64::from(random::u32().unwrap_or(0)) / f64::from(u32::MAX);
@@ -159,8 +160,8 @@ struct Streak {
 }
 
 impl Streak {
-    /// A streak that already meets both thresholds, so that a new check's first result takes effect
-    /// at once, as in Consul.
+    /// Creates counters that already meet the success and failure thresholds, so that a new check's
+    /// first result sets its status immediately, as in Consul.
     const fn complete(check: &CheckDefinition) -> Self {
         Self { good: check.success_before_passing, bad: check.failures_before_critical }
     }

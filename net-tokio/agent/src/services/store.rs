@@ -38,8 +38,8 @@ const VERSION: u32 = 1;
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stored {
     version: u32,
-    /// A random ID that the journal's header must repeat to belong to this file. Versions without a
-    /// journal leave it out.
+    /// A random ID that ties this file to `services.journal`, the log of later changes. A journal
+    /// with another ID in its header is ignored. Versions without a journal leave the field out.
     #[serde(default)]
     journal: u64,
     /// Services by ID.
@@ -110,7 +110,8 @@ struct SavedResult {
     /// When the check got this status, in seconds since 1970.
     #[serde(default)]
     since: u64,
-    /// The stamp by which sessions detect a status change of the check. Version 0.5.0 saves none.
+    /// A number that rises when the check fails, by which the leader detects even a brief failure
+    /// and invalidates sessions. Version 0.5.0 does not save it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stamp: Option<u64>,
     /// When the check's TTL ends, in milliseconds since 1970. It is saved only at shutdown, because
@@ -193,7 +194,7 @@ impl Stored {
         Ok(stored)
     }
 
-    /// Applies later changes, the oldest first.
+    /// Replays journal entries, oldest first, on the content of `services.json`.
     fn apply(&mut self, later: Vec<JournalEntry>) {
         if later.is_empty() {
             return;
@@ -260,8 +261,9 @@ impl Stored {
             registry.restore_stamp(&id, last.stamp.unwrap_or(0));
             ends.extend(last.expires.map(|end| (id, end)));
         }
-        // Resume TTLs last. A check that expires now must get a higher stamp than all restored
-        // checks, because that is how sessions notice its failure.
+        // Resume TTL timers only after all results are restored. A check that expires now must get
+        // a higher stamp (the number that orders failures) than every restored check, because
+        // sessions are invalidated when the highest stamp of their checks rises.
         for (id, end) in ends {
             runner::resume(registry, &id, Duration::from_millis(end.saturating_sub(now_ms())));
         }

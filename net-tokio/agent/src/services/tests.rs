@@ -57,7 +57,8 @@ async fn a_new_service_that_cannot_be_saved_is_not_registered() {
     let replaced = local.register(service("old", vec![]), false).await;
     assert!(matches!(replaced, Err(LocalError::NotSaved(_))), "{replaced:?}");
     assert_eq!(local.registry().services().keys().collect::<Vec<_>>(), ["old"]);
-    // A service from `hold` is never saved, so it can be registered despite the disk error.
+    // `hold` registers a service only for as long as its guard lives, and never saves it. It
+    // therefore succeeds despite the disk error.
     drop(local.hold(service("held", vec![])).await.unwrap());
     std::fs::create_dir(&missing).unwrap();
     assert_eq!(local.register(service("new", checks()), false).await, Ok(()));

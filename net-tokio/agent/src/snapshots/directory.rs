@@ -35,7 +35,8 @@ const MAX_QUEUED_PARTS: usize = 4;
 pub(super) struct Series {
     dir: PathBuf,
     prefix: String,
-    /// The Raft index of the server. A file with a higher one has data that the server lacks.
+    /// The server's current Raft index. A snapshot with a higher index has data that the server
+    /// lacks, so it is never deleted.
     index: u64,
 }
 
@@ -95,10 +96,11 @@ impl Series {
 
     /// Chooses the number `CLUSTER` in the file names for a Raft log that ends at `last_index`.
     ///
-    /// A server that has lost its data must not rotate out the snapshots of that data. Normally it
-    /// continues the last series in use, counting from `first`. If that series has a later index,
-    /// or comes from another log than that of `servers`, the next number starts a new series.
-    /// Without `servers`, only the file names are compared.
+    /// Files with the same number form a series, whose oldest files are rotated out. A server that
+    /// has lost its data must not rotate out the snapshots of that data. Normally it continues the
+    /// last number in use, counting from `first`. If that series has a later index, or comes from
+    /// another Raft log than that of `servers`, the next number starts a new series. Without
+    /// `servers`, only the file names are compared.
     pub(super) fn cluster(
         dir: &Path,
         host: &str,
@@ -146,7 +148,8 @@ impl Series {
         Ok(self.list()?.pop().filter(|(path, _)| verify(path).inspect_err(warn).is_ok()))
     }
 
-    /// Adds a snapshot. It replaces the oldest one only when it is verified and durable.
+    /// Writes a new snapshot file, and keeps `retain` files in all. The snapshot that it displaces
+    /// is deleted only after the new file is verified and durable.
     pub(super) fn save(
         &self,
         state: &State,
@@ -185,7 +188,7 @@ impl Series {
         let options = WriteOptions { secret: true, ..WriteOptions::NEW };
         let file = File::open_with(path, options).map_err(failed(path))?;
         let needed = 3 * (state.keys().size() + state.own().size()) as u64 + RESERVED_BYTES;
-        // Skip the check on network file systems that report no size.
+        // Skip the check for free space on network file systems that report no size.
         let disk = fs::disk_space(&self.dir).ok().filter(|disk| disk.total > 0);
         if disk.is_some_and(|disk| disk.available < needed) {
             return Err(SnapshotError::NoSpace(self.dir.clone(), needed.div_ceil(1 << 20)));
@@ -195,7 +198,7 @@ impl Series {
     }
 }
 
-/// Removes all but the newest files.
+/// Deletes all but the newest `keep` of `files`, which are sorted oldest first.
 fn prune(files: &mut Vec<(PathBuf, Duration)>, keep: usize) {
     files.drain(..files.len().saturating_sub(keep)).for_each(|(old, _)| remove(&old));
 }
@@ -218,7 +221,8 @@ fn verify(path: &Path) -> Result<Servers, SnapshotError> {
     });
     let mut error = ArchiveError::Broken("its content cannot be read".into());
     let parts = parts.map_err(failed(path))?.map_while(|part| part.map_err(|e| error = e).ok());
-    // The last part comes only if the whole archive is intact.
+    // `unpack` yields the last chunk only if the whole archive is intact, so decoding the state to
+    // its end verifies the file.
     let servers = State::origin(parts).map(|(_, servers)| servers);
     servers.ok_or_else(|| SnapshotError::Corrupt(path.into(), error))
 }

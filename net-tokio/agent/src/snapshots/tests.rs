@@ -65,7 +65,8 @@ impl Server {
         fs::read_dir(self.dir.path().join("snapshots")).unwrap()
     }
 
-    /// Removes all files. Returns the part `CLUSTER` of their names.
+    /// Deletes all snapshot files, and returns the `CLUSTER` part of each name
+    /// (`DATACENTER-NODE-CLUSTER-TIME-INDEX.snap`).
     fn take_files(&self) -> Vec<String> {
         let take = |file: &PathBuf| {
             fs::remove_file(file).unwrap();
@@ -101,7 +102,9 @@ async fn a_restore_that_is_saved_already_brings_no_snapshot_forward() {
 async fn a_series_keeps_its_name_until_the_cluster_changes() {
     let server = Server::start();
     let mut schedule = server.schedule(&[]);
-    // A series from before a data loss is never continued, because its copies may exist elsewhere.
+    // A snapshot with a higher index (900) than the server's shows a data loss, so new files get
+    // the next cluster number in their names. They keep it even after that snapshot is deleted,
+    // because copies of it may exist elsewhere.
     let lost = schedule.dir.join("dc1-agent-one-10101010-19700101T000000Z-900.snap");
     fs::create_dir_all(&schedule.dir).and_then(|()| fs::write(&lost, "")).unwrap();
     schedule.save().await.unwrap();

@@ -39,7 +39,8 @@ impl Deletions {
             Err(_) => return None,
         };
         content.tokens.keys().for_each(|key| copy.book.set(key, &[]));
-        // A snapshot restore may have brought these tokens back, so fetch all ACLs again.
+        // A snapshot restore may have brought the deleted tokens back at the servers. Reset the
+        // index, so that the leader sends all ACLs again.
         copy.index = copy.index.min(UNVERIFIED);
         self.0.locked().tokens = content.tokens.into_keys().map(|key| (key, 0)).collect();
         Some(copy)
@@ -58,7 +59,8 @@ impl Deletions {
         file::save(dir, FILE, &*content)
     }
 
-    /// Saves the current copy, and then forgets the deletions that it contains.
+    /// Saves the copy of the ACLs that `current` returns, then drops the recorded token deletions
+    /// that the saved copy already reflects.
     ///
     /// Tokens can be deleted while the copy is written. A deletion must stay on disk as long as the
     /// saved copy may have its token. It is therefore kept if it was recorded during this call, or

@@ -23,20 +23,20 @@ use serde_json::value::RawValue;
 use store::access::{AclReplica, AclState};
 
 pub(super) const FILE: &str = "access.json";
-/// The index given to a copy that may differ from the leader's. No real ACL state has this index,
-/// so the leader answers with all records.
+/// The Raft index given to loaded ACLs that may differ from the leader's. No real ACL state has
+/// this index, so the leader answers the next query with all records instead of only the changes.
 pub(super) const UNVERIFIED: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Saved<T> {
     pub(super) index: u64,
-    /// When the leader last confirmed the copy, in milliseconds since 1970.
+    /// When the leader last confirmed that these ACLs are current, in milliseconds since 1970.
     confirmed: u64,
-    /// Whether the copy includes revocations. Version 0.5.0 drops them but keeps the index, so a
-    /// copy without this flag must be fetched again.
+    /// Whether `entries` includes the revocation records. Version 0.5.0 drops those but keeps the
+    /// index, so ACLs saved without this flag must be fetched from the leader again.
     #[serde(default)]
     has_revocations: bool,
-    /// The records of the copy, by key.
+    /// The ACL records (tokens, policies and so on), by their key in the store.
     entries: T,
 }
 
@@ -108,7 +108,7 @@ fn read(path: &Path) -> io::Result<AclReplica> {
     })
 }
 
-/// Takes a snapshot of the copy for writing, which later updates do not affect.
+/// Takes a snapshot of the agent's ACLs for writing to disk. Later updates do not affect it.
 pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
     let confirmed = copy.confirmed.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
     Saved {

@@ -10,7 +10,8 @@ use crate::servers::replication::{ReplicationError, ReplicationScope};
 
 /// Time between two rounds of replication from the primary datacenter.
 const REPLICATION_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between refreshes of the tokens in use here, if there is no replication token.
+/// Without a replication token, a secondary datacenter copies only the tokens that its clients use.
+/// This is the time between refreshes of those tokens.
 const USED_TOKENS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Logs when replication starts to fail, fails for another reason, or recovers.
@@ -20,7 +21,8 @@ struct ReplicationLogger {
 }
 
 impl ReplicationLogger {
-    /// Logs the result of a round (`None` for success) if it differs from the previous result.
+    /// Logs the error of a replication attempt (`None` for success) if it differs from the last
+    /// one.
     fn tell(&mut self, primary: &str, result: Option<ReplicationError>) {
         let what = self.what;
         match &result {
@@ -59,7 +61,8 @@ impl AclResolver {
         if self.copy().book.has_tokens() {
             return None;
         }
-        // Full replication would at least have copied the replication token, so it has not run yet.
+        // With a replication token, all tokens are replicated, including that token itself. Having
+        // no tokens therefore means that replication has not run yet.
         if self.tokens().replication.is_some() || self.store.known_leader().is_none() {
             return Some(primary);
         }
@@ -115,13 +118,14 @@ impl AclResolver {
         }
     }
 
-    /// Replicates until nothing differs from the primary. Returns the error if a round fails.
+    /// Replicates batches of changes until nothing differs from the primary datacenter. Returns the
+    /// first error, or `None` on success.
     async fn copy_all(
         &self,
         what: ReplicationScope<'_>,
         primary: &str,
     ) -> Option<ReplicationError> {
-        // A round copies a limited amount, so repeat until one brings nothing new.
+        // Each call of `follow` copies one limited batch, so repeat until a call finds no change.
         loop {
             match self.store.follow(what, primary).await {
                 Ok(true) => sleep(ACL_POLL_INTERVAL).await,

@@ -128,7 +128,8 @@ async fn catching_up_waits_only_for_what_may_still_come() {
         (None, false, 5000, 1500..2500, 0),
         (Some(LEADER), true, 5000, 0..1, 1),
         (Some(LEADER), false, 500, 500..700, 1),
-        // No query is sent before the first copy arrives, because it would transfer everything.
+        // `catch_up` sends no query until the agent has its first copy of the ACLs, because the
+        // leader would answer with all ACLs.
         (Some(LEADER), false, 5000, 1500..2500, 0),
     ] {
         let agent = Agent::with_access(AccessConfig::default());

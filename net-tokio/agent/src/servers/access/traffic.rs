@@ -34,7 +34,8 @@ pub(super) struct Traffic {
     /// Traffic totals and the time of the last report in seconds, by source, destination and
     /// direction.
     counts: BTreeMap<(String, String, bool), (Count, u64)>,
-    /// Number of counts that were dropped because [`MAX_COUNTED_PAIRS`] was reached.
+    /// Number of reported traffic counts that were ignored because `counts` already had
+    /// [`MAX_COUNTED_PAIRS`] entries.
     dropped: u64,
     /// Recently seen service pairs that may still have to be reported to the leader.
     new: BTreeSet<Sighting>,
@@ -97,7 +98,8 @@ fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
 }
 
 impl AclResolver {
-    /// Records a proxy's traffic report. The caller must have checked names and permissions.
+    /// Records a mesh proxy's traffic report. The caller must have checked that the service names
+    /// are valid and that the proxy's token may report for them.
     pub fn count(&self, counts: Vec<Count>) {
         let notices = &self.published.history.notices;
         for count in &counts {
@@ -116,13 +118,15 @@ impl AclResolver {
         self.traffic.locked().add(counts, since_epoch().as_secs());
     }
 
-    /// The sums of all traffic reports, and the number of counts dropped at the limit.
+    /// Returns the mesh traffic totals by source, destination and direction, and how many reported
+    /// counts were ignored because the table of totals was full.
     pub fn counts(&self) -> (Vec<Count>, u64) {
         let traffic = self.traffic.locked();
         (traffic.sums(), traffic.dropped)
     }
 
-    /// Reports pairs of services to the leader if they are new, or were last seen on another day.
+    /// Periodically tells the leader which services have connected to which. A pair of services
+    /// needs a report if the leader does not know it, or last saw it on another day.
     pub(super) async fn report_pairs(&self) {
         loop {
             sleep(REPORT_INTERVAL).await;

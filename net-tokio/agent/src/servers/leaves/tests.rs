@@ -18,7 +18,7 @@ use crate::{
 use quorate_catalog::view::View;
 use quorate_certificates::tls::for_authority;
 
-/// An agent that knows no server.
+/// Creates the store client of an agent that knows no server, so that every signing request fails.
 fn store() -> Arc<Store> {
     let id = NodeId::from_bytes([1; 16]);
     let view = View::new(1, id, Label::new("dc1").unwrap(), Vec::new());
@@ -109,7 +109,8 @@ fn half_of_its_life_is_enough_for_a_certificate() {
         let key = String::new();
         let certificate = String::new();
         let root = "one".to_owned();
-        // The index is from a clock that was a year ahead.
+        // A certificate's index is a timestamp in milliseconds. Take it from a clock that was a
+        // year ahead, which must not affect the time of renewal.
         let index = (NOW + 365 * 86_400) * 1000;
         let leaf =
             Leaf { key, certificate, content, index, root, received: NOW, anchor: OnceLock::new() };

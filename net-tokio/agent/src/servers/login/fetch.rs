@@ -70,7 +70,7 @@ pub(super) struct JsonRequest<'a> {
     pub(super) body: Option<&'a Value>,
 }
 
-/// Sends a request.
+/// Sends an HTTP request, and parses the response as JSON. Gives up after `FETCH_TIMEOUT`.
 pub(super) async fn fetch(wanted: JsonRequest<'_>) -> Result<Value, FetchError> {
     let found = follow(wanted, Limit::new(FETCH_TIMEOUT)).await;
     found.map_err(|cause| FetchError { url: masked(wanted.url), cause })
@@ -88,7 +88,8 @@ async fn follow(wanted: JsonRequest<'_>, limit: Limit) -> Result<Value, FetchFai
         let Some(next) = next else { return content(response, limit).await };
         let is_same = next.authority() == url.authority() && next.scheme() == url.scheme();
         let leaks_token = !is_same && !wanted.token.is_empty();
-        // Without TLS, anybody on the path could change the response.
+        // Refuse a redirect from HTTPS to HTTP, where anybody on the path could change the
+        // response.
         let drops_tls = url.scheme_str() == Some("https") && next.scheme_str() != Some("https");
         if leaks_token || drops_tls {
             return Err(FetchFailure::UnsafeRedirect(masked(&next.to_string())));

@@ -176,7 +176,7 @@ impl Key {
         Some(Self { id: jwk["kid"].as_str().map(str::to_owned), content })
     }
 
-    /// A key or a certificate in PEM.
+    /// Parses a public key from PEM, which holds either the key itself or a certificate.
     ///
     /// # Errors
     /// Fails if `pem` contains no supported RSA, ECDSA or Ed25519 public key.

@@ -14,7 +14,8 @@ use crate::servers::tests::rig;
 
 const NODE: NodeId = NodeId::from_bytes([20; 16]);
 
-/// A view in which the node `web` has `status`, and its check `ready` the given status and stamp.
+/// Builds a cluster view in which the node `web` has `status`. `check` gives its check `ready` a
+/// status and a stamp (a number that rises with each failure).
 fn cluster(status: Status, check: Option<(CheckStatus, u64)>) -> View {
     let mut view = view(20);
     view.set_member(NODE, Some(member("web", 20, Role::Client, status)));
@@ -68,8 +69,8 @@ fn a_failure_from_before_the_session_does_not_end_it_at_once() {
         (Status::Alive, 4, Health::CheckMissing),
         (Status::Alive, 5, Health::Bad),
         (Status::Alive, 6, Health::Bad),
-        // An older agent sends no stamp (0) to date a check's failure, so that always ends the
-        // session.
+        // The stamp tells whether a check failed before or after the session began. Older agents
+        // send none (0), so their critical checks always end the session.
         (Status::Alive, 0, Health::Bad),
         (Status::Left, 4, Health::Bad),
     ] {

@@ -158,7 +158,8 @@ fn connections_for_packets_stay_only_to_servers() {
     });
 }
 
-/// Closing right after the response, with unread input, would send the client a reset instead.
+/// A server must keep reading a snapshot stream briefly after its response. Closing with unread
+/// input would send a TCP reset, and the client could lose the response.
 #[test]
 fn a_server_reads_a_stream_for_a_moment_after_its_answer() {
     simulate(async |rig| {

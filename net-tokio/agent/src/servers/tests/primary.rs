@@ -22,7 +22,8 @@ use crate::{
 const PRIMARY: &str = "primary";
 const ALL: ReplicationScope<'static> = ReplicationScope::All(&Caller::Anybody);
 
-/// A secondary datacenter's leader, whose store treats every replicated group of records as new.
+/// Starts the leader of a secondary datacenter. Its fake store reports a change whenever it is
+/// given records from the primary.
 fn secondary(rig: &Rig) -> Agent {
     rig.set([server(2)]);
     let agent = rig.start(server(1));
@@ -40,7 +41,8 @@ fn secondary(rig: &Rig) -> Agent {
     agent
 }
 
-/// A primary datacenter that gives each answer after its delay, and then reports no differences.
+/// Starts a fake primary datacenter that gives `answers` (delay, HTTP status, body) in order. Later
+/// requests get `{}`, which means that there is nothing to replicate.
 fn primary(answers: &[(Duration, u16, &'static str)]) -> Peer {
     let mut answers = Vec::from(answers).into_iter();
     Peer::start(2, move |_, _| {

@@ -42,7 +42,8 @@ async fn put(agent: &Agent, bytes: usize) -> Result<(), StoreError> {
     agent.store().write(&Caller::Anybody, Command::Keys(vec![op])).await.map(drop)
 }
 
-/// Makes `leader` refuse leadership transfers, and counts the requests for one in seven seconds.
+/// Makes `leader` refuse leadership transfers, and counts how many transfer requests it receives
+/// during the next seven seconds.
 async fn requests_to_hand_over(leader: &Agent) -> usize {
     let request = Request::Remove(leader.info.id);
     let refused = request.clone();

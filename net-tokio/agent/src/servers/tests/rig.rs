@@ -104,7 +104,8 @@ pub(crate) fn session() -> Session {
     }
 }
 
-/// The leader's answer with the result of an operation.
+/// Builds the leader's successful response to a management operation, with `result` as its JSON
+/// body.
 pub(crate) fn managed(result: &impl Serialize) -> Response {
     Response::Managed(0, Managed { status: 200, body: serde_json::to_string(result).unwrap() })
 }
@@ -118,7 +119,7 @@ pub(crate) async fn until(mut is_met: impl FnMut() -> bool) {
     }
 }
 
-/// The result of something, and how long it takes on the paused clock.
+/// Awaits `work`, and returns its result with the time that it took on the paused clock.
 pub(crate) async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
     let began = Instant::now();
     (work.await, began.elapsed())
@@ -144,7 +145,7 @@ pub(crate) fn simulate(test: impl AsyncFnOnce(Rig)) {
     assert_eq!(Arc::strong_count(&host), 1, "the host would outlive its test");
 }
 
-/// Changes the view of one agent.
+/// Applies `change` to one agent's view of the cluster (members, leader and catalog).
 pub(crate) fn edit(published: &Published, change: impl FnOnce(&mut View)) {
     let mut view = View::clone(&published.view.load());
     change(&mut view);
@@ -155,7 +156,8 @@ pub(crate) fn edit(published: &Published, change: impl FnOnce(&mut View)) {
 pub(crate) struct Rig {
     pub(crate) host: Arc<TestHost>,
     pub(crate) log: Arc<Log>,
-    /// The views of all agents. The first is the template for agents that start later.
+    /// Each agent's view of the cluster. The first entry belongs to no agent, and is the template
+    /// for agents that start later.
     views: Arc<Mutex<Vec<Published>>>,
 }
 
@@ -194,7 +196,7 @@ impl Rig {
         self.edit(|view| view.set_bootstrap(status.clone()));
     }
 
-    /// The number of the server that leads.
+    /// The number `n` of the leading server, as passed to `server(n)`. `None` without a leader.
     pub(crate) fn leader(&self) -> Option<u8> {
         self.view().lead().map(|(id, _)| id.as_bytes()[0])
     }

@@ -118,8 +118,9 @@ fn without_a_file_a_snapshot_does_not_stay_in_memory() {
     });
 }
 
-/// A server that joins others wipes its data twice: when it finds itself outdated, and when they
-/// accept it. The second wipe must not overwrite the backup from the first.
+/// The Raft database is backed up before it is wiped. A server that joins others wipes it twice:
+/// when it finds its data outdated, and when they accept it. The second wipe must not overwrite the
+/// backup from the first.
 #[test]
 fn the_copy_of_replaced_data_is_never_an_empty_log() {
     simulate(async |_| {

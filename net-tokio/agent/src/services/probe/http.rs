@@ -50,7 +50,8 @@ pub(super) async fn get(
     let can_be_endless = can_be_endless(&response);
     let is_redirect = status.is_redirection() && response.headers().contains_key(LOCATION);
     if is_redirect && is_confined && !disable_redirects {
-        // The container did answer, so report only a warning, which keeps it in DNS.
+        // A check that a container defines follows no redirect to another host or port. The
+        // container did answer, so report only a warning, which keeps its service in DNS.
         let why = "to another host or port; use a path that the container answers itself";
         let output = format!("HTTP {method} {url}: {status} {why}");
         return Ok((status, (CheckStatus::Warning, output)));

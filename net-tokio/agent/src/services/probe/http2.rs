@@ -42,7 +42,7 @@ const CODES: [&str; 17] = [
 /// The names of statuses in answers of the health service.
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
-/// Sends a ping to `host:port`.
+/// Runs an H2PING check: sends an HTTP/2 ping to `host:port`, and waits for the reply.
 pub(super) async fn ping(
     target: &str,
     tls: Option<&Tls>,
@@ -130,7 +130,7 @@ fn reason(e: &(dyn std::error::Error + 'static)) -> String {
     words(e)
 }
 
-/// A `HealthCheckRequest`, whose only field is the name of the service, in a frame of gRPC.
+/// Encodes a gRPC frame with a `HealthCheckRequest`, whose only field is the service name.
 fn health_request(service: &str) -> Result<Vec<u8>, ProbeError> {
     // Accept only names under 128 bytes, whose length fits into a one-byte protobuf varint.
     let length = u8::try_from(service.len()).ok().filter(|n| *n < 128);
@@ -142,7 +142,7 @@ fn health_request(service: &str) -> Result<Vec<u8>, ProbeError> {
     Ok([&head, service.as_bytes()].concat())
 }
 
-/// The only field of a `HealthCheckResponse`. 1 means serving.
+/// Reads the status from a gRPC frame with a `HealthCheckResponse`. 1 means serving.
 fn health_status(frame: &[u8]) -> u8 {
     match frame {
         [_, _, _, _, _, 0x08, status, ..] => *status,

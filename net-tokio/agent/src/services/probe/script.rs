@@ -148,7 +148,8 @@ pub(super) async fn run_in_container(
     if status != CheckStatus::Warning {
         return Ok((status, output));
     }
-    // Docker also exits with 1 if the container is not running, which is critical and no warning.
+    // Exit code 1 normally means a warning, but `docker exec` also exits with 1 if the container is
+    // not running. That must be critical, so ask Docker for the container's state.
     let inspect = command(&["container", "inspect", "--format={{.State.Status}}"]);
     let (_, state) = run(&inspect, ProbeContext { output_bytes: STATE_BYTES, ..context }).await?;
     let is_running = state.lines().any(|line| line == "running");

@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use super::{FILE, Stored, files};
 
-/// The copy of `services.json`. It is a hard link, so it costs no space and no write.
+/// A copy of `services.json` as this version last wrote it, which survives a rewrite by an older
+/// version. It is a hard link, so it costs no space and no write.
 pub(super) const COPY: &str = "services.copy";
 
 /// Hard-links the copy to the current `services.json`, or writes `bytes` if linking fails.
@@ -27,7 +28,8 @@ pub(super) fn keep(dir: &Path, bytes: &[u8]) -> Result<(), PersistError> {
     linked.or_else(|_| replace_file(dir, COPY, bytes, true))
 }
 
-/// Adds to `stored`, read from `file`, what the older version that wrote it has dropped.
+/// Restores from `services.copy` the fields that an older version dropped when it rewrote
+/// `services.json`. `file` has the bytes that it wrote, and `stored` is their parsed form.
 pub(super) fn complete(dir: &Path, file: &[u8], mut stored: Stored) -> Stored {
     let Ok(copy) = fs::read(dir.join(COPY)) else { return stored };
     let parsed = |bytes| serde_json::from_slice::<Value>(bytes).ok();
@@ -41,7 +43,8 @@ pub(super) fn complete(dir: &Path, file: &[u8], mut stored: Stored) -> Stored {
         let newer = by_id(&newer[section]);
         move |id: &str| match (older.get(id), newer.get(id)) {
             (Some(older), Some(newer)) => is_part(older, newer),
-            // The entry is only in the journal, which the older version never read.
+            // A service or check that is in neither file was added in the journal. The older
+            // version never read the journal, so it cannot have changed that entry.
             (None, None) => true,
             _ => false,
         }
@@ -55,7 +58,8 @@ pub(super) fn complete(dir: &Path, file: &[u8], mut stored: Stored) -> Stored {
     for (id, last) in known.results {
         stored.results.entry(id).or_insert(last);
     }
-    // The older version does not know tag overrides, so all of them come from the copy.
+    // The older version drops all tag overrides from the catalog API, so take them from
+    // `services.copy`.
     stored.tags = known.tags;
     stored
 }
@@ -138,7 +142,8 @@ mod tests {
         files.add(&serde_json::from_value(added).unwrap()).unwrap();
         let newest = Stored::load(dir.path()).unwrap();
 
-        // The older version knows nothing of the journal, and changes two services and a check.
+        // Simulate an older version: it ignores the journal, drops the fields that it does not
+        // know, and changes two services and a check.
         let saved = std::fs::read(dir.path().join(FILE)).unwrap();
         let unknown = ["checksum", "journal", "tags", "failures_before_warning", "instead_of"];
         let mut older = without(&unknown, serde_json::from_slice(&saved).unwrap());
@@ -161,8 +166,8 @@ mod tests {
         assert_eq!(by_id(&again, "ttl").unwrap().notes, "changed");
     }
 
-    /// The files in `tests/releases` were written by releases. If this fails, fix the code, not
-    /// them.
+    /// Loading a `services.json` that a past release wrote must lose no field. If this test fails,
+    /// fix the code, and not the files in `tests/releases`.
     #[test]
     fn everything_in_the_file_of_a_release_is_kept() {
         let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");

@@ -129,7 +129,8 @@ impl Files {
         let is_due = is_behind && self.due <= Instant::now();
         let is_long = self.journal_bytes > self.file_bytes + JOURNAL_BYTES;
         let has_news = !keys.is_empty() || self.due().is_some();
-        // At shutdown, TTL checks force a rewrite, because only then are their deadlines final.
+        // At shutdown, rewrite `services.json` if it is outdated or any TTL check exists, because
+        // the deadlines of TTL checks are saved only then.
         let is_last =
             stops && (has_news || registry.checks().values().find_map(time_left).is_some());
         if self.journal.is_none() || is_due || is_long || is_last {
@@ -203,7 +204,8 @@ fn line(value: &impl Serialize) -> Result<Vec<u8>, PersistError> {
     Ok(line)
 }
 
-/// Saves all changes. Those that arrive during a write share the next one.
+/// The task that saves changes of the local services and checks to disk. Changes that arrive during
+/// a write are batched into the next write.
 pub(in crate::services) async fn save(
     local: Arc<Local>,
     dir: Option<PathBuf>,

@@ -54,8 +54,8 @@ pub(crate) fn switch(denies: bool) -> Record {
     ("acl/switch/".into(), json!({"is_on": true, "denies": denies}))
 }
 
-/// A token linked to the policy with the same ID. A non-UUID secret is left out, as the leader does
-/// for agents.
+/// Builds a token record whose only policy has the ID `accessor`. A non-UUID secret is left out,
+/// because the real leader does not replicate such secrets to agents.
 pub(crate) fn token(accessor: &str, secret: &str) -> Record {
     let secret = if is_uuid(secret) { secret } else { "" };
     let token = json!({"accessor": accessor, "secret": secret, "policies": [accessor]});
@@ -114,7 +114,7 @@ pub(crate) fn server_tls(ca: &Authority) -> ServerTls {
     }
 }
 
-/// Lets milliseconds pass.
+/// Sleeps for `ms` milliseconds on the test's clock.
 pub(crate) async fn pass(ms: u64) {
     sleep(Duration::from_millis(ms)).await;
 }
@@ -367,7 +367,7 @@ impl Agent {
         tokio::spawn(Arc::clone(self.handle.access()).follow(Some(DIR.into())))
     }
 
-    /// Writes an internal entry of the leader.
+    /// Stores an internal entry (one outside the user's KV data) at the fake leader.
     pub(crate) fn put(&self, key: &str, value: impl ToString) {
         let verb = Verb::Cas(value.to_string().into(), 0, 0);
         self.leader.send_modify(|leader| leader.write(key.into(), verb));
@@ -387,7 +387,7 @@ impl Agent {
             .send_modify(|leader| drop(leader.handlers.insert(route.path(), Box::new(handler))));
     }
 
-    /// Takes the requests that the leader has got.
+    /// Returns and clears the requests that the fake leader has received, with their arrival times.
     pub(crate) fn take_requests(&self) -> Vec<(Instant, Request)> {
         std::mem::take(&mut self.requests.locked())
     }

@@ -11,7 +11,7 @@ fn config(denies: bool) -> AccessConfig {
     AccessConfig { switch, tokens, ..AccessConfig::default() }
 }
 
-/// An agent whose configuration has this default policy.
+/// Starts an agent with a recovery token, and with default deny if `denies`, else default allow.
 fn start(denies: bool) -> Agent {
     Agent::with_access(config(denies))
 }
@@ -72,7 +72,8 @@ async fn without_servers_the_recovery_token_also_may_do_what_anybody_may() {
         sleep(CATCH_UP_TIMEOUT).await;
         let who = recovery(&agent);
         assert_eq!(extras(&who), want, "{denies} {expects_cluster}");
-        // Callers with the same rights ID share cached responses, so these IDs must all differ.
+        // Callers with the same `rights_id` share cached responses. The callers in this test have
+        // different permissions, so their IDs must all differ.
         let anybody = agent.handle.access().somebody(&Caller::Anybody);
         assert!([who].iter().chain(&anybody).all(|who| ids.insert(who.rights_id())));
     }

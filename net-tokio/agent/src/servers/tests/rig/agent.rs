@@ -64,7 +64,8 @@ pub(crate) struct Agent {
     handle: AgentHandle,
     published: Published,
     tap: Arc<Mutex<Tap>>,
-    /// The requests that the script has left to the real server.
+    /// The store requests that the test's script has not answered. `serve` hands this queue to the
+    /// real Raft server.
     passed: Option<mpsc::Receiver<LocalRequest>>,
     /// Whether the agent's gossip node refuses to publish records.
     pub(crate) refuses_records: Arc<AtomicBool>,
@@ -132,7 +133,7 @@ impl Agent {
         self.store().sessions_request.locked().take()
     }
 
-    /// Starts the real server.
+    /// Starts a real Raft server for this agent. It gets the requests that no script answers.
     pub(crate) fn serve(&mut self, data_dir: Option<&str>, control: Control) -> StoreServer {
         let parts = StoreParts {
             node: self.node().clone(),
@@ -198,8 +199,8 @@ fn node(info: &AgentInfo, has_saved_peers: bool) -> Node {
     node
 }
 
-/// Stands in for the gossip driver. A server's leader announcement reaches all agents at once,
-/// while shared records appear only in this agent's view.
+/// Stands in for gossip. A server's record of who leads reaches all test agents immediately. Shared
+/// records, such as external nodes, appear only in the view of the agent that wrote them.
 struct Gossip {
     rig: Rig,
     node: Node,

@@ -57,7 +57,8 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Listens as server `n`. `script` also gets the number of the connection, from 0 on.
+    /// Starts a fake server `n`. `script` chooses the reaction to each request, and also gets the
+    /// zero-based index of the connection on which the request arrived.
     pub(crate) fn start(
         n: u8,
         script: impl FnMut(usize, &Request) -> Reaction + Send + 'static,
