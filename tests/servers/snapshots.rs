@@ -205,3 +205,17 @@ fn a_client_gets_the_ca_of_a_server_that_has_lost_its_disk() {
     write(&server, "color", b"blue");
     eventually("the client reads", SOON, || client.get("/v1/kv/color?raw").body == "blue");
 }
+
+#[test]
+fn a_snapshot_can_be_saved_through_standard_output() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", "127.0.0.10").server().start();
+    eventually("a leader", SOON, || agent.request("PUT", "/v1/kv/a").status == 200);
+    let path = lab.path("backup.snap");
+    let mut save = std::process::Command::new(crate::support::binary::path());
+    save.args(["snapshot", "save", &format!("-http-addr={}", agent.http()), "/dev/fd/1"]);
+    let saved = save.stdout(std::fs::File::create(&path).unwrap()).output().unwrap();
+    assert!(saved.stderr.starts_with(b"Saved and verified"), "{saved:?}");
+    let restored = agent.run(&["snapshot", "restore", path.to_str().unwrap()]);
+    assert_eq!(restored.code, Some(0), "{restored:?}");
+}

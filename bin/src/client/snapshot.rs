@@ -351,7 +351,19 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     written.map_err(cannot_write)?;
     let index = checked?.index;
     target.map_or(Ok(()), SnapshotFile::finish).map_err(cannot_write)?;
-    Ok(output::print(&format!("Saved and verified snapshot to index {index}\n")))
+    let done = format!("Saved and verified snapshot to index {index}\n");
+    if is_stdout(Path::new(path)) {
+        // On standard output, this line would become a part of the snapshot.
+        output::note(&done);
+        return Ok(output::print(""));
+    }
+    Ok(output::print(&done))
+}
+
+/// Whether a path names standard output. It looks like a regular file if the shell has redirected
+/// the output to one, but is a link that must not be replaced.
+fn is_stdout(path: &Path) -> bool {
+    ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"].map(Path::new).contains(&path)
 }
 
 /// A snapshot file that is being written, readable only by its owner. An existing file is not
@@ -364,7 +376,7 @@ struct SnapshotFile {
 
 impl SnapshotFile {
     fn create(path: &Path) -> io::Result<Self> {
-        if fs::metadata(path).is_ok_and(|m| !m.is_file && !m.is_dir) {
+        if is_stdout(path) || fs::metadata(path).is_ok_and(|m| !m.is_file && !m.is_dir) {
             return Ok(Self { file: user_file::open_device(path)?, names: None });
         }
         let mut new = path.as_os_str().to_owned();

@@ -252,6 +252,11 @@ impl Settings {
         };
         let name = value.split_once('$').map_or("", |(_, rest)| rest.trim_start_matches('{'));
         if name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
+            // The warning goes to the log. A secret can also be part of a value, as in
+            // `retry_join`.
+            let words = ["token", "secret", "encrypt", "invitation"];
+            let is_secret = words.iter().any(|word| key.contains(word) || value.contains(word));
+            let value = if is_secret { "<hidden>" } else { value };
             self.warnings.push(format!(
                 "{key} is taken literally: {value} (variables in files are not replaced; set the \
                  value with a flag instead)"

@@ -258,6 +258,12 @@ fn an_empty_value_counts_as_not_given() {
 }
 
 #[test]
+fn the_warning_about_a_variable_shows_no_secret() {
+    let s = hcl(r#"acl { tokens { default = "a$b" } }"#).unwrap();
+    assert!(s.warnings[0].starts_with("acl.tokens.default is taken literally: <hidden> ("));
+}
+
+#[test]
 fn variables_are_taken_literally() {
     let s = hcl("node_name = \"${HOST}\" start_join = [\"$SERVER\"] domain = \"a$\"").unwrap();
     assert_eq!(s.node_name.as_deref(), Some("${HOST}"));
