@@ -1,4 +1,4 @@
-//! Blocking queries: waits until a topic changes.
+//! Blocking queries: waits until the requested part of the catalog (its `Topic`) changes.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const CATCH_UP_TIME: Duration = Duration::from_millis(250);
 /// agents for the details, so gossip must have reached them by then.
 const SPREAD_TIME: Duration = Duration::from_millis(100);
 
-/// The indexes of the watched topic when a blocking query stops waiting.
+/// The indexes of the watched part of the catalog (the topic) when a blocking query stops waiting.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     /// The index of the topic's last change at this agent.
@@ -113,9 +113,10 @@ impl Watch<'_> {
         }
     }
 
-    /// The index for an answer that was computed after `position`. If the topic has changed in the
-    /// meantime, a portable index must match no digest: the topic could change back, and the client
-    /// would then wait with an answer that it should not have.
+    /// The index to send with an answer that was computed after `position`. For a client that came
+    /// from another agent, the index contains a digest of the data. If the data has changed since
+    /// `position`, the digest is spoiled by adding 1. Otherwise the data could change back, and the
+    /// client's next query would block although its answer is outdated.
     pub(super) fn index_after(self, position: Position) -> u64 {
         let is_portable = position.shown != position.own;
         let has_changed = is_portable && self.handle.changes().index(self.topic) != position.own;
@@ -123,7 +124,8 @@ impl Watch<'_> {
     }
 }
 
-/// [`Watch::wait`] for a topic that is not about one service. Returns the index for the client.
+/// Runs [`Watch::wait`] without ACL filtering, for a `topic` whose digest does not depend on which
+/// services the caller may read. Returns the index for the client.
 pub(super) async fn wait_for_change(
     handle: &AgentHandle,
     query: &Query,

@@ -1,4 +1,4 @@
-//! The connection to Consul during a live migration, and what this agent knows of its phase.
+//! The connection to Consul during a live migration, and the migration's last known phase.
 
 use std::{
     collections::BTreeSet,
@@ -42,8 +42,8 @@ use tokio::{
 
 use crate::error::ApiError;
 
-/// The header that marks requests for Consul. The port redirect may send them to quorate itself,
-/// which then refuses them.
+/// The header that marks this agent's requests to Consul. Once `migrate host` has redirected
+/// Consul's ports, such a request may arrive at quorate itself, which refuses it.
 pub(crate) const FOR_CONSUL: &str = "x-quorate-for-consul";
 /// The header that marks a leave request as meant for quorate, even on a port that was Consul's.
 pub const FOR_QUORATE: &str = "x-quorate-for-quorate";
@@ -54,15 +54,16 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Timeout for probing whether Consul or quorate listens on a port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// By default, Consul accepts 200 connections from one address. These limits leave some for session
-/// renewals and TTL checks.
+/// Limits on concurrent requests to Consul. By default, Consul accepts 200 connections from one
+/// address, and some must remain for session renewals and TTL checks.
 const MAX_BLOCKING_QUERIES: usize = 96;
 const MAX_REQUESTS: usize = 48;
 /// Maximum number of idle connections to Consul that are kept for reuse, and for how long.
 const MAX_IDLE_CONNECTIONS: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The addresses that Consul keeps until the handover, and that `migrate host` redirects.
+/// The addresses on which Consul listens during a live migration, and whose traffic `migrate host`
+/// redirects to quorate.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Redirect {
@@ -70,7 +71,7 @@ pub struct Redirect {
     pub api: Vec<SocketAddr>,
     /// The addresses of Consul's DNS listeners.
     pub dns: Vec<SocketAddr>,
-    /// The port in `consul_addr`.
+    /// The port of Consul's HTTP API, from the setting `consul_addr`.
     pub consul_port: u16,
 }
 
@@ -94,9 +95,10 @@ impl Redirect {
 pub struct Bridge {
     /// The URL of Consul's HTTP API.
     pub(crate) url: String,
-    /// `url` with [`Redirect::PRIVATE_PORT`].
+    /// `url` with [`Redirect::PRIVATE_PORT`], which reaches Consul even after the redirect.
     pub(crate) private_url: String,
-    /// `None` if no redirect is needed, because the operator has given Consul other ports.
+    /// Consul's addresses to redirect to quorate. `None` if no redirect is needed, because the
+    /// operator has given Consul other ports.
     pub(crate) redirect: Option<Redirect>,
     uses_private_url: AtomicBool,
     idle: Mutex<Vec<Connection>>,
@@ -311,7 +313,8 @@ impl Bridge {
     /// user can listen on its port, and would get the tokens.
     fn check_owner(&self, stream: &TcpStream) -> Result<(), Cause> {
         let mut peer = stream.peer_addr()?;
-        // The private port is only a redirect, so look up the owner of Consul's real port.
+        // The connection may go to `PRIVATE_PORT`, which has no listener and is only redirected to
+        // Consul. So look up the owner of Consul's real port.
         peer.set_port(self.redirect.as_ref().map_or(peer.port(), |to| to.consul_port));
         match PortOwners::default().confirm_agent(stream.local_addr()?, peer, true) {
             Err(OwnerError::Untrusted(user)) if Some(user) == self.consul_user => Ok(()),

@@ -118,7 +118,8 @@ impl Site<'_> {
         }
     }
 
-    /// Whether the CORS headers of the configuration let an origin write. `*` alone is for reading.
+    /// Whether the configured CORS headers let pages of `origin` write. The allowed origin `*`
+    /// counts only if the allowed methods include one that writes.
     fn allows(&self, origin: &str) -> bool {
         let get = |name: &str| header(self.response_headers, name).unwrap_or_default();
         let is_write = |method: &str| matches!(method.trim(), "*" | "PUT" | "POST" | "DELETE");
@@ -142,8 +143,8 @@ impl Site<'_> {
             && allowed.any(|allowed| allowed == "*" || allowed.eq_ignore_ascii_case(name))
     }
 
-    /// Whether a stranger's DNS server can lead a browser here with this `Host`. The port proves
-    /// nothing, because it may be forwarded.
+    /// Whether the `Host` header has a name that an attacker's DNS server could resolve to this
+    /// agent (DNS rebinding). The port is ignored, because ports may be forwarded.
     fn is_rebindable(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return true };
         let name = names::canonical(authority.host());

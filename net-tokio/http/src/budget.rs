@@ -31,9 +31,9 @@ pub(crate) const ELEMENT: usize = 32;
 const LOOP_STEPS: usize = 8000;
 /// The steps of work that a handler may do in its first attempt on a thread: about 0.5 s.
 const SHORT_STEPS: usize = 3_000_000;
-/// The largest body that is sent as a whole, and so can be cached.
+/// The largest response body that is sent in one piece, and so can be cached.
 const WHOLE_BYTES: usize = 8 << 20;
-/// The size of a part of a stream, before compression.
+/// The size of each part of a streamed response body, before compression.
 const PART_BYTES: usize = 128 << 10;
 
 /// What a worker thread needs to hand a response body to the HTTP client.
@@ -83,12 +83,13 @@ impl Budget {
         }
     }
 
-    /// The budget of a handler that runs only once: unlimited steps, and a limited body.
+    /// The budget of a handler that is not repeated: it may do unlimited work, but the request
+    /// fails if the body exceeds `MAX_JSON_BYTES`.
     pub(crate) fn single() -> Self {
         Self::new(usize::MAX, MAX_JSON_BYTES, Overflow::Refuse, None)
     }
 
-    /// The budget of the first attempt, which runs on the event loop.
+    /// The budget of the first attempt at a response, which runs on the event loop.
     pub(crate) fn on_event_loop() -> Self {
         Self::new(LOOP_STEPS, SMALL_BYTES, Overflow::GiveUp, None)
     }
@@ -121,8 +122,8 @@ impl Budget {
         self.is_spent.store(true, Relaxed);
     }
 
-    /// Ends the attempt if fewer than `steps` are left or the client has gone. Returns whether the
-    /// attempt goes on.
+    /// Returns whether the handler may do `steps` more units of work. If fewer are left or the
+    /// client has disconnected, marks the budget as used up.
     pub(crate) fn affords(&self, steps: usize) -> bool {
         let is_gone = self.client.as_ref().is_some_and(|client| client.parts.is_closed());
         if is_gone || steps > self.steps_left.load(Relaxed) {
@@ -151,7 +152,7 @@ impl Budget {
             && !matches!(self.overflow, Overflow::Send(_))
     }
 
-    /// Where the handler writes its JSON.
+    /// Creates the buffer for the handler's JSON, with this budget's size limit.
     pub(crate) fn buffer(&self) -> LimitedBuffer<'_> {
         LimitedBuffer::new(self.max_bytes, Some(self))
     }

@@ -34,8 +34,8 @@ impl Version {
     }
 
     /// Whether a cached reply of this version may answer a request that arrived at version
-    /// `wanted`. A reply from a newer view may, even if its member list differs, so that requests
-    /// that queue for a thread can still share one reply.
+    /// `wanted`. A reply from a newer snapshot of the catalog may do so even if its member list
+    /// differs, so that requests that queue for a thread can still share one reply.
     fn serves(&self, wanted: &Self) -> bool {
         self.index == wanted.index
             && (self.members == wanted.members || self.view_index > wanted.view_index)
@@ -46,7 +46,8 @@ impl Version {
 #[derive(Clone, Debug)]
 pub(crate) enum Cached {
     Reply(Box<Reply>),
-    /// The reply exceeded the event loop's budget, so the next request goes straight to a thread.
+    /// The reply is too costly to compute on the event loop, so the next request for it goes
+    /// straight to a worker thread.
     TooLarge,
 }
 

@@ -20,7 +20,7 @@ use crate::{
 /// The parts of a request that a handler needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call<'a> {
-    /// The request path, without double slashes in its fixed part.
+    /// The request path. Double slashes before the path parameter have been removed.
     pub(crate) path: &'a str,
     /// The decoded path parameter, such as the key in `/v1/kv/KEY`. Empty if the route has none.
     pub(crate) param: &'a str,
@@ -44,9 +44,10 @@ pub(crate) struct Call<'a> {
     /// The parsed `?filter=` that the handler has to apply. `None` if there is none, or if the
     /// finished reply is filtered instead.
     pub(crate) filter: Option<&'a TimedFilter>,
-    /// With `?merge-central-config`, the agent whose config entries complete the listed proxies.
+    /// With `?merge-central-config`, gives access to the config entries whose defaults are merged
+    /// into the proxies in the reply.
     pub(crate) central_config: Option<&'a AgentHandle>,
-    /// Becomes true when something is left out because of the caller's permissions.
+    /// Becomes true when the caller's ACLs hide an element of the reply.
     pub(crate) has_hidden: &'a AtomicBool,
     /// The work and the bytes that the handler may still spend.
     pub(crate) budget: &'a Budget,
@@ -68,7 +69,8 @@ impl<'a> Call<'a> {
         self.sees(Kind::Node, name)
     }
 
-    /// Whether the caller may read something that would be in the answer.
+    /// Whether the caller may read the resource `name`. If not, notes that ACLs have filtered the
+    /// reply.
     pub(crate) fn sees(&self, kind: Kind, name: &str) -> bool {
         let sees = self.who().may(kind, name, Access::Read);
         if !sees {
@@ -90,14 +92,14 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Charges `steps` to the budget. On `false`, the handler has to stop, and its reply is
-    /// discarded.
+    /// Deducts `steps` units of work from the request's budget. On `false`, the handler has to
+    /// stop, and its reply is discarded.
     pub(crate) fn spend(&self, steps: usize) -> bool {
         self.budget.spend(steps) && self.filter.is_none_or(TimedFilter::has_time)
     }
 
     /// Whether the budget covers an estimate of the handler's work, so that the handler need not
-    /// begin in vain. Charges nothing, but `false` ends the attempt.
+    /// begin in vain. Deducts nothing, but on `false` the handler has to stop.
     pub(crate) fn affords(&self, steps: usize) -> bool {
         self.budget.affords(steps)
     }

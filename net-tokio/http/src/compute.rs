@@ -1,7 +1,7 @@
 //! Runs a handler whose work can grow with the cluster, without stalling the event loop.
 //!
-//! The handler is a function of a view and a request, so it can be repeated. Each attempt has a
-//! larger [`Budget`] than the one before:
+//! The handler depends only on the request and a snapshot of the catalog (a view), so it can be
+//! repeated. Each attempt has a larger [`Budget`] than the one before:
 //!
 //! 1. On the event loop. Most requests end here.
 //! 2. On a thread, for a body that is sent as a whole.
@@ -55,7 +55,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Outcome = Result<Reply, ApiError>;
 
-/// A handler. It gets the current view, and no request body.
+/// A handler that can be run repeatedly. It gets a snapshot of the catalog, and no request body.
 pub(crate) type Work = Arc<dyn Fn(&AgentHandle, &Arc<View>, &Call<'_>) -> Outcome + Send + Sync>;
 
 /// Runs `work` on the event loop, and repeats it on a thread if it exceeds its budget.
@@ -111,7 +111,7 @@ fn attempt(work: &Work, handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>)
     outcome.map(|r| Reply { is_filtered: r.is_filtered || has_hidden.load(Relaxed), ..r })
 }
 
-/// The result of an attempt on a thread.
+/// What a worker thread reports after it has run the handler once.
 enum Head {
     Whole(Outcome),
     /// The reply has only the status and headers, and the body is streamed afterwards.
@@ -182,8 +182,8 @@ impl Job {
         self.query.has("after") || self.query.has(FALLBACK_PARAMETER) || hides()
     }
 
-    /// Makes one attempt on a thread and sends the result to `done`. Then streams the body if there
-    /// is one to stream, and the client has not gone.
+    /// Runs the handler on a worker thread and sends the result to `done`. If the body was too
+    /// large to buffer and the client still waits, runs the handler again to stream the body.
     fn run(&self, lane: Lane, view: &Arc<View>, client: Client, done: oneshot::Sender<Head>) {
         let budget = match lane {
             Lane::Item | Lane::Catalog => Budget::short(client.clone()),
@@ -203,8 +203,8 @@ impl Job {
     }
 }
 
-/// Passes parts on to the client. If the client leaves or reads too slowly, the channel `parts`
-/// closes, which stops the thread that produces them.
+/// Passes the parts of a streamed body on to the client. If the client leaves or reads too slowly,
+/// the channel `parts` closes, which stops the thread that produces them.
 fn relay(mut parts: mpsc::Receiver<Bytes>) -> mpsc::Receiver<Bytes> {
     let (client, body) = mpsc::channel(1);
     task::spawn(async move {

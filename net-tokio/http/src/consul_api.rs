@@ -118,7 +118,7 @@ impl<'a> ConsulApi<'a> {
         Ok(Box::pin(self.bridge.send(request)).await?.0.status() == StatusCode::FORBIDDEN)
     }
 
-    /// A list below `acl/`. It is empty if ACLs are off.
+    /// Reads the list `/v1/acl/NAME` from Consul. The result is empty if ACLs are off.
     pub(crate) async fn acl_list(self, name: &str) -> Result<Vec<Value>, MigrationError> {
         let path = &format!("acl/{name}");
         match self.send(path).await? {
@@ -127,7 +127,7 @@ impl<'a> ConsulApi<'a> {
         }
     }
 
-    /// The index of the last change in any of these lists.
+    /// Reads each of `paths` from Consul, and returns the highest `X-Consul-Index`.
     pub(crate) async fn last_index(self, paths: &[&str]) -> Result<u64, MigrationError> {
         let mut last = 0;
         for path in paths {
@@ -152,8 +152,8 @@ impl<'a> ConsulApi<'a> {
         Ok(present.map(|member| text(&member["Name"]).to_lowercase()).collect())
     }
 
-    /// `Healthy`, `FailureTolerance` and `Servers` of Consul's Autopilot. Without an answer, it is
-    /// not healthy, and `Error` says why.
+    /// Reads the health report of Consul's Autopilot. If Consul gives none, returns a report in
+    /// which `Healthy` is false and `Error` says why.
     pub(crate) async fn health(self) -> Value {
         let path = "operator/autopilot/health";
         let asking = async {
@@ -214,7 +214,8 @@ impl<'a> ConsulApi<'a> {
         Ok(converted.await.map_err(failed)?.map_err(failed)?)
     }
 
-    /// The entries and notes for all auth methods and binding rules.
+    /// Converts all of Consul's auth methods and binding rules to store entries. Also returns notes
+    /// on what the conversion changes or leaves out.
     pub(crate) async fn logins(
         self,
         cache: &mut RecordCache,
@@ -231,9 +232,9 @@ impl<'a> ConsulApi<'a> {
     }
 }
 
-/// Converts Consul's ACL `records`, which may refer to the roles and policies in `grants`. Notes
-/// about `grants` themselves are left out: a changed role or policy is copied with a full snapshot,
-/// which reports them.
+/// Converts Consul's ACL `records`, which may refer to the roles and policies in `grants`. Also
+/// returns notes on what the conversion changes or omits, except for `grants`: a changed role or
+/// policy is copied with a full snapshot, which has those notes.
 fn convert_with(
     mut records: Vec<(AclKind, Value)>,
     grants: &[(AclKind, Value)],

@@ -30,7 +30,7 @@ pub enum MomentError {
         /// The value of the parameter.
         text: String,
     },
-    /// The parameter `at` has no meaning for this path.
+    /// The request asks for a past state with `?at=`, which this endpoint does not support.
     #[error("this path knows only what is now; leave out 'at', or use /v1/health/service/NAME")]
     OnlyNow,
     /// The time is in the future.
@@ -41,8 +41,7 @@ pub enum MomentError {
     Forgotten(String),
 }
 
-/// Why a request failed. After [`ApiError::Keyring`], some members may have carried out the
-/// operation.
+/// Why an HTTP request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
     /// An invalid `%xx`, or text that is not UTF-8.
@@ -150,7 +149,7 @@ pub enum ApiError {
     /// Plain HTTP on the port for HTTPS. Go's servers have the same text.
     #[error("Client sent an HTTP request to an HTTPS server.")]
     NeedsTls,
-    /// `http_config` or the rules for browsers forbid this client's request.
+    /// `http_config`, or the protection against cross-site requests, forbids the request.
     #[error("{0}")]
     Closed(&'static str),
     /// The caller does not have the right that the request needs.
@@ -217,7 +216,7 @@ pub enum ApiError {
     /// A member that is alive cannot be removed from the catalog.
     #[error("'{0}' is alive; to remove it, run 'leave' there")]
     IsAlive(String),
-    /// The request body contains no valid key.
+    /// The request body contains no valid gossip key.
     #[error("{0}")]
     Key(String),
     /// A keyring operation failed on some members, or its result is unknown.
@@ -229,7 +228,7 @@ pub enum ApiError {
     /// This agent's gossip node refused a command.
     #[error("agent: {0}")]
     Command(CommandError),
-    /// The text is not a valid name, so no member has it.
+    /// The requested node name is invalid, so no member can have it.
     #[error("agent: No node found with name '{0}'")]
     UnknownName(String),
     /// The agent is shutting down.
@@ -259,7 +258,7 @@ pub enum ApiError {
     /// There is no session with this ID, or it is about to end.
     #[error("Session id '{0}' not found")]
     UnknownSession(String),
-    /// No server has this ID or address.
+    /// No Raft peer has the requested ID or address.
     #[error("{0}")]
     NoPeer(String),
     /// A transaction with too many operations.
@@ -278,7 +277,7 @@ impl ApiError {
         Self::Internal(why.to_string())
     }
 
-    /// The agent has not heard from its cluster.
+    /// The error for an agent that has not reached its cluster yet, with the reason if known.
     pub(super) fn no_cluster(handle: &AgentHandle) -> Self {
         let advice = || "see the log for the reason, or ask another agent".into();
         Self::NoCluster(handle.store().trouble().unwrap_or_else(advice))

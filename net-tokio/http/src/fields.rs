@@ -50,7 +50,7 @@ pub(crate) const INTENTION: &[Field] = fields! {
     Precedence, CreateIndex, ModifyIndex: Number;
 };
 
-/// A config entry of any supported kind.
+/// The filterable fields of a config entry of any supported kind.
 pub(crate) const CONFIG_ENTRY: &[Field] = fields! {
     Kind, Name, Protocol, Mode, MutualTLSMode: Text;
     Meta: Map;
@@ -100,7 +100,7 @@ const PATH: &[Field] = fields! {
 /// The fields of a service's `Connect` object.
 pub(crate) const CONNECT: &[Field] = &[Field("Native", Bool)];
 
-/// A service of a node.
+/// The filterable fields of a service instance.
 pub(crate) const SERVICE: &[Field] = fields! {
     Kind, ID, Service: Text;
     Tags: Texts;
@@ -116,7 +116,7 @@ pub(crate) const SERVICE: &[Field] = fields! {
     SocketPath, PeerName: Text;
 };
 
-/// A service together with its node, in one object.
+/// The filterable fields of `catalog/service`, which has a service and its node in one object.
 pub(crate) const CATALOG_SERVICE: &[Field] = fields! {
     ID, Node, Address, Datacenter: Text;
     TaggedAddresses, NodeMeta: Map;
@@ -142,6 +142,6 @@ pub(crate) const CHECK: &[Field] = fields! {
     PeerName: Text;
 };
 
-/// A service with its node and their checks.
+/// The filterable fields of `health/service`: a service instance, its node and their checks.
 pub(crate) const INSTANCE: &[Field] =
     &[Field("Node", Object(NODE)), Field("Service", Object(SERVICE)), Field("Checks", List(CHECK))];

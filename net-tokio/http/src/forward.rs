@@ -74,7 +74,8 @@ pub(super) fn pass<'a>(
     })
 }
 
-/// The path and the parameters without the token, which is in a header.
+/// The path and query string to forward. `?token=` is removed, because the token is forwarded in a
+/// header.
 pub(super) fn target(uri: &Uri) -> String {
     let path = path::escaped(uri.path());
     let Some(query) = uri.query() else { return path };
@@ -116,7 +117,7 @@ pub(super) async fn fall_back(
             headers: &HeaderMap::new(),
             body: &[],
         };
-        // Skip an unreachable datacenter, like one without a healthy instance.
+        // If this datacenter is unreachable or returns an error, try the next one.
         let other = pass(server, call.caller, &datacenter, request).await;
         let Some(other) = other.ok().filter(|other| other.status.is_success()) else { continue };
         let body = other.body.clone();

@@ -1,5 +1,5 @@
-//! The handlers of the routes. Each takes the view, the agent or the state of the server, and the
-//! request with its permit.
+//! The handlers of the HTTP routes. Each takes the authorized request, and a snapshot of the
+//! catalog (`View`), the agent's handle or the HTTP server's state.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -15,13 +15,13 @@
 //! - `agent` describes this agent, and `local` has its services and health checks.
 //! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
 //! - `kv` is the KV store, and `connections` shows which services connect to each other.
-//! - `intentions`, `history`, `coordinate` and `bootstrap` answer from this agent's copy.
+//! - `intentions`, `history`, `coordinate` and `bootstrap` answer from this agent's local data.
 //! - `browse` has the lists of the web UI.
 //! - `consul` converts Consul's registrations, and `overview` sums up the catalog.
 //! - `catalog`, `prepared` and `prometheus` read the catalog, and `register` writes it.
 //! - `service` lists instances.
 //! - `health` lists health checks.
-//! - `doubt` has what lookups do while members are silent.
+//! - `doubt` handles lookups while members do not respond, so that local data may be stale.
 //! - `instances` visits the instances of services.
 //! - `nodes` selects nodes.
 //! - `definition` parses services and checks, and `content_hash` hashes them.

@@ -15,9 +15,9 @@ use tokio::{
 
 use crate::memory::HeadMemory;
 
-/// Time to answer a client that has closed its sending half. hyper takes the end of input for a
-/// disconnect, so it is told only after this time. A client that has really gone counts against the
-/// connection limit for as long.
+/// Time to answer a client that has closed its sending half. hyper treats the end of input as a
+/// disconnect, so it is told only after this time. Until then, a client that has really
+/// disconnected still counts against the connection limit.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The characters that Go accepts unescaped in a request's URL, and hyper does not.
@@ -39,7 +39,8 @@ pub(super) struct ClientIo<'a, T> {
     /// A timer that starts when the client half-closes before it has its response. Until the timer
     /// fires, hyper is not told of the end of input.
     half_closed: Option<Pin<Box<Sleep>>>,
-    /// The end of a request that no longer fitted into hyper's read buffer after escaping.
+    /// Request bytes for the next read. They did not fit into hyper's buffer, because
+    /// percent-encoding the URL made the request longer.
     rest: Vec<u8>,
 }
 

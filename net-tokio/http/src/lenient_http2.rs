@@ -29,7 +29,8 @@ const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
 /// HTTP/2's default maximum frame size, which neither our HTTP nor our gRPC server raises.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
-/// A frame of a few bytes can expand to a large head, so other tasks run after this much output.
+/// The reader yields to other tasks after it has produced this many bytes of headers, because a
+/// frame of a few bytes can decompress to a large header block.
 const BYTES_PER_TURN: usize = 64 << 10;
 
 const TYPE_HEADERS: u8 = 1;
@@ -37,9 +38,10 @@ const TYPE_CONTINUATION: u8 = 9;
 const FLAG_END_STREAM: u8 = 1;
 const FLAG_END_HEADERS: u8 = 4;
 
-/// Wraps a client's connection, from its first byte on, for a server that accepts heads of up to
-/// `max_head_bytes`. The first head that needs more than one frame makes the buffers grow for good.
-/// `may_grow` is asked for each such head, and can end the connection.
+/// Wraps a client's HTTP/2 connection, from its first byte on, and repairs the request headers that
+/// `h2` would refuse. `max_head_bytes` is the server's limit for a header block. A block that needs
+/// more than one frame enlarges the buffers permanently, so `may_grow` is called for each such
+/// block, and ends the connection by returning `false`.
 pub fn lenient_http2<T: AsyncRead + AsyncWrite>(
     connection: T,
     max_head_bytes: usize,
@@ -99,7 +101,7 @@ struct RepairingReader<R> {
     output: Queue,
     decoder: Box<Codec<Join<Queue, Sink>, Bytes>>,
     may_grow: Box<dyn FnMut() -> bool + Send>,
-    /// Bytes of heads that were passed on since this reader last let other tasks run.
+    /// Bytes of decompressed headers produced since this reader last yielded to other tasks.
     expanded: usize,
 }
 
@@ -135,7 +137,8 @@ impl<R> RepairingReader<R> {
         Ok(true)
     }
 
-    /// Takes a frame of a head, and passes the head on if it is complete.
+    /// Decodes a HEADERS or CONTINUATION frame. Once the header block is complete, repairs it and
+    /// queues it for the server. Returns which frame must come next.
     fn decode(&mut self, frame: &[u8]) -> io::Result<Expected> {
         self.decoder.get_mut().reader_mut().0.extend_from_slice(frame);
         let mut context = Context::from_waker(Waker::noop());

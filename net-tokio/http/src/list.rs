@@ -60,7 +60,8 @@ impl<'a> List<'a> {
         self.push_changed(u64::MAX, element)
     }
 
-    /// Like [`Self::push`], for an element whose last change has this `index`.
+    /// Like [`Self::push`], but omits the element if `index`, that of its last change, is not above
+    /// the index in `?after=`.
     pub(crate) fn push_changed(&mut self, index: u64, element: &impl Serialize) -> bool {
         if !self.call.spend(ELEMENT) || !self.call.accepts(element) {
             return false;

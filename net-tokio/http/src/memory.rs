@@ -15,12 +15,12 @@ use tokio::{
 
 use crate::error::ApiError;
 
-/// What all requests may hold together, in bytes.
+/// The memory that all open requests may hold together, in bytes.
 const TOTAL_BYTES: usize = 256 << 20;
 /// A head, body or filter up to this size needs no reservation, so that ordinary requests still
 /// work when large ones have taken all memory. The connection limit bounds their sum.
 const EXEMPT_BYTES: usize = 16 << 10;
-/// Time that a request waits for memory before its body is read.
+/// How long a request may wait for enough free memory to read its body.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reserved memory, which is released on drop. `None` for an amount too small to count.
@@ -113,7 +113,7 @@ impl<'a> HeadMemory<'a> {
         self.read.fetch_add(bytes, Relaxed);
     }
 
-    /// The error for the client, if its head was refused.
+    /// The error for the client, if there was no memory for its large request head.
     pub(super) fn refusal(&self) -> Option<ApiError> {
         self.reserved.get()?.as_ref().err().cloned()
     }

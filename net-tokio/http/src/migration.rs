@@ -59,11 +59,12 @@ use crate::{
     upload::collect,
 };
 
-/// Time between two polls of the migration's phase. After the handover, blocking queries move to
-/// quorate within this time.
+/// Time between two polls of the migration's phase. Once quorate has taken over Consul's data,
+/// blocking queries move to quorate within this time.
 const PHASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two polls of the phase while Consul works on a forwarded write. It is well below
-/// the leader's `DRAIN_TIME`, so that the agent can delay a handover in time.
+/// Time between two polls of the migration's phase while Consul works on a forwarded write. It is
+/// well below the leader's `DRAIN_TIME`, so that the agent can delay Consul's final snapshot until
+/// the write is done.
 const DELAY_INTERVAL: Duration = Duration::from_millis(100);
 /// When all connections for blocking queries to Consul are in use, a further query sleeps for this
 /// time and then reads without blocking.
@@ -72,13 +73,15 @@ const OVERFLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(660);
 /// Longest wait until the leader has copied a change of ACLs or mesh rules from Consul.
 const COPY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for asking Consul whether a token still exists. After it, the copied ACLs decide.
+/// Timeout for asking Consul whether a token still exists. After it, quorate relies on its own copy
+/// of Consul's ACLs.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for reading the results of this host's health checks from Consul.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DELETED_TOKENS: usize = 1024;
 
-/// Refuses what works only after the handover: snapshots, and parameters that Consul lacks.
+/// Refuses what works only after the migration has finished: snapshots, and parameters that Consul
+/// lacks.
 fn check(route: &Route, query: &Query) -> Result<(), ApiError> {
     let own = ["ttl", "lock-index", "containing", "hold"].into_iter().find(|p| query.has(p));
     if let Some(name) = own
@@ -109,8 +112,8 @@ const fn is_handing_over(phase: Phase) -> bool {
 }
 
 impl Bridge {
-    /// Polls the migration's phase. While this server is the Raft leader, also copies Consul's
-    /// records and carries out the handover. Returns after the handover.
+    /// Polls the migration's phase until the migration has finished. While this server is the Raft
+    /// leader, also copies Consul's records and carries out the final handover of Consul's data.
     pub async fn run(&self, handle: &AgentHandle) {
         let follow = async {
             while self.phase() != Phase::Finished {
@@ -123,9 +126,9 @@ impl Bridge {
         tokio::join!(follow, Box::pin(leader::run(self, handle)));
     }
 
-    /// Tells the leader if the port redirect is gone, so that this host no longer counts as moved.
-    /// Its clients reach Consul again, and after a handover a lock could have a holder in each
-    /// system.
+    /// Tells the leader if Consul's ports on this host are no longer redirected to quorate, so that
+    /// the host no longer counts as moved. Its clients reach Consul again, so finishing the
+    /// migration could give a lock one holder in each system.
     async fn check_redirect(&self, handle: &AgentHandle) {
         if self.redirect.is_some()
             && self.leads_to_quorate(&self.url).await == Some(false)
@@ -136,8 +139,8 @@ impl Bridge {
         }
     }
 
-    /// After the handover, logs an error whenever Consul answers on its usual port again. Returns
-    /// once quorate has that port for good.
+    /// After the migration has finished, logs an error whenever Consul answers on its usual port
+    /// again. Returns once quorate has that port permanently.
     pub async fn watch_redirect(&self) {
         let mut was_lost = false;
         while self.redirect.is_some() {
@@ -191,7 +194,7 @@ impl Bridge {
     }
 
     /// Whether the migration has finished. Asks the leader, so that no request is refused because
-    /// of a cached phase from before the handover.
+    /// the cached phase is outdated.
     async fn has_finished(&self, handle: &AgentHandle) -> bool {
         if self.phase() != Phase::Finished {
             let _ = timeout(PHASE_POLL_INTERVAL, self.progress(handle)).await;
@@ -238,11 +241,13 @@ impl Bridge {
         })
     }
 
-    /// Makes a change at the Consul agent, and then at this one.
+    /// Applies a change of local services or checks at the Consul agent, and then at this quorate
+    /// agent.
     ///
     /// A client does not deregister what was refused, so a registration must not fail once Consul
-    /// has it. It is therefore rehearsed here first. If this agent still refuses it, Consul's
-    /// answer counts: the copy of Consul's registrations tries again, and names what it cannot add.
+    /// has it. This agent therefore does a dry run first. If the real registration still fails
+    /// here, the client gets Consul's answer. The task that mirrors Consul's registrations then
+    /// tries again, and reports what it cannot add.
     async fn change_both(
         &self,
         handle: &AgentHandle,
@@ -305,7 +310,8 @@ impl Bridge {
         Ok(Reply { body: body.into(), headers, ..Reply::empty(head.status) })
     }
 
-    /// Waits as long as `holds` is true of the phase. Returns whether Consul still owns the data.
+    /// Waits as long as `holds` returns `true` for the migration's phase. Returns whether Consul
+    /// still owns the data.
     async fn hold(
         &self,
         handle: &AgentHandle,
@@ -322,9 +328,10 @@ impl Bridge {
     /// Forwards a request to Consul. Returns `None` if the migration has finished, and quorate has
     /// to answer.
     ///
-    /// The handover can begin while Consul works on the request, and a client must never see a
-    /// result that the final snapshot lacks. The phase is therefore read after Consul's answer. A
-    /// read that is newer than the seal waits for the handover's outcome. A write lifts the seal,
+    /// The leader can take Consul's final snapshot while Consul works on the request, and a client
+    /// must never see a result that this snapshot lacks. The phase is therefore read after Consul's
+    /// answer. `Phase::Sealed` has Consul's index for that snapshot. A read with a higher index
+    /// waits until that phase is over. A write makes the leader start again with a new snapshot,
     /// and fails as unconfirmed if it is too late for that.
     async fn forward(
         &self,
@@ -370,8 +377,9 @@ impl Bridge {
         Ok(Some(reply))
     }
 
-    /// Asks the leader to restart the handover if `is_early` is true of the current phase. Returns
-    /// the phase afterwards.
+    /// If `is_early` returns `true` for the current phase, asks the leader to restart the handover
+    /// of Consul's data, so that the final snapshot includes a forwarded write. Returns the phase
+    /// afterwards.
     async fn delay_if(
         &self,
         handle: &AgentHandle,
@@ -441,7 +449,8 @@ impl Bridge {
     }
 
     async fn catch_up(&self, handle: &AgentHandle) {
-        // Ignore a timeout, because a write to Consul has succeeded even if its copy is late.
+        // Ignore a timeout: the change has succeeded in Consul, even if the leader is late in
+        // copying it to quorate.
         let _ = timeout(COPY_TIMEOUT, self.until_copied(handle, |node| RequestCopy { node })).await;
         handle.access().catch_up().await;
     }

@@ -87,7 +87,7 @@ impl Ownership<'_> {
         if self.who.is_host() { self.change_node() } else { Ok(()) }
     }
 
-    /// Fails if the caller may not change the instance with this ID. A free ID needs nothing.
+    /// Fails if the caller may not change the instance with this ID. Succeeds if there is none.
     pub(super) fn change_instance(&self, id: &str) -> Result<(), Denied> {
         self.instance(id).map_or(Ok(()), |record| self.change_record(id, &record))
     }
@@ -97,7 +97,7 @@ impl Ownership<'_> {
         self.instance(id).map_or_else(|| self.change_node(), |old| self.change_record(id, &old))
     }
 
-    /// Fails if the caller may not change the check with this ID. A free ID needs nothing.
+    /// Fails if the caller may not change the check with this ID. Succeeds if there is none.
     pub(super) fn change_check(&self, id: &str) -> Result<(), Denied> {
         self.owner_of_check(id).map_or(Ok(()), |owner| self.change_instance_or_node(&owner))
     }
@@ -218,8 +218,9 @@ impl Ownership<'_> {
         claimed.try_for_each(|other| self.who.check(Kind::Service, &other.name, Access::Write))
     }
 
-    /// Requires `service:write` on each service whose listening process would get a new mesh
-    /// identity from the record's user or unit. See [`overriding`].
+    /// The proxy can identify a service's process by the port on which it listens, but a registered
+    /// Unix user or systemd unit takes precedence (see [`overriding`]). Requires `service:write` on
+    /// each service whose process would thus get the mesh identity of `record`.
     fn claim_listeners(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
         let wanted = programs(record);
         if wanted == (None, None) || self.instance(id).is_some_and(|old| programs(&old) == wanted) {
@@ -254,8 +255,8 @@ impl Ownership<'_> {
         {
             return Ok(());
         }
-        // A virtual IP needs `node:write`, because the proxy would connect to it with the host's
-        // identity.
+        // Registering one of the mesh's virtual IPs as the address needs `node:write`, because the
+        // host's proxy would connect to it with the host's own identity.
         let ip = record.address.parse::<IpAddr>().map(|ip| ip.to_canonical());
         if matches!(ip, Ok(IpAddr::V4(ip)) if ip.octets()[0] == NETWORK) {
             self.change_node()?;
@@ -278,7 +279,8 @@ impl Ownership<'_> {
         let mut new = Endpoint::all(record);
         new.retain(|at| !known.contains(at));
         let node = self.node_ip();
-        // Skip sidecars with another address: they have their own loopback interface.
+        // Skip sidecars whose address is not this host's: they have their own loopback interface,
+        // so their ports cannot conflict.
         let mut others = Endpoint::registered(registry).filter(|(id, _)| {
             let other = &registry.services()[*id].record;
             other.is_ordinary() || host(&other.address, node).is_none_or(|ip| ip == THIS_HOST)
@@ -304,15 +306,16 @@ impl Ownership<'_> {
 /// service IDs, but only an operator can name an auth method. Slow: it scans all ACL records.
 pub(super) fn is_from_nomad(acls: &AclState, who: &Who) -> bool {
     let end = format!("/token/{}", who.accessor());
-    // The first match cannot be forged: tokens come before all entries whose names clients choose.
+    // A client could give another kind of entry a name with this suffix. The first match is still
+    // the real token, because tokens come before all entries whose names clients choose.
     let found = acls.entries().find(|(key, _)| key.ends_with(&end));
     let token = found.and_then(|(_, json)| serde_json::from_slice::<Value>(&json).ok());
     token.is_some_and(|token| text(&token["method"]).is_some_and(|m| m.starts_with(NOMAD_METHOD)))
 }
 
-/// The user and unit in `wanted`, if they take precedence over another service's (`theirs`) in
-/// identifying a process. Either may be empty. Any definition wins over none, and a unit over a
-/// user.
+/// Returns the Unix user and systemd unit in `wanted` if they take precedence over another
+/// service's (`theirs`) in deciding a process's mesh identity. Either may be empty. Naming a user
+/// or unit wins over naming neither, and a unit alone wins over a user alone.
 fn overriding<'a>(wanted: &'a Programs, theirs: &Programs) -> Option<(&'a str, &'a str)> {
     let [user, unit] = [&wanted.0, &wanted.1].map(|name| name.as_deref().unwrap_or_default());
     match theirs {
@@ -328,7 +331,8 @@ fn text(value: &Value) -> Option<&str> {
     value.as_str().filter(|text| !text.is_empty())
 }
 
-/// The user of an instance, as a number if this host knows it, and its unit without `.service`.
+/// The Unix user and systemd unit in an instance's `Connect` block. The user becomes a UID if this
+/// host knows it, and the unit loses the suffix `.service`.
 fn programs(record: &ServiceRecord) -> Programs {
     let connect = record.extra("Connect").unwrap_or_default();
     let uid = |user: &str| {
@@ -365,8 +369,8 @@ pub(super) fn permit_local<E: From<Denied>>(
     let registry = handle.local().registry();
     let node = handle.info.name.as_str();
     let own = Ownership { who, view: &view, node, registry: Some(&*registry) };
-    // Only another host's token needs `node:write`. This host's token may lack it, because the
-    // policy of a renamed host still has the former name.
+    // Each enrolled host has its own token. Using another host's token here needs `node:write`.
+    // This host's token is exempt, because the policy of a renamed host still has the former name.
     if handle.store().is_other_host(who, caller) {
         own.change_node()?;
     }

@@ -31,8 +31,8 @@ pub(crate) enum Permission {
     Filtered,
     /// The handler checks the permissions, which depend on the body, the query or a stored record.
     HandlerChecks,
-    /// The handler resolves and checks the token itself. The token can belong to a prepared query
-    /// or an ACME account, or be created while a stream is open.
+    /// The handler resolves and checks the token itself, because the token belongs to a prepared
+    /// query or an ACME account, or may not exist yet when a streamed response begins.
     HandlerResolves,
     /// This agent checks only that the token exists. The server that answers checks the permissions
     /// and filters the result.
@@ -130,8 +130,9 @@ impl Permit {
         &self.who
     }
 
-    /// The caller, for ACL checks that must not be recorded for `acl suggest`. If the route does
-    /// not resolve the token, the result has no permissions.
+    /// The caller, for ACL checks that must not be recorded for `acl suggest`, which derives
+    /// policies from what tokens use. If the route does not resolve the token, the result has no
+    /// permissions.
     pub(crate) fn unobserved(&self) -> Who {
         self.who.clone().unobserved()
     }

@@ -9,7 +9,7 @@ use store::text::duration::parse_duration;
 
 use crate::error::{ApiError, MomentError};
 
-/// Maximum number of parameters.
+/// Maximum number of parameters in a query string.
 const MAX_PAIRS: usize = 64;
 /// Default waiting time of a blocking query.
 pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(300);

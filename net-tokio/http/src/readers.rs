@@ -1,8 +1,9 @@
 //! The threads for large responses, and the memory that these responses may hold. The event loop
 //! also runs gossip, so it only passes their bytes on.
 //!
-//! A request first waits for its client's share of a lane, and then for a thread. So clients take
-//! turns, however many requests one of them sends.
+//! Each class of work (a `Lane`) has its own threads. A request first waits until its client is
+//! below a per-client limit in that class, and then for a free thread. So clients take turns,
+//! however many requests one of them sends.
 
 use std::{
     collections::BTreeMap,
@@ -21,12 +22,13 @@ use crate::error::ApiError;
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Total size of the bodies above [`SMALL_BYTES`] that may wait for their clients to read them.
 const BUFFERED_BYTES: usize = 32 << 20;
-/// Threads of [`Lane::Item`], and of [`Lane::Catalog`].
+/// Number of threads for each of the two classes of quick responses, [`Lane::Item`] and
+/// [`Lane::Catalog`].
 const SHORT_THREADS: usize = 2;
-/// Threads of [`Lane::Stream`].
+/// Number of threads for slow or streamed responses ([`Lane::Stream`]).
 const STREAM_THREADS: usize = 4;
-/// Stream threads that one client may use. One is left over, because a client can occupy a thread
-/// by reading slowly.
+/// How many of the `STREAM_THREADS` one client may use. One is left for other clients, because a
+/// client can occupy a thread by reading slowly.
 const STREAMS_PER_CLIENT: usize = STREAM_THREADS - 1;
 
 tokio::task_local! {
@@ -43,7 +45,7 @@ type Shares = BTreeMap<(Lane, Option<Holder>), Weak<Semaphore>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     /// A response about one service or node that is quick to compute. A client can request
-    /// thousands of these at once.
+    /// thousands of these concurrently.
     Item,
     /// Any other response that is quick to compute, such as a list for the web UI.
     Catalog,
@@ -81,8 +83,8 @@ impl Readers {
         share
     }
 
-    /// Waits until this client may start a thread in `lane`. Do not hold a view meanwhile, because
-    /// it would keep replaced catalog records in memory.
+    /// Waits until this client may start a thread for the class of work `lane`. Do not hold a
+    /// catalog snapshot (`View`) meanwhile, because it would keep replaced records in memory.
     pub(crate) async fn turn(&self, lane: Lane) -> Result<Turn, ApiError> {
         let share = self.share(lane).acquire_owned().await.map_err(ApiError::internal)?;
         let permit = Arc::clone(&self.lanes[lane as usize]).acquire_owned().await;
@@ -121,7 +123,7 @@ impl Turn {
     }
 }
 
-/// The memory that is left for bodies, with a permit for each byte.
+/// The memory that is left for large response bodies, with a permit for each byte.
 #[derive(Clone, Debug)]
 pub(crate) struct BodyMemory(Arc<Semaphore>);
 

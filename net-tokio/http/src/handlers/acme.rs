@@ -39,7 +39,7 @@ use message::{Problem, SignedRequest, binding_key, decode, malformed};
 
 pub(crate) use orders::Orders;
 
-/// All paths begin with this.
+/// The prefix of all ACME paths.
 pub(crate) const PATH_PREFIX: &str = "/acme/";
 
 pub(crate) async fn answer(

@@ -45,8 +45,9 @@ pub(crate) fn members(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let json = MemberJson::new(view, m);
         if with_degraded { json.with_degraded_tag(m) } else { json }
     };
-    // `?after=` is ignored with these parameters, because the members' indexes do not track changes
-    // of such a list.
+    // `?after=INDEX` asks only for members that have changed since then. It is ignored with
+    // `degraded`, `filter` or `wan`, because the members' indexes do not track changes of such a
+    // list.
     let is_whole = with_degraded || ["filter", "wan"].iter().any(|name| call.query.has(name));
     let list = if is_whole { Ok(List::new(call)) } else { List::of_changes(view, call) };
     let mut list = match list {

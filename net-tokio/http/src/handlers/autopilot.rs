@@ -41,8 +41,8 @@ const SHARED_FIELDS: [&str; 9] = [
     "StableSince",
 ];
 
-/// Whether all servers are healthy, and how many more voters may fail. `servers`: whether each one
-/// is healthy, and whether it votes.
+/// Returns whether all servers are healthy, and how many more voters may fail without losing the
+/// quorum. `servers` has `(is_healthy, is_voter)` for each server.
 fn summary(servers: &[(bool, bool)]) -> (bool, usize) {
     let voters = || servers.iter().filter(|(_, is_voter)| *is_voter);
     let needed = voters().count() / 2 + 1;

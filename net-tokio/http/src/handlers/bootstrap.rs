@@ -1,4 +1,5 @@
-//! The state of the bootstrap quorum, for `/v1/operator/bootstrap` and `/v1/agent/self`.
+//! How far the servers are in choosing the initial Raft voters, for `/v1/operator/bootstrap` and
+//! `/v1/agent/self`.
 
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //!
 //! | Parameter | Adds |
 //! |---|---|
-//! | `services`, `nodes`, `instances`, `checks` | so many rows, problems first, and their total |
+//! | `services`, `nodes`, `instances`, `checks` | up to N rows, problems first, and the total |
 //! | `summary` | the counts by state, and the servers |
 //! | `names` | the states of these services and `NODE.node`s, one on each line |
 //! | `meta` | the nodes that have one of these metadata keys |
@@ -54,7 +54,7 @@ struct Page<'a> {
     /// Whether the caller sees no node.
     is_empty: bool,
     has_servers: bool,
-    /// Whether all other members have failed.
+    /// Whether the caller sees several members, of which all but one have failed.
     is_alone: bool,
     #[serde(flatten)]
     lists: BTreeMap<&'static str, Listed>,
@@ -69,7 +69,8 @@ struct Browser<'a> {
     view: &'a View,
     call: &'a Call<'a>,
     nodes: Vec<&'a Member>,
-    /// The services with a visible instance, and their counts. Empty unless the request needs them.
+    /// The services with an instance that the caller may read, and how many of their instances are
+    /// passing, warning and critical. Empty unless the request needs them.
     services: Vec<(ServiceListing<'a>, Counts)>,
     hides_services: bool,
     search: Search,
@@ -207,7 +208,8 @@ impl<'a> Browser<'a> {
         ranking
     }
 
-    /// Finds instances and checks, with one pass over the records of the selected nodes.
+    /// Adds the instances and checks that match the search to their rankings, in one pass over the
+    /// selected nodes. A ranking is `None` if the client has not asked for that list.
     fn rank_records(
         &mut self,
         instances: &mut Option<Ranking<'a>>,
@@ -280,7 +282,7 @@ impl<'a> Browser<'a> {
             if let Some((_, status, _)) = rows::serf_health(m) {
                 checks[status as usize] += 1;
             }
-            // Skip the other checks of a failed node, because their results are outdated.
+            // On a failed node, count only `serfHealth`, because the other results are outdated.
             if !m.is_passing() {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! `connect/ca` and `agent/connect`: certificates for services, and whether one may connect.
+//! `connect/ca` and `agent/connect`: certificates for services, and authorization of mesh
+//! connections.
 
 use quorate_agent::{
     handle::AgentHandle,
@@ -27,7 +28,8 @@ use crate::{
     state::ServerState,
 };
 
-/// A CA in Consul's format. `root` is the stored record of a service CA, or `None` for an agent CA.
+/// A CA in Consul's format. `root` is the stored record of a CA that signs service certificates, or
+/// `None` for a CA that signs the agents' certificates.
 fn root_json(ca: &IssuedAuthority, root: Option<&Root>, is_active: bool) -> Value {
     let domain = root.map_or("", |root| root.domain.as_str());
     let index = root.and_then(|root| root.index).unwrap_or(1);
@@ -52,8 +54,9 @@ fn root_json(ca: &IssuedAuthority, root: Option<&Root>, is_active: bool) -> Valu
     })
 }
 
-/// `GET /v1/connect/ca/roots`. Unless `?services-only` is set, the agent CAs follow the service
-/// CAs, so that clients can verify an agent's HTTPS certificate.
+/// `GET /v1/connect/ca/roots`: the CAs that sign service certificates. Unless `?services-only` is
+/// set, the CAs that sign agent certificates are listed after them, so that clients can verify an
+/// agent's HTTPS certificate.
 pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = match call.query.has("index") {
         true => blocking::wait_for_change(server, call.query, &Topic::Intentions).await?,
@@ -66,7 +69,8 @@ pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
     let issued = issued_authorities(&text.unwrap_or_default());
     server.access().catch_up().await;
     let signing = match server.access().roots().await {
-        // Without a leader, still return the agent CAs, so that clients can use HTTPS.
+        // The service CAs may be unavailable without a leader. Still return the CAs of agent
+        // certificates (`issued`), so that clients can use HTTPS.
         Err(_) if !issued.is_empty() => Vec::new(),
         known => known?,
     };
@@ -91,8 +95,8 @@ pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
     Ok(call.reply(&found).with_index(index, &server.view()))
 }
 
-/// `GET /v1/agent/connect/ca/leaf/{service}`: a certificate with its key. With `index`, the request
-/// waits for the next one.
+/// `GET /v1/agent/connect/ca/leaf/{service}`: a service's certificate with its private key. A
+/// blocking query waits until the certificate is renewed.
 pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = call.param;
     let waiting = call.query.blocking()?;

@@ -1,5 +1,6 @@
-//! Which services connect to each other. Proxies report it, and the agent answers from its copy of
-//! what the whole datacenter has seen. A caller sees a pair if it may read both names.
+//! Which services connect to each other. Proxies report their connections, and the agent answers
+//! from its copy of the whole datacenter's reports. A caller sees a connection if it may read both
+//! the source and the destination.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,9 +23,9 @@ use crate::{
     responses::{Connections, Dependent, LeftOut, Peer, SuggestedIntention, Suggestion},
 };
 
-/// `POST /v1/quorate/proxy/counts`: a proxy reports its connections. A count is accepted only if
-/// the token may act as the service at the proxy's end. Others are dropped without an error,
-/// because the proxy may have lost one of its services a moment ago.
+/// `POST /v1/quorate/proxy/counts`: a proxy reports its connection counts. A count is accepted only
+/// if the token may act as the service at the proxy's end. Other counts are dropped without an
+/// error, because the proxy may have lost one of its services a moment ago.
 pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut counts: Vec<Count> = serde_json::from_slice(call.body)
         .map_err(|e| ApiError::Parameter(format!("the body must be a list of counts: {e}")))?;
@@ -126,9 +127,9 @@ impl<'a> VisibleTraffic<'a> {
         found
     }
 
-    /// Suggests a deny-all intention, preceded by an allow for each observed pair that it would cut
-    /// off. Existing intentions for specific names stay, because somebody has written them on
-    /// purpose.
+    /// Suggests a deny-all intention, preceded by an allow intention for each observed connection
+    /// that the deny would cut off. Existing intentions for specific names stay, because somebody
+    /// has written them on purpose.
     fn suggestion(&self) -> Suggestion {
         let intentions = self.acls.intentions();
         let is_shown = |pair: &Pair<'_>| self.shows(pair) && (self.sees_rules)(pair.destination);

@@ -18,7 +18,7 @@ use crate::{
     handlers::{definition, register},
 };
 
-/// The external nodes of a snapshot.
+/// Collects the external nodes (those without an agent) from a Consul snapshot.
 #[derive(Default)]
 struct ExternalNodes {
     extras: Extras,

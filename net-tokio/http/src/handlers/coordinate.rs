@@ -1,6 +1,7 @@
 //! `/v1/coordinate`: the network coordinates of members.
 //!
-//! The node stores coordinates as integer nanoseconds. Consul's clients expect seconds as floats.
+//! The gossip layer stores coordinates as integer nanoseconds. Consul's clients expect seconds as
+//! floats.
 
 use std::sync::Arc;
 
@@ -88,9 +89,9 @@ pub(crate) async fn nodes(server: &ServerState, call: &Call<'_>) -> Result<Reply
     compute(server, call, work).await
 }
 
-/// Reads a coordinate in seconds.
+/// Parses a network coordinate from Consul's JSON, whose values are in seconds.
 fn coordinate(fields: Map<String, Value>) -> Result<Coordinate, body::BodyError> {
-    /// The largest value in seconds.
+    /// The largest accepted magnitude of a coordinate's component, in seconds.
     const MAX: f64 = 10.0;
     let number = |name: &str, value: &Value, least: f64, most: f64| match value.as_f64() {
         Some(n) if (least..=most).contains(&n) => Ok(n),

@@ -94,7 +94,7 @@ pub(crate) fn check_meta(fields: &ServiceFields) -> Result<(), ApiError> {
     }
 }
 
-/// Reads a field of a service. Returns whether there is such a field.
+/// Parses the JSON field `name` of a service into `fields`. Returns `false` for an unknown name.
 fn service_field(
     fields: &mut ServiceFields,
     name: &str,
@@ -160,7 +160,7 @@ fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), BodyError
     })
 }
 
-/// Sets a field by its name. Returns whether there is such a field.
+/// Parses the JSON field `name` into `fields`. Returns `false` for an unknown name.
 fn set(fields: &mut impl Fields, name: &str, field: Field<'_>) -> Result<bool, BodyError> {
     let Some((_, slot)) = fields.find(name) else { return Ok(false) };
     match slot {

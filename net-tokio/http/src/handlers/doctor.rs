@@ -1,4 +1,5 @@
-//! `/v1/quorate/doctor`: asks all agents, and returns the findings that the caller may read.
+//! `/v1/quorate/doctor`: collects reports from all agents, and returns the detected problems
+//! (findings) that the caller may read.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,10 +26,11 @@ use crate::{
     state::ServerState,
 };
 
-/// Timeout for asking the leader for the enrolled hosts. With `?quick`, it is an eighth of this.
+/// Timeout for asking the leader for the enrolled hosts. `?quick` divides it by 8.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Advice on the ACL rules needed to see all findings, or with `is_local` those of the agent `own`.
+/// Advice on the ACL rules that a token needs to see all problems that `doctor` finds, or with
+/// `is_local` only those of this agent, whose name is `own`.
 fn needed_rules(own: &str, is_local: bool) -> String {
     let (first, more) = match is_local {
         true => (format!("policy = \"write\" in agent {own:?}"), ""),
@@ -40,8 +42,8 @@ fn needed_rules(own: &str, is_local: bool) -> String {
     )
 }
 
-/// Fails unless the caller may run `doctor`. It must be able to read all members, because a finding
-/// about one node can name others.
+/// Fails unless the caller may run `doctor`. The caller must be able to read all members, because
+/// the description of one node's problem can name other nodes.
 fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiError> {
     // Accept the recovery token, which is the only token in a cluster that has never had a leader.
     // Unlike a stored token with the same rules, it has no accessor.
@@ -59,8 +61,9 @@ fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiErr
     }
 }
 
-/// Whether a finding is about the host `own`, or is an observable fault of the servers or the
-/// cluster.
+/// Whether `doctor?local` on the host `own` reports the problem `f`. It reports that host's
+/// problems, and faults of the servers or the cluster that are visible from outside, as a closed
+/// port is.
 fn concerns(f: &Finding, view: &View, own: &str) -> bool {
     let is_server = |name: &String| view.servers().any(|m| m.record.name.as_str() == name);
     let is_shared = f.is_observable && f.severity == Severity::Fault && f.id != CHECK_FAILING;
@@ -68,7 +71,7 @@ fn concerns(f: &Finding, view: &View, own: &str) -> bool {
 }
 
 /// Asks the leader for the enrolled hosts. A failure gives `None` and no error, because other
-/// findings of `doctor` report its cause.
+/// checks of `doctor` report its cause.
 async fn hosts(server: &ServerState, call: &Call<'_>) -> Option<Vec<HostSummary>> {
     if !server.store().is_enrolled() || server.view().lead().is_none() {
         return None;
@@ -77,11 +80,12 @@ async fn hosts(server: &ServerState, call: &Call<'_>) -> Option<Vec<HostSummary>
     timeout(time, server.store().run(call.caller, ListHosts { node: None })).await.ok()?.ok()?.ok()
 }
 
-/// `GET /v1/quorate/doctor`. With `?local`, a caller with `agent:write` gets the findings that
+/// `GET /v1/quorate/doctor`. With `?local`, a caller with `agent:write` gets the problems that
 /// concern this agent.
 pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // Hide these ACL checks from `acl suggest`: `quorate why` and the web UI send this request
-    // automatically, so it does not show that the token needs the permission.
+    // Do not record these ACL checks for `acl suggest`, which derives policies from what tokens
+    // use. `quorate why` and the web UI send this request automatically, so it does not show that
+    // the token needs the permission.
     let who = call.who().clone().unobserved();
     let own = server.info.name.as_str();
     let is_local = call.query.has("local");
@@ -107,7 +111,8 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     compute(server, call, work).await
 }
 
-/// The findings of a survey that the caller may read. `own`: the name of this agent.
+/// Finds problems in the agents' reports (`survey`), and replies with those that the caller may
+/// read. `own` is the name of this agent.
 fn diagnose(
     survey: &Survey,
     hosts: Option<&[HostSummary]>,

@@ -11,8 +11,8 @@ use crate::{call::Call, error::ApiError, handlers::instances::Instances};
 /// an instance, so the fallback to unreachable instances is decided for each such tag separately.
 const ROUTE_TAG: &str = "urlprefix-";
 
-/// Fails if the view is older than `?consistent` or `?max_stale` allows. Called before a lookup
-/// returns instances on unreachable members.
+/// Fails if this agent's catalog is staler than `?consistent` or `?max_stale` allows. Called before
+/// a lookup returns instances on unreachable members.
 pub(crate) fn check_age(view: &View, call: &Call<'_>) -> Result<(), ApiError> {
     if call.query.max_age()?.is_none_or(|max_age| view.age() <= max_age) {
         return Ok(());
@@ -23,8 +23,8 @@ pub(crate) fn check_age(view: &View, call: &Call<'_>) -> Result<(), ApiError> {
     ))
 }
 
-/// Called for an empty result. Fails if the catalog was only loaded from disk, because the cluster
-/// may have instances that the saved copy lacks.
+/// Called when a lookup finds no instance. Fails if the catalog was only loaded from disk, because
+/// the cluster may have instances that the saved copy lacks.
 pub(crate) fn check_absence(view: &View) -> Result<(), ApiError> {
     if !view.is_from_disk() {
         return Ok(());
@@ -32,12 +32,13 @@ pub(crate) fn check_absence(view: &View) -> Result<(), ApiError> {
     Err(ApiError::NoCluster("its saved catalog has no such instance".into()))
 }
 
-/// Finds the instances on unreachable members that lookups must still return because they have no
-/// other healthy instance. Each service is examined once.
+/// Finds the instances on unreachable members that lookups must still return because their service
+/// has no other healthy instance. Each service is examined once.
 pub(crate) struct LastResorts<'a> {
     view: &'a View,
     call: &'a Call<'a>,
-    /// Cached results of [`Self::needs_silent`], by service and Fabio route tag.
+    /// Caches whether lookups need instances on unreachable members, by service name and optional
+    /// route tag of the load balancer Fabio.
     known: BTreeMap<(String, Option<String>), bool>,
 }
 
@@ -52,8 +53,8 @@ impl<'a> LastResorts<'a> {
             || routes.any(|tag| self.needs_silent(instance.service(), Some(tag)))
     }
 
-    /// Whether an unreachable node has an instance that lookups need as a last resort. The `consul`
-    /// service does not count, because it is the very agent that does not answer.
+    /// Whether an unreachable node has an instance that lookups must return for lack of a healthy
+    /// one. The `consul` service does not count, because it is the very agent that does not answer.
     pub(crate) fn need(&mut self, node: &OfNode) -> bool {
         node.instances.iter().any(|i| i.service() != SERVER_SERVICE && self.includes(i))
     }

@@ -1,4 +1,5 @@
-//! What the web UI asks before a write: whether the token may do it, and whether a text is valid.
+//! What the web UI asks before a write: whether the token may do it, and whether a KV value or
+//! policy has valid syntax.
 //!
 //! Both endpoints use `POST`, so a read-only client is refused, as it would be for the write
 //! itself.
@@ -16,9 +17,9 @@ use store::{
 
 use crate::{call::Call, error::ApiError, reply::Reply};
 
-/// Maximum number of permissions in one request.
+/// Maximum number of permissions that one request may ask about.
 const MAX_PERMISSIONS: usize = 256;
-/// Maximum size of a text to check. It is limited because the syntax tree is many times larger.
+/// Maximum size of a text whose syntax is checked. The syntax tree takes many times more memory.
 const MAX_TEXT_BYTES: usize = 512 << 10;
 
 #[derive(Deserialize)]
@@ -78,7 +79,8 @@ pub(crate) async fn permissions(_: &AgentHandle, call: &Call<'_>) -> Result<Repl
         let what = format!("the request has more than {MAX_PERMISSIONS} permissions; split it");
         return Err(ApiError::Body(what));
     }
-    // Asking about a permission does not use it, so hide these checks from `acl suggest`.
+    // Asking about a permission does not use it, so do not record these checks for `acl suggest`,
+    // which derives policies from what tokens use.
     let who = call.who().clone().unobserved();
     Ok(call.reply(&Vec::from_iter(all.iter().map(|wanted| wanted.is_granted(&who)))))
 }

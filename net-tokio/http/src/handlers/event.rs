@@ -57,8 +57,9 @@ pub(crate) async fn list(handle: &ServerState, call: &Call<'_>) -> Result<Reply,
     let is_migrating = handle.config.bridge.as_ref().is_some_and(|b| b.phase() != Phase::Finished);
     let mut foreign = None;
     if let Some((mut index, mut limit)) = reading(call)?.blocking {
-        // While there are no events here, echo the client's index from Consul. With another index,
-        // a watch would repeat all of Consul's events if the host moves back.
+        // During a live migration, a client may come with an index from Consul. While quorate has
+        // no events, return that index unchanged. Otherwise a watch would repeat all of Consul's
+        // events if the host moves back to Consul.
         let of_empty = EventLog::index(&[]);
         if is_migrating && index > of_empty && readable().is_empty() {
             foreign = Some(index);

@@ -1,5 +1,5 @@
-//! `/v1/health`: checks. The check `serfHealth` shows whether a member is alive. It is not a
-//! record: each agent derives it from its own member list.
+//! `/v1/health`: health checks. The check `serfHealth` shows whether a member is alive. It is not
+//! stored in the catalog: each agent derives it from its own member list.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -38,8 +38,8 @@ pub(crate) const SERF_HEALTH: &str = "serfHealth";
 /// The display name of the `serfHealth` check.
 pub(crate) const SERF_HEALTH_NAME: &str = "Serf Health Status";
 
-/// The output of `serfHealth` for an unreachable member whose instances are listed as a last
-/// resort.
+/// The output of `serfHealth` for an unreachable member whose instances are still listed because
+/// their service has no other healthy instance.
 const PRESUMED_ALIVE: &str = "Agent unreachable from here, and presumed alive";
 /// The output of `serfHealth` for a failed member.
 const UNREACHABLE: &str = "Agent not live or unreachable";
@@ -92,7 +92,8 @@ pub(crate) struct CheckJson<'a> {
     definition: Map<String, Value>,
     create_index: u64,
     modify_index: u64,
-    /// This agent's index of the last change to any of the fields above, for `?after=`.
+    /// This agent's index of the last change to any of the fields above. With `?after=INDEX`, only
+    /// checks that have changed since then are listed.
     #[serde(skip)]
     written: u64,
 }
@@ -129,8 +130,9 @@ impl<'a> CheckJson<'a> {
             exposed_port,
             definition: serde_json::from_value(definition).unwrap_or_default(),
             create_index: check.create_index,
-            // A check without `since` was written through the catalog, not by an agent. Its index
-            // must also change with its output, so that a check-and-set notices every write.
+            // `since`, the time of the last status change, is 0 for a check written through the
+            // catalog API instead of by an agent. Such a check's index must also change with its
+            // output, so that a check-and-set notices every write.
             modify_index: if since == 0 { check.written } else { check.modify_index },
             written: check.written.max(owner),
         }
@@ -168,7 +170,8 @@ impl<'a> CheckJson<'a> {
         Self { service_tags, r#type: "".into(), definition, ..self }
     }
 
-    /// A member's `serfHealth` check. If the member has failed, the notes say who noticed.
+    /// A member's `serfHealth` check. If the member has failed, the notes name the agent that
+    /// detected the failure.
     pub(crate) fn serf_health(view: &View, call: &Call<'_>, m: &'a Member) -> Self {
         let reporter = view.failed_by(m).filter(|by| {
             !view.is_up(m) && call.who().may(Kind::Node, by.record.name.as_str(), Access::Read)
@@ -267,8 +270,9 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     call.affords(if has_passing { elements * ELEMENT } else { 0 });
     let mut last_resorts = LastResorts::new(view, call);
     for m in NodeSelector::new(call).list(view) {
-        // With `?after=`, an unreachable member is not presumed alive, because that changes no
-        // record's index and the client would miss it.
+        // `list_silent` may show an unreachable member as alive, so that its services keep an
+        // instance. Skip that for `?after=`, which lists changes by index: no index changes in that
+        // case, so the client would miss it.
         if view.standing(m.record.id) == Standing::Silent && !call.query.has("after") {
             list_silent(view, call, m, &mut last_resorts, &mut list);
             continue;
@@ -292,9 +296,9 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
 
 /// Lists the checks of an unreachable member that are in the requested state.
 ///
-/// Routers such as Fabio compute the healthy instances from this list. If a service needs its
-/// instance on the member as a last resort, `serfHealth` is therefore shown as passing. The checks
-/// of the member's other services are then shown as critical, so that those get no traffic.
+/// Routers such as Fabio compute the healthy instances from this list. If a service on the member
+/// has no healthy instance elsewhere, `serfHealth` is therefore shown as passing. The checks of the
+/// member's other services are then shown as critical, so that those get no traffic.
 fn list_silent(
     view: &View,
     call: &Call<'_>,

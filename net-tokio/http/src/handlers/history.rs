@@ -44,7 +44,7 @@ const TRUNCATED_HEADER: HeaderName = HeaderName::from_static("x-quorate-history-
 const DEFAULT_TIMELINE_SECONDS: u64 = 3600;
 /// Maximum number of always-healthy services in a timeline with `?limit=`.
 const QUIET_ROWS: usize = 30;
-/// Reading this many bytes of the history costs one step of the request's budget.
+/// Reading this many bytes of the history counts as one unit of the request's work budget.
 const LOG_BYTES_PER_STEP: usize = 32;
 
 /// Decodes only the name from an encoded [`ServiceRecord`], where it is the first field.
@@ -239,7 +239,8 @@ fn of_check(
             let why = first_line(&new.output);
             (status, format!("{about}: check '{}' is still {status}{why}", key.id()))
         }
-        // A removed check shows as a change of its service or node. Other changes are not listed.
+        // Other changes are not listed. That includes the removal of a check, which shows as a
+        // change of its service or node.
         _ => return None,
     };
     let output = after.as_ref().map(|new| new.output.clone()).unwrap_or_default();
@@ -387,8 +388,8 @@ fn health_over_time(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     Ok(call.reply(&TimelineJson { since, until, services, events, totals }))
 }
 
-/// Reconstructs the view at the time `at`, in seconds since 1970. Restoring a node is expensive, so
-/// nodes that do not concern `topic` keep their current state.
+/// Reconstructs the catalog as it was at the time `at`, in seconds since 1970. Restoring a node is
+/// expensive, so if `topic` is one service, nodes without that service keep their current state.
 pub(crate) fn view_at(
     call: &Call<'_>,
     now: &View,

@@ -125,7 +125,7 @@ fn disk(dir: &Path) -> std::io::Result<Value> {
     Ok(disk)
 }
 
-/// The figure in a line of `/proc/meminfo`, such as `MemTotal:  123 kB`.
+/// The value for `key` in `/proc/meminfo`, such as `MemTotal: 123 kB`. Converts kB to bytes.
 fn size(meminfo: &str, key: &str) -> u64 {
     let size = value(meminfo, key);
     number(size).saturating_mul(if size.ends_with("kB") { 1024 } else { 1 })
@@ -170,7 +170,7 @@ fn parse_cpuinfo(text: &str) -> Vec<Value> {
             "stepping": number(get("stepping")),
             "cacheSize": number(get("cache size")),
             "flags": Vec::from_iter(flags),
-            // Each element is one logical CPU.
+            // Always 1, because each logical CPU has its own entry in the list.
             "cores": 1,
         })
     });

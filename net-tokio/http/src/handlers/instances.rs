@@ -1,6 +1,6 @@
 //! Visits the instances of services in the order in which responses list them. A large catalog
-//! stores nodes packed, so only one batch of instances is decoded at a time, and none stays
-//! decoded.
+//! stores each node's records in a compact encoding. To save memory, only one batch of instances is
+//! decoded at a time, and none stays decoded.
 
 use std::sync::Arc;
 
@@ -41,8 +41,8 @@ impl Found<'_> {
     }
 }
 
-/// An entry of a batch: one decoded instance, or all instances of a service on a node whose records
-/// are stored packed.
+/// An entry in a batch of instances to visit: one already decoded instance (`plain`), or all
+/// instances of a service on a node whose records must first be decoded into `unpacked`.
 struct Slot<'a> {
     service: &'a str,
     member: &'a Member,
@@ -127,7 +127,8 @@ impl<'a> Instances<'a> {
         }
     }
 
-    /// Visits the instances in a batch, and empties it. Returns `false` if the budget is used up.
+    /// Visits the instances in a batch, and empties it. Returns `false` if the request's work
+    /// budget is used up.
     fn flush(self, batch: &mut Vec<Slot<'a>>, visit: &mut dyn FnMut(Found<'_>)) -> bool {
         let Self { view, call, is_secure } = self;
         self.unpack(batch);

@@ -35,7 +35,9 @@ pub(crate) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64,
     blocking::wait_for_change(handle, call.query, &Topic::Intentions).await
 }
 
-/// Like [`settle`], for any topic. Without a leader, it neither catches up nor fails.
+/// Brings this agent's copy of the intentions and observed connections up to date, if a leader is
+/// known. A blocking query then waits for a change of `topic`. Returns the index of the last
+/// change.
 pub(crate) async fn settle_if_led(
     handle: &AgentHandle,
     call: &Call<'_>,
@@ -183,7 +185,7 @@ pub(crate) fn line(rule: &Intention) -> String {
     format!("{} => {} ({})", rule.source, rule.destination, rule.action())
 }
 
-/// The first of these names, and how many more there are.
+/// Joins names for a sentence, as in `a, b and c`. A long list ends with `and N more`.
 fn listed<T: AsRef<str>>(names: &[T]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     match &*names {
@@ -197,7 +199,7 @@ fn listed<T: AsRef<str>>(names: &[T]) -> String {
     }
 }
 
-/// `GET /v1/quorate/rules/{service}`: which services may not connect to this one, in a few words.
+/// `GET /v1/quorate/rules/{service}`: a short text on which services may not connect to `service`.
 pub(crate) async fn explain(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = settle_if_led(handle, call, &Topic::Intentions).await?;
     let text = match call.sees(Kind::Intention, call.param) {

@@ -1,5 +1,5 @@
-//! `/v1/operator/keyring`: lists and changes the cluster's encryption keys. Without access control,
-//! everybody who can reach the HTTP port can read them.
+//! `/v1/operator/keyring`: lists and changes the cluster's gossip keys. Without ACLs, everybody who
+//! can reach the HTTP port can read them.
 
 use std::collections::BTreeMap;
 
@@ -26,13 +26,13 @@ use crate::{
 /// The operation of a request, according to its method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
-    /// `GET`
+    /// `GET`: lists the installed gossip keys.
     List,
-    /// `POST`
+    /// `POST`: installs a gossip key.
     Install,
-    /// `PUT`
+    /// `PUT`: makes an installed key the primary key.
     Use,
-    /// `DELETE`
+    /// `DELETE`: removes a gossip key.
     Remove,
 }
 
@@ -69,8 +69,8 @@ fn key(body: &[u8]) -> Result<Key, ApiError> {
     Key::new(&raw).map_err(|e| ApiError::Key(format!("invalid key: {e}")))
 }
 
-/// Whether `?local-only=` asks for the keys of this datacenter only. Fails if it is set for a
-/// change.
+/// Whether `?local-only=` asks for the keys of this datacenter only. Fails if it is true for any
+/// operation but listing.
 fn is_local(verb: Verb, call: &Call<'_>) -> Result<bool, ApiError> {
     let Some(text) = call.query.get("local-only") else { return Ok(false) };
     match parse_bool(text) {

@@ -155,7 +155,7 @@ async fn expiration_time(
     }
 }
 
-/// The TTL of a key is no duration, or too short.
+/// The error for a key's TTL that is not a valid duration, or is shorter than 1 ms.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "'{}'; use 1ms or more, with the unit ms, s, m or h, such as 30s or 24h",
@@ -215,7 +215,8 @@ fn check_conflicts(call: &Call<'_>, names: &[&str]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Runs operations on the key in the path.
+/// Applies `verbs` to the key in the request path, in one transaction. Replies with `true` if they
+/// were applied, and `false` if a condition such as `?cas` has failed.
 async fn run(
     handle: &AgentHandle,
     call: &Call<'_>,

@@ -20,7 +20,7 @@ use crate::{
     reply::{Content, ReadMeta, Reply},
 };
 
-/// The reads of ACLs and prepared queries that answer at once, even with `index`.
+/// The reads of ACLs and prepared queries that never block, even with `?index=`.
 const NOT_BLOCKING: [&str; 3] =
     ["/v1/acl/replication", "/v1/acl/suggestions", "/v1/query/{id}/explain"];
 
@@ -38,8 +38,8 @@ pub(crate) async fn answer(
         _ => return ask(handle, route, call).await,
     };
     let is_config = route.subject == Subject::Rules;
-    // Ask once before blocking, so that errors return at once, as in Consul. Config entries are
-    // exempt, because a client may wait for a missing one to appear.
+    // Ask the leader before blocking, so that errors return immediately, as in Consul. Config
+    // entries are exempt, because a client may wait for a missing one to appear.
     let will_wait = call.query.blocking()?.is_some();
     if will_wait && !is_config {
         let first = ask(handle, route, call).await?;
@@ -80,14 +80,15 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     if matches!(route.effect, Effect::Updates | Effect::Deletes)
         || route.effect == Effect::Changes && is_used_here
     {
-        // Update this agent's copy before replying, because the client's next request may rely on
-        // the change, or use a token that was just deleted.
+        // Update this agent's copy of the ACLs, config entries and prepared queries before
+        // replying. The client's next request may rely on the change, or use a token that was just
+        // deleted.
         handle.access().catch_up().await;
     }
     let reply = match serde_json::from_str::<Value>(&managed.body) {
         Ok(mut value) if status.is_success() => {
-            // Name this agent as the resolver, because each agent resolves tokens from its own
-            // copy.
+            // The reply for an expanded token names the agent that resolved the token. Name this
+            // agent, because each agent resolves tokens from its own copy of the ACLs.
             if value.get("ExpandedPolicies").is_some()
                 && let Some(local) = handle.view().local()
             {

@@ -27,7 +27,8 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a request waits for the leader to remove a voter. After a timeout, the leader still
 /// removes the voter by itself within a minute.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for a running host to become a member once its name is free. It tries every 5 seconds.
+/// How long a replacement host gets to join gossip once its node name is free. Such a host retries
+/// every 5 seconds.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(7);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -47,13 +48,14 @@ fn is_alive(view: &View, id: NodeId) -> bool {
     view.member(id).is_some_and(|m| matches!(m.status, Status::Alive | Status::Leaving))
 }
 
-/// Whether the request removes a host that has a record.
+/// Whether the request prunes or evicts a host that the leader lists as enrolled.
 async fn removes_record(handle: &AgentHandle, call: &Call<'_>) -> bool {
     let list = handle.store().run(call.caller, ListHosts { node: Some(call.param.into()) });
     prunes(call) && handle.store().is_enrolled() && matches!(list.await, Ok(Ok(h)) if !h.is_empty())
 }
 
-/// The node ID for the name in the request. A server's record has it after gossip has reaped it.
+/// The node ID for the name in the request. If gossip has already reaped a server, its ID is looked
+/// up in the leader's list of enrolled hosts.
 async fn node_id(handle: &AgentHandle, call: &Call<'_>) -> Option<NodeId> {
     let known = handle.view().member_by_name(call.param).map(|m| m.record.id);
     if known.is_some() || !prunes(call) || !handle.store().is_enrolled() {
@@ -67,8 +69,9 @@ async fn node_id(handle: &AgentHandle, call: &Call<'_>) -> Option<NodeId> {
     voter_of(call.param, &Vec::from_iter(gone), missing.collect())
 }
 
-/// Which of the voters that are no members belongs to one of the servers that are none. A server
-/// may have died before it reported its node ID. If only one has, the remaining voter is its.
+/// Finds the Raft ID of the server `name`. `gone` has the enrolled servers that gossip no longer
+/// knows, and `missing` the Raft voters that it no longer knows. A server may have died before it
+/// reported its ID. If exactly one server and one voter remain unmatched, they belong together.
 fn voter_of(name: &str, gone: &[&HostSummary], mut missing: Vec<NodeId>) -> Option<NodeId> {
     let host = gone.iter().find(|host| host.node.eq_ignore_ascii_case(name))?;
     missing.retain(|id| gone.iter().all(|other| other.voter() != Some(*id)));
@@ -98,7 +101,8 @@ async fn evict(
     call: &Call<'_>,
     id: Option<NodeId>,
 ) -> Result<bool, ApiError> {
-    // The gossip key is rotated afterwards, when the rest cannot be undone.
+    // Check the keyring permission up front too: the gossip key is rotated after the eviction,
+    // which cannot be undone by then.
     for what in [Whole::Acl, Whole::Keyring] {
         call.who().check_whole(what, Access::Write)?;
     }
@@ -131,8 +135,9 @@ async fn remove_member(
     }
 }
 
-/// Prunes the members with the name of an evicted host once they have left. Returns whether they
-/// have. One that counts as failed may just be starting, and so may a clone.
+/// Prunes the members with the name of an evicted host once they have left. Returns `false` if one
+/// is still alive at the timeout. Retries, because a member that counts as failed may just be
+/// starting, and so may a clone of the host.
 async fn prune_evicted(handle: &AgentHandle, name: &Name) -> Result<bool, RequestError> {
     let end = Instant::now() + EVICTION_TIMEOUT;
     loop {
@@ -155,8 +160,8 @@ pub(super) async fn await_departure(handle: &AgentHandle, ids: &[NodeId]) {
     let _ = timeout(EVICTION_TIMEOUT, departure).await;
 }
 
-/// A member without a record may be the evicted host under another name, or a copy. Those leave,
-/// and must have done so before the gossip key is rotated.
+/// Waits for the members that are not enrolled hosts to leave. Each may be the evicted host under
+/// another name, or a clone of it, and must be gone before the gossip key is rotated.
 async fn await_aliases(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiError> {
     let members =
         Vec::from_iter(handle.view().members().map(|m| (m.record.id, m.record.name.clone())));
@@ -168,15 +173,16 @@ async fn await_aliases(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiE
     Ok(())
 }
 
-/// If a former host has had a name, the member can be that host, and keep its successor out. So
-/// this frees the name, and lets a successor take it before the record with that name is revoked.
+/// If a previously removed host had this name, the gossip member may be that old host, which keeps
+/// its replacement from joining. Frees the name and gives the replacement time to join, so that the
+/// caller does not revoke the tokens of a running host.
 async fn await_successor(handle: &AgentHandle, name: &Name) {
     let is_it = |node: &str| node.eq_ignore_ascii_case(name.as_str());
     let is_reused = handle.access().with_book(|acls| acls.revoked().removed_nodes().any(is_it));
     if !is_reused || handle.force_leave(name.clone(), false).await != Ok(true) {
         return;
     }
-    // The view may still have the former one, as a suspect.
+    // The member list may still show the old host as alive but suspect, so ignore suspects.
     let is_new = |m: &Member| m.status == Status::Alive && !m.suspect;
     let arrival = async {
         while !handle.view().member_by_name(name.as_str()).is_some_and(is_new) {
@@ -228,7 +234,8 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         true => prune_evicted(handle, &name).await,
         false => remove_member(handle, &name, prune).await,
     };
-    // After the wait for an evicted host, its name may belong to a successor.
+    // Do not revoke tokens a second time: while we waited for the evicted host to leave, a new host
+    // may have enrolled under its name.
     let revoke = async || Ok::<_, ApiError>(is_revoked || revoke_host(handle, call).await?);
     match removed {
         // The request names this agent itself, so nothing happens. Consul reports success, too.

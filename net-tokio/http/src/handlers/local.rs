@@ -223,15 +223,15 @@ pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     let known = call.query.get("hash");
     loop {
         changes.borrow_and_update();
-        // Also wake up when config entries change. They share a topic with the intentions.
+        // Also wake up when config entries change, which `Topic::Intentions` signals too.
         let entries_index = handle.changes().index(&Topic::Intentions);
         let (reply, hash) = {
             let registry = local.registry();
             let Some(service) = registry.services().get(call.param) else {
                 return Err(ApiError::UnknownServiceId(call.param.to_owned()));
             };
-            // Check ACLs in each round, because another service may have taken the ID during the
-            // wait.
+            // Check ACLs again after each wait, because another service may have taken the ID in
+            // the meantime.
             call.who().check(Kind::Service, &service.record.name, Access::Read)?;
             let mut json = ServiceJson::new(handle, call.param, service);
             if let Some(proxy) = &mut json.proxy {
@@ -335,8 +335,8 @@ impl<'a> ServiceJson<'a> {
         let passing = self.weights.passing;
         let warning = self.weights.warning;
         let weights = [("Passing", of_number(passing)), ("Warning", of_number(warning))];
-        // JSON fields are hashed as text, unlike in Consul. No client needs these hashes to match
-        // Consul's.
+        // Nested JSON values, such as `Proxy`, are hashed as text, unlike in Consul. No client
+        // needs the hash of a service with such values to match Consul's.
         let more = |json: &Option<Value>| match json {
             Some(json) => of_text(&json.to_string()),
             None => of_number(0_u16),
@@ -375,7 +375,8 @@ impl<'a> ServiceJson<'a> {
     }
 }
 
-/// The worst status of these checks, with its status code. Maintenance is worse than all others.
+/// The worst status of these checks, with the HTTP status that reports it. Maintenance counts as
+/// worse than critical.
 fn aggregate<'a>(checks: impl Iterator<Item = &'a Check>) -> (StatusCode, &'static str) {
     let is_maintenance = |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
     match checks.map(|check| (is_maintenance(&check.definition.id), check.latest.status)).max() {
@@ -386,7 +387,8 @@ fn aggregate<'a>(checks: impl Iterator<Item = &'a Check>) -> (StatusCode, &'stat
     }
 }
 
-/// Builds the reply of `agent/health`: JSON, or the reason alone for clients that ask for a text.
+/// Builds the reply of `agent/health`. A client that asks for plain text gets only `reason`, such
+/// as `passing`, instead of `json`.
 fn health((status, reason): (StatusCode, &str), json: &impl Serialize, call: &Call<'_>) -> Reply {
     let first = call.accepted.split([',', ';']).next().unwrap_or_default().trim();
     let reply = if first == "text/plain" || call.query.get("format") == Some("text") {
@@ -397,7 +399,7 @@ fn health((status, reason): (StatusCode, &str), json: &impl Serialize, call: &Ca
     Reply { status, ..reply }.with_header("x-consul-reason", reason.to_owned())
 }
 
-/// A service with its checks.
+/// One entry of an `agent/health` reply: a service, its checks and their aggregated status.
 fn health_json(handle: &AgentHandle, registry: &Registry, id: &str, service: &Service) -> Value {
     let node = handle.info.name.as_str();
     let checks =

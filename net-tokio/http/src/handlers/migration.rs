@@ -43,7 +43,8 @@ use crate::{
 };
 
 const MAX_NOTES: usize = 200;
-/// Longest wait of `?fresh` for a new snapshot of Consul. After it, the previous snapshot is used.
+/// How long a request with `?fresh` waits for the leader to examine a new snapshot of Consul. After
+/// the timeout, the results for the previous snapshot are used.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn consul<'a>(server: &'a ServerState, call: &Call<'a>) -> Result<ConsulApi<'a>, ApiError> {
@@ -132,8 +133,8 @@ pub(crate) async fn host(
     } else {
         let done = ask_leader(server, call.caller, |node| MoveHostBack { node }).await?;
         if server.config.bridge.is_some() {
-            // Forget the user events, as a restart of Consul would. Otherwise watches would get
-            // them again at the next move.
+            // The host goes back to Consul. Forget the user events, as a restart of Consul would,
+            // or watches would get them again when the host next moves to quorate.
             server.events().hide_all();
         }
         done
@@ -150,9 +151,9 @@ async fn has_other_default_token(server: &ServerState, bridge: &Bridge) -> Resul
     Ok(secret(theirs) != secret(ours.unwrap_or_default()))
 }
 
-/// Compares the local Consul agent's configuration with ours. Fails if, after the move, clients
-/// would still reach Consul or get other permissions. Returns a risk that only the operator can
-/// judge.
+/// Compares the local Consul agent's configuration with ours. Fails if clients would still reach
+/// Consul, or get other permissions, after this host moves to quorate. Returns a warning if Consul
+/// uses `auto_encrypt`, for the operator to accept or not.
 async fn check_agent(
     server: &ServerState,
     consul: ConsulApi<'_>,
@@ -167,7 +168,8 @@ async fn check_agent(
     // From Consul 1.14 on, `ports.grpc` has no TLS, so quorate must not use TLS on that port.
     let has_other_protocol = config.get("GRPCTLSAddrs").is_some()
         && grpc.tls_addrs.iter().any(|addr| config["GRPCPort"] == addr.port());
-    // Consul's servers open 8503 for peering by default. That port needs no redirect.
+    // Consul's servers open port 8503 for cluster peering by default. That port need not be
+    // redirected to quorate.
     let is_for_peering = |url: &str| agent["Config"]["Server"] == true && url.ends_with(":8503");
     let has_tls = !server.info.https_addrs.is_empty() || !grpc.tls_addrs.is_empty();
     let lists = ["HTTPAddrs", "HTTPSAddrs", "DNSAddrs", "GRPCAddrs", "GRPCTLSAddrs"];
@@ -205,8 +207,8 @@ async fn check_agent(
     Err(failed(format!("the Consul agent at {} {why}", bridge.url)))
 }
 
-/// The port that DNS shows for a service. From Consul 1.22 on, it can be the default of named
-/// ports.
+/// The port that DNS shows for a service. From Consul 1.22 on, a service can have several named
+/// `Ports`, of which the one marked `Default` counts.
 fn default_port(service: &Value) -> u64 {
     let named = items(&service["Ports"]).find(|port| port["Default"] == true);
     named.unwrap_or(service)["Port"].as_u64().unwrap_or(0)
@@ -219,8 +221,8 @@ fn fields(object: &Value, keeps: impl Fn(&str, &Value) -> bool) -> Value {
     Value::Object(all)
 }
 
-/// The names and values of the fields to compare between the catalogs. Values that Consul derives
-/// itself are left out, because they depend on its version.
+/// The names and values of the fields to compare between Consul's and quorate's catalogs. Values
+/// that Consul derives itself are left out, because they depend on its version.
 type Details = Vec<(&'static str, Value)>;
 
 fn node_details(node: &Value) -> Details {
@@ -265,7 +267,8 @@ fn healthy(
     is_wanted: impl Fn(&Value) -> bool,
 ) -> BTreeMap<String, (Value, &'static str, Details)> {
     let mut all = BTreeMap::new();
-    // Skip the nodes of Consul's cluster peers, which are reported as a separate loss.
+    // Skip nodes imported from Consul's cluster peers. The migration reports separately that
+    // peerings are lost.
     for node in items(nodes).filter(|node| text(&node["PeerName"]).is_empty() && is_wanted(node)) {
         let [critical, warning] = ["critical", "warning"].map(|status| {
             let checks = items(&node["Checks"]).filter(|check| check["Status"] == status);
@@ -304,8 +307,8 @@ pub(crate) async fn differences(server: &ServerState, call: &Call<'_>) -> Result
     Ok(call.reply(&compare(server, consul(server, call)?, call, |_| true).await?))
 }
 
-/// Compares the catalogs before the handover. External nodes are left out, because the handover
-/// replaces them.
+/// Compares the catalogs of Consul and quorate before quorate takes over Consul's data. External
+/// nodes are left out, because that step copies them from Consul again.
 pub(crate) async fn differences_of_hosts(
     handle: &AgentHandle,
     consul: ConsulApi<'_>,
@@ -388,8 +391,8 @@ pub(crate) struct Inventory {
     pub(crate) shown: Value,
 }
 
-/// Downloads a snapshot from Consul, converts it, and sends it to `parts`. `logins` has the notes
-/// from converting the auth methods.
+/// Downloads a snapshot from Consul, converts it, and sends it to `parts`. `logins` has notes on
+/// what the conversion of auth methods changes or omits, which are added to the report.
 pub(crate) async fn read_snapshot(
     consul: ConsulApi<'_>,
     fence: Option<Fence>,
@@ -414,7 +417,8 @@ pub(crate) async fn read_snapshot(
     let mut hosts = consul.hosts().await?;
     // Add the snapshot's agents, because a restarted Consul agent may not know all members yet.
     hosts.extend(report.agents.drain(..).map(|name| name.to_lowercase()));
-    // Drop the snapshot's notes on logins and federation, because Consul's API gives better ones.
+    // Drop the snapshot's warnings about auth methods and federation. Better ones come from
+    // Consul's API: `logins`, and the list of datacenters below.
     let is_read_live =
         |topic: &NoteTopic| matches!(topic, NoteTopic::Login | NoteTopic::Federation);
     // The set sorts harmless notes last, so they are the first that `MAX_NOTES` cuts off.

@@ -1,4 +1,4 @@
-//! `agent/monitor`: the log of the agent while it is written.
+//! `agent/monitor`: streams the agent's log to the client.
 
 use quorate_agent::handle::AgentHandle;
 use quorate_base::task;

@@ -51,8 +51,8 @@ struct ServiceOverview<'a> {
     gateway_config: Map<String, Value>,
 }
 
-/// Returns an error reply if the request has a filter. Otherwise checks up front that the budget
-/// covers the whole catalog.
+/// Returns an error reply if the request has a filter. Otherwise, if the request's work budget
+/// cannot cover the whole catalog, marks the budget as used up so that the handler stops early.
 fn refusal(view: &View, call: &Call<'_>) -> Option<Reply> {
     if call.query.get("filter").is_some() {
         return Some(

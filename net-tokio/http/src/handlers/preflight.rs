@@ -31,8 +31,9 @@ fn envoy_warnings(agent: &Value) -> Vec<Caveat> {
 }
 
 /// The settings of this host's sidecars that a migration would lose, with one example for each
-/// kind. The last snapshot may lack new sidecars. `services` is Consul's `/v1/agent/services`,
-/// which has the settings from config entries merged in, but shows only what the token may read.
+/// kind. They are checked here because the leader's last snapshot of Consul may lack new sidecars.
+/// `services` is Consul's `/v1/agent/services`, which has the settings from config entries merged
+/// in, but shows only what the token may read.
 pub(super) fn sidecar_losses(handle: &AgentHandle, services: &Value) -> BTreeMap<String, String> {
     let of_consul = services.as_object().into_iter().flatten();
     let of_consul = of_consul.map(|(_, service)| service["Proxy"].clone());

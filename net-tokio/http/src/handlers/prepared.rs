@@ -182,8 +182,8 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     Ok(Reply { has_healthy: !should_fail_over, meta: Some(meta), ..reply })
 }
 
-/// Asks the failover datacenters in turn until one has instances. If none has, `answer` keeps any
-/// last-resort instances on unreachable members.
+/// Asks the failover datacenters in turn until one has instances, and puts its result in `answer`.
+/// If none has, `answer` keeps any local instances, even though their nodes are unreachable.
 async fn fall_back(handle: &ServerState, call: &Call<'_>, query: &Prepared, answer: &mut Value) {
     let limit = limit(call).unwrap_or(usize::MAX);
     let uri = format!("{EXECUTE_PATH}?limit={limit}");

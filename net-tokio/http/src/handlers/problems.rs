@@ -37,8 +37,8 @@ use crate::{
 
 /// Maximum length of the text that explains a problem, in characters.
 const MAX_REASON_CHARS: usize = 100;
-/// For how long a service is listed after its last host has left. The entry expires because the
-/// removal may be intended.
+/// For how long a service is listed as a problem after its last host has left. The entry expires
+/// because the removal may be intended.
 const RECENT_SECONDS: u64 = 3600;
 /// Highest value of `?limit=`.
 const MAX_LIMIT: usize = 10_000;
@@ -88,7 +88,7 @@ impl Cause {
         own
     }
 
-    /// The causes from an instance's own checks, without those of its node.
+    /// Why an instance is unhealthy according to its own checks, ignoring those of its node.
     fn of_own(past: &History, instance: &Instance) -> Vec<Self> {
         let mut all: Vec<Self> =
             instance.checks().iter().filter_map(|check| Self::of_check(check)).collect();
@@ -161,10 +161,11 @@ fn grouped(all: &[Vec<Cause>]) -> Vec<Reason> {
     reasons
 }
 
-/// Builds a problem with the fields that all kinds share. `all` has the causes of each instance.
+/// Builds a problem with the fields that all kinds share. `all` has, for each affected instance,
+/// the reasons why it is unhealthy.
 fn problem(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem {
     let worst = all.iter().flatten().map(|cause| cause.status).max().unwrap_or_default();
-    // An instance in maintenance counts as planned even if its other checks fail.
+    // An instance in maintenance counts as down on purpose, even if its other checks fail.
     let is_planned = |causes: &Vec<Cause>| causes.iter().any(|cause| cause.is_maintenance);
     let is_maintenance = all.iter().all(is_planned);
     let first = |causes: &Vec<Cause>| causes.iter().map(|cause| cause.since).min();
@@ -288,7 +289,8 @@ impl VisibleCatalog<'_> {
         all
     }
 
-    /// Services whose last host has left lately.
+    /// One problem for each service whose last host has recently left the cluster. `left` has the
+    /// time and the host, by service name.
     fn gone(&self, left: &BTreeMap<String, (u64, NodeId)>) -> Vec<Problem> {
         let Self { view, info, call } = *self;
         let is_gone = |name: &str| view.services.listing(name).is_none() && call.sees_service(name);
@@ -418,8 +420,8 @@ fn lack_of_contact(view: &View, past: &History) -> Option<Cause> {
     })
 }
 
-/// Reports that this agent reaches no other member. `None` if one is alive, or there are too few to
-/// tell.
+/// Reports that this agent reaches no other member. `None` if another member is alive, or there are
+/// too few members to tell which side has failed.
 fn lonely(view: &View, past: &History) -> Option<Cause> {
     let others = view.members().filter(|m| m.record.id != view.local_id);
     let others = others.filter(|m| m.status != Status::Left);
@@ -437,8 +439,8 @@ fn lonely(view: &View, past: &History) -> Option<Cause> {
     Some(Cause::critical(last, why.into()))
 }
 
-/// `GET /v1/quorate/problems`. The final entry that says ACLs hide something is exempt from
-/// `?limit=`.
+/// `GET /v1/quorate/problems`. If ACLs hide part of the catalog, an extra last entry says so. That
+/// entry does not count towards `?limit=`.
 pub(crate) fn list(view: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
     let limit = match call.query.count("limit", MAX_LIMIT) {
         Ok(limit) => limit,

@@ -96,7 +96,8 @@ pub(crate) fn targets(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     };
     wanted.visit(&services, &mut |found| {
         if call.filter.is_none() || call.accepts(&ServiceEntry::new(view, call, found)) {
-            // For `?after=`, a change of health alone does not count as a change of the target.
+            // `?after=INDEX` lists only targets that have changed since that index. A change of
+            // health alone does not count.
             let changed = found.instance.modify_index.max(found.member.modify_index);
             list.push_changed(changed, &ScrapeTarget::new(view, found, &found.instance.record()));
         }

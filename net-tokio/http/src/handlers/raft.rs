@@ -22,7 +22,7 @@ use crate::{
     responses::{Configuration, Server},
 };
 
-/// Time for another server to take the lead.
+/// How long a leadership transfer waits for another server to become the Raft leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for asking a server for its last index. It is short because operators list the servers
 /// during outages.
@@ -108,7 +108,7 @@ pub(crate) async fn configuration(
     Ok(call.reply(&Configuration { servers, index: 0 }))
 }
 
-/// Asks a server for the end of its log. `None`: it does not answer in time.
+/// Asks the server `id` for the last index of its Raft log. `None` if it does not answer in time.
 async fn last_index(handle: &AgentHandle, id: &str) -> Option<u64> {
     let node = id.parse().ok()?;
     if handle.view().by_id(node)?.status != Status::Alive {

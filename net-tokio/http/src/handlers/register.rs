@@ -173,7 +173,8 @@ fn has_free_tags(old: &ServiceRecord, new: &ServiceRecord) -> bool {
     old.enable_tag_override && names::same(&old.name, &new.name)
 }
 
-/// Whether a registration changes nothing. An omitted address or metadata counts as unchanged.
+/// Whether registering the service `new` over `old` changes nothing. An omitted address or metadata
+/// counts as unchanged.
 fn is_same(old: &ServiceRecord, new: &ServiceRecord) -> bool {
     names::same(&old.name, &new.name)
         && (&old.tags, old.port) == (&new.tags, new.port)
@@ -254,9 +255,9 @@ pub(crate) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> 
 
 /// Adds to `draft.reads` the keys of the records on which the request's outcome depends.
 ///
-/// The agent checks ACLs and decides on its own view, which may be outdated. A write through Raft
-/// commits only if these records are unchanged, so every shared record that the decision reads must
-/// be listed.
+/// The agent checks ACLs and plans the write from its own copy of the catalog, which may be
+/// outdated. A write through Raft commits only if the listed records are unchanged, so the list
+/// must have every record that the plan reads and that another agent can write.
 pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
     let name = &r.node.name;
     let known = registered_by_name(view, &r.node.name);
@@ -278,7 +279,8 @@ pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
     let services = services.iter().map(|id| RecordKey::service(id));
     let keys = services.chain(checks().map(|id| RecordKey::check(id))).flatten();
     let keys = keys.filter(|key| !key.id().is_empty());
-    // Keys that are too long are skipped below, because no record can have one.
+    // `flatten` and `flat_map` below drop the errors for keys that are too long, because no record
+    // can have such a key.
     match known.filter(|m| m.external.is_none()) {
         Some(m) => draft.reads.extend(keys.flat_map(|key| {
             let tags = (key.kind == RecordKind::SERVICE).then_some(tags_key);
@@ -419,8 +421,8 @@ fn removals(view: &View, m: &Member, r: &Registration) -> Result<Vec<Entry>, Api
     Ok(writes)
 }
 
-/// Calls `decide` with the current view, commits the catalog entries that it returns, and returns
-/// its second value.
+/// Calls `decide` with the current catalog to plan a (de)registration, and commits the entries that
+/// it returns. Passes on the `T` that `decide` returns with them.
 async fn write<T>(
     handle: &AgentHandle,
     call: &Call<'_>,
@@ -454,7 +456,8 @@ pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<
     let r = read(handle, call)?;
     let decide = |view: &View, _: &mut Draft| {
         // As in Consul, `node:write` allows removing anything on the node, except in a transaction.
-        // It is checked second, so that `acl suggest` proposes the narrower permission.
+        // It is checked second so that `acl suggest`, which derives policies from recorded checks,
+        // proposes the narrower `service:write`.
         if let Err(denied) = permit_removal(call, view, &r)
             && !call.who().may(Kind::Node, &r.node.name, Access::Write)
         {

@@ -86,7 +86,8 @@ pub(crate) struct ServiceJson<'a> {
 }
 
 impl<'a> ServiceJson<'a> {
-    /// Like [`Self::new`], but with the central settings of a proxy if the request asks for them.
+    /// Like [`Self::new`], but with `?merge-central-config`, adds the defaults from config entries
+    /// to a proxy's settings.
     pub(crate) fn requested(call: &Call<'_>, instance: &'a Instance) -> Self {
         let mut json = Self::new(instance);
         if let Some(agent) = call.central_config {
@@ -227,7 +228,8 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let nodes = NodeSelector::new(call);
     let instances = view.services.instance_count();
     if nodes.are_all() && call.filter.is_none() {
-        // Estimate the work from the number of instances, because each can add different tags.
+        // Stop early if the request's work budget is too small. The work grows with the number of
+        // instances, because each can add different tags.
         call.affords(instances / LOOKUP);
         let all = view.services.listings().take_while(|_| call.spend(2 * LOOKUP));
         let all = all.filter(|s| call.sees_service(s.name()));

@@ -197,7 +197,8 @@ fn check(handle: &AgentHandle, s: &Session) -> Result<Anchor, ApiError> {
 /// `PUT /v1/session/create`.
 pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut session = definition(handle, call.body)?;
-    // Check ACLs first, so that errors do not reveal to others which nodes and checks exist.
+    // Check ACLs first, so that errors do not tell unauthorized callers which nodes and checks
+    // exist.
     call.who().check(Kind::Session, &session.node, Access::Write)?;
     check(handle, &session)?.attach(&mut session);
     let reply = json!({ "ID": session.id.to_string() });

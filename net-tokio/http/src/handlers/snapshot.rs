@@ -1,5 +1,5 @@
-//! `/v1/snapshot`: copies of everything that servers keep. They can be larger than the memory, so
-//! they are written and read in parts.
+//! `/v1/snapshot`: saves and restores the servers' state. A snapshot can be larger than the
+//! available memory, so it is written and read in parts.
 
 use std::{
     cell::OnceCell,
@@ -89,14 +89,16 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     };
     let agent_cas = match handle.store().export_agent_cas().await {
         Some(cas) => cas,
-        // A client agent gets here only with servers of version 0.3.0, which send no agent CAs.
+        // No CAs of agent certificates are available. A client agent gets here only with servers of
+        // version 0.3.0, which do not send them.
         None if !handle.info.role.is_server() => Vec::new(),
         None => return Err(ApiError::internal("this server has no data yet; try again")),
     };
     if !reading.is_stale {
         match reconcile(handle).await {
-            // A full disk must not prevent a backup. By the time of that error, this agent's copy
-            // of the external nodes already has everything in the Raft log.
+            // `reconcile` syncs this agent's copy of the external nodes with the Raft log. A full
+            // disk must not prevent a backup, and by the time of that error the copy already has
+            // everything in the log.
             Ok(_) | Err(WriteError::Store(StoreError::Disk(..))) => {}
             Err(e) => return Err(e.into()),
         }
@@ -106,7 +108,8 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     spawn_blocking(move || {
         let extras = Extras { agent_cas, external: external::export(&view) };
         let out = BufWriter::with_capacity(PART_BYTES, ChannelWriter(sender.clone()));
-        // Send the end marker only on success. Packing fails if the client has gone.
+        // An empty part marks the archive as complete, so send it only on success. Packing fails if
+        // the client has disconnected.
         if archive::pack_with(index, &state, Some(&extras), out).is_ok() {
             thread::send(&sender, Bytes::new());
         }
@@ -142,9 +145,10 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
 /// Replaces the servers' state by the snapshot in `body`. Returns notes on what was left out or
 /// changed.
 ///
-/// Three stages run at once, so that the snapshot is never in memory as a whole: [`feed`] receives
-/// it, a thread unpacks it, and `write` appends its parts to the Raft log. The servers switch to
-/// the new state only with the last part, so any stage can abort by withholding that part.
+/// Three stages run concurrently, so that the snapshot is never in memory as a whole: [`feed`]
+/// receives it, a thread unpacks it, and `write` appends its parts to the Raft log. The servers
+/// switch to the new state only with the last part, so any stage can abort by withholding that
+/// part.
 async fn replace(
     handle: AgentHandle,
     caller: Caller,
@@ -160,8 +164,8 @@ async fn replace(
     let unpacking = thread::spawn_consumer(received, move |received| {
         let archive = Joined::new(received);
         let refused = OnceCell::new();
-        // A refusal is known before the last part, so stopping the parts leaves the state
-        // unchanged.
+        // Once the check below has refused the snapshot, send no more parts. That happens before
+        // the last part, so the servers' state stays unchanged.
         let take = |part, is_last| refused.get().is_none() && thread::send(&parts, (part, is_last));
         let mut notes = Vec::new();
         let holds_sidecars = !accepted.contains(&CALLER_IDENTITY);
@@ -189,7 +193,8 @@ async fn replace(
     let writing = write(&handle, &caller, unpacked, &extras);
     let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
     let (read, notes) = unpacking.await.map_err(ApiError::internal)??;
-    // A failed stage makes the others fail too, so report the original cause.
+    // If receiving, unpacking or writing fails, the other two may fail as a result, so report the
+    // original cause.
     match (written?, read) {
         (Outcome::Done, Ok(_)) => {}
         (Outcome::Done, Err(e)) => {
@@ -212,9 +217,9 @@ async fn replace(
 /// Fails if services in Consul's snapshot may trust an HTTP header that names their mesh client,
 /// because clients could forge that header under quorate. `-accept` overrides the error.
 ///
-/// Only a cluster that replaces Consul is refused: one with a host of Consul, or a proxy for one of
-/// its services. Any other cluster, such as one for a rehearsal, is restored, and holds back the
-/// sidecars that are registered later.
+/// The restore is refused only in a cluster that replaces Consul: one with a host of the snapshot,
+/// or a proxy for one of its services. In any other cluster, such as a test cluster, the restore
+/// succeeds, and sidecars that are registered later for those services are blocked instead.
 fn check_caller_identity(
     handle: &AgentHandle,
     report: &Report,
@@ -280,7 +285,8 @@ pub(crate) async fn feed(
 /// Time for reading and discarding the rest of a refused snapshot.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Writes the parts of a snapshot to the log. Nothing changes before the last one.
+/// Writes the parts of a snapshot to the Raft log. The servers' state changes only with the last
+/// part.
 async fn write(
     handle: &AgentHandle,
     caller: &Caller,
@@ -299,13 +305,14 @@ async fn write(
     let mut scan = Some((to_scan, opens));
     while let Some((part, is_last)) = parts.recv().await {
         if let Some((to_scan, _)) = &scan {
-            // Sending fails if the scan has ended early, as it does without ACLs and for a snapshot
+            // Also pass the part to the thread that checks whether the snapshot has ACLs. Sending
+            // fails if that thread has ended early, as it does when ACLs are off and for a snapshot
             // from Consul.
             let _ = to_scan.send(part.clone()).await;
         }
         let mut flag = 0;
         if is_last && let Some((to_scan, opens)) = scan.take() {
-            // Closing the channel ends the scan.
+            // Closing the channel ends the thread that scans the snapshot for ACLs.
             drop(to_scan);
             // If the snapshot has no ACLs, keep the cluster's, or the restore would give everybody
             // access.
@@ -313,7 +320,8 @@ async fn write(
                 flag = KEEPS_ACLS;
             }
         }
-        // Restore the agent CAs before the last part, which may delete the caller's token.
+        // Restore the CAs of agent certificates now, because the last part replaces the state and
+        // so may delete the caller's token.
         if is_last
             && let Some(extras) = extras.get()
             && let Err(e) = store.restore_agent_cas(caller, &extras.agent_cas).await
@@ -333,8 +341,8 @@ async fn write(
     }
     drop(parts);
     if offset > 0 {
-        // Abort with a premature last part. The servers then discard this restore's parts, but not
-        // those of another restore.
+        // The restore is incomplete, so abort it with an empty last part. The servers then discard
+        // this restore's parts, but not those of another restore.
         let end = Command::Restore { offset, part: Bytes::new(), is_last: true };
         let _ = store.write(caller, end).await;
     }
@@ -398,7 +406,7 @@ async fn ask(
         loop {
             let part = match body.frame().await {
                 Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
-                // An empty part marks the end.
+                // An empty part tells the receiver that the snapshot is complete.
                 None => return drop(to.send(Bytes::new()).await),
                 Some(Err(_)) => return,
             };

@@ -1,7 +1,7 @@
 //! `/v1/txn`: several operations on keys, nodes, services and checks, all of them or none.
 //!
-//! `catalog` decides on the operations for the catalog. Their writes and the operations on keys are
-//! one entry of the Raft log.
+//! The module `catalog` plans the operations on nodes, services and checks. Their writes and the KV
+//! operations are committed as one entry of the Raft log.
 
 mod catalog;
 mod error;
@@ -35,10 +35,11 @@ use crate::{
 use catalog::{CatalogOp, Plan};
 use error::InvalidOp;
 
-/// Maximum number of operations.
+/// Maximum number of operations in a transaction.
 const MAX_OPS: usize = 128;
-/// Maximum number of attempts at a transaction. It is retried when a `get-or-empty` has guessed
-/// wrongly whether its key exists, which concurrent writes can cause repeatedly.
+/// Maximum number of attempts at a transaction. A `get-or-empty` runs as either `get` or
+/// `check-not-exists`, and the transaction is retried with the other if that fails. Concurrent
+/// writes can cause this repeatedly.
 const MAX_ATTEMPTS: usize = 16;
 
 /// The operations that change a key.
@@ -117,8 +118,9 @@ impl KeyOp {
         Ok(Ok(Self { op: Op { key: Key::from(key), verb }, session, is_optional }))
     }
 
-    /// If a `get-or-empty` has guessed wrongly whether its key exists, switches its verb for the
-    /// next attempt, and returns `true`.
+    /// A `get-or-empty` runs as either `Get` or `CheckNotExists`. If this is such an operation and
+    /// `why` shows that the wrong one was used, switches to the other for a retry, and returns
+    /// `true`.
     fn adapt(&mut self, why: &Refused) -> bool {
         let verb = match why {
             Refused::Missing => Verb::CheckNotExists,
@@ -183,7 +185,7 @@ impl KeyOp {
         }
     }
 
-    /// The results, each as JSON.
+    /// Converts what this KV operation has read or written to entries of the reply's `Results`.
     fn results(&self, found: &Found) -> Vec<Value> {
         let entries = match found {
             Found::Nothing if self.is_optional => {
@@ -206,7 +208,7 @@ struct Transaction {
     errors: Vec<ErrorJson>,
     /// Whether any operation writes.
     is_write: bool,
-    /// The metadata for the response headers, if the transaction has only read keys.
+    /// The metadata for the response headers. Set only if all KV operations were reads.
     meta: Option<ReadMeta>,
 }
 

@@ -1,4 +1,4 @@
-//! The web interface at `/ui/`: files that are part of the program.
+//! Serves the web UI at `/ui/`, from files embedded in the binary.
 
 use hyper::{Method, StatusCode};
 
@@ -96,8 +96,7 @@ mod tests {
                 assert!(answer(&Method::GET, &path).is_some(), "{name} needs {needed}");
             }
             assert!(!text.contains("innerHTML"), "{name}");
-            // `index.html` must name every script, so that browsers start loading all of them at
-            // once.
+            // `index.html` must name every script, so that browsers load all of them in parallel.
             let is_named = FILES[0].1.contains(&format!("\"{name}\""));
             assert!(is_named || !name.ends_with(".js"), "index.html does not name {name}");
         }

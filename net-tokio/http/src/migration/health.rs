@@ -1,5 +1,5 @@
-//! Reports Consul's health in `doctor` and the metrics. On a host that has moved, monitoring
-//! reaches only quorate, although Consul still owns the data.
+//! Reports Consul's health in `doctor` and the metrics during a live migration. Once a host's ports
+//! are redirected, monitoring reaches only quorate, although Consul still owns the data.
 
 use std::time::Duration;
 
@@ -29,15 +29,15 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for Consul's answers. It is long enough for Consul to restart.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// After the handover, Consul counts as gone when this many polls in a row find no trace of it. One
-/// is not enough, because Consul starts later than quorate when the host boots.
+/// After the migration, Consul counts as gone when this many polls in a row find no trace of it.
+/// One poll is not enough, because Consul starts later than quorate when the host boots.
 const LOOKS_WITHOUT_CONSUL: usize = 20;
-/// Maximum number of notices about hosts that are members of Consul but not of quorate.
+/// Maximum number of `doctor` warnings about hosts that are members of Consul but not of quorate.
 const MAX_FORGOTTEN: usize = 16;
 
 impl Bridge {
-    /// Keeps the `doctor` notices about Consul up to date. Returns once Consul is gone after the
-    /// handover.
+    /// Keeps what `doctor` reports about Consul up to date. Returns once the migration has finished
+    /// and Consul is gone.
     #[doc(hidden)]
     pub async fn watch_health(&self, handle: &AgentHandle) {
         let mut held = Vec::new();
@@ -49,7 +49,8 @@ impl Bridge {
             loop {
                 let (own, cluster) =
                     tokio::join!(biased; self.examine_agent(), self.examine_cluster(handle));
-                // If the local Consul agent fails, report only that: it causes the other findings.
+                // If the local Consul agent fails, report only that, because the checks of Consul's
+                // cluster go through that agent and fail too.
                 show(own.map_or(cluster, |own| vec![own]));
                 sleep(POLL_INTERVAL).await;
             }
@@ -69,7 +70,8 @@ impl Bridge {
         }
     }
 
-    /// Returns a notice if the local Consul agent does not answer or has no leader. Needs no token.
+    /// Returns a warning for `doctor` if the local Consul agent does not answer or has no leader.
+    /// Needs no token.
     async fn examine_agent(&self) -> Option<Notice> {
         if self.phase() == Phase::NotStarted {
             return None;
@@ -84,8 +86,9 @@ impl Bridge {
         Some(notice(CONSUL_DOWN, &why))
     }
 
-    /// Returns notices about Consul's servers, failed copies and hosts that have not moved. Only
-    /// the leader finds any, because only it has the migration's token.
+    /// Returns warnings for `doctor` about unhealthy Consul servers, failures to copy Consul's
+    /// records, and hosts that have not moved to quorate. Only the leader finds any, because only
+    /// it has the migration's token.
     async fn examine_cluster(&self, handle: &AgentHandle) -> Vec<Notice> {
         let attempt = match handle.info.role.is_server() {
             true => Attempt::read(self, handle).await,
@@ -118,8 +121,8 @@ impl Bridge {
         found
     }
 
-    /// After the handover, returns a notice if Consul still runs on this host, or if its ports are
-    /// still reserved for it.
+    /// After the migration, returns a warning for `doctor` if Consul still runs on this host, or if
+    /// its ports are still reserved for it.
     async fn examine_leftover(&self) -> Option<Notice> {
         let has_port = self.leads_to_quorate(&self.url).await == Some(false);
         let id = match &self.redirect {

@@ -1,6 +1,7 @@
-//! The leader's part of a live migration: copying Consul's records, and the handover. All state is
-//! in the Raft log, so the next leader can continue. A leader writes only through its own server,
-//! and only if the migration's record has not changed since it read the record.
+//! The leader's part of a live migration: copying Consul's records, and the handover, in which
+//! quorate takes over all of Consul's data. All state is in the Raft log, so the next leader can
+//! continue. A leader never forwards its writes to another server, and they succeed only if the
+//! migration's stored state has not changed since the leader read it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,8 +53,8 @@ const CATALOG_PAUSE_FACTOR: u32 = 20;
 /// How long the handover waits before it takes Consul's final snapshot, so that agents can report
 /// writes that Consul is still working on.
 const DRAIN_TIME: Duration = Duration::from_millis(300);
-/// A difference between the catalogs of Consul and quorate stops the handover only if this many
-/// comparisons in a row show it.
+/// A difference between the catalogs of Consul and quorate makes `migrate finish` fail only if this
+/// many comparisons in a row show it.
 const COMPARISONS: usize = 4;
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
@@ -77,7 +78,8 @@ const COPIED: [&str; 8] = [
 const TOKENS: &str = "acl/tokens?authmethod=quorate-migration-no-such-method";
 const DATA: [&str; 3] = [TOKENS, "kv/quorate-migration-no-such-key", "session/list"];
 
-/// What a leader remembers between attempts. It is not replicated: a new leader starts afresh.
+/// What the leader remembers between attempts to copy Consul's data or to finish the migration. It
+/// is not replicated: a new leader starts afresh.
 #[derive(Default)]
 struct Memory {
     copy: Option<LastCopy>,
@@ -88,7 +90,8 @@ struct Memory {
 
 #[derive(Clone, Copy)]
 struct LastCopy {
-    /// Consul's index of the lists in [`COPIED`], read before the copy.
+    /// Consul's highest index of the API paths in [`COPIED`] (policies, roles and so on), read
+    /// before the copy.
     index: u64,
     /// Consul's index of the tokens, read before the copy.
     tokens: u64,
@@ -98,13 +101,13 @@ struct LastCopy {
     catalog_due: Instant,
 }
 
-/// Does the leader's work whenever this server leads. Returns after the handover.
+/// Drives the migration whenever this server is the Raft leader. Returns once it has finished.
 pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
     tokio::join!(biased; lead(bridge, handle), Box::pin(follow_tags(bridge, handle)));
 }
 
-/// Keeps copying overridden tags from Consul. Services fail over by changing tags, so this loop is
-/// separate and waits neither for a snapshot nor for the handover.
+/// Keeps copying service tags that were changed in Consul's catalog (`EnableTagOverride`). Services
+/// fail over by changing tags, so this loop runs separately and never waits for a snapshot.
 async fn follow_tags(bridge: &Bridge, handle: &AgentHandle) {
     let mut copier = tags::Copier::default();
     while handle.info.role.is_server() && bridge.phase() != Phase::Finished {
@@ -114,8 +117,8 @@ async fn follow_tags(bridge: &Bridge, handle: &AgentHandle) {
             continue;
         };
         if let Err(e) = copier.copy(handle, attempt.consul()).await {
-            // No warning is needed: the main copy reports an outage of Consul, and the handover
-            // reports tags that differ.
+            // No warning is needed: the loop in `lead` reports an outage of Consul, and `migrate
+            // finish` reports tags that differ.
             tracing::debug!(error = %e, "migration: tags not copied: {e}");
         }
     }
@@ -160,7 +163,8 @@ async fn own_entries(
     }
 }
 
-/// The migration's state as the leader has read it, for one copy or one try at the handover.
+/// The migration's state as the leader has read it, for one attempt to copy Consul's records or to
+/// finish the migration.
 pub(super) struct Attempt<'a> {
     bridge: &'a Bridge,
     handle: &'a AgentHandle,
@@ -196,7 +200,8 @@ impl<'a> Attempt<'a> {
         self.migration.accepts_losses || names.iter().any(|accepted| accepted == name)
     }
 
-    /// The hosts that the handover still waits for. `of_consul` has the names of Consul's members.
+    /// The hosts that must still move to quorate before the migration can finish. `of_consul` has
+    /// the names of Consul's members.
     pub(super) fn hosts_left(&self, of_consul: &BTreeSet<String>) -> BTreeSet<String> {
         let view = self.handle.view();
         let members = view.members().map(|m| (m.record.name.as_str(), m.status));
@@ -231,8 +236,8 @@ impl<'a> Attempt<'a> {
     async fn report(&mut self, cause: &MigrationError, logged: &mut String) {
         let mut error = cause.to_string();
         if let MigrationError::Refused { status: StatusCode::FORBIDDEN, .. } = cause {
-            // Consul refuses our token, so deletions of tokens are no longer copied. No further
-            // host may move until that is repaired.
+            // Consul refuses our token, so deletions of tokens are no longer copied. Resetting
+            // `copied` keeps further hosts from moving to quorate until that is repaired.
             self.migration.progress.copied = 0;
             self.migration.progress.is_stalled = true;
             error += "; run 'quorate migrate start' with another management token";
@@ -260,14 +265,16 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Copies Consul's records, except KV keys and sessions, which move only at the handover.
+    /// Copies Consul's records, except KV keys and sessions, which move only when the migration
+    /// finishes.
     async fn copy(&mut self, memory: &mut Memory) -> Result<(), MigrationError> {
         let is_stalled = self.migration.progress.is_stalled;
         let mut must_save =
             is_stalled || self.is_awaited() || !self.migration.copy_error.is_empty();
         if must_save {
-            // Number the copy before reading from Consul. An agent that waits for this number has
-            // then made its write before the reads below.
+            // An agent that has written to Consul waits for the next copy, by its sequence number.
+            // Take the number before reading from Consul, so that this copy has the writes of all
+            // agents that wait for it.
             self.migration.begun += 1;
             self.save().await?;
         }
@@ -276,8 +283,9 @@ impl<'a> Attempt<'a> {
         let tokens = consul.last_index(&[TOKENS]).await?;
         let index = consul.last_index(&COPIED).await?;
         if is_stalled && let Some(own) = consul.token("self").await? {
-            // Copy the new migration token first, because the servers accept a snapshot only with a
-            // token that they know. Notes about the token come with that snapshot.
+            // The operator has replaced the migration's token. Copy the new one first, because the
+            // servers accept a snapshot only with a token that they know. Conversion warnings can
+            // be dropped, because that snapshot reports them again.
             let (mut new, _) =
                 consul.convert(vec![(AclKind::Token, own)], &mut memory.records).await?;
             new.retain(|key, _| key.starts_with("acl/"));
@@ -296,8 +304,9 @@ impl<'a> Attempt<'a> {
             }
             last => {
                 let nodes = consul.last_index(&["catalog/nodes"]).await?;
-                // Save the migration's record to give it a new index. The snapshot carries that
-                // index as a fence, which tells it from the snapshots of earlier attempts.
+                // Save the migration's state to give it a new modify index. The snapshot carries
+                // that index as a fencing token, so that the servers can reject the snapshots of
+                // earlier attempts.
                 self.migration.begun += 1;
                 self.save().await?;
                 let (commit, _) = self.stage(false, &mut memory.records).await?;
@@ -320,8 +329,8 @@ impl<'a> Attempt<'a> {
     /// that the migration would lose may have changed.
     async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, MigrationError> {
         if self.migration.progress.has_losses {
-            // Read the store again: a request for a snapshot may have arrived after `self.entries`
-            // was read, and still wait for this copy.
+            // Read the store again: an agent may have requested a fresh snapshot after
+            // `self.entries` was read, and expect it from the copy that is now running.
             let entries = own_entries(self.handle, WANTED_SNAPSHOT).await?;
             let entry = entries.get(WANTED_SNAPSHOT);
             let wanted: Option<u64> = entry.and_then(|e| serde_json::from_slice(&e.value).ok());
@@ -367,12 +376,13 @@ impl<'a> Attempt<'a> {
         let is_gone =
             |key: &Key| key.strip_prefix("acl/token/").is_some_and(|id| !listed.contains(id));
         self.change(own.into_keys().filter(is_gone).collect(), new).await?;
-        // Conversion notes require a snapshot, because only a snapshot adds them to `migrate
-        // status` and counts them as losses.
+        // If the conversion has changed or omitted something (`notes`), ask for a full snapshot,
+        // because only that gets the losses reported in `migrate status`.
         Ok(notes.is_empty())
     }
 
-    /// Copies auth methods and binding rules. Returns the notes about them.
+    /// Copies auth methods and binding rules from Consul. Returns notes on what their conversion
+    /// changes or leaves out.
     async fn copy_logins(&self, cache: &mut RecordCache) -> Result<Notes, MigrationError> {
         let (mut new, notes) = self.consul().logins(cache).await?;
         let own = own_entries(self.handle, "acl/").await?;
@@ -405,8 +415,9 @@ impl<'a> Attempt<'a> {
 
     async fn hand_over(&mut self, cache: &mut RecordCache) -> Result<(), ApiError> {
         self.check_hosts(&self.consul().hosts().await?)?;
-        // Compare the catalogs only before writes are held back. A restarted handover skips the
-        // slow comparison, so that writes never wait for it.
+        // Compare the catalogs only in the phase `Forwarding`, because agents hold back writes in
+        // the later phases. A restarted handover thus skips the slow comparison, and writes never
+        // wait for it.
         if self.migration.progress.phase == Phase::Forwarding && !self.accepts(CATALOG) {
             self.check_catalogs().await?;
         }
@@ -457,7 +468,8 @@ impl<'a> Attempt<'a> {
             }
         }
         let Some(example) = lasting.first() else { return Ok(()) };
-        // Report a session that would end first, because no `-accept` flag overrides that error.
+        // If the difference would end one of Consul's sessions, report that instead, because no
+        // `-accept` flag overrides that error.
         self.check_sessions(&self.consul().read::<Vec<_>>("session/list").await?)?;
         Err(failed(format!(
             "the catalogs differ, such as in {example:.300}; 'quorate migrate status' lists all, \
@@ -493,8 +505,8 @@ impl<'a> Attempt<'a> {
     }
 
     /// Writes a new snapshot of Consul to the Raft log, except for its last byte, so that the
-    /// snapshot has no effect yet. Returns the command that completes it, and the names of the
-    /// losses.
+    /// snapshot has no effect yet. Returns the command that completes it, and the kinds of data
+    /// that the import loses, by their names for `-accept`.
     async fn stage(
         &mut self,
         is_handover: bool,

@@ -12,12 +12,13 @@ use crate::{
     routes::Route,
 };
 
-/// Consul's default HTTP and HTTPS ports. Without a redirect, they count as its former ports.
+/// Consul's default HTTP and HTTPS ports. If no port redirect is configured, a leave request to one
+/// of these is assumed to be meant for Consul.
 const USUAL_PORTS: [u16; 2] = [8500, 8501];
 
 impl Bridge {
-    /// Whether this is a leave request for one of Consul's ports. The port is taken from the
-    /// request, because the redirect changes the port of the socket.
+    /// Whether this is a leave request for one of Consul's ports. The port is taken from the URL or
+    /// `Host` header, because a connection that is redirected to quorate arrives on another port.
     pub(crate) fn is_consuls_leave(&self, route: &Route, uri: &Uri, headers: &HeaderMap) -> bool {
         if route.pattern != "/v1/agent/leave" || headers.contains_key(FOR_QUORATE) {
             return false;

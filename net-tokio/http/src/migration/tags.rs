@@ -1,5 +1,5 @@
 //! Copies overridden tags (`EnableTagOverride`) from Consul's catalog. They are in no agent's data
-//! directory, and a host that has not moved writes them only to Consul.
+//! directory, and a host that has not yet moved to quorate writes them only to Consul.
 
 use std::collections::{BTreeMap, BTreeSet};
 

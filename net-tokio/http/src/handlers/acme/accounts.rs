@@ -27,7 +27,7 @@ fn deactivated() -> Problem {
 }
 
 impl AcmeContext<'_> {
-    /// The account that has signed a request.
+    /// Finds the account that a request names in `kid`, and verifies the signature with its key.
     pub(super) async fn requester(&self, signed: &SignedRequest) -> Result<Requester, Problem> {
         let url = signed.kid.as_ref().ok_or_else(|| malformed("this request needs 'kid'"))?;
         // Use only the account ID at the end, because another agent may have issued the URL.
@@ -102,8 +102,8 @@ impl AcmeContext<'_> {
             }
             Some((id, _)) => id,
             None => {
-                // The key's thumbprint may be taken, because an account keeps its ID after a key
-                // rollover.
+                // A new account's ID is its key's thumbprint. Another account may have that ID
+                // already, because an account keeps its ID after a key rollover.
                 let id = key.thumbprint();
                 let is_taken =
                     self.handle.access().with_book(|acls| acls.accounts().contains_key(&id));

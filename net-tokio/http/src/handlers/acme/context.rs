@@ -24,7 +24,7 @@ pub(super) struct AcmeResponse {
     pub(super) content_type: Option<&'static str>,
     pub(super) body: String,
     pub(super) location: Option<String>,
-    /// The URL of a challenge's authorization.
+    /// The URL for the header `Link: rel="up"`, which leads from a challenge to its authorization.
     pub(super) up: Option<String>,
     /// The value of `Retry-After`, in seconds.
     pub(super) retry_after: Option<u64>,

@@ -28,7 +28,7 @@ const MAX_NAMES: usize = 100;
 /// Maximum length of an order's field `replaces`, which has a key identifier and a serial number.
 const MAX_REPLACES_BYTES: usize = 256;
 
-/// The certificate that a new order replaces. `None`: it names none, or not in a valid form.
+/// The ID of the certificate that a new order replaces. `None` if the ID is missing or invalid.
 fn replaces_in(payload: &Value) -> Option<&str> {
     payload["replaces"].as_str().filter(|id| id.len() <= MAX_REPLACES_BYTES && id.contains('.'))
 }
@@ -164,8 +164,8 @@ impl AcmeContext<'_> {
         Err(Problem::new("rejectedIdentifier", &what))
     }
 
-    /// Checks that an account may have a certificate for `names`. Returns the request for the
-    /// leader.
+    /// Checks that an account may have a certificate for `names`. Returns the description of that
+    /// certificate, for the leader to sign.
     async fn permit(&self, by: &Requester, names: &[String]) -> Result<AcmeLeaf, Problem> {
         let permit = || {
             let leaf = self.owners(names)?;

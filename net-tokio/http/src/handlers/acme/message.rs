@@ -174,7 +174,7 @@ impl SignedRequest {
     }
 }
 
-/// The keys that accounts and certificates can have.
+/// The key types that accounts and certificates can have, as text for error messages.
 pub(super) const KEY_TYPES: &str = "RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519";
 
 fn bad_key() -> Problem {

@@ -1,7 +1,7 @@
 //! When clients should renew (RFC 9773), and revocation (RFC 8555, section 7.6).
 //!
 //! Revocation is passive: there is no CRL and no OCSP. Its only effect is that the renewal window
-//! tells the certificate's holder to renew at once.
+//! tells the certificate's holder to renew immediately.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use hyper::StatusCode;
@@ -27,12 +27,13 @@ use super::{
 /// The revocation reason codes (RFC 5280, section 5.3.1) that a client may give.
 const REVOCATION_REASONS: [u64; 6] = [0, 1, 3, 4, 5, 9];
 
-/// The start and end of a certificate's renewal window: the middle of its life, or at once if the
-/// CA was replaced. `signs_since` is when the active CA was created. All times are in seconds.
+/// The start and end of a certificate's renewal window. It opens near the middle of the lifetime,
+/// or as soon as the CA is replaced. `signs_since` is when the active CA was created. All times are
+/// in seconds.
 fn window(begin: u64, life: u64, signs_since: u64) -> (u64, u64) {
     let middle = begin + life * 45 / 100;
-    // Allow five seconds, because a CA signs its first certificate just before the CA is recorded
-    // in the Raft log.
+    // A certificate that is older than the active CA was signed by a former CA. Allow five seconds,
+    // because a CA signs its first certificate just before it is recorded in the Raft log.
     let is_by_another = signs_since > begin + 5;
     let start = if is_by_another { middle.min(signs_since) } else { middle };
     (start, start + (life / 10).max(1))

@@ -11,7 +11,7 @@ const MAX_WORDS: usize = 32;
 
 /// Compares names as people do: without case, and with `node-9` before `node-10`.
 fn natural(a: &str, b: &str) -> Ordering {
-    /// The digits at the beginning without leading zeros, and what follows them.
+    /// Splits `text` into its leading number, without leading zeros, and the rest.
     fn number(text: &[u8]) -> (&[u8], &[u8]) {
         let (digits, rest) = text.split_at(text.iter().take_while(|b| b.is_ascii_digit()).count());
         (&digits[digits.iter().take_while(|b| **b == b'0').count()..], rest)
@@ -64,7 +64,8 @@ impl Entry<'_> {
 pub(super) struct Ranking<'a> {
     limit: usize,
     total: usize,
-    /// The candidates. Once `is_cut` is set, the first `limit` of them are sorted.
+    /// The rows that may still end up among the first `limit`. Once `is_cut` is set, the first
+    /// `limit` elements are sorted.
     first: Vec<Entry<'a>>,
     is_cut: bool,
 }

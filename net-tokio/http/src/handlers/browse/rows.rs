@@ -74,13 +74,14 @@ pub(super) fn node_state(view: &View, m: &Member) -> (CheckStatus, &'static str)
     }
 }
 
-/// ID, status and texts of the check that says whether a member is alive.
+/// The ID, status and searchable texts (name, notes, output) of a member's `serfHealth` check.
+/// `None` for an external node.
 pub(super) fn serf_health(m: &Member) -> Option<(&'static str, CheckStatus, [&'static str; 3])> {
     let (status, output) = serf_result(m);
     m.external.is_none().then_some((SERF_HEALTH, status, [SERF_HEALTH_NAME, "", output]))
 }
 
-/// The ID of an instance, with its service if the ID does not contain that.
+/// An instance's display name: its ID, or `SERVICE (ID)` if the ID lacks the service name.
 pub(super) fn instance_name<'a>(service: &str, id: &'a str) -> Cow<'a, str> {
     let has_service = id.starts_with(service) || id.contains(service);
     if has_service { id.into() } else { format!("{service} ({id})").into() }

@@ -1,6 +1,6 @@
 //! Operations on nodes, services and checks in a transaction.
 //!
-//! [`plan`] carries them out on a private copy of the view, and collects what they write.
+//! [`plan`] carries them out on a private copy of the catalog, and collects what they write.
 
 use std::fmt;
 
@@ -53,7 +53,7 @@ impl fmt::Display for CatalogItem {
 }
 
 impl CatalogItem {
-    /// Whether the caller may read what was found.
+    /// Whether the caller may read `found`, the JSON of this node, service or check.
     fn is_seen(&self, found: &Value, call: &Call<'_>) -> bool {
         let name = match self.kind {
             Kind::Node => None,
@@ -201,7 +201,8 @@ impl CatalogOp {
         Self { verb: verb.to_owned(), ..self }
     }
 
-    /// Carries out the operation on `view`. Returns whether it has a result.
+    /// Applies the operation to `view`, a private copy of the catalog, and adds its writes to
+    /// `draft`. Returns whether the reply lists a result for it, which deletions lack.
     fn run(
         &self,
         handle: &AgentHandle,
@@ -234,8 +235,8 @@ impl CatalogOp {
             _ => {}
         }
         let writes = match &**verb {
-            // A `get` on a hidden node succeeds without revealing anything: `plan` filters the
-            // results.
+            // A `get` on a node that the caller may not read succeeds even if the item is missing,
+            // so that no error reveals what exists. `plan` filters the results by ACLs.
             "get" if exists || !call.sees_node(&target.node) => Vec::new(),
             "get" => return conflict(format!("{target} doesn't exist")),
             "cas" if !is_current => {
@@ -302,8 +303,8 @@ pub(super) fn plan(
 }
 
 impl Plan {
-    /// Completes a committed transaction, and returns its results. Those that are still current get
-    /// the indexes that reads now show, so that the client can use them in a `cas`.
+    /// Completes a committed transaction, and returns its results. A result whose content still
+    /// matches the catalog gets the catalog's indexes, so that the client can use them in a `cas`.
     pub(super) async fn finish(self, handle: &AgentHandle) -> Result<Vec<(u32, Value)>, ApiError> {
         for name in self.failed {
             handle.force_leave(name, false).await?;
