@@ -17,7 +17,7 @@ pub fn canonical(name: &str) -> Cow<'_, str> {
     }
 }
 
-/// The [`canonical`] spelling, to keep it in a map.
+/// The name in ASCII lower case as an owned string, for use as a map key.
 pub fn key(name: &str) -> String {
     canonical(name).into_owned()
 }
@@ -27,7 +27,7 @@ pub fn same(a: &str, b: &str) -> bool {
     a.eq_ignore_ascii_case(b)
 }
 
-/// The order of the [`canonical`] spellings.
+/// Orders two names as if both were in ASCII lower case.
 pub fn order(a: &str, b: &str) -> Ordering {
     let lower = |byte: u8| byte.to_ascii_lowercase();
     a.bytes().map(lower).cmp(b.bytes().map(lower))

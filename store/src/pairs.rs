@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// Maximum number of pairs in a datacenter. Further pairs are ignored until old ones expire.
+/// Maximum number of source and destination pairs that a datacenter records. Further pairs are
+/// ignored until old ones expire.
 pub const MAX_PAIRS: usize = 10_000;
 #[doc(hidden)]
 pub const MOST: usize = MAX_PAIRS;
@@ -44,14 +45,16 @@ pub struct Times {
 }
 
 impl Times {
-    /// These times as of `now`: one that is more than [`DAYS`] days old becomes 0.
+    /// Returns a copy in which each timestamp that is more than [`DAYS`] days before `now` is 0
+    /// (never seen).
     #[must_use]
     pub fn at(self, now: u64) -> Self {
         let kept = |then: u64| if now.saturating_sub(then) > DAYS * DAY { 0 } else { then };
         Self { allowed: kept(self.allowed), refused: kept(self.refused) }
     }
 
-    /// These times after a connection at `now`. Each time changes at most once per day.
+    /// Returns a copy that records an allowed or refused connection at `now`. The timestamp stays
+    /// if it is already from that day, which saves a Raft write.
     #[must_use]
     pub(crate) const fn with(mut self, is_refused: bool, now: u64) -> Self {
         let then = if is_refused { &mut self.refused } else { &mut self.allowed };
@@ -89,7 +92,7 @@ pub(crate) fn id(source: &str, destination: &str) -> String {
     json!([source, destination]).to_string()
 }
 
-/// All pairs, by source and destination.
+/// All pairs of services between which connections were seen, by source and destination.
 #[derive(Clone, Debug, Default)]
 pub struct Pairs(BTreeMap<(String, String), Times>);
 
@@ -127,12 +130,13 @@ impl Pairs {
         self.all(now).filter(|pair| pair.times.is_empty())
     }
 
-    /// Number of further pairs that can be kept.
+    /// Number of pairs that can still be added before the limit `MAX_PAIRS` is reached.
     pub fn room(&self, now: u64) -> usize {
         MAX_PAIRS.saturating_sub(self.iter(now).count())
     }
 
-    /// The pairs that the sightings `seen` at `now` would add or change, with their new times.
+    /// The pairs to add or update, with their new timestamps, to record the connections in `seen`
+    /// at the time `now`.
     pub fn changes<'a>(&self, seen: &'a [Sighting], now: u64) -> Vec<Pair<'a>> {
         let mut changed = BTreeMap::<(&str, &str), Times>::new();
         // Count the free room lazily, because that visits all pairs and only new pairs need it.

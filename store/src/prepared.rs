@@ -39,8 +39,8 @@ pub struct Prepared {
     pub name: String,
     /// The ID of a session at whose end the query is deleted, or empty.
     pub session: String,
-    /// The token with whose permissions the query runs: its secret on servers, and its accessor on
-    /// agents. If it is empty, the client's token is used.
+    /// The ACL token with whose permissions the query runs. Servers hold its secret here, and the
+    /// copies on agents only its accessor ID. If it is empty, the client's token is used.
     pub token: String,
     /// Whether the query is a template.
     pub template: Template,
@@ -70,7 +70,7 @@ pub struct Template {
 pub struct Wanted {
     /// The name of the service.
     pub service: String,
-    /// The datacenters to try if this one has no healthy instance.
+    /// The datacenters to try if the local datacenter has no healthy instance.
     pub failover: Failover,
     /// Whether instances with warnings are left out.
     pub only_passing: bool,
@@ -286,7 +286,8 @@ pub enum NotPrepared {
     /// A template was requested by its ID, but can only be filled in for a name.
     #[error("this query is a template; use a name that begins with {0:?} instead of its ID")]
     Template(String),
-    /// The template cannot be filled in, for example because another version has stored it.
+    /// The template cannot be filled in, for example because another version of quorate has stored
+    /// it with an expression that this version does not know.
     #[error("the query cannot be used: {0}")]
     Wrong(String),
 }
@@ -295,7 +296,7 @@ pub enum NotPrepared {
 #[derive(Debug, Default)]
 pub struct Queries {
     all: BTreeMap<String, (Prepared, Option<Pattern>)>,
-    /// The memory of the patterns in `all`.
+    /// Estimated memory of the compiled regular expressions in `all`, in bytes.
     pattern_bytes: usize,
     /// The [`reversed`] names of all queries except templates, for finding names by their suffix.
     endings: BTreeSet<String>,
@@ -350,7 +351,8 @@ impl Queries {
         self.endings.range(end.clone()..).next().is_some_and(|next| next.starts_with(&end))
     }
 
-    /// The query with an ID or a name. Of several templates, the one with the longest name counts.
+    /// Looks up a query by its ID or name. If several templates match the name, the one with the
+    /// longest prefix is filled in and returned.
     ///
     /// # Errors
     /// Fails if no query matches, or if a template is requested by its ID or cannot be filled in.
@@ -399,7 +401,7 @@ mod tests {
         }
     }
 
-    /// The answers are those of Consul, see tests/consul/queries.txt.
+    /// The expected texts match what Consul returns, as recorded in tests/consul/queries.txt.
     #[test]
     fn texts_of_a_template_contain_parts_of_the_name() {
         for (text, want) in [

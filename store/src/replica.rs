@@ -1,12 +1,12 @@
 //! One server's part in the replicated log.
 //!
-//! The driver gives a [`Replica`] packets, requests, ticks of [`TICK`] and the news that a write is
-//! on disk, and drains [`Replica::poll`] until there is nothing left. Time is counted in ticks: if
-//! the process was paused, no timeout runs out because of that.
+//! The driver, which does the I/O, gives a [`Replica`] packets, requests, ticks of [`TICK`] and
+//! completed disk writes, and drains [`Replica::poll`] until there is nothing left. Time is counted
+//! in ticks, so a pause of the process lets no timeout expire.
 //!
-//! - `ready` carries out what the library `raft` wants, in the only safe order.
+//! - `ready` carries out the writes and sends that the `raft` crate asks for, in a safe order.
 //! - `requests` has writes and linearizable reads.
-//! - `packets` checks who sends, `convert` translates to the types of `raft`.
+//! - `packets` checks the sender of each packet, `convert` translates to the types of `raft`.
 //! - `transfer` sends snapshots, in parts.
 //! - `clock` is the time by which keys expire.
 //! - `locks` has what a leader writes for sessions and fencing tokens.
@@ -76,11 +76,11 @@ const ELECTION_TICKS: usize = 20;
 /// Ticks between two runs of the leader's check for sessions to end, and servers to promote or
 /// remove.
 const REVIEW_TICKS: u64 = 10;
-/// Ticks after which a starting server asks the others again to confirm that its disk is current,
-/// or to let it join.
+/// Ticks after which a starting server repeats its request to the other servers: to add it to Raft,
+/// or to confirm that its disk was not lost or restored from a backup.
 const JOIN_RETRY_TICKS: u64 = 4;
-/// Ticks for which a starting server waits until all live voters have confirmed that its disk is
-/// current. Afterwards, a majority of the voters is enough.
+/// Ticks for which a starting server waits until all live voters have confirmed that its disk was
+/// not lost or restored from a backup. Afterwards, a majority of the voters is enough.
 const CONFIRM_TICKS: u64 = 20;
 
 /// The tuning of a replica: sizes of the log and of snapshots, intervals, and the random seed.
@@ -154,7 +154,8 @@ pub struct Identity {
     pub id: u64,
     /// The Raft log that the server belongs to.
     pub log_id: LogId,
-    /// The server's latest start, by which the others check that its disk is current.
+    /// Identifies the server's latest startup. The other servers compare it with the one that they
+    /// remember, to detect a disk that was lost or restored from a backup.
     pub start: Start,
 }
 
@@ -169,7 +170,7 @@ pub enum Presence {
     Left,
 }
 
-/// Something that the driver has to do.
+/// An action that the replica asks of its driver, the code that does the network and disk I/O.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
     /// Send a packet. It may be lost.
@@ -184,7 +185,8 @@ pub enum Output {
     /// Drop this replica and its pending writes. Write this image to disk instead, and start a new
     /// replica from it.
     Replace(Box<Image>, Why),
-    /// A newer version of quorate has written the log. This server can do nothing with it.
+    /// The log has data from a newer version of quorate that this server cannot read, so the
+    /// replica has stopped.
     TooOld,
 }
 
@@ -203,7 +205,7 @@ pub enum Why {
 /// the system's randomness, and simulated runs could not be replayed.
 #[derive(Debug, Default)]
 struct Timeout {
-    /// The term and role for which it was drawn.
+    /// The Raft term and role for which the timeout was drawn. A new one is drawn when they change.
     drawn_for: Option<(u64, StateRole)>,
     draws: u64,
     ticks: usize,
@@ -220,7 +222,8 @@ pub struct Replica {
     now: u64,
     clock: ExpiryClock,
     timeout: Timeout,
-    /// The latest known start of each server, by Raft ID.
+    /// The latest known startup of each server, by Raft ID. A server that presents an earlier one
+    /// has been restored from a backup.
     seen: BTreeMap<u64, Start>,
     has_new_starts: bool,
     /// The node ID of each server that has sent a packet, by Raft ID. The state may not list the
@@ -233,8 +236,8 @@ pub struct Replica {
     /// The highest commit index that a leader has sent in the `index` field of a heartbeat. Leaders
     /// of version 0.6 do not fill in that field.
     leader_commit: u64,
-    /// The Raft IDs of the servers that have confirmed that this server has started with its newest
-    /// disk.
+    /// The Raft IDs of the servers that have confirmed that this server's disk is not an outdated
+    /// backup. This server takes part in Raft only after a majority has done so.
     confirmed_by: BTreeSet<u64>,
     is_confirmed: bool,
     presence: BTreeMap<NodeId, Presence>,
@@ -262,7 +265,7 @@ pub struct Replica {
     /// Whether the commit index has to be written, because an entry was applied that this server
     /// needs right after a restart. See `write_commit_index`.
     must_write_commit: bool,
-    /// The voters according to this server's disk, which it would count after a crash.
+    /// The voters according to this server's disk. After a crash, it would need a quorum of them.
     kept_voters: Vec<NodeId>,
     outputs: VecDeque<Output>,
     changes: Changes,
@@ -329,9 +332,9 @@ impl Replica {
         self.tick_with(Some(&|session, _| (health(session), None)));
     }
 
-    /// Like [`Replica::tick`], but `judge` also gets each session's `Anchor`, which identifies the
-    /// host and checks that the session was created on. Without a judge, the health of sessions is
-    /// unknown.
+    /// Like [`Replica::tick`], but the callback `judge`, which returns a session's health, also
+    /// gets the session's `Anchor`: the host and checks that it was created on. With `None`, no
+    /// session ends because of its health.
     pub(crate) fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         if self.has_stopped {
             return;
@@ -393,9 +396,9 @@ impl Replica {
         let in_log = self.state.servers().iter().map(|(_, s)| s.node);
         let alive = self.presence.iter().filter(|(_, p)| **p == Presence::Alive);
         let all: BTreeSet<NodeId> = in_log.chain(alive.map(|(id, _)| *id)).collect();
-        // A new server never learns the version of the server that it replaces. An unknown version
-        // is taken to be the one that the existing records need, so that more of them can be
-        // written.
+        // A new server never learns the version of a dead server that it replaces. Assume that such
+        // a server supports the kinds of records that are already stored, so that it does not block
+        // further writes of those kinds.
         let has = |start: &str| self.state.own().tree(start).next().is_some();
         let needed = || crate::state::own::needed_version(has);
         let is_outdated =
@@ -427,13 +430,13 @@ impl Replica {
         &self.state
     }
 
-    /// The voters according to this server's disk, which it would count after a crash. A removed
-    /// server must keep running while it is among them, because its vote may still be needed.
+    /// The voters according to this server's disk. After a crash, it would need a quorum of them,
+    /// so a removed server must keep running while it is still in this list.
     pub fn kept_voters(&self) -> &[NodeId] {
         &self.kept_voters
     }
 
-    /// This server's node ID, Raft ID, log and latest start.
+    /// This server's node ID and Raft ID, and the IDs of its log and of its latest startup.
     pub const fn identity(&self) -> &Identity {
         &self.identity
     }

@@ -1,16 +1,16 @@
 //! A server of the store: what it does with requests, packets, time and its disk.
 //!
-//! [`Server`] runs a replica. It decides when a server without data may begin, what happens when
-//! its replica is replaced, and which requests are refused. The driver gives it inputs and then
-//! does what [`Server::poll`] returns, in this order. `C` is the driver's name for a client that
-//! waits.
+//! [`Server`] wraps a Raft replica. It decides when a server without data may start, what happens
+//! when its replica is replaced, and which requests are refused. The driver, which does the I/O,
+//! gives it inputs and then carries out what [`Server::poll`] returns, in order. `C` is the handle
+//! by which the driver routes a reply to the waiting client.
 //!
 //! - `clients` answers requests. `waiting` has the queries that wait for a change.
 //! - `deduplicate` has writes that an agent sends again.
 //! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
 //! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
 //! - `request` has the requests and their answers.
-//! - `members` has what membership says, and why there may be no leader.
+//! - `members` has what gossip says about the servers, and why there may be no leader.
 
 mod access;
 mod acl_changes;
@@ -53,8 +53,8 @@ use acl_changes::AclChangeLog;
 use deduplicate::Attempts;
 use waiting::{Waiting, WaitingQueries};
 
-/// Ticks after which a new leader announces itself, even if the former leader has not yet learned
-/// the outcome of its writes.
+/// Maximum ticks for which a new leader delays gossiping that it leads, so that the former leader
+/// can first learn the outcome of its pending writes and answer their clients.
 const HANDOVER_TICKS: u64 = 20;
 /// Ticks without a leader after which this server reports the problem to the operator.
 const LEADERLESS_TICKS: u64 = 40;
@@ -65,7 +65,7 @@ const UNKNOWN_VOTER_TICKS: u64 = 1200;
 /// the step is a mistake. In milliseconds.
 const STEP_GRACE_MS: u64 = 3_600_000;
 
-/// Something that the driver has to do.
+/// An action that the server asks of its driver, the code that does the network and disk I/O.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output<C> {
     /// Send a packet. It may be lost.
@@ -81,7 +81,7 @@ pub enum Output<C> {
     /// Gossip this server's Raft status to all agents. This output is repeated on each tick until
     /// [`Members::leads`] contains the status.
     Announce(Lead),
-    /// Tell the operator.
+    /// Report this event to the operator.
     Report(Event),
 }
 
@@ -105,7 +105,7 @@ pub enum Event {
     Outdated(Vec<NodeId>),
 }
 
-/// A request that waits for the replica.
+/// A client's request that waits for Raft to apply a write or to confirm a linearizable read.
 #[derive(Debug)]
 enum Pending<C> {
     /// A write, with the caller's permissions, by which its results are filtered.
@@ -117,10 +117,11 @@ enum Pending<C> {
     /// A retried write that waits until the log is applied, which shows whether an earlier attempt
     /// has succeeded.
     Repeat(C, Box<Call>),
-    /// A management request that waits for an up-to-date state before it is planned.
+    /// A management request (such as for ACLs or config entries) that waits for an up-to-date
+    /// state, from which its answer or its writes are computed.
     Plan(C, Caller, Box<Manage>),
-    /// A management request whose write is proposed. [`Then`] says how to answer once it is
-    /// applied.
+    /// A management request whose write is proposed to Raft. [`Then`] says how to answer once the
+    /// write is applied.
     Manage(C, Caller, Box<Manage>, Then),
 }
 
@@ -133,7 +134,8 @@ enum Lifecycle {
     Running(Box<Replica>),
 }
 
-/// The previous leader, while it may still owe answers to writes.
+/// The previous leader, which may still have to answer clients' writes. The new leader waits for
+/// that before it gossips its own leadership.
 #[derive(Clone, Copy)]
 struct FormerLeader {
     node: NodeId,
@@ -144,15 +146,15 @@ struct FormerLeader {
 /// A server of the store.
 pub struct Server<C> {
     settings: Settings,
-    /// Number of random numbers that were drawn.
+    /// Counts the calls of `random`, which hashes this counter with the seed.
     draws: u64,
     members: Members,
     obstacle: Option<Obstacle>,
     lifecycle: Lifecycle,
     /// The sequence number (`Write::token`) of the latest disk write.
     last_write: u64,
-    /// The token of the last write before the current replica started. Each replica numbers its
-    /// writes from 1, so this is added to its tokens.
+    /// The sequence number of the last disk write before the current replica started. Each replica
+    /// numbers its writes from 1, so this is added to keep the numbers rising.
     earlier_writes: u64,
     /// Why the disk cannot be used.
     problem: Option<String>,
@@ -166,8 +168,8 @@ pub struct Server<C> {
     /// The term in which this server was first told to stop or to leave.
     stops_since: Option<u64>,
     has_stopped: bool,
-    /// Whether this server has recovered from a loss of quorum, and still has to raise the floor of
-    /// fencing tokens.
+    /// Whether this server has recovered from a loss of quorum, and still has to move future
+    /// fencing tokens above any that the lost servers may have given out.
     is_recovering: bool,
     /// Whether this server has no Raft data, and delays its start for another server that may have
     /// the data.
@@ -275,8 +277,9 @@ impl<C> Server<C> {
         }
     }
 
-    /// The [`Ack`] to attach to reads that are forwarded to the leader. Fetch it again after each
-    /// [`Server::poll`] and before sending a packet, because the term may have changed.
+    /// This server's Raft ID and term, to attach to forwarded reads so that the leader can count
+    /// this server towards a quorum. Fetch them again after each [`Server::poll`] and before
+    /// sending a packet, because the term may have changed.
     pub fn ack(&self) -> Option<Ack> {
         self.replica().and_then(Replica::ack)
     }
@@ -335,9 +338,9 @@ impl<C> Server<C> {
         self.tick_with(Some(&|session, _| (health(session), None)));
     }
 
-    /// Like [`Server::tick`], but `judge` also gets each session's `Anchor`, which identifies the
-    /// host and checks that the session was created on. Without a judge, the health of sessions is
-    /// unknown.
+    /// Like [`Server::tick`], but the callback `judge`, which returns a session's health, also gets
+    /// the session's `Anchor`: the host and checks that it was created on. With `None`, no session
+    /// ends because of its health.
     #[doc(hidden)]
     pub fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         self.ticks += 1;
@@ -400,8 +403,9 @@ impl<C> Server<C> {
         }
     }
 
-    /// Whether an initial voter without data has to wait. `heirs` are the other servers that may
-    /// have the data of a cluster with a sole initial voter.
+    /// Whether this initial voter, which has no Raft data, must delay its start because another
+    /// server may have the data. If it is the only initial voter, `heirs` are the servers that
+    /// joined later and may have the data.
     fn must_await_data(&mut self, voters: &[NodeId], heirs: &[NodeId]) -> bool {
         if !heirs.is_empty() {
             // The result does not matter here, but the call reports a failed server to the
@@ -429,8 +433,8 @@ impl<C> Server<C> {
         missing.is_some()
     }
 
-    /// Records a new start on disk, after which a replica starts with `image`. If `is_new`, the
-    /// image itself is written first.
+    /// Increments the startup counter on disk. Once that write is durable, a replica starts from
+    /// the disk content `image`. If `is_new`, the image itself is written first.
     fn begin(&mut self, mut image: Image, is_new: bool) {
         let start = image.start(self.random());
         if is_new {
@@ -459,8 +463,8 @@ impl<C> Server<C> {
             }
             other => self.lifecycle = other,
         }
-        // Convert the token to the current replica's numbering. 0 means a write from before it
-        // started.
+        // Convert the write's sequence number to the current replica's numbering, which starts at
+        // 1. 0 means a write from before the replica started.
         let own = token.saturating_sub(self.earlier_writes);
         if own > 0
             && let Some(replica) = self.running()
@@ -512,8 +516,8 @@ impl<C> Server<C> {
         self.begin(image, true);
     }
 
-    /// Raises the floor of fencing tokens once this server leads after a recovery, because the lost
-    /// servers may have given out tokens that it does not know.
+    /// Once this server leads after a recovery from a loss of quorum, raises the minimum of future
+    /// fencing tokens, because the lost servers may have given out tokens that it does not know.
     fn finish_recovery(&mut self) {
         let wall = self.clock;
         if self.is_recovering
@@ -577,7 +581,7 @@ impl<C> Server<C> {
         }
     }
 
-    /// The status that this server announces to all agents. Term 0 means that it has no data.
+    /// The Raft status that this server gossips to all agents. Term 0 means that it has no data.
     fn lead(&self) -> Option<Lead> {
         let lead = Lead {
             disk_failed: self.problem.is_some(),
@@ -587,7 +591,7 @@ impl<C> Server<C> {
         };
         if let Some(replica) = self.replica().filter(|replica| replica.term() > 0) {
             let voters = replica.kept_voters().to_vec();
-            // A server that has just joined announces nothing until it knows the voters.
+            // A server that has just joined gossips no status until it knows the voters.
             if voters.is_empty() {
                 return None;
             }
@@ -607,8 +611,8 @@ impl<C> Server<C> {
         Some(Lead { voters, cluster: Some(cluster), ..lead })
     }
 
-    /// Announces this server's status to all agents if it has changed. A follower does not announce
-    /// a mere change of term.
+    /// Gossips this server's Raft status to all agents if it has changed. On a follower, a new term
+    /// alone does not count as a change.
     fn announce(&mut self) {
         let Some(lead) = self.lead() else { return };
         let is_news = self.members.leads.get(&self.members.local).is_none_or(|known| {

@@ -5,8 +5,8 @@
 //! - `query` answers clients.
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
-//! - `restore` says what a snapshot without tokens replaces.
-//! - `locks` has the anchors of sessions, and the floor of fencing tokens.
+//! - `restore` decides which records a snapshot from before the ACL bootstrap replaces.
+//! - `locks` has the records that tie sessions to hosts, and the minimum of fencing tokens.
 //! - `import` is the format in which the data of Consul enters the log.
 //! - `external` has the external nodes.
 //! - `write_ids` remembers the latest writes, so that none is carried out twice.

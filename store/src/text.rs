@@ -2,8 +2,8 @@
 //!
 //! - [`hcl`] and [`json`] read configuration files and policies. Both return a [`Tree`], and share
 //!   the scanner.
-//! - `reader` reads what programs send, and [`fields`] is its public part.
-//! - [`filter`] is the language of their `?filter=`, and [`pattern`] compiles regular expressions.
+//! - `reader` reads JSON request bodies, and [`fields`] is its public part.
+//! - [`filter`] is the language of `?filter=`, and [`pattern`] compiles regular expressions.
 //! - [`duration`] reads and writes times such as `1m30s`.
 //!
 //! Nothing here has files, sockets or clocks, or uses the rest of this package.

@@ -45,8 +45,8 @@ pub(super) struct ExpiryClock {
     /// What to add to the monotonic time to get [`ExpiryClock::now`]. While this is `None`, the
     /// wall clock is used directly.
     offset: Option<u64>,
-    /// The log index at which this leader last rewrote all deadlines after a clock step (a rebase),
-    /// and `offset` before that.
+    /// The index of the entry with which this leader last rewrote all key deadlines after a clock
+    /// step (a rebase), and the previous `offset`, to go back to if the entry is lost.
     rebase: Option<(u64, Option<u64>)>,
     /// Whether this leader has not rewritten the deadlines after a clock step, because the log
     /// entry would be too large.
@@ -59,8 +59,8 @@ pub(super) struct ExpiryClock {
     /// Log entries up to this index may be old, because this server may have missed them while it
     /// was disconnected.
     backlog_end: u64,
-    /// The last log index at startup. The wall clock was read after these entries were written, so
-    /// replaying a rebase among them must not shift the offset.
+    /// The last log index at startup. An entry up to here that records a clock step must not shift
+    /// `offset` when it is replayed, because the wall clock was read after that step.
     replay_end: u64,
 }
 
@@ -94,8 +94,9 @@ impl ExpiryClock {
         let Some(LeaderTimestamp { timestamp, is_recent }) = self.timestamp.take() else { return };
         let now = self.now();
         if !is_recent || self.connected_ticks == 0 {
-            // An old timestamp is only a lower bound on the leader's time. Choose the earliest
-            // clock that satisfies it, so that no key expires early.
+            // A delayed timestamp is only a lower bound on the leader's current time. Use the
+            // earlier of the expiry clock and the wall clock that is not below this bound, or else
+            // the bound itself, so that no key expires early.
             let possible = [now, wall].into_iter().filter(|time| *time >= timestamp);
             self.set(possible.min().unwrap_or(timestamp));
         } else if timestamp > now || now - timestamp >= MIN_STEP_MS {
@@ -103,7 +104,8 @@ impl ExpiryClock {
         }
     }
 
-    /// Notes the timestamps in an entry that another leader has written.
+    /// Takes the leader's time from the TTL operations in an entry that another leader has written,
+    /// so that this clock can follow it.
     pub(super) fn observe(&mut self, index: u64, command: &Command) {
         let Command::Keys(ops) = command else { return };
         let mut timestamps = ops.iter().filter_map(|op| match op.verb {
@@ -111,7 +113,8 @@ impl ExpiryClock {
             _ => None,
         });
         let Some(first) = timestamps.next() else { return };
-        // The first and last timestamp differ only in a rebase, by the size of the clock step.
+        // The first and last timestamp differ only in an entry that rewrites all deadlines after a
+        // step of the leader's clock. Their difference is then the size of the step.
         let last = timestamps.next_back().unwrap_or(first);
         if index > self.replay_end {
             self.offset = self.offset.map(|offset| offset.wrapping_add(last.wrapping_sub(first)));
@@ -125,8 +128,8 @@ impl ExpiryClock {
         self.connected_ticks > RECONNECTED_TICKS && index > self.backlog_end
     }
 
-    /// The clock offset that fits the deadlines in the state at index `applied`. A rebase that
-    /// comes later in the log does not count.
+    /// The clock offset that fits the key deadlines in the state at index `applied`. If a later log
+    /// entry rewrites the deadlines for a clock step, this is the offset before the step.
     pub(super) fn offset_at(&self, applied: u64) -> Option<u64> {
         match self.rebase {
             Some((index, before)) if index > applied => before,
@@ -147,8 +150,9 @@ impl ExpiryClock {
         }
     }
 
-    /// Takes back a rebase that is not applied yet. Called when the term or the role changes,
-    /// because the entry may then never be committed.
+    /// Restores the offset from before a clock step, if the entry that rewrites the deadlines for
+    /// the step is not applied yet. Called when the term or the role changes, because the entry may
+    /// then never be committed.
     pub(super) fn forget_rebase(&mut self, applied: u64) {
         self.offset = self.offset_at(applied);
         self.rebase = None;
@@ -156,7 +160,8 @@ impl ExpiryClock {
 }
 
 impl Replica {
-    /// Takes a reading of the host's clocks. Returns the time for writes with a TTL.
+    /// Passes the current wall and monotonic time to the expiry clock. Returns that clock's time,
+    /// from which the TTL of a new write counts. All are in milliseconds.
     pub(crate) fn set_clocks(&mut self, wall: u64, monotonic: u64) -> u64 {
         self.clock.advance(wall, monotonic);
         self.clock.now()
@@ -184,14 +189,14 @@ impl Replica {
         if clock.connected_ticks <= RECONNECTED_TICKS {
             clock.backlog_end = self.known_commit.max(last);
         }
-        // A leader waits until its whole log is applied, because pending writes may add or remove
-        // deadlines.
+        // A leader adjusts its clock only once its whole log is applied, because pending writes may
+        // add or remove key deadlines.
         if is_leader && !(is_serving && self.state.index() == last) {
             return;
         }
-        // Without deadlines, the clock can simply follow the wall clock. A lagging follower must
-        // not do that: it may have missed a deadline, and the old entry with it could not undo the
-        // step.
+        // If no key has a deadline, the expiry clock can jump to the wall clock. A lagging follower
+        // must not jump: an entry that it still lacks may set a deadline by the old time, and that
+        // entry's timestamp would be too old to correct the clock.
         let is_current = is_leader || (has_leader && clock.is_recent(self.state.index() + 1));
         if is_current && self.state.keys().expiry().is_empty() && self.received.is_none() {
             clock.set(clock.wall);
@@ -210,8 +215,8 @@ impl Replica {
         let before = self.clock.now();
         let wall = self.clock.wall;
         let expiry = self.state.keys().expiry();
-        // Measuring the entry visits every deadline, and is repeated as long as the entry is too
-        // large. So do not try on every tick.
+        // Try only every `REVIEW_TICKS`: computing the entry's size below visits every deadline,
+        // and is repeated for as long as the entry is too large.
         if !self.now.is_multiple_of(super::REVIEW_TICKS) {
             return;
         }

@@ -50,7 +50,7 @@ pub struct LogEntry {
     pub at: Position,
     /// The encoded command or, if `servers` is not empty, the `raft` crate's `ConfChange`.
     pub data: Bytes,
-    /// The encoded change of the list of servers, or nothing.
+    /// The encoded `ServerChange` if the entry adds, promotes or removes a server. Otherwise empty.
     pub servers: Bytes,
 }
 
@@ -137,7 +137,6 @@ impl RaftMessage {
         Some(m)
     }
 
-    /// Whether this is a heartbeat.
     pub(super) fn is_heartbeat(&self) -> bool {
         KINDS.get(usize::from(self.kind)) == Some(&MessageType::MsgHeartbeat)
     }

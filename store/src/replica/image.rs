@@ -23,9 +23,10 @@ const MAX_INFLIGHT_MESSAGES: usize = 64;
 /// Everything that a server keeps on disk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Image {
-    /// The server's node ID, Raft ID, log and latest start.
+    /// The server's node ID and Raft ID, and the IDs of its log and of its latest startup.
     pub identity: Identity,
-    /// The latest known start of each server, by Raft ID.
+    /// The latest known startup of each server, by Raft ID. A server that presents an earlier one
+    /// has been restored from a backup.
     pub seen: BTreeMap<u64, Start>,
     /// Raft's hard state: the current term, the vote and the commit index.
     pub hard: HardState,
@@ -47,23 +48,24 @@ pub struct Write {
     /// Whether all log entries are removed first. A snapshot from the leader needs that, because it
     /// invalidates even the entries after its index.
     pub clears_log: bool,
-    /// New identity.
+    /// A new value for `Image::identity`, such as after the server has counted another startup.
     pub identity: Option<Identity>,
-    /// A new value for [`Image::seen`], the latest known start of each server.
+    /// A new value for [`Image::seen`], the latest known startup of each server.
     pub seen: Option<BTreeMap<u64, Start>>,
     /// A new hard state: term, vote and commit index.
     pub hard: Option<HardState>,
     /// A new snapshot. Serde skips it, because [`State::to_parts`] encodes it separately.
     #[serde(skip)]
     pub snapshot: Option<(Position, State)>,
-    /// Entries up to this one are removed.
+    /// If set, the log is compacted: entries up to and including this position are removed.
     pub base: Option<Position>,
     /// New entries. They replace those with the same index and all later ones.
     pub entries: Vec<LogEntry>,
 }
 
 impl Write {
-    /// Whether this write replaces the state. If so, an earlier [`Snapshot`] must be abandoned.
+    /// Whether this write replaces the stored state machine. If so, an earlier [`Snapshot`] that is
+    /// still being written must be abandoned, or it would overwrite the new state.
     pub const fn replaces_state(&self) -> bool {
         self.wipes || self.snapshot.is_some()
     }
@@ -75,9 +77,9 @@ impl Write {
 pub struct Snapshot {
     /// The last log entry that was applied to `state`.
     pub at: Position,
-    /// The state.
+    /// The content of the state machine.
     pub state: State,
-    /// Entries up to this one are removed.
+    /// Log entries up to and including this position are removed from the disk.
     pub base: Position,
 }
 
@@ -126,7 +128,7 @@ impl Image {
         Write { identity: Some(self.identity), ..Write::default() }
     }
 
-    /// Writes the whole image to an empty disk, or replaces what is there.
+    /// Returns a write that wipes the disk and stores this whole image.
     pub fn to_write(&self) -> Write {
         Write {
             token: 0,
@@ -169,8 +171,8 @@ impl Image {
         }
     }
 
-    /// Returns the known starts of servers, the state in the snapshot, and a Raft node with the
-    /// log. There is no node while the server has no Raft ID.
+    /// Returns the latest known startup of each server, the state in the snapshot, and a node of
+    /// the `raft` crate with the log. That node is `None` while the server has no Raft ID.
     pub(super) fn open(self) -> (BTreeMap<u64, Start>, State, Option<RawNode<Log>>) {
         let Self { identity, seen, mut hard, base, snapshot, entries } = self;
         let (at, state) = snapshot.unwrap_or_default();

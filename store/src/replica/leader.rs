@@ -1,9 +1,9 @@
 //! The regular work of a leader.
 //!
-//! - It ends sessions that were not renewed or whose node has failed, and lock delays. Their length
-//!   is in the state. The leader measures it, and a new leader begins anew: so a session may live
-//!   longer than it says, but never shorter.
-//! - It deletes keys whose time is over, see `clock`.
+//! - It ends lock delays, and sessions that were not renewed or whose node has failed. Only the
+//!   durations are replicated, and a new leader restarts the timers. So a session may outlive its
+//!   TTL, but never expires early.
+//! - It deletes KV keys whose TTL has expired, see `clock`.
 //! - It adds servers that ask for it, lets them vote once they have caught up, and removes those
 //!   that have left. One server changes at a time.
 
@@ -63,8 +63,9 @@ pub enum Health {
     Bad,
 }
 
-/// Decides the health of a session, given its stored [`Anchor`]. For a session without one, it may
-/// also return an anchor for the leader to store.
+/// A callback that returns the health of a session, given its stored [`Anchor`], the record of the
+/// host and checks that it was created on. For a session without an anchor, it may also return one
+/// for the leader to store.
 pub type Judge<'a> = &'a dyn Fn(&Session, Option<Anchor>) -> (Health, Option<Anchor>);
 
 /// What a leader remembers as long as it leads. All times are in ticks.
@@ -74,10 +75,10 @@ pub(super) struct Leader {
     ends: BTreeMap<SessionId, u64>,
     /// Since when the node of a session has failed.
     failed: BTreeMap<SessionId, u64>,
-    /// Sessions whose checks this leader has seen all present. If one of these checks is missing
-    /// later, it was removed, and is not just too new.
+    /// Sessions for which this leader has seen all health checks in the catalog. If such a check is
+    /// missing later, it was deregistered and is not merely delayed, so the session ends.
     complete: BTreeSet<SessionId>,
-    /// When each lock delay ends.
+    /// When each lock delay ends, by the key and the log index at which the delay began.
     delays: BTreeMap<(Key, u64), u64>,
     /// The tick since which gossip has not listed each server as alive, by Raft ID.
     pub(super) absent: BTreeMap<u64, u64>,
@@ -88,14 +89,14 @@ pub(super) struct Leader {
     pub(super) ready: BTreeMap<u64, u64>,
     /// The Raft IDs of servers whose removal was requested, by an operator or by the server itself.
     unwanted: BTreeSet<u64>,
-    /// For each voter that is to be removed, the tick after which a quorum of the others must have
-    /// been heard from. See `can_spare`.
+    /// For each voter that is to be removed, by Raft ID: a tick after which a quorum of the other
+    /// voters must send a packet, to prove that the cluster survives the removal.
     pub(super) departing: BTreeMap<u64, u64>,
     /// The bytes received so far of a snapshot that is being restored.
     restoring_bytes: usize,
     /// When `restoring_bytes` last changed.
     restoring_since: u64,
-    /// `None` until this leader answers clients.
+    /// When this leader began to answer clients. `None` until then.
     serving: Option<Serving>,
 }
 
@@ -143,8 +144,9 @@ impl Leader {
                 }
                 is_lost = self.note_health(s.id, health, now);
             }
-            // The removal of an external node or check is in the log before it reaches the gossiped
-            // catalog, by which `judge` decides.
+            // Check the store directly for a deregistered external node (one without an agent) or
+            // check of the session. `judge` reads the gossiped catalog, which shows the removal
+            // only later.
             let checks = s.checks.iter().chain(&s.node_checks).chain(&s.service_checks);
             let is_removed = anchor.is_some_and(|anchor| anchor.has_host_of(Anchor::new(None, 0)))
                 && external::has_removed(state.own(), &s.node, checks);
@@ -202,7 +204,7 @@ impl Leader {
         restoring > 0 && now >= self.restoring_since + ABANDONED_RESTORE_TICKS
     }
 
-    /// The lock delays that are over.
+    /// Starts a timer for each new lock delay, and returns the delays whose timer has expired.
     fn ended_delays(&mut self, now: u64, sessions: &Sessions) -> Vec<(Key, u64)> {
         let mut delays = BTreeMap::new();
         for (key, delay) in sessions.delays() {
@@ -218,7 +220,7 @@ impl Leader {
 }
 
 impl Replica {
-    /// Resets the leader's timers and transfers after a change of the term or the role.
+    /// Resets the leader's timers and snapshot transfers after a change of the term or the role.
     pub(super) fn role_changed(&mut self) {
         self.leader = self.is_leader().then(Leader::default);
         self.clock.forget_rebase(self.state.index());
@@ -268,7 +270,7 @@ impl Replica {
             self.propose(Ticket::NONE, &discard);
         }
         if !sessions.is_empty() || !delays.is_empty() {
-            // No reply is needed: if the entry is lost, the next review proposes it again.
+            // No reply is needed: if the entry is lost, a later call proposes it again.
             self.propose(Ticket::NONE, &Command::End { sessions, delays });
         }
         if is_due {
@@ -288,7 +290,8 @@ impl Replica {
         let clock = self.clock.now();
         let Some(leader) = &mut self.leader else { return };
         let serving = *leader.serving.get_or_insert(Serving { since: self.now, committed });
-        // Wait until the previous leader's entries are applied: one of them may move all deadlines.
+        // Wait until the previous leader's entries are applied, because one of them may rewrite the
+        // deadlines of all keys after a clock step.
         if self.state.index() < serving.committed {
             return;
         }
@@ -328,8 +331,8 @@ impl Replica {
     /// or `to` is this server.
     ///
     /// Of the voters that are up to date, those with the newest protocol version come first, and
-    /// among them the next one by Raft ID. If several servers leave at once, leadership therefore
-    /// reaches each in turn, and does not bounce between two of them.
+    /// among them the next one by Raft ID. If several servers leave at the same time, leadership
+    /// therefore reaches each in turn, and does not bounce between two of them.
     pub fn hand_over(&mut self, to: Option<NodeId>) -> bool {
         let Some(raft) = &mut self.raft else { return false };
         if to == Some(self.identity.node) {
@@ -360,7 +363,8 @@ impl Replica {
     /// this leader's gossip. Agents then send it no requests any more, so that voter takes over.
     pub(crate) fn hand_over_if_unseen(&mut self) {
         let Some(serving) = self.leader.as_ref().and_then(|leader| leader.serving) else { return };
-        // A new leader waits first, because gossip recovers from a partition later than Raft.
+        // A new leader keeps its leadership for an election timeout, because after a partition,
+        // gossip reports servers as failed for a while after Raft works again.
         let is_settled = self.now >= serving.since + ELECTION_TICKS as u64;
         if !is_settled || !self.is_serving() || !self.now.is_multiple_of(REVIEW_TICKS) {
             return;
@@ -468,7 +472,8 @@ impl Replica {
             }
             leader.departing.remove(&id);
             let progress = raft.raft.prs().get(id);
-            // Use `heard`, because the `raft` crate resets its `recent_active` once per election
+            // Tell from the tick of its last packet whether the server is responsive. The `raft`
+            // crate's `recent_active` flag would flap, because it is reset once per election
             // timeout.
             let is_heard = self.heard.get(&id).is_some_and(|at| now < at + ELECTION_TICKS as u64);
             // Require `matched > 0`: a server that has acknowledged no entry may not know yet that

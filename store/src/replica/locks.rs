@@ -1,5 +1,5 @@
-//! What a leader writes beside the commands of clients, so that sessions end in time and fencing
-//! tokens never repeat.
+//! Internal records that a leader writes in addition to the commands of clients. They tie sessions
+//! to their hosts, and keep the fencing tokens of locks from repeating.
 
 use super::{Replica, Ticket};
 use crate::state::{Anchor, Command, KEEPS_ACLS, Op, Servers, State, delete, raise_floor};
@@ -9,9 +9,10 @@ use crate::state::{Anchor, Command, KEEPS_ACLS, Op, Servers, State, delete, rais
 const MAX_ANCHORS_PER_ENTRY: usize = 16_384;
 
 impl Replica {
-    /// Proposes what has to precede a client's command in the log: the anchor of a new session, or
-    /// a higher floor of fencing tokens before a snapshot of another log is restored. `wall` is in
-    /// milliseconds since 1970.
+    /// Proposes the internal record that has to precede a client's command in the log. For a new
+    /// session, that is its anchor, which ties it to its host. For the restore of a snapshot from
+    /// another Raft log, it is a higher minimum for fencing tokens, so that none repeats. `wall` is
+    /// in milliseconds since 1970.
     pub(crate) fn prepare(&mut self, command: &Command, wall: u64) {
         match command {
             Command::CreateSession(session) => {
@@ -30,8 +31,8 @@ impl Replica {
         }
     }
 
-    /// Raises the floor of fencing tokens after log entries were lost, so that no token from those
-    /// entries is given out again.
+    /// Raises the minimum value of future fencing tokens after log entries were lost, so that no
+    /// token from those entries is given out again.
     pub(crate) fn skip_lost_tokens(&mut self, wall: u64) {
         self.write_own([raise_floor(self.state.own(), wall)]);
     }
@@ -57,15 +58,16 @@ impl Replica {
         }
     }
 
-    /// The state for a snapshot that a client saves. It includes the disk IDs of the servers, by
-    /// which a restore recognizes a snapshot of its own log.
+    /// The state to put into a backup snapshot that a client saves. It includes the IDs of the
+    /// servers' Raft files, by which a restore tells whether the snapshot is from the same Raft
+    /// log.
     #[doc(hidden)]
     pub fn copy(&self) -> State {
         self.state.public().with_servers(self.servers_with_disks())
     }
 
-    /// The servers with the disk IDs from their latest starts. The state alone lacks the disk IDs
-    /// of the initial voters.
+    /// The Raft servers, each with the ID of the Raft file with which it last started. The
+    /// replicated state lacks these IDs for the initial voters.
     fn servers_with_disks(&self) -> Servers {
         let own = (self.identity.id, self.identity.start.disk);
         let seen = self.seen.iter().map(|(id, start)| (*id, start.disk));

@@ -21,24 +21,25 @@ pub struct Packet {
 /// The content of a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// Asks the receiver to confirm that the sender has started with the newest disk of its Raft
-    /// ID. The position is the end of the sender's log.
+    /// Sent after startup: asks the receiver to confirm that the sender's disk was not lost or
+    /// restored from a backup. The position is the end of the sender's log.
     Ask(Position),
-    /// Answers [`Body::Ask`]: the disk with which the receiver made this start is current, so the
-    /// receiver may take part in Raft.
+    /// Answers [`Body::Ask`]: the receiver's disk is not outdated, so it may take part in Raft. The
+    /// field identifies the startup of the receiver to which the answer applies.
     Confirmed(Start),
     /// Tells the receiver to discard its log and rejoin, because its disk is outdated or its Raft
     /// ID was removed. The receiver ignores this if its log has reached the given index meanwhile.
     Outdated(Start, u64),
     /// Asks the leader to add the sender to the Raft configuration.
     Join,
-    /// Answers [`Body::Join`] with the receiver's new Raft ID, and the start in which it has asked.
+    /// Answers [`Body::Join`] with the receiver's new Raft ID. The `Start` is copied from the
+    /// request, so that a receiver that has restarted since then ignores the answer.
     Welcome(u64, Start),
     /// A message of the `raft` crate.
     Raft(Box<RaftMessage>),
     /// A part of a snapshot.
     Part {
-        /// The message that announces the snapshot.
+        /// The `MsgSnapshot` message of the `raft` crate, without the snapshot's data.
         message: Box<RaftMessage>,
         /// The last log entry that the snapshot covers.
         at: Position,
@@ -46,7 +47,7 @@ pub enum Body {
         total: u64,
         /// Number of bytes before this part.
         offset: u64,
-        /// The part.
+        /// The bytes of the snapshot that begin at `offset`.
         part: bytes::Bytes,
     },
     /// Acknowledges a [`Body::Part`] with the number of bytes of the snapshot that have arrived.
@@ -67,9 +68,9 @@ impl Replica {
         self.outputs.push_back(Output::Send(to, self.packet(body)));
     }
 
-    /// Asks the other servers to confirm that this server's disk is current, or to let it join. A
-    /// removed server keeps asking until one of them knows of the removal and answers
-    /// [`Body::Outdated`].
+    /// Asks the other servers to add this server to Raft or, if it has a Raft ID, to confirm that
+    /// its disk is not an outdated backup. A removed server keeps asking until one of them knows of
+    /// the removal and answers [`Body::Outdated`].
     pub(super) fn ask(&mut self) {
         let mut asked = Vec::new();
         let all = self.presence.keys().copied();
@@ -98,7 +99,8 @@ impl Replica {
     }
 
     /// Lets this server take part in Raft once a majority of the voters has confirmed that its disk
-    /// is current. During the first [`CONFIRM_TICKS`], it also waits for all other live voters.
+    /// is not an outdated backup. During the first [`CONFIRM_TICKS`], it also waits for all other
+    /// live voters.
     pub(super) fn confirm(&mut self) {
         let servers = self.state.servers();
         let voters: Vec<_> = servers.iter().filter(|(_, s)| s.is_voter).collect();
@@ -155,8 +157,9 @@ impl Replica {
         }
     }
 
-    /// Whether the sender runs with the newest known disk of its Raft ID. Records its start if that
-    /// is new.
+    /// Whether the sender may use its Raft ID: the ID was not removed, and the sender's disk was
+    /// neither replaced nor restored from a backup. Records the sender's latest startup, against
+    /// which its later packets are checked.
     fn is_newest(&mut self, from: &Identity) -> bool {
         let servers = self.state.servers();
         if from.id == 0 || servers.was_removed(from.id) {
@@ -175,16 +178,16 @@ impl Replica {
         self.seen.insert(from.id, from.start);
         self.has_new_starts = true;
         if !self.is_confirmed {
-            // The sender has just started and may have missed our request for confirmation, so ask
-            // again.
+            // This server still needs the others to confirm that its own disk is not outdated. The
+            // sender has just started and may have missed that request, so repeat it.
             self.send(from.node, Body::Ask(self.last()));
         }
         true
     }
 
-    /// The index that server `id` has acknowledged to this leader, if its log now ends before that,
-    /// at `last`. `None` if `last` has a newer term, because a newer leader may have truncated the
-    /// log.
+    /// Detects that server `id`, whose log ends at `last`, has lost entries that it acknowledged to
+    /// this leader, and returns the highest acknowledged index. `None` if nothing is lost, or if
+    /// `last` has a newer term, because a newer leader may have truncated the log.
     fn lost_index(&self, id: u64, last: Position) -> Option<u64> {
         let raft = self.raft.as_ref()?;
         let is_leader = raft.raft.state == raft::StateRole::Leader;
@@ -193,7 +196,8 @@ impl Replica {
         if is_leader && is_newest && matched > last.index { Some(matched) } else { None }
     }
 
-    /// Answers [`Body::Ask`]. The sender's start is confirmed only after this server has stored it.
+    /// Answers a starting server that asks whether its disk is outdated. A confirmation is sent
+    /// only after this server has recorded the sender's startup on disk.
     fn on_ask(&mut self, from: &Identity, last: Position) {
         if let Some(needed) = self.lost_index(from.id, last) {
             // The sender seems to have lost an acknowledged entry, but its request may just predate

@@ -22,15 +22,16 @@ use crate::{
     state::{Command, ServerChange},
 };
 
-/// Every so many writes include the commit index, so that a restarted server can apply most of its
-/// log without waiting for a leader.
+/// One in this many disk writes includes the commit index, so that a restarted server can apply
+/// most of its log without waiting for a leader.
 const WRITES_PER_COMMIT_INDEX: u64 = 64;
 const WRITE_TIMEOUT_TICKS: u64 = 60;
 
 /// A disk write in progress, with everything that has to wait until it is durable.
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
-    /// The token of the write. 0 if nothing is written, and this only waits for earlier writes.
+    /// The sequence number of the write (`Write::token`). 0 if nothing is written, and the messages
+    /// below only wait for earlier writes.
     token: u64,
     /// The number of the `Ready` batch to report to `raft` as persisted.
     number: Option<u64>,
@@ -40,9 +41,10 @@ pub(super) struct InFlight {
     packet: Option<(NodeId, Box<Packet>)>,
     /// The index of the snapshot, if the write installs one.
     snapshot: Option<u64>,
-    /// The identity with which this server continues after the write.
+    /// This server's identity with an incremented startup counter, which packets must not carry
+    /// before the write is durable.
     identity: Option<Identity>,
-    /// The voters that the disk knows after the write, if they may have changed.
+    /// The voters with which this server would restart after the write, if they may have changed.
     voters: Option<Vec<NodeId>>,
 }
 
@@ -167,7 +169,9 @@ impl Replica {
                 raft.mut_store().append(ready.entries());
                 write.entries = ready.entries().iter().map(LogEntry::from_raft).collect();
             }
-            // A new commit index alone is rarely written: after a restart, the leader repeats it.
+            // Write the hard state if the term or the vote has changed, and otherwise only now and
+            // then. The commit index need not be durable: after a restart, the leader sends it
+            // again.
             let term = raft.raft.term;
             let vote = raft.raft.vote;
             let has_new_vote = (term, vote) != self.written_vote;
@@ -223,8 +227,8 @@ impl Replica {
                 let (outcome, changes) = self.state.apply(entry.index, command);
                 self.must_write_commit |= !changes.own.is_empty();
                 if changes.all {
-                    // After a restore, the log holds a whole snapshot and is slow to replay.
-                    // Compact it at once.
+                    // After a snapshot restore, the log's entries contain the whole backup and are
+                    // slow to replay. Compact the log immediately.
                     self.snapshot_after = 0;
                 }
                 self.changes.extend(changes);
@@ -271,15 +275,16 @@ impl Replica {
             let term = raft.raft.term;
             raft.raft.become_follower(term, raft::INVALID_ID);
         }
-        // If this server was removed, it goes on voting until another one has that on disk and says
-        // so: until then, the last remaining server may need its vote.
+        // If this server was removed, ask the other voters whether they have the removal on disk.
+        // It goes on voting until one of them does, because the last remaining server may need its
+        // vote until then.
         self.ask();
         self.settle();
     }
 
-    /// Writes the commit index after a change of the servers or of the internal records, so that a
-    /// restarted server applies the change without a leader. It must not count removed voters, and
-    /// it needs the CAs before it can connect to the others.
+    /// Writes the commit index after a change of the servers or of the internal records (such as
+    /// CAs), so that a restarted server applies the change without a leader. Such a server must not
+    /// wait for votes of removed servers, and needs the CAs to connect to the others.
     fn write_commit_index(&mut self) {
         if !self.must_write_commit {
             return;
@@ -312,8 +317,8 @@ impl Replica {
         };
         log.compact(self.settings.kept_bytes);
         log.new_bytes = log.bytes;
-        // Let the log grow to the size of the state first, or snapshots would cost more than the
-        // entries that they replace.
+        // Take the next snapshot only after the log has grown by at least the size of the state.
+        // Otherwise, writing snapshots would cost more than the entries that they replace.
         self.snapshot_after = self.settings.snapshot_after_bytes.max(self.state.size());
         let at = Position { term, index };
         let snapshot = Snapshot { at, state: self.state.clone(), base: log.base };

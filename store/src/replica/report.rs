@@ -5,7 +5,8 @@ use raft::StateRole;
 
 use super::{Position, Presence, Replica, autopilot::MAX_TRAILING_ENTRIES};
 
-/// Ticks that a follower needs after its start to learn how far it lags. It is not ready before.
+/// Ticks after its start during which a follower does not report itself as ready, because it may
+/// not know yet how far it lags behind the leader.
 const STARTUP_TICKS: u64 = 40;
 
 /// A server's role in Raft.
@@ -38,7 +39,8 @@ pub struct Progress {
 }
 
 impl Replica {
-    /// How far this server's log is. `None` if the server has no Raft ID yet.
+    /// How far this server's log is written, committed and applied. `None` if the server has no
+    /// Raft ID yet.
     pub fn progress(&self) -> Option<Progress> {
         let raft = &self.raft.as_ref()?.raft;
         let index = raft.raft_log.first_index().saturating_sub(1);

@@ -16,8 +16,8 @@ use crate::state::{Command, Outcome, SessionId};
 /// leadership for reads.
 const READ_RETRY_TICKS: u64 = 6;
 
-/// Ticks for which the leader confirms reads with all followers, and not just a quorum, after a
-/// round of heartbeats has timed out.
+/// To confirm its leadership for a read, the leader normally sends heartbeats only to a quorum.
+/// After they time out, it sends them to all followers for this many ticks.
 const BROADCAST_TICKS: u64 = 100;
 /// Ticks without a leader after which pending writes are answered with [`Reply::Unknown`].
 const LEADERLESS_TICKS: u64 = 40;
@@ -49,7 +49,7 @@ pub enum Reply {
     /// A linearizable read may proceed: the state has every write that was acknowledged before the
     /// request.
     Current,
-    /// The request had no effect, and has none later.
+    /// The request was not carried out, and never will be.
     Refused(Refusal),
     /// This server cannot tell whether the write was or will be applied.
     Unknown,
@@ -96,17 +96,18 @@ struct Round {
 /// commit index of that moment. A read therefore never joins a round that has already begun.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Reads that wait for the next round of heartbeats.
+    /// Reads for which the heartbeats that confirm the leadership have not been sent yet.
     waiting: Vec<Read>,
     round: Option<Round>,
     rounds: u64,
-    /// Whether the next heartbeats begin a round, and should go only to a quorum. See
-    /// `drop_spare_heartbeats`.
+    /// Whether the next heartbeats were triggered by reads, and should go only to as many followers
+    /// as a quorum needs. See `drop_spare_heartbeats`.
     is_new: bool,
     /// Until this tick, the heartbeats for reads go to all followers and not just a quorum, because
-    /// a round has timed out.
+    /// earlier ones have timed out.
     asks_all_until: u64,
-    /// Confirmed reads, each with the index that must be applied before it is answered.
+    /// Reads that no longer wait for a quorum, each with the log index that must be applied before
+    /// it is answered.
     confirmed: Vec<(u64, Read)>,
 }
 
@@ -117,7 +118,8 @@ impl Replica {
         }
     }
 
-    /// Writes a command to the log. Only the leader does it.
+    /// Proposes a command for the Raft log. The reply carries `ticket`, and is a refusal if this
+    /// server is not the leader.
     pub fn propose(&mut self, ticket: Ticket, command: &Command) {
         if !self.is_leader() || self.has_stopped {
             return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
@@ -144,7 +146,8 @@ impl Replica {
         self.settle();
     }
 
-    /// The [`Ack`] to attach to a forwarded read. `None` if this server does not take part in Raft.
+    /// This server's Raft ID and term, which it attaches to a read that it forwards, so that the
+    /// leader can count it towards a quorum. `None` if this server does not take part in Raft.
     pub fn ack(&self) -> Option<Ack> {
         if !self.is_confirmed || self.has_stopped {
             return None;
@@ -247,8 +250,8 @@ impl Replica {
         }
     }
 
-    /// Drops the heartbeats of a new read round except those to a quorum, which is enough to
-    /// confirm the leadership. After a round has timed out, all heartbeats are sent for a while.
+    /// Of the heartbeats that confirm the leadership for a new batch of reads, keeps only as many
+    /// as a quorum needs. After such heartbeats have timed out, none are dropped for a while.
     pub(super) fn drop_spare_heartbeats(&mut self, messages: &mut Vec<Message>) {
         if !std::mem::take(&mut self.reads.is_new) {
             return;
@@ -266,8 +269,8 @@ impl Replica {
         });
     }
 
-    /// Marks the reads of the rounds in `states` as confirmed, and answers all confirmed reads
-    /// whose index is applied.
+    /// Handles the ReadIndex results in `states`, each of which confirms the leadership for a batch
+    /// of reads. Then answers all confirmed reads whose log index is applied.
     pub(super) fn finish_reads(&mut self, states: Vec<ReadState>) {
         for state in states {
             let is_it = |round: &mut Round| state.request_ctx == round.number.to_le_bytes();

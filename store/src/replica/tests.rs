@@ -37,7 +37,8 @@ type Cluster = TestCluster<Replica>;
 
 #[derive(Default)]
 pub(crate) struct ReplicaDriver {
-    /// The replicas that have asked to be replaced, because they are outdated or recover alone.
+    /// The servers that have asked to restart with new disk content, because their disk is
+    /// outdated, they were removed, or they recover from a loss of quorum.
     replaced: Vec<NodeId>,
 }
 
@@ -169,8 +170,9 @@ fn without_the_others_a_write_is_refused_or_its_outcome_is_unknown() {
     assert_eq!(cluster.replies, [Reply::Unknown, Reply::Refused(Refusal::NotLeader)]);
 }
 
-/// A service that stops deregisters its checks, and its locks must then be released at once. A
-/// check that the leader has never seen may still be on its way, so its session gets more time.
+/// A service that stops deregisters its checks, and its locks must then be released immediately. A
+/// check that the leader has never seen may still be spreading by gossip, so its session gets more
+/// time.
 #[test]
 fn a_session_ends_at_once_when_a_check_is_removed_but_not_while_it_is_unknown() {
     for (known_first, ticks, ends) in [(true, 20, true), (false, 20, false), (false, 300, true)] {
@@ -337,7 +339,8 @@ fn a_server_of_unknown_version_blocks_only_what_the_log_lacks() {
     assert_eq!(leader.outdated(RELEASED + 2), [node(3)]);
 }
 
-/// A dead non-voter that stayed in the Raft configuration would block new kinds of commands.
+/// A dead non-voter must not stay in the Raft configuration: it is never upgraded, so it would
+/// block commands that need a newer version on all servers.
 #[test]
 fn a_server_that_dies_before_it_votes_is_removed() {
     let mut cluster = Cluster::of(3);
@@ -520,7 +523,8 @@ fn a_leader_that_leaves_finishes_a_snapshot_first() {
 fn half_a_snapshot_is_dropped_after_some_time() {
     let mut cluster = Cluster::of(1);
     cluster.run(60);
-    // Each part restarts the timeout, so the unfinished restore survives both waits.
+    // The leader drops an unfinished restore after 12,000 ticks without a new part. Each part
+    // restarts that timeout, so the restore survives both waits.
     for offset in [0, 100] {
         let part = Command::Restore { offset, part: vec![1; 100].into(), is_last: false };
         cluster.at(node(1)).propose(Ticket::NONE, &part);
@@ -542,7 +546,8 @@ fn a_clock_step_rewrites_the_deadlines_of_up_to_16_mib_of_keys() {
         cluster.at(node(1)).set_clocks(START, 0);
         cluster.run(60);
         for n in 0..256 {
-            // Each key counts as its length plus 24 bytes, so 256 keys make 16 MiB plus `excess`.
+            // In the entry that rewrites the deadlines, each key counts as its length plus 24
+            // bytes. So 256 keys reach the limit of 16 MiB, plus `excess`.
             let bytes = (64 << 10) - 24 + if n == 0 { excess } else { 0 };
             let key = format!("{n:03}{}", "k".repeat(bytes - 3));
             let verbs = [Verb::Set(Bytes::new(), 0), Verb::Expire { after_ms: TTL, now_ms: START }];

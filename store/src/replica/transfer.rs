@@ -1,8 +1,9 @@
 //! Snapshots for followers that are too far behind, sent in parts.
 //!
-//! The receiver answers each part with the number of bytes that it has, and gets the next one. So a
-//! lost part is sent again, and memory stays bounded. The leader keeps the entries that follow the
-//! snapshot until the receiver has them. Otherwise it would need the next one at once.
+//! The receiver answers each part with the number of bytes that it has, and gets the next part. So
+//! a lost part is sent again, and memory stays bounded. The leader keeps the entries that follow
+//! the snapshot until the receiver has them. Otherwise the receiver would immediately need another
+//! snapshot.
 
 use bytes::Bytes;
 use raft::{
@@ -30,7 +31,8 @@ pub(super) struct Transfer {
     message: RaftMessage,
     at: Position,
     data: Bytes,
-    /// The offset of the expiry clock that fits the key deadlines in this snapshot.
+    /// What to add to the monotonic time to get the time by which the KV keys in this snapshot
+    /// expire. Each part carries that time to the follower.
     clock_offset: Option<u64>,
     /// Number of bytes that the follower has.
     received: usize,
@@ -96,8 +98,9 @@ impl Replica {
         self.send_part(m.to);
     }
 
-    /// Whether a follower still needs the entries after its snapshot. The log may exceed its limit
-    /// by the size of that snapshot. Beyond that, a new snapshot is cheaper.
+    /// Whether log compaction has to wait, because a follower still needs the entries after the
+    /// snapshot that it was sent. The log may exceed its limit by the size of that snapshot. Beyond
+    /// that, sending a new snapshot is cheaper.
     pub(super) fn keeps_log(&mut self) -> bool {
         let Some(raft) = &self.raft else { return false };
         let log = raft.store();
@@ -119,8 +122,8 @@ impl Replica {
         debug_assert!(t.received <= t.data.len(), "acknowledgements are clamped to the size");
         t.sent = self.now;
         if let Some(offset) = t.clock_offset {
-            // Send the time of the expiry clock in `context`. The `raft` crate does not read this
-            // field of a snapshot message, so version 0.4 ignores it.
+            // Send the leader's time, by which KV keys expire, in `context`. The `raft` crate does
+            // not read this field of a snapshot message, so servers of quorate 0.4 ignore it.
             t.message.context = Bytes::copy_from_slice(&self.clock.now_by(offset).to_le_bytes());
         }
         let end = (t.received + self.settings.part_bytes).min(t.data.len());
@@ -221,8 +224,8 @@ impl Replica {
         meta.term = at.term;
         meta.set_conf_state(conf_state(state.servers()));
         m.set_snapshot(snapshot);
-        // `raft` ignores a snapshot that is too old, so check below whether it has accepted this
-        // one.
+        // `raft` silently ignores a snapshot that is too old, so keep `state` only if `raft`
+        // reports the snapshot as pending afterwards.
         let _ = raft.step(m);
         let accepted = raft.snap().map(raft::eraftpb::Snapshot::get_metadata);
         if accepted.is_some_and(|meta| (meta.index, meta.term) == (at.index, at.term)) {

@@ -32,12 +32,13 @@ use crate::{
     },
 };
 
-/// Ticks between two runs of `Server::review_access`.
+/// Ticks between two runs of the leader's upkeep of ACL records, such as deleting expired tokens.
 const ACL_REVIEW_TICKS: u64 = 10;
 /// Maximum number of expired tokens that one log entry deletes. The same limit applies to prepared
 /// queries whose session has ended.
 const MAX_REMOVED_RECORDS: usize = 1000;
-/// Maximum number of operations in one log entry of `Server::remember_hosts`.
+/// Maximum number of operations per log entry when the leader saves data about enrolled hosts
+/// before a snapshot restore.
 const MAX_REMEMBERED_TOKENS: usize = 1000;
 
 /// What the configuration of a server says about access control, and about other things that the
@@ -61,11 +62,12 @@ pub struct Control {
     pub autopilot: Autopilot,
     /// The shortest time to live of a session, in milliseconds.
     pub shortest_ttl_ms: u64,
-    /// Config entries in JSON. The missing ones are written when this server first leads.
+    /// The config entries from this server's configuration, in JSON. Those that the store lacks are
+    /// written when this server first leads.
     pub entries: Vec<Vec<u8>>,
     /// How large the KV store and the sessions may grow while this server leads.
     pub quotas: Quotas,
-    /// The UUID in the trust domain, if this server creates the first CA of services.
+    /// The UUID for the SPIFFE trust domain, used if this server creates the first service mesh CA.
     pub cluster_id: Option<String>,
 }
 
@@ -246,7 +248,7 @@ impl<C> Server<C> {
         let Some(replica) = self.running() else { return };
         let outdated = replica.outdated_for(&command);
         if outdated.is_empty() {
-            // No reply is needed: if the entry is lost, the next review proposes it again.
+            // No reply is needed: if the entry is lost, a later call proposes it again.
             replica.propose(Ticket::NONE, &command);
         } else if ticks % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS
             && self.wanted().is_some_and(|s| s.is_on)
@@ -256,7 +258,8 @@ impl<C> Server<C> {
     }
 
     /// Called before a snapshot restore, which replaces the records of enrolled hosts. If this
-    /// server leads, it saves what must still be known about these hosts afterwards.
+    /// server leads, it first saves a proof of each host's token and its allowed services, so that
+    /// a host that the snapshot lacks can still be recognized.
     pub(super) fn remember_hosts(&mut self) {
         self.learn();
         let Some(leader) = self.replica().filter(|replica| replica.is_serving()) else { return };
@@ -266,7 +269,7 @@ impl<C> Server<C> {
     }
 
     /// Removes a server from Raft if its enrollment is revoked and gossip has pruned it. This
-    /// completes a removal whose command was interrupted.
+    /// finishes the job if the operator's command to remove the server was interrupted.
     fn remove_revoked_servers(&mut self) {
         let Some(state) = self.state() else { return };
         let is_pruned = |node| {
@@ -280,8 +283,9 @@ impl<C> Server<C> {
         }
     }
 
-    /// The operations that keep revoked host tokens revoked after a restore, and drop records above
-    /// their limit. The search is skipped if the ACLs have not changed since it last found nothing.
+    /// The operations that keep revoked host tokens revoked after a restore, and delete the records
+    /// about former host tokens that exceed their maximum number. The search is skipped if the ACLs
+    /// have not changed since it last found nothing.
     fn keep_revoked(&mut self) -> Vec<Op> {
         let ledger = &self.ledger;
         let mut ops = Vec::new();
@@ -297,8 +301,8 @@ impl<C> Server<C> {
         ops
     }
 
-    /// The accessor of the management token in the configuration. It stays the same while this
-    /// server runs, so that the token is created once.
+    /// The accessor ID for the token of `acl.tokens.initial_management`. It stays the same while
+    /// this server runs, so that a repeated proposal does not create a second token.
     fn own_accessor(&self) -> String {
         let hasher = SipHasher13::new_with_keys(self.settings.seed, 1);
         let part = |n: u64| u128::from(hasher.hash(&n.to_le_bytes()));
@@ -315,8 +319,8 @@ impl<C> Server<C> {
         all.max_by_key(|switch| (switch.is_on, switch.denies, switch.lists_need_rule))
     }
 
-    /// Whether the configuration enables ACLs, but the log does not yet. Clients must not be told
-    /// that ACLs are disabled during this time.
+    /// Whether this server's configuration enables ACLs, but the replicated state does not yet.
+    /// Clients must not be told that ACLs are disabled during this time.
     pub(super) fn is_turning_on(&self) -> bool {
         !self.ledger.acls.is_on() && self.control.switch.is_some_and(|switch| switch.is_on)
     }
@@ -447,7 +451,7 @@ fn may_change_session(who: &Who, state: &State, id: SessionId) -> Result<(), Den
     session.map_or(Ok(()), |s| who.check(Kind::Session, &s.node, Access::Write))
 }
 
-/// Removes what somebody may not read from the results of operations.
+/// Removes the keys that the ACLs do not let `who` read from the results of a KV transaction.
 pub(super) fn hide(who: &Who, found: &mut [Found]) {
     for result in found {
         if let Found::Read(entries) = result {

@@ -25,7 +25,7 @@ fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
 }
 
 /// The random number that identifies this cluster's ACL history, or 0. It is stored in the flags of
-/// the [`SWITCH`] record when that is first written.
+/// [`SWITCH`], the record that enables ACLs, when that record is first written.
 fn origin(state: &State) -> u64 {
     state.own().get(SWITCH).map_or(0, |entry| entry.flags)
 }
@@ -33,14 +33,16 @@ fn origin(state: &State) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {
     pub(super) acls: AclState,
-    /// The value of `index` when `Server::keep_revoked` last found nothing to do.
+    /// The value of `index` when the leader last found that no revocation of a host token needed
+    /// repair. It skips that search until `index` changes.
     pub(super) revocations_checked: u64,
     /// The log index of the last change to a record that agents replicate.
     pub(super) index: u64,
     /// A random number that distinguishes this Raft log from a lost one with the same [`LogId`]. 0
     /// if ACLs were never enabled, or were enabled before version 0.6.
     pub(super) origin: u64,
-    /// A hash that identifies the Raft log. It fills the bits of a version above [`INDEX_BITS`].
+    /// A hash that identifies the Raft log. The ACL version that agents see has the index in its
+    /// low [`INDEX_BITS`] bits, and this hash above them.
     log_id: u64,
     /// The index and key of each change after the index `since`, oldest first.
     latest: VecDeque<(u64, Key)>,
@@ -52,17 +54,18 @@ impl AclChangeLog {
         let mut acls = AclState::new(datacenter);
         entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));
         let index = PREFIXES.iter().map(|p| state.own().index_of_tree(p)).fold(0, u64::max);
-        // A log that replaces a lost one may have the same `LogId`, unless it comes from a
-        // recovery. The origin tells the two apart. Without an origin, use the floor of fencing
-        // tokens, which rises when a snapshot is restored into the new log.
+        // Agents must notice if a lost Raft log was replaced, but the new log may have the same
+        // `LogId` unless it comes from a recovery. So also hash `origin`, a random number per log.
+        // If there is none, use the minimum of fencing tokens, which rises when a snapshot is
+        // restored into the new log.
         let origin = origin(state);
         let name = if origin == 0 && log_id.recovery.0 == 0 { floor(state.own()) } else { origin };
-        // Hash the protocol version too, so that agents reload a replica from a 0.5.0 leader, which
-        // lacks the revocations.
+        // Hash the protocol version too, so that agents reload all ACL records if they got them
+        // from a 0.5.0 leader, which did not send revocations.
         let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), name);
         let hash = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
-        // Set the highest bit if there is an origin, so that the ACL version which agents see rises
-        // when the origin is first written.
+        // Set the highest bit once the log has its random `origin`, so that the ACL version which
+        // agents see rises when that number is first written.
         let log_id = (hash & (u64::MAX >> 1)) | (u64::from(origin != 0) << 63);
         Self { acls, index, origin, log_id, since: index, ..Self::default() }
     }
@@ -74,7 +77,8 @@ impl AclChangeLog {
         self.log_id | self.index
     }
 
-    /// Whether something has changed after this version, or it belongs to another log.
+    /// Whether an agent whose ACL records have this `version` needs an update: a record has changed
+    /// since then, or the version is from another Raft log.
     pub(super) const fn is_newer_than(&self, version: u64) -> bool {
         let index = version ^ self.log_id;
         index < self.index || index >> INDEX_BITS != 0

@@ -18,7 +18,8 @@ const MAX_OVERLAP: usize = 8;
 /// If a transaction would read too much, the position of the operation that exceeds a limit, and
 /// the error.
 pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refused)> {
-    // Skip the write ID at the end, which is encoded as a `get-tree` that matches no key.
+    // Skip the last operation if it only carries the ID by which retries of the write are
+    // recognized. That ID is encoded as a `get-tree` that matches no key.
     let is_name = |op: &Op| op.verb == Verb::GetTree && op.key.starts_with('\0');
     let ops = match ops.split_last() {
         Some((last, rest)) if is_name(last) => rest,

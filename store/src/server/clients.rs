@@ -12,8 +12,8 @@ use crate::{
 
 impl<C> Server<C> {
     pub(super) fn reply(&mut self, client: C, mut response: Response) {
-        // Convert the Raft index to the index that clients see: agents compare it with the indexes
-        // of keys, and send it back with a retried write.
+        // Convert the Raft index to the index that clients see, which is higher after an import
+        // from Consul. Agents compare it with the indexes of keys, and send it back with a retry.
         if let Response::Written(index, _) | Response::Managed(index, _) = &mut response {
             *index += self.state().map_or(0, State::index_offset);
         }
@@ -22,7 +22,7 @@ impl<C> Server<C> {
 
     /// Handles a request that is new, retried or was postponed.
     pub(super) fn handle(&mut self, mut call: Call, client: C) {
-        // If gossip shows no quorum, refuse at once: a leader would step down soon anyway.
+        // If gossip shows no quorum, refuse immediately: a leader would step down soon anyway.
         let is_alone = call.request.needs_others() && self.obstacle.is_some();
         if is_alone || self.replica().is_none() {
             return self.reply(client, Response::NotLeader);
@@ -47,7 +47,8 @@ impl<C> Server<C> {
         // caught up.
         let needs_leader =
             matches!(call.request, Request::Write(_) | Request::Renew(_) | Request::Remove(_));
-        // An outdated state may also show a migration that has ended, and refuse writes for that.
+        // An outdated state could also refuse a write because it still shows a live migration from
+        // Consul that has ended.
         let is_migrating = self.state().is_some_and(State::is_migrating);
         let may_refuse = self.is_controlled() || is_migrating;
         if needs_leader && may_refuse && (permitted.is_err() || !self.is_current()) {
@@ -191,7 +192,8 @@ impl<C> Server<C> {
         self.reply(client, if is_needed { Response::Busy } else { Response::Done });
     }
 
-    /// Plans and carries out a management request. All earlier writes must be applied by now.
+    /// Handles a management request, such as one for ACLs or config entries: answers it from the
+    /// state, or proposes the writes that it needs. All earlier writes must be applied by now.
     fn manage(&mut self, client: C, caller: Caller, request: Box<Manage>) {
         self.learn();
         let who = match self.who(&caller) {
@@ -201,7 +203,8 @@ impl<C> Server<C> {
         if request.is_about(manage::ops::Subject::Acls) && self.is_turning_on() {
             let command = Command::Own(Vec::new());
             let outdated = self.running().map(|r| r.outdated_for(&command)).unwrap_or_default();
-            // `NotLeader` makes the agent retry, and by then ACLs are usually enabled.
+            // The configuration enables ACLs, but that is not in the Raft log yet. `NotLeader`
+            // makes the agent retry, and by then it usually is.
             let response = match outdated.is_empty() {
                 true => Response::NotLeader,
                 false => Response::Upgrade(outdated),
@@ -275,8 +278,8 @@ impl<C> Server<C> {
 
     /// Answers a query, or lets it wait until the answer has changed.
     fn answer(&mut self, waiting: Waiting<C>) {
-        // Refuse a stale read if ACLs are enabled but this server has not applied that yet, or it
-        // would answer unchecked.
+        // Refuse a stale read if the cluster has ACLs enabled but this server has not applied that
+        // yet, because it would answer without checking the token.
         if waiting.is_stale && self.is_controlled() && !self.ledger.acls.is_on() {
             return self.reply(waiting.client, Response::NotLeader);
         }
@@ -289,8 +292,9 @@ impl<C> Server<C> {
         let Some(replica) = self.replica() else { return };
         let state = replica.state();
         let (index, is_news) = match waiting.query.topic() {
-            // The leader has all ACL changes, so any other version at the agent is outdated. Even a
-            // higher one is, because it must come from a Raft log that was lost.
+            // An agent asks the leader for ACL changes. If its version differs from the leader's,
+            // it needs an update. That includes a higher version, which must be from a lost Raft
+            // log.
             Topic::Access if !waiting.is_stale => {
                 (self.ledger.version(), self.ledger.version() != waiting.after)
             }
@@ -355,8 +359,8 @@ impl<C> Server<C> {
                 return self.carry_out_if(permitted, *call, client);
             }
             (Pending::Repeat(client, call), Reply::Current) => return self.repeat(*call, client),
-            // Plan the request now. A refused write is planned again, because another write has
-            // changed what its plan had read.
+            // The state is now up to date, so evaluate the management request. If its write was
+            // refused, evaluate it again: a concurrent write has changed a record that it had read.
             (Pending::Plan(client, caller, request), Reply::Current | Reply::Applied(..))
             | (
                 Pending::Manage(client, caller, request, _),

@@ -22,7 +22,8 @@ const MAX_REPEATED_WRITES: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     term: u64,
-    /// The highest [`Attempt::doubts`] seen for each write, by the write's `writer` and `number`.
+    /// The highest retry count ([`Attempt::doubts`]) seen for each write, by the ID of the sending
+    /// agent and its sequence number for the write.
     latest: BTreeMap<(u64, u64), u32>,
 }
 
@@ -68,7 +69,8 @@ impl<C> Server<C> {
         self.await_replica(Pending::Repeat(client, Box::new(call)), Replica::finish_earlier);
     }
 
-    /// Whether an attempt may be written to the log now: no later one has come in the meantime.
+    /// Whether this attempt at a write may still enter the log: the term is unchanged, and the
+    /// agent has sent no retry in the meantime.
     pub(super) fn counts(&self, attempt: &Attempt) -> bool {
         let term = self.replica().map_or(0, Replica::term);
         self.attempts.is_latest(term, attempt)
@@ -95,8 +97,9 @@ impl<C> Server<C> {
                 state.named().find(attempt.name, known)
             }
             Request::Manage(_) => match state.named().find(attempt.name, known) {
-                // A refused plan had no effect: it lost against a concurrent write, and has to be
-                // planned again.
+                // The request's write had no effect, because a concurrent write made its
+                // check-and-set fail. Treat it as not applied, so that the request is evaluated
+                // again.
                 WriteStatus::Done(Answered { outcome: Some(Outcome::Refused(_)), .. }) => {
                     WriteStatus::Not
                 }

@@ -14,8 +14,8 @@ use crate::{
 /// The Raft status that a server announces to all agents through gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
-    /// The server's Raft term. Of two announcements, the one with the higher term wins. 0: the
-    /// server has no data.
+    /// The server's Raft term. If two servers claim to lead, agents believe the one with the higher
+    /// term. 0: the server has no Raft data.
     pub term: u64,
     /// Whether the server is the leader and answers requests.
     pub is_serving: bool,
@@ -44,8 +44,8 @@ pub struct Lead {
 /// The Raft status that each server has announced through gossip, by node ID.
 pub type Leads = BTreeMap<NodeId, Lead>;
 
-/// The announcements of the servers of the cluster `own`. A server with the data of another cluster
-/// may join by mistake, and must not be taken for the leader.
+/// The gossiped Raft statuses of the servers of the cluster `own`. A server with the data of
+/// another cluster may join by mistake, and must not be taken for the leader.
 fn of_cluster(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -55,7 +55,8 @@ fn of_cluster(
     leads.iter().filter(move |(_, lead)| !has_own || is_own(lead)).map(|(id, lead)| (*id, lead))
 }
 
-/// The live leader with the highest term, and its announcement. `own` is this agent's cluster.
+/// The live leader with the highest term, and the Raft status that it has gossiped. `own` is this
+/// agent's cluster.
 pub fn leader(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -65,7 +66,7 @@ pub fn leader(
     living.max_by_key(|(_, lead)| lead.term)
 }
 
-/// [`current_voters`] for a caller that does not know which servers are alive.
+/// The Raft voters according to gossip. Like [`current_voters`], but treats all servers as alive.
 pub fn voters(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -74,9 +75,9 @@ pub fn voters(
     current_voters(leads, own, first, |_| true)
 }
 
-/// The voters according to the newest announcement, or the initial voters `first` if there is none.
-/// Among followers of one term, a live one is preferred, because a failed one may have missed the
-/// last configuration change.
+/// The voters in the gossiped Raft status with the highest term, or the initial voters `first` if
+/// no server has gossiped one. Among followers of one term, a live one is preferred, because a
+/// failed one may have missed the last configuration change.
 pub fn current_voters(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -90,7 +91,7 @@ pub fn current_voters(
 
 /// Whether the other servers still list the leaving server `node` as a voter. It may learn of its
 /// removal before they do, and if it stopped then, they could wait for its vote forever. If none of
-/// them is alive, the failed ones decide, because they may come back.
+/// them is alive, the voter lists of the failed ones are used, because those may come back.
 pub fn is_counted(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -118,7 +119,7 @@ pub struct Member {
 }
 
 impl Lead {
-    /// Encodes the announcement as the body of a gossiped catalog record.
+    /// Encodes this Raft status as the body of a gossiped catalog record.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = encode(self);
         if let Some(cluster) = self.cluster {
@@ -128,7 +129,7 @@ impl Lead {
         bytes
     }
 
-    /// Decodes the result of [`Lead::encode`]. `None` if the bytes are not an announcement.
+    /// Decodes a gossiped Raft status, as written by [`Lead::encode`]. `None` if it is malformed.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let (lead, rest) = decode_start::<Self>(body)?;
         type More = (ClusterId, bool, bool, Option<Switch>);
@@ -204,9 +205,9 @@ impl Members {
         leader(&self.leads, self.cluster(), |id| self.is_alive(id)).map(|(id, _)| id)
     }
 
-    /// The other servers that have data of this cluster, or have failed before announcing anything.
-    /// If `is_early`, live servers without an announcement count too, because they may still be
-    /// reading their files.
+    /// The other servers that may have Raft data of this cluster: their gossiped status says so, or
+    /// they failed before gossiping one. If `is_early`, live servers without a status count too,
+    /// because they may still be reading their files.
     pub(super) fn others_with_data(&self, is_early: bool) -> Vec<NodeId> {
         let has_data = |id, m: &Member| match self.leads.get(id) {
             Some(lead) => {
@@ -251,8 +252,8 @@ impl Members {
         let (alive, down): (Vec<_>, Vec<_>) = known.iter().partition(|id| self.is_alive(**id));
         let (mut empty, whole): (Vec<_>, Vec<_>) = alive.into_iter().partition(is_empty);
         // A voter that gossip does not know may just not have started yet. But it counts as lost if
-        // there is an empty non-voter: an agent that loses its data directory returns with a new
-        // node ID.
+        // there is a live non-voter without Raft data, which may be the same host: an agent that
+        // loses its data directory returns with a new node ID.
         let others = self.living().filter(|id| !voters.contains(id) && is_empty(id));
         empty.extend(others.take(voters.len() - known.len()));
         let lost = down.len() + empty.len();

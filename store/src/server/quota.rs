@@ -1,7 +1,8 @@
 //! The quotas of the KV store and of sessions. The leader checks them before it writes to the Raft
 //! log, so applying an entry does not depend on them.
 //!
-//! Only growth is refused, and a restore never is. Writes that are not applied yet do not count.
+//! A write is refused only if it adds bytes, and a snapshot restore never is. Writes that are not
+//! applied yet do not count towards the quota.
 
 use std::collections::BTreeMap;
 

@@ -30,7 +30,8 @@ pub enum Request {
         after: Option<u64>,
         /// The client waits no longer than this.
         time: Duration,
-        /// If a follower forwards the query, its confirmation of the leader's term.
+        /// If a follower forwards the query, its Raft ID and term. The leader counts them towards
+        /// the quorum that confirms its leadership for the read.
         ack: Option<Ack>,
     },
     /// Removes a server from the Raft configuration.
@@ -41,13 +42,13 @@ pub enum Request {
     Recover,
     /// Asks for the term and index of the last log entry on this server's disk.
     LogEnd,
-    /// Reserved for an agent's request for a certificate, see [`Elsewhere`].
+    /// Never constructed. Reserves the wire tag of an agent's request for a certificate.
     Sign(Elsewhere),
     /// A request of the HTTP API that only the leader can answer.
     Manage(Box<Manage>),
-    /// Reserved for a request to another datacenter, see [`Elsewhere`].
+    /// Never constructed. Reserves the wire tag of a request to another datacenter.
     Pass(Elsewhere),
-    /// Reserved for a request for the cluster's history, see [`Elsewhere`].
+    /// Never constructed. Reserves the wire tag of a request for the cluster's history.
     History(Elsewhere),
     /// Tells this server that it is about to shut down. If it leads, it transfers leadership. The
     /// answer is `Busy` until the transfer is over and only reads are pending, and then `Done`.
@@ -102,27 +103,28 @@ pub enum Response {
     /// These servers do not know this kind of request and have to be upgraded. It had no effect.
     /// Only clients that use such a request get this answer.
     Upgrade(Vec<NodeId>),
-    /// Reserved for a signed certificate, see [`Elsewhere`].
+    /// Never constructed. Reserves the wire tag of the answer with a signed certificate.
     Signed(Elsewhere),
     /// The log index and the HTTP response for a [`Request::Manage`].
     Managed(u64, Managed),
     /// The client lacks an ACL permission. The request had no effect.
     Denied(String),
-    /// Reserved for the answer of another datacenter, see [`Elsewhere`].
+    /// Never constructed. Reserves the wire tag of the answer from another datacenter.
     Passed(Elsewhere),
-    /// Reserved for the error that a datacenter is unreachable, see [`Elsewhere`].
+    /// Never constructed. Reserves the wire tag of the error that a datacenter is unreachable.
     NoPath(Elsewhere),
-    /// Reserved for the cluster's history, see [`Elsewhere`].
+    /// Never constructed. Reserves the wire tag of the answer with the cluster's history.
     History(Elsewhere),
     /// A [`Response::Answer`] from which the ACLs have removed some results. Agents of version
     /// 0.3.0 get the plain answer, and do not learn that it was filtered.
     #[serde(skip)]
     Filtered(Box<Self>),
-    /// The driver of this server has to verify a login or sign a certificate, and then send the
-    /// request again with the result. Clients never see this.
+    /// The agent that runs this server has to verify a login or sign a certificate, and then submit
+    /// the request again with the result. Clients never see this.
     #[serde(skip)]
     Ask(Box<Question>),
-    /// The driver has to pass the request on to this datacenter. Clients never see this.
+    /// The agent that runs this server has to forward the request to the primary datacenter, which
+    /// is named here. Clients never see this.
     #[serde(skip)]
     AskPrimary(String),
 }

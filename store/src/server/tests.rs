@@ -24,7 +24,8 @@ type Cluster = TestCluster<Server<u32>>;
 
 #[derive(Default)]
 pub(crate) struct ServerDriver {
-    /// The latest announcement of each server. It reaches all servers at once, even isolated ones.
+    /// The Raft status that each server has last gossiped. In these tests it reaches all servers
+    /// immediately, even isolated ones.
     leads: Leads,
     /// The number of the latest request that `Cluster::send` has made.
     requests: u32,

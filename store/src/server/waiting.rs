@@ -22,8 +22,8 @@ pub(super) struct Waiting<C> {
 #[derive(Debug)]
 pub(super) struct WaitingQueries<C> {
     by_topic: BTreeMap<Topic, Vec<Waiting<C>>>,
-    /// Number of watched prefixes by length. For a changed key, only prefixes of these lengths are
-    /// looked up.
+    /// How many key prefixes of each length the blocking queries watch. For a changed key, only its
+    /// prefixes of these lengths have to be looked up.
     lengths: BTreeMap<usize, usize>,
     /// Number of queries that only a leader may answer.
     consistent: usize,

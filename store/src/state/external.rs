@@ -1,4 +1,5 @@
-//! External nodes in the log. Agents answer from gossiped copies of these records.
+//! Stores external nodes, which are registered in the catalog but run no agent, in the Raft log.
+//! Agents answer reads from gossiped copies of these records.
 //!
 //! An agent bases a write on its copies, and sends them along. The write is applied only if none of
 //! them is outdated. A copy that is newer than the log was written by gossip, before an upgrade or
@@ -33,10 +34,11 @@ const RECORDS: &str = "external/";
 /// ID.
 const NODE_IDS: &str = "external-id/";
 /// The key prefix of 256 guard entries, which detect concurrent writes. Each change of a node or
-/// node ID rewrites the guard to which its name hashes. A plan that has read a range of entries
-/// requires that guard to be unchanged, so it fails if a pending write changes the range.
+/// node ID rewrites the guard to which its name hashes. A write that depends on all records of a
+/// node, or on all nodes with an ID, checks the guard's index and so fails if they have changed.
 pub const GUARDS: &str = "external-guard/";
-/// Approximate limit on the records in one page, or in [`Verdict::Outdated`], in bytes.
+/// Approximate size limit, in bytes, of the records that the leader sends to an agent in one
+/// response: a page of a listing, or a [`Verdict::Outdated`].
 pub const PAGE_BYTES: usize = 256 << 10;
 /// A [`Change`] travels among KV operations as a `Set` with these flags and an empty key, which no
 /// client can write.
@@ -86,12 +88,13 @@ pub(crate) fn is_change(op: &Op) -> bool {
 }
 
 impl Verdict {
-    /// Encodes the verdict as the result of the operation from [`Change::to_op`].
+    /// Wraps this result in a KV entry, so that it can be returned among a transaction's results.
     pub(super) fn to_found(&self) -> Found {
         Found::Changed(Key::default(), Entry { value: encode(self).into(), ..Entry::default() })
     }
 
-    /// Decodes the verdict from the result of the operation from [`Change::to_op`].
+    /// Extracts the result of a change of external nodes from the transaction result that belongs
+    /// to the operation from [`Change::to_op`].
     pub fn from_found(found: &Found) -> Option<Self> {
         let Found::Changed(_, entry) = found else { return None };
         decode(&entry.value)
@@ -114,7 +117,8 @@ fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
     found.unwrap_or_else(|| SharedRecord { key: key.clone(), number: 0, body: None })
 }
 
-/// Whether an external node, or one of these checks on it, has a tombstone.
+/// Whether an external node, or one of these checks on it, was deregistered and has left a
+/// tombstone.
 pub(crate) fn has_removed<'a>(
     own: &Table,
     node: &str,
@@ -167,13 +171,15 @@ fn guard(name: &str) -> Key {
     format!("{GUARDS}{:02x}", SipHasher13::new().hash(name.as_bytes()) as u8).into()
 }
 
-/// The stored records, overlaid with the writes of a [`Change`] that have been planned so far.
+/// The stored records of external nodes, overlaid with those writes of a [`Change`] that have been
+/// processed so far.
 struct Overlay<'a> {
     own: &'a Table,
     /// The agent's copies of records that are newer than the stored ones, and will replace them.
     adopted: BTreeMap<RecordKey, SharedRecord>,
     written: BTreeMap<RecordKey, Option<Body>>,
-    /// The keys that planning has read. The planned write fails if one of them changes first.
+    /// The keys on which the change depends. Its transaction fails if one of them is modified
+    /// before the transaction is applied.
     read: BTreeSet<Key>,
     outdated: Vec<SharedRecord>,
 }
@@ -197,8 +203,8 @@ impl Overlay<'_> {
         }
     }
 
-    /// Prepares giving the node ID `id` to a node, which replaces all other nodes with that ID. If
-    /// the agent has not seen one of them, its change is outdated.
+    /// Checks that the agent has seen all nodes that have the node ID `id`, because the node that
+    /// takes this ID replaces them. Any other goes into `outdated`, so that the change is refused.
     fn claim(&mut self, id: &str, seen: &[SharedRecord]) {
         self.read.insert(guard(id));
         let prefix = format!("{NODE_IDS}{id}/");
@@ -283,7 +289,8 @@ pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
     (ops, Verdict::Written(number, changed))
 }
 
-/// The operations that store these records, update the index by node ID, and rewrite the guards.
+/// The operations that store these records, update the index by node ID, and rewrite the guard
+/// entries by which concurrent writes to the same nodes detect the conflict.
 fn operations(own: &Table, records: impl Iterator<Item = SharedRecord>) -> Vec<Op> {
     let mut ops = Vec::new();
     let mut guards = BTreeSet::new();
@@ -301,7 +308,8 @@ fn operations(own: &Table, records: impl Iterator<Item = SharedRecord>) -> Vec<O
         guards.insert(guard(node_of(&key)));
         ops.push(Op { key: place(&key), verb: Verb::Set(encode(&body).into(), number) });
     }
-    // Delete each guard first, because writing the same value again would not change its index.
+    // Concurrent writes detect a conflict by the modify index of these guard entries. Delete each
+    // one first, because writing the same value again would not raise that index.
     let rewrite = |key: Key| [Verb::Delete, empty()].map(|verb| Op { key: key.clone(), verb });
     ops.extend(guards.into_iter().flat_map(rewrite));
     ops

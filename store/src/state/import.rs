@@ -1,5 +1,6 @@
-//! The data of Consul, as `Command::Restore` carries it: [`IMPORT`], and records in postcard.
-//! Unlike a snapshot, it can be written before the number of keys is known.
+//! The format in which `Command::Restore` carries data imported from Consul: the byte [`IMPORT`],
+//! followed by postcard-encoded records. Unlike a snapshot, it can be written before the number of
+//! keys is known.
 
 use bytes::Bytes;
 use postcard::{Deserializer, de_flavors::Flavor as _};

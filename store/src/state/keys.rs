@@ -95,7 +95,7 @@ pub(crate) const fn delete(key: Key) -> Op {
 pub enum Verb {
     /// Reads a value. Fails if there is none.
     Get,
-    /// Reads all keys that begin with this one.
+    /// Reads all keys that have the operation's key as a prefix.
     GetTree,
     /// Fails unless the last change was at this index.
     CheckIndex(u64),
@@ -116,7 +116,7 @@ pub enum Verb {
     Unlock(Bytes, u64, SessionId),
     /// Deletes a key.
     Delete,
-    /// Deletes all keys that begin with this one.
+    /// Deletes all keys that have the operation's key as a prefix.
     DeleteTree,
     /// Deletes a key. Fails unless the last change was at this index.
     DeleteCas(u64),
@@ -153,7 +153,7 @@ impl Verb {
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Found {
-    /// Nothing to report.
+    /// The operation has succeeded and returns no entry, as a deletion does.
     Nothing,
     /// The entry after a write or a successful check. The value is left out, because the client has
     /// just sent it or has not asked for it.
@@ -207,8 +207,8 @@ pub struct Table {
     /// The locked keys of each session.
     locks: BTreeSet<(SessionId, Key)>,
     deleted: BTreeMap<Key, Deleted>,
-    /// The highest indexes of the tombstones that were dropped from `deleted`. It serves as the
-    /// tombstone of every key without one.
+    /// The highest deletion index and lock index among the tombstones that were evicted from
+    /// `deleted`. It stands in for the tombstone of every missing key without one.
     forgotten: Deleted,
     /// The deadlines of keys with a TTL. Serde skips them, because snapshots have a separate
     /// section for them.
@@ -246,7 +246,7 @@ pub(super) struct Deleted {
     lock_index: u64,
 }
 
-/// What acquiring a lock depends on.
+/// The state outside the KV table that is needed to acquire a lock.
 #[derive(Clone, Copy)]
 pub(super) struct Locking<'a> {
     pub(super) sessions: &'a Sessions,
@@ -321,7 +321,7 @@ impl Table {
         self.last_write_below(prefix).max(1)
     }
 
-    /// The index that a client gets with the keys below `prefix`.
+    /// The index (`X-Consul-Index`) that a client gets with a listing of the keys below `prefix`.
     ///
     /// As in Consul, a prefix without keys has the index of the last write to any key. Spring Cloud
     /// Consul depends on that. It watches its prefixes one after the other, most of them are empty,
@@ -337,7 +337,8 @@ impl Table {
     /// otherwise the nearest folder around it that has some. So a write to `config/web/` wakes a
     /// query at the empty `config/all/`, but the many writes to `vault/` do not.
     pub(crate) fn watched_prefix<'a>(&self, prefix: &'a str) -> &'a str {
-        // Of all keys, one of the two neighbours shares the longest beginning with the prefix.
+        // Find the longest beginning that `prefix` shares with any key. It is enough to check the
+        // two keys that sort directly before and after it.
         let mut before = self.entries.range::<str, _>((Bound::Unbounded, Bound::Excluded(prefix)));
         let mut after = self.entries.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let neighbours = before.next_back().into_iter().chain(after.next());
@@ -593,8 +594,8 @@ impl Table {
         Self { entries: entries.into(), last_write, ..Self::default() }
     }
 
-    /// The operations that give this table the values of `old`, for all keys that satisfy
-    /// `is_meant`.
+    /// The sets and deletes that make this table equal to `old`, a table from a snapshot or an
+    /// import, for all keys that satisfy `is_meant`.
     pub(super) fn towards(&self, old: &Self, is_meant: impl Fn(&str) -> bool) -> Vec<Op> {
         let op = |key: &Key, verb| Op { key: key.clone(), verb };
         let gone = self.entries.keys().filter(|key| is_meant(key) && old.get(key).is_none());
@@ -606,7 +607,8 @@ impl Table {
         gone.map(|key| op(key, Verb::Delete)).chain(set).collect()
     }
 
-    /// Frees all values before a restore. [`Table::replace`] needs only the keys and their indexes.
+    /// Empties all values to save memory before a snapshot restore. [`Table::replace`], which
+    /// follows, needs only the keys and their indexes.
     pub(super) fn drop_values(&mut self) {
         self.entries.change_all(|_, entry| entry.value = Bytes::new());
     }

@@ -25,24 +25,28 @@ const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
 pub struct Anchor(u64);
 
 impl Anchor {
-    /// An anchor for the agent with the node ID `host`, or for an external node if that is `None`.
+    /// Ties a session to the agent with the node ID `host`, or to an external node if that is
+    /// `None`. `stamp` is the highest of the numbers that rise whenever one of the session's checks
+    /// fails or is registered again.
     pub fn new(host: Option<NodeId>, stamp: u64) -> Self {
         let hash = host.map_or(0, |id| SipHasher13::new().hash(id.as_bytes()));
         Self(MARK | hash << STAMP_BITS | stamp.min(STAMP_MASK))
     }
 
-    /// Whether both anchors were made for the same host.
+    /// Whether both anchors tie their sessions to the same host, judging by the hash of its node
+    /// ID.
     pub const fn has_host_of(self, other: Self) -> bool {
         self.0 >> STAMP_BITS == other.0 >> STAMP_BITS
     }
 
-    /// The highest stamp among the session's checks when the anchor was made. A higher one later
-    /// means that a check has failed or was registered again.
+    /// Each check has a stamp, a number that rises when it fails or is registered again. Returns
+    /// the highest stamp that the session's checks had when it was tied to them.
     pub const fn stamp(self) -> u64 {
         self.0 & STAMP_MASK
     }
 
-    /// Stores the anchor in the `create_index` of a session that is about to be sent to the leader.
+    /// Puts this value into the otherwise unused `create_index` of a new session, which carries it
+    /// to the leader.
     pub const fn attach(self, session: &mut Session) {
         session.create_index = self.0;
     }
@@ -51,8 +55,8 @@ impl Anchor {
         (session.create_index >= MARK).then_some(Self(session.create_index))
     }
 
-    /// The stored anchor of a session. Sessions from older versions, imports and restores start
-    /// without one.
+    /// Reads the record that ties the session `id` to its host and checks. Sessions from older
+    /// versions, imports and restores start without one.
     pub(crate) fn of(own: &Table, id: SessionId) -> Option<Self> {
         own.get(&format!("{ANCHORS}{id}")).map(|entry| Self(entry.flags))
     }
@@ -61,7 +65,7 @@ impl Anchor {
         Op { key: format!("{ANCHORS}{id}").into(), verb: Verb::Set("".into(), self.0) }
     }
 
-    /// The key, the session and the modify index of each stored anchor.
+    /// The key, the session ID and the modify index of each record that ties a session to its host.
     pub(crate) fn all(own: &Table) -> impl Iterator<Item = (&Key, SessionId, u64)> {
         own.tree(ANCHORS).filter_map(|(key, entry)| {
             Some((key, key.strip_prefix(ANCHORS)?.parse().ok()?, entry.modify_index))
@@ -74,10 +78,9 @@ pub(crate) fn floor(own: &Table) -> u64 {
     own.get(LOCK_FLOOR).map_or(0, |entry| entry.flags)
 }
 
-/// The operation that raises [`floor`] above all lock indexes of a lost log. Only the clock
-/// survives such a loss, so the floor becomes the time in microseconds since 1970. No lock is
-/// acquired once per microsecond, and programs that read JSON numbers as floats still get every
-/// digit.
+/// The operation that raises [`floor`] above all lock indexes of a lost Raft log. Only the clock
+/// survives such a loss, so the floor becomes the time in microseconds since 1970. That grows
+/// faster than any lock's index, and is still exact for programs that read JSON numbers as floats.
 pub(crate) fn raise_floor(own: &Table, now_ms: u64) -> Op {
     let floor = floor(own).max(now_ms.saturating_mul(1000));
     Op { key: LOCK_FLOOR.into(), verb: Verb::Set("".into(), floor) }

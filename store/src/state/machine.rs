@@ -34,8 +34,9 @@ pub(super) const WITH_OWN: u8 = 2;
 pub(super) const WITH_EXPIRY: u8 = 3;
 /// The snapshot format that adds [`State::index_offset`] to [`WITH_EXPIRY`].
 pub(super) const WITH_OFFSET: u8 = 4;
-/// The layout of [`WITH_OFFSET`] under a new number. It makes servers before [`FORWARDING`] stop,
-/// because they would ignore the floor of fencing tokens.
+/// The snapshot format once a minimum for fencing tokens is stored. It has the layout of
+/// [`WITH_OFFSET`], but its new number stops servers older than the protocol version
+/// [`FORWARDING`], which would ignore that minimum.
 pub(super) const WITH_NEW_RULES: u8 = 5;
 
 /// An entry of the log: a change that clients or the leader have requested.
@@ -58,7 +59,7 @@ pub enum Command {
     Restore {
         /// Number of bytes in the parts before this one. 0 begins a new snapshot.
         offset: u64,
-        /// The part.
+        /// The bytes of the snapshot that begin at `offset`.
         part: Bytes,
         /// Whether this is the last part of the snapshot.
         is_last: bool,
@@ -192,7 +193,8 @@ impl State {
         let received = self.restoring() as u64;
         let is_done = match is_last {
             // Treat the last part as applied if any restore has finished since the first attempt.
-            // If that was another client's restore, it could as well have overwritten this one.
+            // If that was another client's restore, the state is the same as if the retried restore
+            // had succeeded just before it.
             true => self.named.restored > known,
             false => received == offset + length && length > 0,
         };
@@ -253,8 +255,8 @@ impl State {
             }
             Command::Own(ops) => {
                 let outcome = self.run(true, ops, &mut changes);
-                // Do not report changed anchors: no query waits for them, and they would cause an
-                // extra write of the commit index.
+                // Do not report changes of the records that tie sessions to hosts. No blocking
+                // query watches them, and each reported internal record costs an extra disk write.
                 changes.own.retain(|key| !key.starts_with(ANCHORS));
                 outcome
             }
@@ -297,8 +299,8 @@ impl State {
         }
         let locking = Locking { sessions: &self.sessions, floor: locks::floor(&self.own) };
         let mut found = self.keys.run(self.client_index(), ops, locking, &mut changes.keys)?;
-        // The operations for external nodes cannot fail, because they were just planned on this
-        // state.
+        // The operations for external nodes cannot fail, because their conditions were just
+        // computed from this same state.
         let _ = self.run_own(own.unwrap_or_default(), &mut changes.own);
         found.extend(verdict.as_ref().map(Verdict::to_found));
         Ok(found)
@@ -338,7 +340,7 @@ impl State {
                 true => self.own.towards(&old.own, restore::replaces(&old.own)),
                 false => self.own.towards(&old.own, is_saved),
             };
-            // These operations have no condition that could fail.
+            // The result can be ignored, because plain sets and deletes cannot fail.
             let _ = self.run_own(ops, own);
         }
         self.keys.replace(self.client_index(), old.keys, false);
@@ -349,9 +351,9 @@ impl State {
 
     /// Restores data that was imported from Consul. Its keys and sessions keep their indexes.
     ///
-    /// During a live migration, an upload may arrive after the migration has moved on. So an import
-    /// then counts only if it has the same fence at both ends, and that fence names the last change
-    /// of the migration record. Outside a migration, it must have no fence.
+    /// During a live migration, an upload may arrive after the migration has moved on. So the
+    /// import must then begin and end with the same fencing token (`Fence`), which must equal the
+    /// modify index of the migration record. Outside a migration, it must have no such token.
     fn import(&mut self, parts: Vec<Bytes>, changed: &mut Vec<Key>) -> Outcome {
         let mut fences = Vec::new();
         let last = import::read(parts.iter().cloned(), |record| {
@@ -389,11 +391,11 @@ impl State {
             let free = keys.tree("").filter(|(_, e)| e.lock_index > 0 && e.session.is_none());
             self.sessions.assume_delays(self.client_index(), free.map(|(key, _)| key.clone()));
         }
-        // These operations have no condition that could fail.
+        // The result can be ignored, because plain sets and deletes cannot fail.
         let _ = self.run_own(ops, changed);
         if is_handover {
-            // Forget the local indexes, so that every key keeps the index that clients know from
-            // Consul.
+            // This is the final import of a live migration. Drop the local KV table with its
+            // indexes, so that every key keeps the index that clients know from Consul.
             self.keys = Table::default();
         }
         self.keys.replace(self.client_index(), keys, true);
@@ -422,8 +424,8 @@ impl State {
         Self { servers, ..self }
     }
 
-    /// The index and the servers in the snapshot that is being restored, whose final part is
-    /// `last`. See [`State::origin`].
+    /// Reads the log index and the Raft servers from the snapshot that is being restored, which
+    /// tell which Raft log it is from. `last` is its final part, which begins at `offset`.
     pub(crate) fn origin_of_restore(&self, offset: u64, last: &Bytes) -> Option<(u64, Servers)> {
         let earlier = if offset > 0 { &self.restoring[..] } else { &[] };
         Self::origin(earlier.iter().chain([last]).cloned())

@@ -1,24 +1,25 @@
-//! What the log knows of a live migration from Consul. `net-tokio/http/src/migration.rs` has the
-//! protocol.
+//! The records that the Raft log keeps about a live migration from Consul.
+//! `net-tokio/http/src/migration.rs` describes the protocol.
 
 use serde::{Deserialize, Serialize};
 
 /// The key prefix of all internal records about a migration.
 pub const PREFIX: &str = "migration";
-/// The key prefix of the records of a running migration, which the final handover deletes.
+/// The key prefix of the records of a running migration, which are deleted when it finishes.
 pub(super) const RUNNING: &str = "migration/";
 /// The key of the [`Migration`] record.
 pub const RECORD: &str = "migration/record";
-/// The leader copies Consul's records repeatedly, and numbers the copies. This key holds the number
-/// of the copy for which agents wait.
+/// The leader copies Consul's records repeatedly, and numbers these runs. This key holds the number
+/// of the run whose completion agents are waiting for.
 pub const WANTED: &str = "migration/wanted";
-/// This key holds the number of a copy that must take a new snapshot of Consul, because an operator
-/// has repaired reported losses.
+/// This key holds the number of a copy run that must take a new snapshot of Consul, because an
+/// operator has fixed data that was reported as impossible to migrate.
 #[doc(hidden)]
 pub const WANTED_SNAPSHOT: &str = "migration/snapshot";
 /// The key prefix that marks a host as moved to quorate. Its name follows in lower case.
 pub const MOVED: &str = "migration/host/";
-/// This key holds the names of the [`LOSSES`] that the operator accepts for the handover, in JSON.
+/// This key holds, in JSON, the names of the features and data ([`LOSSES`]) that the operator
+/// agrees to lose when the migration finishes.
 #[doc(hidden)]
 pub const ACCEPTED: &str = "migration/accepted";
 /// This key holds the leader's report on Consul's latest snapshot, as the HTTP API shows it.
@@ -26,14 +27,16 @@ pub const REPORT: &str = "migration-report";
 /// This key exists once the migration is finished and quorate owns the data.
 pub(crate) const FINISHED: &str = "migration-finished";
 
-/// The name in [`LOSSES`] for differences between the catalogs of Consul and quorate.
+/// The name by which an operator accepts that the catalogs of Consul and quorate differ.
 #[doc(hidden)]
 pub const CATALOG: &str = "catalog";
-/// The name in [`LOSSES`] for applications that can no longer trust `X-Forwarded-Client-Cert`.
+/// The name by which an operator accepts that applications can no longer trust
+/// `X-Forwarded-Client-Cert` after the migration.
 #[doc(hidden)]
 pub const CALLER_IDENTITY: &str = "caller-identity";
 
-/// The kind of the config entry that a restore leaves for a loss which nobody has accepted yet.
+/// The kind of config entry by which a restore records that a feature or data of Consul was not
+/// imported, and that no operator has accepted this yet.
 pub(crate) const UNACCEPTED_LOSS: &str = "unaccepted-loss";
 /// The names of the features and data that a migration can lose, by which an operator accepts each
 /// loss. They come from the report on a snapshot, or from the check of a host.
@@ -45,13 +48,13 @@ pub const LOSSES: [&str; 20] = [
     "proxy-features", "proxy-settings", "queries", "tenancy", "wan-federation",
 ];
 
-/// A name that is not among [`LOSSES`].
+/// The error for an unknown name in the list of what an operator agrees to lose in a migration.
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 #[error("no loss has the name {0:?}; accept one of {all}", all = LOSSES.join(", "))]
 pub struct UnknownLoss(String);
 
-/// Reads names of losses, with commas between them.
+/// Parses the comma-separated names of what an operator agrees to lose in a migration.
 #[doc(hidden)]
 pub fn parse_losses(names: &str) -> Result<Vec<&'static str>, UnknownLoss> {
     let find = |name: &str| {
@@ -79,8 +82,8 @@ pub enum Phase {
     NotStarted,
     /// Consul owns the data, and agents forward requests to it.
     Forwarding,
-    /// The handover has begun: agents hold back new writes, while those already forwarded to Consul
-    /// finish.
+    /// The final switch to quorate has begun: agents hold back new writes, while those already
+    /// forwarded to Consul finish.
     Draining,
     /// Writes have stopped at this index of Consul, so the final snapshot may be taken.
     Sealed(u64),
@@ -92,21 +95,21 @@ pub enum Phase {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Migration {
-    /// The phase of the migration, and the state of its copies.
+    /// The phase of the migration, and how far copying Consul's records has got.
     pub progress: Progress,
     /// The secret of a management token that is valid in both Consul and quorate.
     pub token: String,
     /// The sequence number of the latest copy of Consul's records that a leader has begun.
     pub begun: u64,
-    /// How long the final handover may hold back writes, in milliseconds. `None` unless an operator
-    /// has requested the handover.
+    /// How long the handover, the final switch from Consul to quorate, may hold back writes, in
+    /// milliseconds. `None` unless an operator has requested it.
     pub handover_timeout_ms: Option<u64>,
     /// Whether the operator who has requested the handover accepts that records are left out or
     /// changed.
     pub accepts_losses: bool,
     /// Why the last attempt to copy Consul's records has failed, or empty.
     pub copy_error: String,
-    /// Why the last handover has failed, or empty.
+    /// Why the last attempt at the final switch from Consul to quorate has failed, or empty.
     pub handover_error: String,
 }
 
@@ -116,7 +119,7 @@ crate::debug::shows!(Migration { progress });
 /// What agents need to know of a migration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The phase.
+    /// The phase, which decides whether Consul or quorate owns the data.
     pub phase: Phase,
     /// The sequence number of the latest complete copy of Consul's records.
     pub copied: u64,
@@ -126,8 +129,8 @@ pub struct Progress {
     pub has_losses: bool,
     /// Whether copying from Consul has stopped, and needs an operator to resume.
     pub is_stalled: bool,
-    /// Whether a copy is unfinished, failed or abandoned. The last complete copy may then still
-    /// contain tokens that Consul has deleted.
+    /// Whether the latest attempt to copy Consul's records is unfinished, failed or abandoned.
+    /// quorate may then still have ACL tokens that Consul has deleted.
     pub is_behind: bool,
 }
 
@@ -142,14 +145,14 @@ pub struct Fence {
     pub is_handover: bool,
 }
 
-/// Whether a route of the leader is about records that a migration copies from Consul.
+/// Whether an HTTP API path is about records that a live migration copies from Consul.
 #[deprecated = "the row of a route says that"]
 pub fn is_copied(path: &str) -> bool {
     ["/v1/acl/", "/v1/config", "/v1/connect/", "/v1/query"].iter().any(|p| path.starts_with(p))
 }
 
-/// Whether an entry is an auth method or a binding rule. A migration reads these over HTTP, because
-/// snapshots of Consul 1.8.7 have only one method.
+/// Whether a key belongs to an auth method or a binding rule. A migration reads these from Consul's
+/// HTTP API, because snapshots of Consul 1.8.7 contain only one of the auth methods.
 pub fn is_for_logins(key: &str) -> bool {
     key.starts_with("acl/method/") || key.starts_with("acl/binding/")
 }

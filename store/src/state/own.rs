@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED};
 
-/// The key of a KV entry or an internal record. The store treats slashes like any other character.
+/// The key of a KV entry or an internal record. Keys are flat strings: slashes form no directories.
 pub type Key = Arc<str>;
 
 /// The key prefix of ACL records, prepared queries and the records of the service mesh.
@@ -28,10 +28,11 @@ pub(crate) const SWITCH: &str = "acl/switch/";
 pub(crate) const FIRST: &str = "acl-first";
 /// The key prefix of the anchors that tie sessions to hosts. The session ID follows.
 pub(super) const ANCHORS: &str = "session/";
-/// The key whose flags hold the floor of lock indexes, which is raised after a loss of data.
+/// The key whose flags hold a number that all new lock indexes exceed. It is raised after a loss of
+/// data, so that no fencing token repeats.
 pub(super) const LOCK_FLOOR: &str = "lock-floor";
-/// How the IDs of the records begin that keep concurrent assignments of virtual IPs apart. The
-/// other IDs of the kind `address` are service names in lower case, so they cannot begin like this.
+/// The ID prefix of the guard records that detect concurrent assignments of virtual IPs. The other
+/// IDs below `acl/address/` are service names in lower case, so the capital letter avoids a clash.
 pub(crate) const ADDRESS_GUARD: &str = "Guard-";
 
 /// The key prefixes of the records of the service mesh.

@@ -72,8 +72,8 @@ impl State {
     }
 
     /// Whether a snapshot predates the ACL bootstrap, so that a plain restore would delete all
-    /// tokens or reopen the bootstrap. A secondary datacenter has no bootstrap, so there its tokens
-    /// decide.
+    /// tokens or reopen the bootstrap. A secondary datacenter is never bootstrapped, so its
+    /// snapshot counts as having ACLs if it has any token besides the anonymous one.
     #[doc(hidden)]
     pub fn lacks_acls(parts: impl Iterator<Item = Bytes>, is_secondary: bool) -> bool {
         let own = Self::outline(parts).map(|outline| outline.own).unwrap_or_default();

@@ -65,7 +65,8 @@ pub enum Answer {
     },
     /// When a key expires, in milliseconds since 1970. `None`: it stays, or does not exist.
     Expiry(Option<u64>),
-    /// A copy of everything that belongs into a snapshot. Only the server's own agent gets it.
+    /// A copy of the state for a snapshot. It is never sent over the network as it is: the agent
+    /// that runs this server encodes it.
     #[serde(skip)]
     Copy(Box<State>),
 }
@@ -108,7 +109,7 @@ impl Query {
 }
 
 impl State {
-    /// The index of the last change of a topic. At least 1.
+    /// The index at which the part of the state that `topic` names has last changed. At least 1.
     pub fn index_of(&self, topic: &Topic) -> u64 {
         match topic {
             Topic::Key(key) => self.keys.index_of(key),
@@ -118,7 +119,8 @@ impl State {
         }
     }
 
-    /// The topic whose changes wake a blocking query.
+    /// The part of the state whose changes wake a blocking query. For a prefix without keys, that
+    /// is the nearest enclosing folder that has some.
     pub(crate) fn waking_topic(&self, query: &Query) -> Topic {
         match query.topic() {
             Topic::Tree(prefix) => Topic::Tree(self.keys.watched_prefix(&prefix).into()),
@@ -135,7 +137,8 @@ impl State {
             Query::Expiry(key) => Answer::Expiry(self.keys.expiry().of(key)),
             Query::Tree(key) => Answer::Entries(self.keys.copy_tree(key)),
             Query::Own(key) => Answer::Entries(self.own.copy_tree(key)),
-            // The state has no history of ACL changes, so the server answers this query itself.
+            // A placeholder: `Server` answers this query from its own history of ACL changes, which
+            // the state does not have.
             Query::Access(_) => Answer::Access { is_whole: false, records: Vec::new() },
             Query::Names(key, separator) => Answer::Names(self.names(key, separator, |_| true)),
             Query::Ops(ops) => {

@@ -6,8 +6,9 @@ use super::{
     own::{ACL_PREFIX, FIRST, is_saved},
 };
 
-/// Set in the offset of the last part of a restore that keeps the ACLs. The log entry has to say
-/// so, because servers before [`FORWARDING`](crate::versions::FORWARDING) would delete the tokens.
+/// A flag bit in the `offset` of the last `Command::Restore`: keep the cluster's current ACLs. It
+/// is explicit in the log entry, because servers older than the protocol version
+/// [`FORWARDING`](crate::versions::FORWARDING) would delete the tokens, and must stop instead.
 pub const KEEPS_ACLS: u64 = 1 << 63;
 
 /// Which internal records a restore with [`KEEPS_ACLS`] replaces. `new` has those of the snapshot.

@@ -79,7 +79,8 @@ impl Servers {
         id < self.next && !self.all.contains_key(&id)
     }
 
-    /// A copy with the disk IDs filled in from `disks`, which yields pairs of Raft ID and disk ID.
+    /// A copy with the ID of each server's Raft file filled in from `disks`, which yields pairs of
+    /// Raft ID and file ID.
     pub(crate) fn with_disks(&self, disks: impl Iterator<Item = (u64, u64)>) -> Self {
         let mut servers = self.clone();
         for (id, disk) in disks {
@@ -89,8 +90,8 @@ impl Servers {
     }
 
     /// Whether these servers, from a snapshot, had the same Raft log as the current servers `now`.
-    /// The disk IDs decide, because the cluster ID and the node IDs can survive a loss of all data.
-    /// Snapshots of version 0.5.0 may lack disk IDs, and then the node IDs decide.
+    /// They did if both lists share the random ID of a Raft file. Node IDs can survive a loss of
+    /// all data, so they are compared only for snapshots of version 0.5.0 that lack file IDs.
     #[doc(hidden)]
     pub fn share_log(&self, now: &Self) -> bool {
         let has_disks = self.all.values().any(|server| server.disk != 0);

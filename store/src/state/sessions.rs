@@ -71,8 +71,8 @@ pub struct Session {
     pub ttl: String,
     /// The TTL in milliseconds, or 0 if the session needs no renewal.
     pub ttl_ms: u64,
-    /// IDs of checks of its node and its services, as older clients name them. The session ends
-    /// when one of them is critical.
+    /// The check IDs in the legacy field `Checks`, in which older clients send both node and
+    /// service checks. The session ends when one of them is critical.
     pub checks: Vec<String>,
     /// IDs of node checks. The session ends when one of them is critical.
     pub node_checks: Vec<String>,

@@ -21,7 +21,7 @@ pub(crate) fn session(n: u8) -> Session {
     }
 }
 
-/// Writes a value.
+/// A command that sets the KV key `key` to `value`.
 pub(crate) fn set(key: &str, value: impl Into<Bytes>) -> Command {
     let verb = Verb::Set(value.into(), 0);
     Command::Keys(vec![Op { key: key.into(), verb }])
@@ -43,7 +43,7 @@ impl Log {
         self.state.apply(self.index, command)
     }
 
-    /// Whether an operation succeeds.
+    /// Applies a single KV operation, and returns the reason if it is refused.
     fn op(&mut self, key: &str, verb: Verb) -> Result<(), Refused> {
         match self.apply(Command::Keys(vec![Op { key: key.into(), verb }])).0 {
             Outcome::Refused(why) => Err(why[0].1.clone()),

@@ -29,12 +29,14 @@ pub struct Name {
     pub writer: u64,
     /// The sequence number of this write among those of the agent.
     pub number: u64,
-    /// The agent has the answers to all writes with lower numbers, and never repeats them.
+    /// The lowest sequence number that the agent may still retry. Servers can drop the results of
+    /// its earlier writes.
     pub open: u64,
 }
 
 impl Name {
-    /// Encodes the ID as the last operation of a command. `note` is kept in [`Answered::note`].
+    /// Encodes the ID as the last operation of a command. `note` is free text that servers keep
+    /// with the write's result, to rebuild the response to a retry.
     pub fn to_op(self, note: &str) -> Op {
         let Self { writer, number, open } = self;
         let key = format!("{WRITE_ID_PREFIX}{writer:x}/{number:x}/{open:x}/{note}");
@@ -51,7 +53,8 @@ impl Name {
         Some((name, parts.next()?))
     }
 
-    /// Removes the write ID from the end of a command's operations, and returns it with its note.
+    /// Removes the write ID from the end of a command's operations. Returns it with the free text
+    /// that was passed to `to_op`.
     pub(super) fn take(ops: &mut Vec<Op>) -> Option<(Self, String)> {
         let (name, note) = ops.last().and_then(Self::read)?;
         let note = note.to_owned();
@@ -83,8 +86,8 @@ pub struct Answered {
     pub index: u64,
     /// The result of the write. `None` if it was too large to keep.
     pub outcome: Option<Outcome>,
-    /// The note from [`Name::to_op`]. The leader rebuilds the response to a management request from
-    /// it.
+    /// The free text that was passed to [`Name::to_op`]. For a management request, it says how the
+    /// leader builds the response to a retry.
     pub note: String,
 }
 
@@ -95,7 +98,7 @@ struct Writer {
     bytes: usize,
     /// The index at which the agent's latest write was applied.
     last: u64,
-    /// The agent has the answers to all writes with lower numbers, and never retries them.
+    /// The lowest sequence number that the agent may still retry. Earlier results are dropped.
     open: u64,
 }
 
@@ -168,8 +171,8 @@ impl Named {
         let outcome = (outcome_size(outcome) <= MAX_ANSWER_BYTES).then(|| outcome.clone());
         let answered = Answered { index, outcome, note };
         writer.bytes += size(&answered);
-        // An ID can occur twice: the leader plans a management write again if one of its conditions
-        // has failed.
+        // A write ID can occur twice in the log: if the check-and-set of a management request
+        // fails, the leader proposes a new write under the same ID.
         if let Some(old) = writer.answers.insert(name.number, answered) {
             writer.bytes -= size(&old);
         }
@@ -232,7 +235,8 @@ mod tests {
         assert_eq!(state.named().find(name(5, 8, 7), 0), WriteStatus::Not);
         state.apply(4, put("3", Some(name(u64::MAX, 8, 8))));
         assert_eq!(state.named().find(first, 0), WriteStatus::Forgotten);
-        // A server that got a snapshot does not know what was carried out before.
+        // Snapshots lack the results of writes, so a server that has loaded one cannot tell whether
+        // an earlier write was applied.
         let copy = State::from_bytes(&state.to_bytes()).unwrap();
         let next = name(u64::MAX, 8, 8);
         assert_eq!(copy.named().find(next, 3), WriteStatus::Forgotten);

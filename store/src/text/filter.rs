@@ -89,7 +89,7 @@ pub enum Filter {
 /// The condition that a comparison checks on a value.
 #[derive(Debug)]
 pub enum Test {
-    /// The value equals this one.
+    /// The field's value equals the given value.
     Equal(Value),
     /// The value contains this string: a text as a substring, a list as an element, an object as a
     /// key.
@@ -169,7 +169,8 @@ pub fn retain(all: &mut Value, keeps: &dyn Fn(&Value) -> bool) {
     }
 }
 
-/// Whether one of the results is `wanted`. `None` if a comparison was given up before that.
+/// Whether one of the results is `wanted`. `None` if an earlier result is `None`, which means that
+/// the caller has aborted the evaluation of the filter.
 fn any_is(wanted: bool, results: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     for result in results {
         if result? == wanted {
@@ -199,7 +200,7 @@ impl Test {
             ([key, rest @ ..], _) => match (value.get(key), missing) {
                 (Some(v), _) => at(rest, v),
                 (None, Some(missing)) => at(&[], missing),
-                // Nothing equals or contains a value that does not exist.
+                // The map lacks the key. Of the tests, only `is empty` holds for an absent value.
                 (None, None) => may_compare(0).then_some(matches!(self, Self::Empty) != negated),
             },
         }

@@ -3,7 +3,8 @@
 
 use regex::bytes::{Regex, RegexBuilder};
 
-/// Maximum length of an expression in bytes. The parser needs memory before any budget applies.
+/// Maximum length of a regular expression in bytes. It bounds the memory for parsing, which the
+/// limit on the compiled size does not cover.
 const MAX_TEXT_BYTES: usize = 32 << 10;
 /// The least that a regular expression takes from the [`Budget`], in bytes.
 const MIN_BYTES: usize = 2 << 10;

@@ -244,7 +244,7 @@ pub fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// Reads the value. Each method returns an error if it has another type.
+/// Typed accessors for the field's value. Each returns an error if the JSON has another type.
 impl Field<'_> {
     /// Stores the value in `place`. Returns `true`, which tells [`each`] that the field is known.
     pub fn read_into<T: FromField>(self, place: &mut T) -> Result<bool, BodyError> {

@@ -25,7 +25,7 @@ pub(crate) trait RaftNode: Sized {
     type Output;
     /// The collection in which a test finds the replies to its requests.
     type Replies: Default;
-    /// State that only the tests of this layer need.
+    /// Extra state that `dispatch` keeps for the tests of this node type.
     type Driver: Default;
 
     fn on_tick(&mut self, session_health: Health);
@@ -54,7 +54,8 @@ pub(crate) struct TestCluster<N: RaftNode> {
     pub(crate) stalled_disks: BTreeSet<NodeId>,
     /// Whether disks hold back writes of Raft's hard state, which has the commit index.
     pub(crate) delays_commits: bool,
-    /// The node and the token of each write that `delays_commits` has held back.
+    /// The node and the sequence number (`Write::token`) of each write that `delays_commits` has
+    /// held back.
     pub(crate) delayed: Vec<(NodeId, u64)>,
     /// Every packet that was sent, with its receiver, even if the packet was lost.
     pub(crate) sent: Vec<(NodeId, Packet)>,

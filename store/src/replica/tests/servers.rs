@@ -25,7 +25,8 @@ fn a_removed_server_and_those_who_wait_learn_of_it_at_once() {
     assert!(cluster.leader().take_changes().all);
 }
 
-/// Three servers without a leader. Their logs end with a removal that is not committed.
+/// Three servers without a leader. Their logs end with an uncommitted entry that removes the server
+/// with the Raft ID `id`.
 fn removing(id: u64) -> Cluster {
     let mut cluster = Cluster::default();
     let removal = LogEntry { servers: encode(&ServerChange::Remove(id)).into(), ..entry(2, "") };

@@ -12,7 +12,7 @@ use crate::{
     versions::RELEASED,
 };
 
-/// Creates the prepared query `web`. Returns the status.
+/// Creates the prepared query `web`, bound to `session`. Returns the HTTP status.
 fn create_query(alone: &mut Cluster, session: &str) -> u16 {
     let body =
         format!(r#"{{"Name": "web", "Session": "{session}", "Service": {{"Service": "a"}}}}"#);
@@ -143,7 +143,8 @@ fn a_server_remembers_what_it_allows_only_by_default() {
         Vec::from_iter(control.seen.take().into_iter().map(|(_, need)| need.name))
     };
     assert_eq!(write(&mut alone, &first), ["a"]);
-    // A running server uses a new `Control` at once, so the next write is recorded in `second`.
+    // A running server switches to a new configuration (`Control`) immediately, so the next write
+    // is recorded in `second.seen`.
     let server = alone.nodes.remove(&node(1)).unwrap().with_control(second.clone());
     alone.nodes.insert(node(1), server);
     assert_eq!(write(&mut alone, &second), ["a"]);
