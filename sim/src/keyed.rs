@@ -27,7 +27,7 @@ pub enum Purpose {
     Corrupt,
     /// Is a segment of a stream lost?
     Segment,
-    /// Where is a write to a stream split?
+    /// Where are the bytes of one write to a stream split into separately delivered pieces?
     Cut,
     /// Time that a write to disk takes.
     Disk,
@@ -51,11 +51,11 @@ pub enum Purpose {
     Traffic,
     /// The further steps that `extras.rs` adds to a generated scenario.
     Extra,
-    /// Everything in a run of the replicated store.
+    /// Faults and client requests in a simulation of the replicated store.
     Store,
     /// Tokens and agents in a run of the replicated store.
     Access,
-    /// Everything in a run of drills.
+    /// The decisions in a drill: a run in which a healthy cluster meets one fault at a time.
     Drill,
 }
 
@@ -66,12 +66,13 @@ pub struct Keyed {
 }
 
 impl Keyed {
-    /// All decisions of this seed.
+    /// Creates the source of random decisions for the run with this seed.
     pub const fn new(seed: u64) -> Self {
         Self { seed }
     }
 
-    /// 64 bits that depend on all arguments.
+    /// Returns 64 random bits for the `n`-th decision about `subject`, such as a node or a link.
+    /// The same seed and arguments always give the same bits.
     pub fn bits(&self, purpose: Purpose, subject: u64, n: u64) -> u64 {
         let mut h = SipHasher13::new_with_keys(self.seed, purpose as u64);
         h.write_u64(subject);
@@ -151,7 +152,7 @@ impl Draws {
         self.below(100) < percent
     }
 
-    /// A random element; none if there is none.
+    /// Picks a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
         from.get(self.below(from.len() as u64) as usize)
     }

@@ -45,8 +45,8 @@ impl Default for Profile {
 }
 
 impl Profile {
-    /// Does the link satisfy the conditions of the liveness bounds? These are at most 30% random
-    /// loss, no bursts, a latency up to 0.2 s and no small MTU.
+    /// Whether the link is good enough for the simulator to enforce its deadlines, such as for
+    /// detecting a failure. Among other things, that needs at most 30% loss and 0.2 s of latency.
     pub const fn is_fair(&self) -> bool {
         self.loss <= 300_000
             && self.burst == 0
@@ -78,7 +78,8 @@ impl Profile {
     }
 }
 
-/// The largest number of nodes for which the link of every pair is examined.
+/// Above this number of nodes, examining the link of every pair is too slow, so `is_fair` and
+/// `worst_loss` return a pessimistic answer.
 const PAIRS: u32 = 1000;
 
 /// Links from one set of nodes to another.
@@ -95,7 +96,7 @@ struct Links {
 pub enum Isolation {
     /// An `isolate` step, which lasts until `mend` or `heal`.
     Step = 1,
-    /// The down phase of a flap.
+    /// A `flap` step, which disconnects and reconnects the node in turns, has it disconnected.
     Flap = 2,
 }
 
@@ -138,19 +139,19 @@ pub struct Network {
     rules: Vec<(Links, LinkSettings)>,
     /// Bit g of `groups[n]`: node n is in group g. Empty: no partition.
     groups: Vec<u64>,
-    /// Bits of [`Isolation`] of node n.
+    /// For each node number, the reasons why the node is isolated, as bits of [`Isolation`].
     isolated: Vec<u8>,
     cuts: Vec<Cut>,
     any_block: bool,
 }
 
 impl Network {
-    /// Settings of every link.
+    /// Changes the default settings, such as latency and loss, of all links.
     pub fn set_base(&mut self, s: &LinkSettings) {
         self.base.set(s);
     }
 
-    /// Settings of some links. They take precedence over those of every link.
+    /// Overrides the default settings for the links that `l` names.
     pub fn set_links(&mut self, l: &LinkLine) {
         let links = Links { from: l.from.clone(), to: l.to.clone(), direction: l.direction };
         self.rules.push((links, l.settings));
@@ -202,7 +203,7 @@ impl Network {
         self.any_block = true;
     }
 
-    /// Ends the isolation of the node and every cut at it.
+    /// Ends the isolation of node `n`, and reopens its links that `cut` steps have blocked.
     pub fn mend(&mut self, n: u32) {
         if let Some(alone) = self.isolated.get_mut(n as usize) {
             *alone = 0;
@@ -224,7 +225,7 @@ impl Network {
         self.any_block = false;
     }
 
-    /// Is this way blocked by a partition, an isolation or a cut?
+    /// Whether a `partition`, `isolate`, `flap` or `cut` step blocks packets from `from` to `to`.
     pub fn is_blocked(&self, from: u32, to: u32) -> bool {
         if !self.any_block || from == to {
             return false;
@@ -239,7 +240,7 @@ impl Network {
             || self.cuts.iter().any(|c| c.contains(from, to))
     }
 
-    /// Can packets pass this way at all?
+    /// Whether any packet can get from `from` to `to`: the link is open and loses less than 100%.
     pub fn passes(&self, from: u32, to: u32) -> bool {
         if self.is_blocked(from, to) {
             return false;
@@ -254,13 +255,14 @@ impl Network {
         self.passes(a, b) && self.passes(b, a)
     }
 
-    /// Can packets pass both ways, over links that are good enough for the liveness bounds?
+    /// Whether `a` and `b` are connected both ways with so little loss and delay that the
+    /// simulator's deadlines for gossip and failure detection apply.
     pub fn is_fair_between(&self, a: u32, b: u32) -> bool {
         let fair = |from, to| self.profile(from, to).is_fair();
         self.connects(a, b) && fair(a, b) && fair(b, a)
     }
 
-    /// Are all links open, and good enough for the liveness bounds?
+    /// Whether `is_fair_between` holds for all pairs of the nodes 1 to `highest`.
     pub fn is_fair(&self, highest: u32) -> bool {
         if !self.any_block && self.rules.is_empty() {
             return self.base.is_fair();

@@ -29,8 +29,8 @@ impl Paths {
         true
     }
 
-    /// The last time at which the network did not satisfy `so`, as far as it is known. `now` if it
-    /// does not satisfy it at present.
+    /// Returns the time since which the predicate `so` has held for the network: `now` if it does
+    /// not hold at present, and 0 if it holds for the whole recorded history.
     fn since(&self, now: u64, network: &Network, so: impl Fn(&Network) -> bool) -> u64 {
         if !so(network) {
             return now;
@@ -38,7 +38,7 @@ impl Paths {
         self.past.iter().rev().find(|p| !so(&p.1)).map_or(0, |p| p.0)
     }
 
-    /// Time since which the links between `a` and `b` are good enough for the liveness bounds.
+    /// The time since which `a` and `b` have been connected with only moderate loss and delay.
     pub(crate) fn fair_since(&self, now: u64, network: &Network, (a, b): (u32, u32)) -> u64 {
         self.since(now, network, |n| n.is_fair_between(a, b))
     }

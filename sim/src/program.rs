@@ -1,4 +1,4 @@
-//! What the nodes of a run are: the protocol's constants, and whether they encrypt.
+//! The configuration of all simulated nodes: the protocol's constants, and whether they encrypt.
 
 use quorate_core::{
     Tuning,
@@ -18,7 +18,7 @@ pub enum DueFirst {
     Deadlines,
 }
 
-/// What every node of a run runs.
+/// The configuration that all nodes of a run share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Program {
     /// Constants of the protocol.
@@ -27,7 +27,8 @@ pub struct Program {
     pub due_first: DueFirst,
     /// All packets and streams are encrypted.
     pub encrypted: bool,
-    /// Whether to skip the liveness bounds, which hold only for quorate's default constants.
+    /// Whether to skip checking deadlines, such as for detecting a failure. They hold only for
+    /// quorate's default constants.
     pub unbounded: bool,
 }
 
@@ -43,19 +44,21 @@ impl Program {
         Self { tuning, ..Self::default() }
     }
 
-    /// The constants of the WAN pool. They are slower, so the liveness bounds are not checked.
+    /// Uses the slower timing of WAN gossip, and so skips checking the deadlines that hold for a
+    /// LAN.
     pub fn wan() -> Self {
         Self { unbounded: true, ..Self::tuned(Tuning::wan()) }
     }
 
-    /// memberlist's constants and its order of timers, on our state machine.
+    /// Makes quorate's nodes imitate memberlist: they use its constants, and handle expired timers
+    /// before waiting packets.
     pub fn memberlist() -> Self {
         let due_first = DueFirst::Deadlines;
         Self { due_first, unbounded: true, ..Self::tuned(Tuning::memberlist()) }
     }
 }
 
-/// The key with that number.
+/// Derives the gossip key that a scenario names by number, such as `k1`.
 pub fn key(k: KeyNo) -> Key {
     Key::new(&[k.0; 32]).unwrap_or_else(|e| unreachable!("32 bytes are a key: {e}"))
 }

@@ -1,4 +1,4 @@
-//! Runs scenarios and reports a panic as a failure (S10).
+//! Runs scenarios and reports a panic as a violation of invariant S10 (no panics).
 
 use std::{
     any::Any,
@@ -33,7 +33,7 @@ fn listen() {
     });
 }
 
-/// Runs a scenario. A panic becomes a failure of S10 with its location.
+/// Runs a scenario. A panic is caught and reported, with its location, as the failure `S10-panic`.
 ///
 /// # Errors
 ///

@@ -32,7 +32,7 @@ pub struct Shrunk {
     pub failure: Failure,
     /// Number of scenarios that were run.
     pub runs: usize,
-    /// The budget was used up before everything was tried.
+    /// Whether the limit on runs was reached before all simplifications were tried.
     pub cut_short: bool,
 }
 
@@ -88,13 +88,15 @@ fn fails(scenario: Scenario, program: &Program) -> Option<Failure> {
 }
 
 impl<R: Fn(Scenario) -> Option<Failure>, F: FnMut(usize)> Shrinker<R, F> {
-    /// Accepts the candidate if it is valid and fails in the same way.
+    /// Runs `candidate`, and makes it the new `best` if it is valid and fails like the current
+    /// `best`.
     fn accepts(&mut self, candidate: Scenario) -> bool {
         if self.cut_short || candidate == self.best || candidate.missing().is_some() {
             return false;
         }
-        // Nodes that are never told to join never agree, and neither do nodes that are separated
-        // before they have met. That would be another failure of the same name.
+        // Reject a candidate that makes it harder for nodes to meet. Nodes that never join, or are
+        // separated too early, fail to converge without any bug, which would look like the original
+        // failure.
         if is_liveness(&self.failure.check)
             && Reach::of(&candidate).is_less_than(&Reach::of(&self.best))
         {
@@ -116,7 +118,8 @@ impl<R: Fn(Scenario) -> Option<Failure>, F: FnMut(usize)> Shrinker<R, F> {
         }
     }
 
-    /// Removes halves, quarters and so on down to single lines, then pairs.
+    /// Tries to remove blocks of scenario lines: halves, then quarters, and so on down to single
+    /// lines. Then tries every pair of lines.
     fn remove_chunks(&mut self) {
         let mut size = self.best.lines.len().div_ceil(2);
         while size > 0 {
@@ -247,7 +250,7 @@ impl<R: Fn(Scenario) -> Option<Failure>, F: FnMut(usize)> Shrinker<R, F> {
     }
 }
 
-/// Is the check about something that must happen, not about something that must not?
+/// Whether the check demands that something happens eventually, such as convergence.
 fn is_liveness(check: &str) -> bool {
     check.starts_with("within") || check.starts_with("sometimes")
 }
@@ -410,7 +413,7 @@ fn settings(line: &mut Line) -> Option<&mut LinkSettings> {
     }
 }
 
-/// Removes one setting.
+/// Removes the link setting with index `word`. Returns whether the line changed and is still valid.
 fn drop_settings(line: &mut Line, word: usize) -> bool {
     let Some(s) = settings(line) else { return false };
     let before = *s;
@@ -464,7 +467,7 @@ fn whole_seconds(line: &mut Line, word: usize) -> bool {
     }
 }
 
-/// Removes options of starts and restarts.
+/// Removes the option with index `word` from a start or restart. Returns whether the line changed.
 fn join_plainly(line: &mut Line, word: usize) -> bool {
     let Line::At(_, Action::Restart { options, .. } | Action::Start { options, .. }) = line else {
         return false;

@@ -16,7 +16,7 @@ use crate::{
     world::{Failure, LoadError, Options, Outcome},
 };
 
-/// Settings of a sweep.
+/// Settings of a sweep, which generates and runs one scenario for each seed of a range.
 #[derive(Clone, Debug)]
 pub struct Sweep {
     /// Kind of scenarios.
@@ -27,7 +27,7 @@ pub struct Sweep {
     pub seeds: u64,
     /// Number of threads.
     pub jobs: usize,
-    /// What every node runs.
+    /// The protocol constants and encryption setting of all nodes.
     pub program: Program,
     /// Number of failures after which the sweep stops, at least one.
     pub max_failures: usize,
@@ -64,7 +64,7 @@ pub struct Report {
     pub runs: u64,
     /// Failures, sorted by seed.
     pub failed: Vec<Failed>,
-    /// All goals that any run met.
+    /// The named situations, such as a refuted suspicion, that occurred in at least one run.
     pub goals: BTreeSet<Goal>,
     /// A hash over the traces of all runs, in the order of seeds.
     pub hash: u64,
@@ -75,7 +75,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Required goals that no run met. Empty for a small sweep, which may miss one by chance.
+    /// The situations that scenarios of kind `aim` should provoke, but that occurred in no run.
+    /// Empty if there were so few runs that one may be missing by chance.
     pub fn missed(&self, aim: Aim) -> Vec<&'static str> {
         if self.runs < aim.meets_all_within() {
             return Vec::new();
@@ -103,7 +104,7 @@ pub fn sweep(what: &Sweep, progress: impl Fn() + Sync) -> Report {
     report(what.aim, what.max_failures, results.into_iter())
 }
 
-/// A generated scenario that cannot be run is a failure, too.
+/// Reports a generated scenario that cannot be run as a failure of the check `load`.
 fn not_loaded(e: &LoadError) -> Failure {
     let check = "load".to_owned();
     let message = e.to_string();

@@ -83,7 +83,7 @@ kinds! {
     KeyringFinished = "keyring-finished",
     /// Two members have the same name.
     NameConflict = "name-conflict",
-    /// A member became degraded, or is no longer degraded.
+    /// A member became reachable only by indirect probes or TCP, or is directly reachable again.
     Degraded = "degraded",
     /// The node noticed that it was paused.
     Paused = "paused",
@@ -110,11 +110,11 @@ pub struct Event {
     pub t: u64,
     /// Number of the event, from 1.
     pub seq: u64,
-    /// The `seq` of the event that caused this one; 0 if there is none.
+    /// The `seq` of the event that caused this event; 0 if there is none.
     pub cause: u64,
-    /// The node; 0 for the world.
+    /// The number of the node, or 0 for an event of the simulator itself, such as a scenario step.
     pub node: u32,
-    /// [`Kind::name`].
+    /// The kind of event, as [`Kind::name`] spells it.
     pub event: String,
     /// The peer of a packet or stream, or the member that the event is about.
     pub to: Option<u32>,
@@ -126,14 +126,14 @@ pub struct Event {
     pub detail: String,
 }
 
-/// An event without its text.
+/// The numeric fields of a trace event. Only these go into the hash of the trace.
 #[derive(Clone, Copy, Debug)]
 pub struct Fact {
     /// Virtual time, nanoseconds.
     pub t: u64,
-    /// The event that caused it.
+    /// The sequence number of the event that caused this event; 0 if there is none.
     pub cause: u64,
-    /// The node; 0 for the world.
+    /// The number of the node, or 0 for an event of the simulator itself, such as a scenario step.
     pub node: u32,
     /// What happened.
     pub kind: Kind,

@@ -1,5 +1,5 @@
-//! Checks of the outputs of one input: limits, self-accusations, and the effect of encrypted
-//! packets.
+//! Checks a node after each input, such as a packet or a timer: it stays within its limits, never
+//! gossips that it has failed itself, and ignores forged packets if gossip is encrypted.
 
 use quorate_core::{Label, Limits, NodeId, State, wire};
 
@@ -8,7 +8,7 @@ use super::{Invariant, Violation, broken};
 /// Number of datagrams that a node may send after one input, on top of a full transmit queue.
 pub const OUTPUTS_MAX: usize = 64;
 
-/// Checks the datagrams that one input caused.
+/// Checks the number of datagrams that a node sent after one input, and the size of the largest.
 ///
 /// # Errors
 ///
@@ -26,7 +26,8 @@ pub fn outputs(limits: &Limits, datagrams: usize, largest: usize) -> Result<(), 
     Ok(())
 }
 
-/// Checks the streams and claims of a node. It must not keep a stream that its kernel has closed.
+/// Checks how many `streams` a node tracks, and how many `claims` (gossip messages about members)
+/// it has queued. `open` is the number of streams that its simulated kernel still has open.
 ///
 /// # Errors
 ///
@@ -67,7 +68,8 @@ pub fn encrypted(genuine: bool, unchanged: bool) -> Result<(), Violation> {
 ///
 /// # Errors
 ///
-/// Fails if the member calls itself suspect or failed (S5), or the datagram is unreadable (S8).
+/// Fails if the member calls itself suspect or failed (invariant S5), or the datagram is unreadable
+/// (invariant S8).
 pub fn own_claims(
     label: &Label,
     ring: Option<&wire::Keyring>,
@@ -93,7 +95,8 @@ pub fn own_claims(
 ///
 /// # Errors
 ///
-/// Fails if the member calls itself suspect or failed (S5), or a claim is unreadable (S8).
+/// Fails if the member calls itself suspect or failed (invariant S5), or a statement about a member
+/// cannot be decoded (invariant S8).
 pub(super) fn own_message(own: NodeId, m: &wire::Message) -> Result<(), Violation> {
     let said = |id: NodeId, state: State| {
         if id == own && matches!(state, State::Suspect | State::Failed) {

@@ -1,4 +1,5 @@
-//! S11: checks the bootstrap agreement by what each server has on disk.
+//! Checks invariant S11: during bootstrap, no server ends up in two initial Raft quorums. The check
+//! reads the state that each server writes to disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,12 +18,13 @@ pub struct Quorums {
 }
 
 impl Quorums {
-    /// A server has stored this state.
+    /// Checks and records the bootstrap state that `server` has just written to disk.
     ///
     /// # Errors
     ///
-    /// S11 if a promise is forgotten or given twice, or if a quorum changes, has a voter that never
-    /// promised, or shares a voter with another quorum.
+    /// Fails with invariant S11 if the server forgets or replaces its promise to join a quorum, or
+    /// if a formed quorum changes, has a voter that never promised to join, or shares a voter with
+    /// another quorum.
     pub fn remembers(&mut self, server: NodeId, memory: &Memory) -> Result<(), Violation> {
         if let Some(before) = self.last.get(&server)
             && before.instance == memory.instance
@@ -40,7 +42,7 @@ impl Quorums {
         }
     }
 
-    /// An older backup was restored to the disk of a server.
+    /// Forgets the last state of `server`, because its disk was restored from an older backup.
     pub fn restored(&mut self, server: NodeId) {
         self.last.remove(&server);
     }

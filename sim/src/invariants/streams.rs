@@ -17,7 +17,8 @@ pub struct StreamReader {
 }
 
 impl StreamReader {
-    /// The member `own` writes `bytes`. `ring` has all keys that may be in use.
+    /// Decodes and checks the `bytes` that member `own` writes to the stream. `ring` has all gossip
+    /// keys that may be in use.
     ///
     /// # Errors
     ///
@@ -92,7 +93,8 @@ mod tests {
         claim(OWN, Statement::Failed { by: OWN })
     }
 
-    /// A list of claims, as streams send it.
+    /// Packs two statements about members into one list message, the form in which streams send
+    /// them.
     fn list(claims: [wire::Message; 2]) -> wire::Message {
         let packed = claims.map(|m| match m {
             wire::Message::Claim(c) => wire::Packed::new(c),

@@ -1,4 +1,5 @@
-//! S12: an event is delivered once to each process, and the event clock never goes back.
+//! Checks invariant S12: a user event is delivered at most once to each process, and the Lamport
+//! clock for events never goes back.
 
 use std::collections::BTreeSet;
 
@@ -32,12 +33,12 @@ impl Events {
         &mut self.hearers[at]
     }
 
-    /// A process starts at index `at`.
+    /// Forgets the delivered events and the clock of host `at`, because a new process starts there.
     pub fn starts(&mut self, at: u32) {
         *self.hearer(at) = Hearer::default();
     }
 
-    /// An application sent this event.
+    /// Records that an application has fired the user event `key`.
     pub fn fires(&mut self, key: EventKey) {
         self.fired.insert(key);
     }

@@ -27,19 +27,19 @@ pub(super) struct Content<'a> {
     pub name: &'a str,
     pub text: Option<&'a str>,
     pub scenario: Option<&'a Scenario>,
-    /// Number of events before some were left out.
+    /// Number of events in the whole trace, including those that the page leaves out.
     pub total: usize,
     /// Sorted by `seq`.
     pub events: &'a [&'a Event],
     pub kept: &'a Kept,
-    /// Highest node that has a lane.
+    /// The highest node number that gets a row in the timeline.
     pub highest: u32,
     /// The time of the last event.
     pub end: u64,
     pub lanes: &'a lanes::Lanes,
 }
 
-/// The data of the script. Each field is a column with one value per event.
+/// The data that is embedded in the page as JSON, for its script to draw.
 #[derive(Serialize)]
 struct Data<'a> {
     name: String,
@@ -59,7 +59,8 @@ struct Data<'a> {
     events: Columns,
 }
 
-/// Times, numbers and causes are stored as differences, which halves the size.
+/// The trace events, with one array per field and one element per event. `t`, `seq` and `cause` are
+/// stored as differences, which halves the size.
 #[derive(Default, Serialize)]
 struct Columns {
     t: Vec<u64>,
@@ -136,8 +137,8 @@ fn escape(text: &str) -> String {
     out
 }
 
-/// Escapes JSON so that it cannot end its element or open a comment. These characters occur only in
-/// JSON strings.
+/// Escapes `<`, `>` and `&`, so that the JSON cannot close its `<script>` element or open an HTML
+/// comment. They occur only inside JSON strings, where `\u` escapes are valid.
 fn inert(json: &str) -> String {
     json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }

@@ -16,7 +16,7 @@ use crate::{
     trace::{Event, Kind},
 };
 
-/// Highest number of spans in which a node runs or does not.
+/// Maximum number of time spans on a page, each of which shows one state of a node's process.
 const MAX_SPANS: usize = 100_000;
 /// Maximum number of bands, each of which shows on the page how long a fault was active.
 const MAX_BANDS: usize = 2_000;
@@ -36,7 +36,7 @@ words! {
     Life {
         /// Runs.
         Running = "running",
-        /// Stopped by a signal; its host answers.
+        /// Stopped by SIGSTOP. The host's kernel still accepts connections.
         Paused = "paused",
         /// Suspended with its machine.
         Suspended = "suspended",
@@ -54,9 +54,9 @@ words! {
 words! {
     /// The kinds of faults that have a duration, and so are drawn as bands.
     Fault {
-        /// Settings of every link.
+        /// A change of loss, latency or similar on all network links.
         Net = "net",
-        /// Settings of some links.
+        /// A change of loss, latency or similar on some network links.
         Link = "link",
         /// Wrong clocks.
         Clock = "clock",
@@ -64,7 +64,7 @@ words! {
         Partition = "partition",
         /// Isolated nodes.
         Isolate = "isolate",
-        /// Nothing passes some links.
+        /// Some network links drop all packets.
         Cut = "cut",
         /// Isolated and connected in turns.
         Flap = "flap",
@@ -107,16 +107,17 @@ pub(super) struct Band {
     pub nodes: Vec<Reach>,
 }
 
-/// The background of a page.
+/// What the timeline shows behind the events: the states of processes, and the active faults.
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     pub spans: Vec<Span>,
     pub bands: Vec<Band>,
-    /// Number of spans and bands that were left out.
+    /// Number of spans and bands that were left out to keep the page small.
     pub left_out: u64,
 }
 
-/// Reads a trace. `highest` is the highest node that has a lane, `end` the time of the last event.
+/// Derives from a trace when each node ran and when each fault was active. `highest` is the highest
+/// node number to show, and `end` the time of the last event.
 pub(super) fn read(
     scenario: Option<&Scenario>,
     events: &[&Event],
@@ -145,7 +146,7 @@ pub(super) fn read(
     r.finish()
 }
 
-/// The action of a step, parsed from its event.
+/// Parses the scenario step that a trace event records. Returns `None` for other events.
 pub(super) fn action(e: &Event) -> Option<Action> {
     use crate::scenario::Line;
     if e.node != 0 || e.event != Kind::Step.name() {
@@ -169,7 +170,7 @@ struct Reader {
     leaving: BTreeSet<u32>,
     settings: LinkSettings,
     reaches: usize,
-    /// The ends and the direction of each `cut` or `link` fault, by the index of its band.
+    /// The ends and the direction of each `cut` or `link` fault, by its index in `lanes.bands`.
     links: BTreeMap<usize, (NodeSet, Direction, NodeSet)>,
 }
 
@@ -267,7 +268,7 @@ impl Reader {
         }
     }
 
-    /// Running processes stop for a while. The trace shows when they resume.
+    /// Draws a `pause` or `suspend` step. A later trace event marks the nodes as running again.
     fn stops(&mut self, kind: Fault, a: &Action, t: u64, nodes: &NodeSet, lasts: Time) {
         let life = if kind == Fault::Pause { Life::Paused } else { Life::Suspended };
         for n in nodes.numbers(self.highest) {
@@ -289,8 +290,8 @@ impl Reader {
         }
     }
 
-    /// Draws a `net` step. It overrides only the settings that it names, so its band also shows the
-    /// earlier settings that remain active.
+    /// Draws a `net` step. It overrides only the settings that it names, so its label also shows
+    /// the earlier settings that remain active.
     fn net(&mut self, t: u64, s: &LinkSettings) {
         let LinkSettings { latency, loss, burst, dup, reorder, corrupt, mtu, bandwidth } = *s;
         let old = self.settings;
@@ -388,7 +389,7 @@ impl Reader {
     fn mend(&mut self, nodes: &NodeSet, t: u64) {
         self.release(Fault::Isolate, nodes, t);
         self.release(Fault::Flap, nodes, t);
-        // A cut ends as a whole when one of its nodes is mended.
+        // Stop drawing a whole `cut` fault as soon as the `mend` step names one of its nodes.
         let gone = self.reaches(nodes, 0, t);
         let named = |set: &NodeSet| {
             *set != NodeSet::All
@@ -406,7 +407,7 @@ impl Reader {
         }
     }
 
-    /// The fault ends for these nodes and continues for others.
+    /// Ends the faults of this `kind` for `nodes` at time `t`. They continue for other nodes.
     fn release(&mut self, kind: Fault, nodes: &NodeSet, t: u64) {
         let gone = self.reaches(nodes, 0, t);
         for band in self.lanes.bands.iter_mut().filter(|b| b.kind == kind && b.until > t) {
@@ -437,7 +438,8 @@ impl Reader {
     }
 }
 
-/// Splits `r`. The parts within `gone` end at the given time.
+/// Splits the node range `r` of a fault, so that the fault ends at `gone.until` for the nodes in
+/// `gone` and continues for the others.
 fn without(r: Reach, gone: Reach) -> Vec<Reach> {
     let first = r.first.max(gone.first);
     let last = r.last.min(gone.last);

@@ -18,16 +18,16 @@ use crate::{
 
 /// Default limit of events: about six megabytes, which a laptop draws smoothly.
 pub const MAX_EVENTS: usize = 120_000;
-/// Characters of one text in a page; longer ones end in `…`.
+/// Maximum characters of one event text. A longer one is cut and ends in `…`.
 const MAX_TEXT: usize = 400;
-/// Characters of all texts together; later texts are only `…`.
+/// Maximum size of all event texts together. Beyond it, further texts are replaced by `…`.
 const MAX_TEXTS: usize = 4_000_000;
 /// Characters of the scenario that a page shows.
 const MAX_SCENARIO: usize = 1_000_000;
-/// Number of violations whose causes are always kept.
+/// For this many invariant violations, the events that led to them get priority on a full page.
 const MAX_VIOLATIONS: usize = 16;
 
-/// What to show.
+/// The run to render as a web page.
 #[derive(Clone, Copy, Debug)]
 pub struct Page<'a> {
     /// The heading, usually the file name of the scenario.
@@ -37,12 +37,12 @@ pub struct Page<'a> {
     pub scenario: Option<&'a str>,
     /// The trace, in any order.
     pub events: &'a [Event],
-    /// Highest number of events. The first ones to be left out are old messages without effect,
-    /// then causes of changes. Causes of violations stay.
+    /// Maximum number of events to show. Old messages without effect are left out first, then those
+    /// that caused membership changes. Events that led to a violation are kept.
     pub max_events: usize,
 }
 
-/// The whole page.
+/// Renders a run as a self-contained HTML page.
 ///
 /// Nodes above [`MAX_NODES`] are left out with their events.
 pub fn html(page: &Page<'_>) -> String {
@@ -118,7 +118,7 @@ fn weight(e: &Event) -> Weight {
 struct Kept {
     /// Indices in the trace, in order.
     places: Vec<usize>,
-    /// The time of the last event that is left out.
+    /// The time after which the page shows every event. `None` if no event is left out.
     complete_after: Option<u64>,
     /// Number of membership changes (`Weight::View`) that the page leaves out.
     views_left_out: usize,
@@ -195,7 +195,7 @@ struct Texts<'a> {
 }
 
 impl<'a> Texts<'a> {
-    /// The number of a text; 0 is the empty one.
+    /// Stores `text` if it is new, and returns its index in `texts`. The empty text has index 0.
     fn number(&mut self, text: &'a str) -> usize {
         if self.texts.is_empty() {
             self.texts.push(String::new());
@@ -216,7 +216,7 @@ impl<'a> Texts<'a> {
     }
 }
 
-/// Shortens a text to the given number of characters and marks it.
+/// Cuts a text after `max` characters, and appends `…` if anything was cut.
 fn clip(text: &str, max: usize) -> String {
     match text.char_indices().nth(max) {
         Some((end, _)) => format!("{}…", &text[..end]),

@@ -1,4 +1,4 @@
-//! Pages of artificial traces and of a run.
+//! Tests of the HTML rendering, with hand-made traces and with the trace of a simulated run.
 
 use serde_json::Value;
 
@@ -43,7 +43,7 @@ fn data(html: &str) -> Value {
     serde_json::from_str(json).unwrap()
 }
 
-/// Spans of a page: node, state, start and end in seconds.
+/// Extracts the process states that a page shows: node, state, start and end in seconds.
 fn lives(html: &str) -> Vec<(u64, String, u64, u64)> {
     let read = |s: &Value| {
         let at = |key: &str| s[key].as_u64().unwrap() / 1_000_000_000;
@@ -55,7 +55,7 @@ fn lives(html: &str) -> Vec<(u64, String, u64, u64)> {
     out
 }
 
-/// Bands of a page: label, start and end in seconds.
+/// Extracts the faults that a page shows: label, start and end in seconds.
 fn bands(html: &str) -> Vec<(String, u64, u64)> {
     let read = |b: &Value| {
         let at = |key: &str| b[key].as_u64().unwrap() / 1_000_000_000;

@@ -12,7 +12,7 @@ pub enum GoalSource {
     Counter(Counter),
 }
 
-/// A goal: an index into [`GOALS`], or a counter.
+/// A situation that a scenario can require with `sometimes` or forbid with `never`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Goal {
     /// The n-th of [`GOALS`].
@@ -21,7 +21,7 @@ pub enum Goal {
     Counted(Counter),
 }
 
-/// Name, what it means, where it is seen.
+/// The situations that `sometimes` and `never` can name: name, description, and how it is detected.
 pub const GOALS: &[(&str, &str, GoalSource)] = &[
     ("suspicion-refuted", "a suspicion was refuted", GoalSource::Events),
     ("suspected", "a member was suspected", GoalSource::Events),
@@ -81,7 +81,7 @@ impl Goal {
         }
     }
 
-    /// The counter that shows the goal, if there is one.
+    /// The counter that rises when the goal is met. `None` if the goal is detected from events.
     pub fn counter(self) -> Option<Counter> {
         match self {
             Self::Counted(c) => Some(c),

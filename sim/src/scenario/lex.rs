@@ -51,14 +51,14 @@ impl<'a> Words<'a> {
         self.at += 1;
     }
 
-    /// Skips the next word if it is this one.
+    /// Consumes the next word if it equals `word`, and returns whether it did.
     pub(super) fn take(&mut self, word: &str) -> bool {
         let hit = self.peek() == word;
         self.at += usize::from(hit);
         hit
     }
 
-    /// Skips this word, or fails.
+    /// Consumes the next word, which must equal `word`.
     pub(super) fn need(&mut self, word: &str) -> Result<(), ParseError> {
         if self.take(word) { Ok(()) } else { Err(self.expected(&format!("`{word}`"))) }
     }
@@ -108,7 +108,7 @@ impl<'a> Words<'a> {
         })
     }
 
-    /// An error at the next word.
+    /// Builds an error that points at the next word and says that `what` was expected there.
     pub(super) fn expected(&self, what: &str) -> ParseError {
         let (column, found) = match self.words.get(self.at) {
             Some((column, word)) => (*column, (*word).chars().take(40).collect()),
@@ -155,7 +155,8 @@ pub(super) fn digits(w: &str) -> Option<u64> {
     if all { w.parse().ok() } else { None }
 }
 
-/// Reads `whole.fraction` in units of 1/`unit`. Refuses a fraction that is not exact.
+/// Parses a decimal number and multiplies it by `unit`: `1.5` with 1000 gives 1500. Returns `None`
+/// if the product is not a whole number.
 fn decimal(w: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = w.split_once('.').unwrap_or((w, "0"));
     let mut n = digits(whole)?.checked_mul(unit)?;
@@ -217,7 +218,7 @@ pub(super) fn rate(w: &str) -> Option<Rate> {
     u32::try_from(n).ok().filter(|n| *n <= 1_000_000).map(Rate)
 }
 
-/// The sign and the rest of the word.
+/// Strips a leading sign. Returns whether it was a minus, and the rest of the word.
 fn sign(w: &str) -> (bool, &str) {
     match w.strip_prefix('-') {
         Some(rest) => (true, rest),

@@ -46,7 +46,7 @@ pub struct Scenario {
 pub struct Cluster {
     /// Number of nodes, n1 to n*nodes*.
     pub nodes: u32,
-    /// Number of servers: the first nodes.
+    /// Number of servers. The nodes with the lowest numbers are the servers.
     pub servers: u32,
     /// The servers' `bootstrap_expect`: how many of them must meet to form a quorum.
     pub expect: Option<u8>,
@@ -73,9 +73,9 @@ pub enum Line {
     Cores(u32),
     /// Length of each node's queues of datagrams and events.
     Queues(u32),
-    /// A step.
+    /// An `at` line: an action, such as a crash, and the time at which it happens.
     At(Time, Action),
-    /// An expectation.
+    /// A condition that the run must meet, such as `within 20s converged`.
     Expect(Expect),
 }
 
@@ -86,7 +86,7 @@ pub struct LinkSettings {
     pub latency: Option<(Time, Time)>,
     /// Rate of lost packets.
     pub loss: Option<Rate>,
-    /// Rate of quarter seconds in which every packet is lost.
+    /// Probability that the link loses every packet during a given quarter of a second.
     pub burst: Option<Rate>,
     /// Rate of duplicated packets.
     pub dup: Option<Rate>,
@@ -135,12 +135,13 @@ pub struct ClockLine {
     pub step: Option<Offset>,
 }
 
-/// `n4 expect 5`: servers whose flags differ from the first line.
+/// A line such as `server n4 expect 5`, which overrides the bootstrap flags of the `cluster` line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerLine {
     /// Which nodes.
     pub nodes: NodeSet,
-    /// `expect N`; 0 joins an existing quorum only.
+    /// The servers' `bootstrap_expect`. With 0, they never form a quorum with others, but can join
+    /// one.
     pub expect: u8,
     /// `bootstrap`: the first server, which forms a quorum by itself.
     pub bootstrap: bool,
@@ -158,7 +159,7 @@ pub struct ProtocolLine {
 /// A fault of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
-    /// Writes without an acknowledgement are lost in the next crash.
+    /// The next crash loses the writes that the disk has not yet reported as synced.
     LoseUnsynced,
     /// Damages the newest copy of the node's state, and any write that the next crash interrupts.
     Torn,
@@ -201,7 +202,7 @@ pub struct StartOptions {
     pub protocol: Option<(u8, u8)>,
     /// Nodes to join.
     pub join: Option<NodeSet>,
-    /// A keyring that replaces the one on the disk; empty to keep that one.
+    /// Gossip keys that replace the keyring on the node's disk. If empty, the stored keyring stays.
     pub keys: Vec<KeyNo>,
 }
 
@@ -217,7 +218,7 @@ pub enum Action {
     Isolate { nodes: NodeSet },
     /// `cut n1 -> n2`: nothing passes until `mend` or `heal`.
     Cut { from: NodeSet, direction: Direction, to: NodeSet },
-    /// `mend n2`: ends the isolation of these nodes and every cut at them.
+    /// `mend n2`: reconnects these nodes after an `isolate` or `cut` step.
     Mend { nodes: NodeSet },
     /// `flap n2 every 2s for 20s`: isolated and connected in turns.
     Flap { nodes: NodeSet, every: Time, lasts: Time },
@@ -270,7 +271,7 @@ pub enum Action {
 /// State of a member as others list it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Held {
-    /// Alive in its current version.
+    /// Listed as alive, with the latest version of the record that the member has published.
     Alive,
     /// Suspected.
     Suspect,
@@ -284,7 +285,7 @@ pub enum Held {
     Degraded,
 }
 
-/// The nodes whose lists are checked.
+/// The nodes in whose view of the cluster an expectation must hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Viewers {
     /// Every live node.
@@ -293,11 +294,11 @@ pub enum Viewers {
     On(NodeSet),
 }
 
-/// A condition. Each variant has an example.
+/// What a `within` line of a scenario waits for.
 #[allow(missing_docs)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// All running nodes that can reach each other agree.
+    /// `converged`: all running nodes that can reach each other agree on the state of the cluster.
     Converged,
     /// `n3 alive everywhere`
     Held { nodes: NodeSet, held: Held, viewers: Viewers },
@@ -315,9 +316,10 @@ pub enum Condition {
 #[allow(missing_docs)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// True at some time within this duration after the last step above.
+    /// `within 20s converged`: the condition must become true within this time after the preceding
+    /// `at` line.
     Within(Time, Condition),
-    /// True all the time for this duration after the last step above.
+    /// `for 60s n5 not failed`: must stay true for this long after the preceding `at` line.
     For { lasts: Time, nodes: NodeSet, not: bool, held: Held, viewers: Viewers },
     /// `never false-failed`: no running and reachable member is declared failed.
     NeverFalseFailed,
@@ -329,7 +331,7 @@ pub enum Expect {
     Sometimes(Goal),
 }
 
-/// The text of a scenario file.
+/// Decodes the bytes of a scenario file as UTF-8.
 ///
 /// # Errors
 ///

@@ -42,7 +42,7 @@ fn printable(w: &str) -> String {
     out
 }
 
-/// The text of a file.
+/// Decodes a scenario file as UTF-8. The error gives the position of the first invalid byte.
 pub(super) fn decode(bytes: &[u8]) -> Result<&str, ParseError> {
     let e = match std::str::from_utf8(bytes) {
         Ok(text) => return Ok(text),
@@ -74,7 +74,7 @@ pub(super) fn scenario(text: &str) -> Result<Scenario, ParseError> {
     let mut cluster = None;
     let mut lines: Vec<Line> = Vec::new();
     let mut places: Vec<usize> = Vec::new();
-    // Lines that may occur only once.
+    // Keywords that must not start two lines, each with the line number of its first use, or 0.
     let mut once = [("keys", 0), ("cores", 0), ("queues", 0)];
     let mut number = 0;
     for raw in text.lines() {
@@ -275,7 +275,8 @@ fn never(w: &mut Words<'_>) -> Result<Expect, ParseError> {
     Ok(Expect::Never(goal(w, &["false-failed"])?))
 }
 
-/// Parses a goal or a counter. `also` lists further words for the error.
+/// Parses the name of the situation or counter that follows `sometimes` or `never`. `also` lists
+/// further valid words for the error message to suggest.
 fn goal(w: &mut Words<'_>, also: &[&str]) -> Result<Goal, ParseError> {
     if let Some(goal) = Goal::by_name(w.peek()) {
         w.skip();
@@ -314,7 +315,7 @@ pub(super) fn versions(w: &mut Words<'_>) -> Result<(u8, u8), ParseError> {
     w.value("protocol versions such as 1..2, from 1 to 4", parse)
 }
 
-/// `latency 1ms..20ms loss 1% ...`, each word at most once.
+/// Parses link settings such as `latency 1ms..20ms loss 1%`. No setting may be repeated.
 pub(super) fn settings(w: &mut Words<'_>) -> Result<LinkSettings, ParseError> {
     let what =
         "`latency`, `loss`, `burst`, `dup`, `reorder`, `corrupt`, `mtu` or `bandwidth`, each once";
@@ -397,7 +398,7 @@ pub(super) fn clock(w: &mut Words<'_>, is_step: bool) -> Result<ClockLine, Parse
     }
 }
 
-/// `all`, or one or more nodes and spans.
+/// Parses a set of nodes: `all`, or a list such as `n1 n3..n5`.
 pub(super) fn nodes(w: &mut Words<'_>) -> Result<NodeSet, ParseError> {
     if w.take("all") {
         return Ok(NodeSet::All);
@@ -414,7 +415,7 @@ pub(super) fn nodes(w: &mut Words<'_>) -> Result<NodeSet, ParseError> {
     if set.in_range() { Ok(set) } else { Err(w.expected("nodes from n1 to n10000")) }
 }
 
-/// The name of an event.
+/// Parses the name of a user event or a service.
 pub(super) fn topic(w: &mut Words<'_>) -> Result<Topic, ParseError> {
     w.value("a name of letters, digits, dashes and dots", Topic::new)
 }

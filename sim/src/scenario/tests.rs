@@ -382,7 +382,7 @@ fn every_node_begins_with_one_keyring() {
     assert!(Scenario::parse(started).is_ok());
 }
 
-/// The network keeps all groups apart that the parser accepts.
+/// The simulated network must be able to separate as many partition groups as the parser accepts.
 #[test]
 fn a_partition_has_no_more_groups_than_the_network_keeps_apart() {
     let text = |n: usize| {

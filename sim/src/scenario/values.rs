@@ -9,7 +9,7 @@ use super::MAX_NODES;
 pub struct Time(pub u64);
 
 impl Time {
-    /// The start.
+    /// The start of a run, or a duration of zero.
     pub const ZERO: Self = Self(0);
 
     /// A number of seconds.
@@ -128,7 +128,7 @@ impl fmt::Display for Factor {
 pub struct Topic(String);
 
 impl Topic {
-    /// Checks a name.
+    /// Returns `None` if `text` is empty, too long, or has a character that is not allowed.
     pub fn new(text: &str) -> Option<Self> {
         let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
         let ok = !text.is_empty() && text.len() <= 64 && text.chars().all(fits);
@@ -157,7 +157,7 @@ impl fmt::Display for NodeNo {
     }
 }
 
-/// `n5`, or `n5..n9` with both ends.
+/// An inclusive range of nodes such as `n5..n9`, or a single node such as `n5`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The first node.
@@ -188,7 +188,7 @@ impl NodeSet {
         Self::Some(vec![Span { first: n, last: n }])
     }
 
-    /// These nodes in this order. Neighbours are combined into a span.
+    /// Builds a set from node numbers, in their order. Consecutive numbers merge into one range.
     pub fn of(numbers: impl IntoIterator<Item = u32>) -> Self {
         let mut spans: Vec<Span> = Vec::new();
         for n in numbers {

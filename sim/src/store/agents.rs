@@ -1,7 +1,8 @@
 //! Agents with copies of the tokens and policies, as the agents of a real cluster have them.
 //!
-//! Each agent has three callers, which ask one thing at a time. One keeps the copy up to date, one
-//! uses tokens, and one creates, changes and deletes them. Only some runs have agents.
+//! Each agent has three callers: tasks that send one request at a time to the servers. One updates
+//! the agent's copy, one uses tokens, and one creates, changes and deletes them. Only some runs
+//! have agents.
 
 use std::{
     sync::Arc,
@@ -29,7 +30,8 @@ use crate::keyed::{Draws, Purpose};
 const DATACENTER: &str = "dc1";
 /// The secret of a token that may do everything.
 const MANAGEMENT: &str = "99999999-9999-4999-8999-999999999999";
-/// The ID of the agents' first caller. Lower IDs belong to the KV clients in `client.rs`.
+/// Every sender of requests has an ID. Those in agents start here, and lower IDs belong to the KV
+/// clients in `client.rs`.
 const FIRST_CALLER: usize = 100;
 const AGENTS: usize = 3;
 /// Number of tokens that each simulated operator manages.
@@ -43,7 +45,7 @@ enum Role {
     Operator,
 }
 
-/// What a caller waits for.
+/// The request of a simulated agent that is in flight, with what is needed to check its answer.
 #[derive(Debug)]
 enum Operation {
     /// An update of the agent's ACL replica. Once a server has answered, this holds the ACLs in
@@ -166,7 +168,8 @@ impl Agents {
         self.all.iter_mut().zip(32..).for_each(|(agent, n)| agent.group = bits >> n & 1);
     }
 
-    /// Resets the model after a recovery from quorum loss, which may lose acknowledged changes.
+    /// Resets the expected ACLs after a recovery from quorum loss, which may lose acknowledged
+    /// changes.
     pub(super) fn forget(&mut self) {
         self.tokens.forget();
         for asking in &mut self.callers {
@@ -183,7 +186,8 @@ impl Agents {
         self.all.get(caller.checked_sub(FIRST_CALLER)? / 3).map(|agent| agent.group)
     }
 
-    /// Whether an answer of a host in this group reaches the caller.
+    /// Whether the caller can receive an answer from a server on side `group` of a network
+    /// partition.
     pub(super) fn is_reached(&self, (caller, _): AttemptId, group: u64) -> bool {
         self.group(caller).is_none_or(|own| own == group)
     }
@@ -379,7 +383,7 @@ fn verdict(response: &Response) -> Option<bool> {
 }
 
 impl World {
-    /// A caller of an agent sends its next request, or another attempt.
+    /// Lets `caller`, one of an agent's tasks, retry its pending request or send a new one.
     pub(super) fn caller_acts(&mut self, caller: usize) {
         let (n, role) = role(caller - FIRST_CALLER);
         if role != Role::Copy && self.now >= STOP {
@@ -424,13 +428,15 @@ impl World {
             agents.tokens.begin(change);
         }
         agents.callers[caller - FIRST_CALLER].doing = Some(doing);
-        // After the faults, use the longer timeout, so that a timeout cannot hide a missed wake-up.
+        // Once fault injection has ended, use the longer timeout. Otherwise a quick retry would
+        // hide that a server failed to wake a blocking query.
         let timeout = if self.now < RECOVERED { BLOCKING_TIMEOUT } else { ATTEMPT_TIMEOUT };
         let ids = &agents.all[n].write_ids;
         Some(PendingRequest::new(self.now, ids, call.caller, call.request, timeout))
     }
 
-    /// The server that leads, as far as an agent knows. That may be outdated.
+    /// Picks the server that `agent` takes for the leader: usually the reachable leader, sometimes
+    /// a random reachable server, to simulate outdated knowledge.
     fn leader_for(&mut self, agent: usize) -> Option<usize> {
         let group = self.agents.all[agent].group;
         let is_reached = |n: &usize| self.groups[*n] == group && self.hosts[*n].server.is_some();
@@ -444,7 +450,8 @@ impl World {
         }
     }
 
-    /// An answer has arrived at a caller, or none has in time (`None`).
+    /// Handles a server's answer to an agent's request, or its timeout (`None`), and schedules the
+    /// next request.
     pub(super) fn caller_hears(&mut self, (caller, request): AttemptId, answer: Option<Response>) {
         let (n, role) = role(caller - FIRST_CALLER);
         let agents = &mut self.agents;
@@ -530,7 +537,8 @@ impl Agents {
         wrong
     }
 
-    /// Updates the model with the result of an operator's change. Returns any broken invariant.
+    /// Updates the expected ACLs with the result of an operator's change. Returns any broken
+    /// invariant.
     fn changed(&mut self, now: u64, change: Change, completion: Completion) -> Option<Broken> {
         match completion {
             Completion::Answered(Response::Managed(_, managed)) if managed.status == 200 => {
@@ -578,7 +586,7 @@ impl Agent {
         (Operation::Update(None), request.into())
     }
 
-    /// The process ends, and comes back with what is on its disk.
+    /// Simulates a restart of the agent: its ACL replica falls back to the copy saved on disk.
     fn restart(&mut self) {
         self.is_confirmed = false;
         self.copy = AclReplica { index: self.saved.0, ..AclReplica::default() };

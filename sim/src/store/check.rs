@@ -103,7 +103,8 @@ impl Checks {
         self.known.get(key).map_or(0, |known| known.0)
     }
 
-    /// Checks an acknowledged write. `floor` is what [`Checks::begin`] returned when it was sent.
+    /// Checks that an acknowledged write got an `index` above `floor`, the highest Raft index that
+    /// any client had seen when the write was sent.
     pub(super) fn on_write(&mut self, now: u64, floor: u64, index: u64, key: Option<&Key>) {
         if index <= floor {
             let what = format!("a write got index {index}, but {floor} was answered before");
@@ -116,8 +117,8 @@ impl Checks {
         }
     }
 
-    /// A read of one key was answered, with the index of its last change. `after`: the client was
-    /// waiting for a change after this index.
+    /// Checks the modify `index` that a read of `key` returned. It must be at least `floor`, which
+    /// clients knew before the read began, and above `after`, the index of a blocking query.
     pub(super) fn on_key_read(&mut self, now: u64, floor: u64, after: u64, index: u64, key: &Key) {
         if index < floor {
             let what = format!("{key} had index {index}, but {floor} was answered before");
@@ -147,7 +148,8 @@ impl Checks {
         }
     }
 
-    /// A read was answered from a state at this index.
+    /// Checks that a consistent read saw at least `floor`, the highest Raft index that any client
+    /// had seen when the read began.
     pub(super) fn on_read(&mut self, floor: u64, index: u64) {
         if index < floor {
             let what = format!("a read saw index {index}, but {floor} was answered before");
@@ -156,7 +158,8 @@ impl Checks {
         self.answered = self.answered.max(index);
     }
 
-    /// A client has acquired the lock or renewed its session, and believes in it until `until`.
+    /// Records that `client` relies on holding the lock until `until`, after acquiring it or
+    /// renewing its session. Checks that no other client holds the lock too.
     pub(super) fn on_hold(&mut self, now: u64, client: usize, until: u64, lock_index: u64) {
         let is_new = self.holders.get(&client).is_none_or(|b| b.until <= now);
         let other = self.holders.iter().find(|(c, b)| **c != client && b.until > now);
@@ -188,7 +191,7 @@ impl Checks {
         }
     }
 
-    /// A write with this value was refused.
+    /// Records the value of a refused write, which must never appear in the store.
     pub(super) fn on_refusal(&mut self, value: &bytes::Bytes) {
         self.refused.insert(value.clone());
     }

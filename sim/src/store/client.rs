@@ -55,18 +55,20 @@ pub(super) struct Client {
     locker: Option<Locker>,
     /// The server that the client believes to be the leader.
     server: usize,
-    /// Names the current attempt. Late answers to earlier ones are ignored.
+    /// The number of the current attempt to send a request. Late answers to earlier ones are
+    /// ignored.
     pub(super) request: u64,
     current: Option<Request>,
     pending: Option<PendingRequest>,
     write_ids: Arc<WriteIds>,
-    /// When the first attempt was sent that may have had an effect.
+    /// When the current request was sent. Retries reset this unless an earlier attempt may have
+    /// taken effect.
     sent: u64,
     /// The lowest index that the answer may have, from [`Checks::begin`].
     floor: u64,
     /// The lowest index that the key being read may have, from [`Checks::known`].
     key_floor: u64,
-    /// The index of the last change that a writer has seen.
+    /// The modify index from the client's last read, which its next check-and-set uses.
     seen: u64,
     pub(super) answered: u64,
     /// Number of requests that were refused since the last answer.
@@ -143,7 +145,8 @@ impl Client {
         self.floor = 0;
         self.key_floor = 0;
         self.seen = 0;
-        // Only a writer's write is retried. Other requests may refer to a lost index or session.
+        // Keep retrying only a plain KV write. Reads and lock requests may refer to an index or a
+        // session that the recovery has lost.
         if self.locker.is_some() || !matches!(self.current, Some(Request::Write(_))) {
             self.current = None;
             self.pending = None;
@@ -160,7 +163,7 @@ impl Client {
 }
 
 impl World {
-    /// The client sends its next request, or another attempt.
+    /// Lets client `number` retry its pending request or send a new one.
     pub(super) fn client_acts(&mut self, number: usize) {
         self.clients[number].request += 1;
         let pending = self.clients[number].pending.take();
@@ -216,7 +219,7 @@ impl World {
         PendingRequest::new(now, &client.write_ids, self.agents.client(), request, BLOCKING_TIMEOUT)
     }
 
-    /// An answer has arrived, or none has in time (`None`).
+    /// Handles the answer to attempt `request` of client `number`, or its timeout (`None`).
     pub(super) fn client_hears(&mut self, number: usize, request: u64, answer: Option<Response>) {
         let client = &mut self.clients[number];
         if client.request != request {
@@ -288,7 +291,7 @@ impl World {
         client.server = if client.refused > MAX_RANDOM_GUESSES { next } else { drawn };
     }
 
-    /// A server that runs.
+    /// Picks a random running server, or server 0 if none runs.
     fn any_server(&mut self) -> usize {
         let running = (0..self.hosts.len()).filter(|n| self.hosts[*n].server.is_some());
         let running: Vec<usize> = running.collect();
@@ -340,8 +343,8 @@ impl Client {
                     }
                     _ => None,
                 };
-                // A delete may have found no key and changed nothing, so it sets no floor for the
-                // key's index.
+                // A delete may have found no key and changed nothing, so later reads of the key
+                // need not show this write's index.
                 let deletes = matches!(what, Request::Write(Command::Keys(ops))
                     if matches!(ops[0].verb, Verb::Delete));
                 let changed_key = if deletes { None } else { key };

@@ -29,7 +29,7 @@ impl World {
         ((START_MS + now).saturating_add_signed(self.hosts[n].clock_error), now + 777 * n as u64)
     }
 
-    /// Tells a server the time, if the run has clock steps.
+    /// Passes server `n` its wall and monotonic time, but only in runs that simulate clock jumps.
     pub(super) fn read_clocks(&mut self, n: usize) {
         let (wall, monotonic) = self.clocks(n);
         if self.has_clock_steps

@@ -32,7 +32,7 @@ struct Content {
     /// The contents as of the last sync, which survive a power loss.
     synced: Vec<u8>,
     unsynced: Vec<Change>,
-    /// Number of changes until the host loses power.
+    /// Number of writes and resizes that still succeed before the file fails. `None`: no limit.
     power: Option<u32>,
 }
 
@@ -59,7 +59,7 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
     }
 }
 
-/// The blocks of a file.
+/// An in-memory file that can lose its unsynced changes, as in a power loss.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct File(Arc<Mutex<Content>>);
 
@@ -142,7 +142,7 @@ enum Kind {
 #[derive(Debug)]
 pub(super) struct SimDisk {
     kind: Kind,
-    /// A copy from an earlier moment.
+    /// An earlier copy of the disk's contents, which a fault can restore.
     backup: Option<Box<Image>>,
     /// For `Kind::Model`: the number of writes until the pending snapshot is complete, and that
     /// snapshot.
@@ -162,7 +162,7 @@ impl SimDisk {
         }
     }
 
-    /// What a starting process finds.
+    /// Reads the stored Raft state for a starting server. Returns `None` if the disk is empty.
     pub(super) fn load(&mut self) -> Result<Option<Image>, DiskError> {
         match &mut self.kind {
             Kind::Model(image) => Ok(image.as_deref().cloned()),
@@ -174,7 +174,8 @@ impl SimDisk {
         }
     }
 
-    /// Begins to write a snapshot. Each of the next writes brings it a step further.
+    /// Begins to write a snapshot in the background. Each later call of `write` stores a part of
+    /// it.
     pub(super) fn begin(&mut self, snapshot: Box<Snapshot>) {
         match &mut self.kind {
             Kind::Model(_) => self.snapshot = Some((SNAPSHOT_WRITES, snapshot)),
@@ -276,7 +277,7 @@ impl SimDisk {
         }
     }
 
-    /// Loses everything, or everything since the last backup.
+    /// Wipes the disk. With `restores`, puts back the last backup if there is one.
     pub(super) fn lose(&mut self, restores: bool) {
         match &mut self.kind {
             Kind::Model(image) => {

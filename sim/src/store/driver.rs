@@ -62,7 +62,8 @@ impl PendingRequest {
         self.request.is_in_doubt()
     }
 
-    /// An answer has arrived, or none has in time. Returns `None` if another attempt follows.
+    /// Handles the answer to the latest attempt, or its timeout (`answer` is `None`). Returns how
+    /// the request has ended, or `None` if it must be retried.
     pub(super) fn on_answer(
         &mut self,
         now: u64,
@@ -101,8 +102,8 @@ impl World {
         pending: &mut PendingRequest,
         host: Option<usize>,
     ) {
-        // Every simulated server runs the current code, so it knows write IDs even if it announces
-        // an older version.
+        // Every simulated server runs the current code, so it recognizes a retried write by its ID
+        // even if it announces an older protocol version.
         let leader = host.map(|n| &self.hosts[n]).map(|host| KnownLeader {
             id: host.node,
             term: host.term(),

@@ -12,13 +12,13 @@ pub(super) enum Fault {
     Crash(usize, u64),
     /// The host loses power, and comes back after this time.
     PowerLoss(usize, u64),
-    /// All hosts lose power at once.
+    /// All hosts lose power at the same moment, and come back after about this many microseconds.
     Blackout(u64),
     /// The process is stopped for this time.
     Pause(usize, u64),
-    /// Each host gets a group. Groups cannot reach each other.
+    /// The network splits in two. Bit `n` of the value is the side that host `n` is on.
     Partition(u64),
-    /// The disk takes up to 0.3 s for each write, or is full.
+    /// The host's disk is full (`true`), or takes up to 0.3 s for each write (`false`).
     Disk(usize, bool),
     /// Gossip wrongly reports this host as failed for a while.
     FalseAlarm(usize),
@@ -26,7 +26,8 @@ pub(super) enum Fault {
     BackUp(usize),
     /// The host comes back without its disk, or with an old copy of it.
     LoseDisk(usize, bool),
-    /// All hosts lose power, and all but one lose their disks. That one comes back after this time.
+    /// All hosts lose power. Only the given host keeps its disk, and it restarts after the given
+    /// time.
     LoseDisks(usize, u64),
     /// A new server joins.
     Join,
@@ -183,8 +184,8 @@ impl World {
         self.after(0, Event::Fault(Fault::Start(n)));
     }
 
-    /// The agent hands over the lead, and then asks the new leader to remove it. It stops once it
-    /// hears that it does not vote any more.
+    /// Makes server `n` leave gracefully: it gives up Raft leadership and asks the leader to remove
+    /// it. This repeats until the server is no longer a voter, and then its process stops.
     fn leave(&mut self, n: usize) {
         self.tell(n, Request::Leave);
         let node = self.hosts[n].node;

@@ -12,7 +12,7 @@ use store::{
 
 use super::{Event, World, disk::SimDisk};
 
-/// A client that waits, and the number of its request.
+/// Identifies one attempt to send a request: the sender's ID, and the number of the attempt.
 pub(super) type AttemptId = (usize, u64);
 
 /// The sender ID for requests of an operator or of the server's own agent. Answers are dropped.
@@ -22,7 +22,8 @@ pub(super) const OPERATOR: AttemptId = (usize::MAX, 0);
 #[derive(Debug)]
 pub(super) struct StoreHost {
     pub(super) node: NodeId,
-    /// Number of starts. Events of earlier processes are ignored.
+    /// Goes up at every start and stop. Scheduled events carry it, so that those of an earlier
+    /// process can be ignored.
     pub(super) boot: u32,
     pub(super) server: Option<Server<AttemptId>>,
     pub(super) disk: SimDisk,
@@ -42,7 +43,7 @@ pub(super) struct StoreHost {
     pub(super) is_slow: bool,
     /// The protocol version of all servers.
     version: u8,
-    /// What this host knows of the others.
+    /// This host's view of the servers, as gossip would report it.
     members: Members,
     /// The Raft status that this host announces to all agents through gossip.
     lead: Option<Lead>,
@@ -82,7 +83,7 @@ impl StoreHost {
         }
     }
 
-    /// The replica, if it runs.
+    /// The server's Raft replica. `None` if the process is down or has not started Raft yet.
     pub(super) fn replica(&self) -> Option<&Replica> {
         self.server.as_ref().and_then(Server::replica)
     }
@@ -161,8 +162,8 @@ impl World {
         host.last_write = 0;
         host.snapshot = None;
         host.checked = 0;
-        // A restarted agent still has the servers' announcements in its saved catalog, but has to
-        // learn again which members are alive.
+        // A restarted agent still has each server's gossiped Raft status in its saved catalog, but
+        // has to learn again which members are alive.
         host.members.all.clear();
         let own = host.lead.take();
         host.know(host.node, Presence::Alive, own);
@@ -287,7 +288,8 @@ impl World {
         }
         self.read_clocks(n);
         let Some(server) = &mut self.hosts[n].server else {
-            // A process that is gone refuses connections at once.
+            // The server is down, so the client sees a refused connection without waiting for a
+            // timeout.
             return self.after(0, Event::Answer(client, None));
         };
         server.request(call, client);
@@ -302,8 +304,9 @@ impl World {
         }
     }
 
-    /// Picks another host that acts as leader and that `n` can reach, and returns it with the
-    /// acknowledgement that `n` would send. That leader may already be deposed.
+    /// Picks a reachable host that acts as leader, to which `n` can forward a consistent read. That
+    /// leader may already be deposed. Also returns the Raft acknowledgement that `n` attaches to
+    /// the read.
     fn other_leader(&mut self, n: usize) -> Option<(usize, Ack)> {
         let ack = self.hosts[n].server.as_ref()?.ack()?;
         let leaders: Vec<usize> = (0..self.hosts.len())

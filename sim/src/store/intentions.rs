@@ -13,7 +13,8 @@ use super::tokens::Broken;
 
 /// The source services that intentions can name, including the wildcard.
 const SOURCES: [&str; 4] = ["a", "b", "c", "*"];
-/// Number of possible documents: a document's number has two bits for each source.
+/// Number of encodings of one destination's intentions. Each source takes two bits, which say
+/// whether it is allowed, denied or not mentioned.
 pub(super) const DOCUMENTS: u64 = 1 << (2 * SOURCES.len());
 
 /// A config entry with all intentions for one destination service.
@@ -29,7 +30,7 @@ pub(super) struct Document {
     pub(super) since: Option<u64>,
 }
 
-/// What a document says: whether each source may connect.
+/// Decodes the intentions that `number` encodes: whether each listed source service may connect.
 fn content(number: u64) -> BTreeMap<&'static str, bool> {
     let rule = |(source, place): (&'static str, u32)| match number >> (2 * place) & 3 {
         0 => None,
@@ -55,7 +56,8 @@ const fn action(allows: bool) -> &'static str {
     if allows { "allow" } else { "deny" }
 }
 
-/// The documents that operators have written since the start or the last recovery.
+/// The `service-intentions` config entries that operators have written since the start of the run
+/// or the last recovery from quorum loss.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     pub(super) all: Vec<Document>,
@@ -99,8 +101,9 @@ impl Rules {
     }
 }
 
-/// Works out which document the replica `copy` holds for `destination`, and returns its number or
-/// an inconsistency. `listed` are all intentions in the replica.
+/// Returns the number that encodes the intentions for `destination` in the replica `copy`. Fails if
+/// they mix several writes or decide a connection wrongly. `listed` are all intentions in the
+/// replica.
 fn number(copy: &AclReplica, listed: &[&Intention], destination: &str) -> Result<u64, String> {
     let all = copy.book.intentions();
     let own = listed.iter().filter(|rule| rule.destination == destination);

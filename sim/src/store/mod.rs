@@ -44,7 +44,7 @@ use crate::{
 
 /// When the faults end, in microseconds.
 const HEAL: u64 = 5_000_000;
-/// When clients stop to send requests.
+/// When clients stop sending requests, in microseconds.
 const STOP: u64 = 10_500_000;
 /// When the run ends.
 const END: u64 = 12_000_000;
@@ -56,7 +56,7 @@ enum Event {
     Packet(usize, Vec<u8>),
     Written(usize, u32),
     Client(usize),
-    /// A caller of an agent acts.
+    /// One of a simulated agent's tasks, given by its ID, sends or retries an ACL-related request.
     Caller(usize),
     Request(usize, AttemptId, Call),
     /// The answer to an attempt arrives. `None` stands for a timeout or a refused connection.
@@ -163,7 +163,8 @@ pub fn sweep_with(
     let failed = std::sync::atomic::AtomicUsize::new(0);
     let work = |n| {
         let seed = first.wrapping_add(n);
-        // A panic is a failure like any other.
+        // Catch a panic, so that it is reported as a failure of this seed and other seeds still
+        // run.
         let result = std::panic::catch_unwind(|| run(seed));
         progress();
         let panic = |e: Box<dyn std::any::Any + Send>| {
@@ -194,7 +195,8 @@ pub fn sweep_with(
     report
 }
 
-/// Calls [`run_with_profile`] with the profile that earlier releases gave to this seed.
+/// Runs the store with this seed. The seed's range selects the features, as it did in earlier
+/// releases, so that recorded seeds still replay. [`run_with_profile`] lets the caller choose.
 ///
 /// # Errors
 /// Returns the first rule that the run has broken.

@@ -60,17 +60,19 @@ pub(super) enum Change {
     AddToken(Token),
     SetToken(Token),
     DeleteToken(Token),
-    /// The destination gets these rules, and no others.
+    /// Replaces all intentions of one destination service.
     SetRules(Document),
 }
 
-/// The model of all ACL changes since the start of the run or the last recovery.
+/// The tokens, policies and intentions that the servers should have, given the operators' changes
+/// since the start of the run or the last recovery from quorum loss.
 #[derive(Debug, Default)]
 pub(super) struct Tokens {
     pub(super) policies: Vec<Policy>,
     pub(super) tokens: Vec<Token>,
     pub(super) rules: Rules,
-    /// The latest token secrets, including those from before a recovery.
+    /// The latest token secrets, including those that a recovery from quorum loss may have lost.
+    /// They are looked up to check an agent's ACL replica.
     secrets: Vec<String>,
 }
 
@@ -112,7 +114,8 @@ impl Tokens {
         self.set_since(change, None);
     }
 
-    /// Applies an acknowledged change to the model.
+    /// Applies a change that the leader has acknowledged to the expected tokens, policies and
+    /// intentions.
     pub(super) fn finish(&mut self, now: u64, change: Change) {
         self.set_since(&change, Some(now));
         match change {
@@ -223,7 +226,7 @@ pub(super) struct ExpectedAcls {
     tokens: Vec<Rc<Content>>,
 }
 
-/// The value of an entry.
+/// The parsed value of an ACL record, such as a token or a policy.
 #[derive(Debug)]
 struct Content {
     /// The JSON value, without the fields that only servers or only agents store.
@@ -236,8 +239,9 @@ struct Content {
 const MAX_CACHED_VALUES: usize = 2000;
 
 thread_local! {
-    /// Parsed values by the hash of their text, cached because the same few are compared again and
-    /// again. `PUBLIC` interns their public parts, so that equal parts share one pointer.
+    /// Parsed ACL records by the hash of their text, cached because the same few are compared again
+    /// and again. `PUBLIC` interns their `Content::public` values, so that equal ones share a
+    /// pointer.
     static READ: RefCell<BTreeMap<u128, Rc<Content>>> = RefCell::default();
     static PUBLIC: RefCell<BTreeMap<String, Rc<Value>>> = RefCell::default();
 }

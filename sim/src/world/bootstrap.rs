@@ -27,7 +27,8 @@ impl World {
         }
     }
 
-    /// Checks what the server at `h` has on disk now, if it has changed (S11).
+    /// If the stored bootstrap state of server `h` has changed, traces it and checks that the
+    /// server cannot end up in two quorums (invariant S11).
     pub(super) fn checks_memory(&mut self, h: usize) {
         if !self.hosts[h].is_server {
             return;

@@ -47,7 +47,7 @@ fn hash(key: &RecordKey, body: &Body) -> u64 {
 }
 
 impl Services {
-    /// Registers all services at the host's agent.
+    /// Builds the command that registers all of the host's services with its agent.
     pub(super) fn command(&self) -> Command {
         let all = self.registered.iter();
         let changes: Vec<Entry> = all.map(|(k, b)| (k.clone(), Some(b.clone()))).collect();
@@ -56,8 +56,8 @@ impl Services {
 
     /// Gives a starting node its saved catalog, and registers the host's services.
     pub(super) fn start(&self, node: &mut Node, now: Instant) {
-        // Half of the agents pack all records, to exercise code that otherwise needs a large
-        // catalog.
+        // Half of the agents use the compact in-memory form of catalog records from the start, to
+        // exercise code that otherwise runs only with a large catalog.
         if node.record().id.as_bytes()[15].is_multiple_of(2) {
             node.pack_records_from(0);
         }
@@ -95,7 +95,8 @@ impl World {
         self.order(h, Order::Services);
     }
 
-    /// Records the services that are registered on `h`, so that S13 accepts them in any catalog.
+    /// Remembers the services registered on host `h`, for the check that catalogs contain only
+    /// services that were really registered (invariant S13).
     pub(super) fn services_written(&mut self, h: usize) {
         if self.is_small {
             let host = &self.hosts[h];

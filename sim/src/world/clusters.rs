@@ -12,7 +12,8 @@ use crate::{
 const CLUSTER_IDS: u8 = 5;
 
 impl World {
-    /// Host `h` starts with an empty disk, in the cluster that the step names.
+    /// Resets the cluster identity of host `h`, which starts with an empty disk. With
+    /// `options.foreign`, the host belongs to the scenario's second cluster.
     pub(super) fn starts_anew(&mut self, h: usize, options: &StartOptions) {
         let host = &mut self.hosts[h];
         host.cluster = Default::default();
@@ -44,8 +45,8 @@ impl World {
     }
 
     /// The command with which `h` joins host `n`. Normally this is the automatic join of
-    /// `retry_join`. If that was refused, and the agents cannot know that they belong together, it
-    /// is an operator's explicit join, which merges them.
+    /// `retry_join`. If `n` has refused that because two parts of one cluster got different cluster
+    /// IDs, it may be an operator's explicit join, which merges them.
     pub(super) fn join_command(&self, h: usize, n: u32) -> Command {
         let host = &self.hosts[h];
         let other = &self.hosts[n as usize];
@@ -66,7 +67,8 @@ impl World {
         ids.is_some_and(|(a, b)| a != b) && self.needs_operator(a)
     }
 
-    /// Whether the cluster of `h` may be in parts that cannot know that they belong together.
+    /// Whether the cluster of `h` may have split into parts with different cluster IDs that only an
+    /// operator's explicit join can merge.
     fn needs_operator(&self, h: usize) -> bool {
         self.may_have_two_quorums(h) || self.has_lost_old_member(h) || self.has_lost_server_name(h)
     }
@@ -84,8 +86,8 @@ impl World {
         self.own_hosts(h).any(|o| o.name == server.name && o.number != server.number)
     }
 
-    /// Whether the cluster of `h` had members without cluster IDs, and all of them are down. They
-    /// may have been the only link between agents that never met.
+    /// Whether the cluster of `h` had members too old to support cluster IDs, and all of them are
+    /// down. Agents that never met may then have no common member by which to recognize each other.
     fn has_lost_old_member(&self, h: usize) -> bool {
         let mut old =
             self.own_hosts(h).filter(|o| (1..CLUSTER_IDS).contains(&o.speaks.1)).peekable();
@@ -113,8 +115,8 @@ impl World {
             return;
         };
         if *result == Err(JoinError::OtherCluster) {
-            // If an operator has to merge the clusters, repeat this target at once with an explicit
-            // join.
+            // If an operator has to merge the clusters, step back, so that the next attempt is an
+            // explicit join of the same host.
             if joining.foreign.insert(n) && matches!(self.join_command(h, n), Command::Join { .. })
             {
                 self.hosts[h].joining.next -= 1;

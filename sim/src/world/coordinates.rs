@@ -7,7 +7,8 @@ use crate::{
 };
 
 impl World {
-    /// Does every estimate among these nodes differ from the real mean by at most `off`?
+    /// Checks that each round-trip time that these nodes estimate from network coordinates differs
+    /// from the real mean by at most the fraction `off`.
     pub(super) fn is_near(&self, nodes: &NodeSet, off: Rate) -> Result<(), Wrong> {
         let hosts: Vec<usize> = self.subjects(nodes).filter(|h| self.takes_part(*h)).collect();
         if hosts.len() < 2 {

@@ -23,7 +23,7 @@ const BURST_NS: u64 = 250_000_000;
 const QUEUE_NS: u64 = 1_000_000_000;
 /// Datagrams that the socket of a stalled process buffers.
 const SOCKET_DATAGRAMS: usize = 512;
-/// Packets of the recent past kept per node for `replay`.
+/// Number of sent packets that each host remembers, so that a `replay` step can send them again.
 const HISTORY: usize = 4096;
 
 /// A datagram in the network. Hosts have IPv4 addresses only, which need less memory.
@@ -126,7 +126,8 @@ impl World {
         self.network.profile(self.hosts[h].number, n)
     }
 
-    /// Decides what happens to a packet in the network.
+    /// Applies the link's faults (loss, corruption, duplication, delay) to a packet from host `h`
+    /// to host `n`, and schedules its arrival unless it is lost.
     pub(super) fn travel(
         &mut self,
         h: usize,
@@ -174,7 +175,7 @@ impl World {
         self.arrives_in(delay, from, to, bytes);
     }
 
-    /// Is this packet lost, by itself or in a burst?
+    /// Decides whether the `nth` packet on `link` is lost, at random or in a short total outage.
     pub(super) fn loses(&self, p: &Profile, link: u64, nth: u64) -> bool {
         self.keyed.chance(Purpose::Loss, link, nth, p.loss)
             || self.keyed.chance(Purpose::Burst, link, self.now / BURST_NS, p.burst)
@@ -185,7 +186,8 @@ impl World {
         self.keyed.between(Purpose::Latency, link, nth, p.latency_min_ns, p.latency_max_ns)
     }
 
-    /// Time in the queue of the sender's link; none if the queue is full.
+    /// Returns how long the bandwidth limit of host `h` delays a packet of `len` bytes, in
+    /// nanoseconds. `None` if the send queue is full, so that the packet is dropped.
     pub(super) fn queueing(&mut self, h: usize, p: &Profile, len: usize) -> Option<u64> {
         if p.bandwidth == 0 {
             return Some(0);
@@ -281,7 +283,7 @@ impl World {
     }
 }
 
-/// Keeps a packet for `replay`.
+/// Remembers a sent packet, so that a scenario's `replay` step can send it again.
 fn remember(host: &mut GossipHost, now: u64, to: u32, bytes: &[u8]) {
     if host.history.len() >= HISTORY {
         host.history.pop_front();

@@ -28,10 +28,10 @@ use crate::{
 
 /// Shortest and longest duration of a write to disk.
 const WRITE_NS: (u64, u64) = (200_000, 5_000_000);
-/// Time between two rounds of join attempts.
+/// Time until a node tries its join addresses again after none of them has answered.
 const JOIN_RETRY_NS: u64 = 2_000_000_000;
-/// Time between two rounds of join attempts after a success. The rounds go on because some
-/// addresses may not have answered, or all members may fail later.
+/// Time until a node goes through its join addresses again after a success. It keeps trying because
+/// some addresses may not have answered, or all members may fail later.
 const JOIN_AGAIN_NS: u64 = 30_000_000_000;
 /// Time between the end of one join attempt and the attempt at the next address.
 const JOIN_NEXT_NS: u64 = 1_000_000;
@@ -40,7 +40,7 @@ const EXIT_NS: u64 = 50_000_000;
 /// How often each node's member list is checked in a large cluster. The interval is the first
 /// value, or the second value times the number of hosts if that is longer.
 const LISTING_NS: (u64, u64) = (20_000_000_000, 5_000_000);
-/// In a large cluster, one in this many datagrams and streams is checked.
+/// In a large cluster, only one in this many datagrams and streams is decoded to check invariants.
 const LOOKED_AT: u64 = 64;
 
 impl World {
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// The constants of a node, with the protocol versions of the scenario.
+    /// The gossip settings for host `h`, with the protocol versions that the scenario gives it.
     fn tuning(&self, h: usize) -> Arc<Tuning> {
         let tuning = &self.tuning;
         let told = self.scenario.lines.iter().rev().find_map(|l| match l {
@@ -145,7 +145,8 @@ impl World {
         Arc::new(Tuning { protocol, ..(**tuning).clone() })
     }
 
-    /// Ends the process on `h`, and takes the host's power if `silent`.
+    /// Ends the process on host `h`. With `silent`, the host also loses power, so peers get no TCP
+    /// resets.
     pub(super) fn stop_process(&mut self, h: usize, silent: bool) {
         if self.hosts[h].is_up() {
             self.say(h, Kind::Stop, || if silent { "silent" } else { "ended" }.into());
@@ -199,8 +200,9 @@ impl World {
         }
     }
 
-    /// If `token` is the node's latest disk write, checks that it has now published any refutation
-    /// that had to wait for a new generation to be stored (S6).
+    /// To refute a suspicion, a node may first have to store a higher generation, the part of its
+    /// version that is kept on disk. If `token` is its latest disk write, checks that the
+    /// refutation is now published (invariant S6).
     fn checks_owed(&mut self, h: usize, token: PersistToken) {
         let host = &self.hosts[h];
         if let Some((last, generation)) = host.asked
@@ -249,7 +251,7 @@ impl World {
     }
 
     /// A value to compare before and after an input, to see whether the input had an effect: the
-    /// node's revision, and the number of datagrams sent in the run.
+    /// node's change counter, and the number of datagrams sent in the run.
     pub(super) fn effects(&self, h: usize) -> (Option<u64>, u64) {
         (self.hosts[h].node.as_ref().map(|n| n.revision()), self.measures.datagrams)
     }
@@ -390,7 +392,8 @@ impl World {
         }
     }
 
-    /// In a large cluster, one in [`LOOKED_AT`] datagrams and streams is checked.
+    /// Whether to check the `nth` datagram or stream against the invariants: always in a small
+    /// cluster, and one in [`LOOKED_AT`] in a large one.
     pub(super) const fn is_looked_at(&self, nth: u64) -> bool {
         self.is_small || nth.is_multiple_of(LOOKED_AT)
     }
@@ -426,7 +429,8 @@ impl World {
         self.queue.plan(self.now + takes, Plan::Disk(h as u32, life));
     }
 
-    /// A write to disk is done, if the process that requested it is still running.
+    /// Completes a disk write on host `h` and tells the node. Does nothing if the process that
+    /// requested the write, identified by `life`, has ended.
     pub(super) fn write_ends(&mut self, h: usize, life: u32) {
         if self.hosts[h].life != life || !self.hosts[h].is_up() {
             return;
@@ -517,7 +521,9 @@ impl World {
         self.drain(h);
     }
 
-    /// A join attempt ended. Tries the next address, or begins a new round later.
+    /// Schedules the next join attempt of `h` after one has ended (`met`: with success). The next
+    /// address follows almost immediately, but after the last one the node waits before it starts
+    /// over.
     pub(super) fn join_ended(&mut self, h: usize, met: bool) {
         let host = &mut self.hosts[h];
         let joining = &mut host.joining;
@@ -543,7 +549,7 @@ impl World {
         }
     }
 
-    /// The process has left and will exit.
+    /// Schedules the exit of the process on host `h`, which has completed its graceful leave.
     pub(super) fn exit_later(&mut self, h: usize) {
         let life = self.hosts[h].life;
         self.queue.plan(self.now + EXIT_NS, Plan::Exit(h as u32, life));
@@ -561,7 +567,7 @@ pub(super) fn datagram_hash(bytes: &[u8]) -> u64 {
     SipHasher13::new().hash(bytes)
 }
 
-/// The cluster's label, which is always valid.
+/// The datacenter label that all simulated nodes put in their gossip packets.
 pub(super) fn label() -> Label {
     Label::new("dc1").unwrap_or_else(|e| unreachable!("letters are a label: {e}"))
 }

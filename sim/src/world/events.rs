@@ -1,4 +1,6 @@
-//! Passes the nodes' events to the trace and the checker, and derives goals and measures from them.
+//! Passes the nodes' events to the trace and the invariant checker. Also measures failure
+//! detection, and records which situations have occurred for a scenario's `sometimes` and `never`
+//! lines.
 
 use std::{
     hash::{Hash, Hasher},
@@ -16,7 +18,7 @@ use crate::{
 };
 
 /// How a membership event is recorded: its kind in the trace, its kind for the invariant checker,
-/// and the name of the goal that it meets, if any.
+/// and its name in a scenario's `sometimes` and `never` lines (empty if it has none).
 type Meaning = (Kind, Told, &'static str);
 
 /// The member that an event is about, and the meaning of the event.
@@ -57,7 +59,7 @@ fn shared_content(last: &mut Option<(Arc<Record>, u64)>, record: &Arc<Record>) -
 }
 
 impl World {
-    /// The node at `h` reported an event.
+    /// Traces and checks an event that the node on host `h` has reported.
     pub(super) fn told(&mut self, h: usize, event: &Event) {
         if self.told_of_user(h, event) {
             return;
@@ -180,8 +182,9 @@ impl World {
         self.dirty = true;
     }
 
-    /// Records a goal if a failed or left member is alive again: `merge` if it has the same
-    /// generation, and `rejoin` if it has a later one.
+    /// If a failed or left member is alive again, records that for `sometimes` and `never` lines:
+    /// as `rejoin` if its generation, which rises at each restart, has changed, and otherwise as
+    /// `merge`.
     fn meets_return(&mut self, h: usize, subject: u32, record: &Record) {
         match self.checker.known(h as u32, subject) {
             Some((generation, true)) if generation == record.version.generation => {
@@ -230,7 +233,7 @@ impl World {
             && is_running(host)
     }
 
-    /// Records that a goal was met.
+    /// Records that the situation named `goal` has occurred, for `sometimes` and `never` lines.
     pub(super) fn meets(&mut self, goal: &str) {
         if goal.is_empty() {
             return;
@@ -250,7 +253,8 @@ impl World {
         self.check_lasting(h);
     }
 
-    /// A running node's own version must begin above all earlier ones, and only go up.
+    /// Checks the version of the member record that node `h` publishes about itself. It must start
+    /// above the versions from before a restart, and never go down.
     fn checks_own_record(&mut self, h: usize) {
         let host = &mut self.hosts[h];
         let Some(local) = host.node.as_ref().map(|n| n.local()) else { return };
@@ -313,8 +317,9 @@ impl World {
             }
         }
         if self.ring.is_some() && node.stats().get(Counter::DropKey) > 0 {
-            // Encrypted packets have no checksum: damaged ones fail authentication instead. Count
-            // that as meeting the goals that only unencrypted packets can reach.
+            // Encrypted packets have no checksum: damaged ones fail authentication instead. Treat
+            // that as raising these two counters, so that scenarios which require them also pass
+            // with encryption.
             self.goals.insert(Goal::Counted(Counter::DropChecksum));
             self.goals.insert(Goal::Counted(Counter::ImplausibleEvents));
         }

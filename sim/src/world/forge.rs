@@ -13,7 +13,7 @@ use crate::scenario::Forgery;
 /// A forged address change raises the incarnation by this much, more than the member would itself.
 const MOVE_AHEAD: u32 = 100;
 
-/// A datagram that was sent, or that is to arrive.
+/// A datagram that was recorded during a run, or that a test injects into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Injected {
     /// When it was sent, or is to arrive: virtual time, nanoseconds.
@@ -28,8 +28,9 @@ pub struct Injected {
 }
 
 impl World {
-    /// Somebody without a key sends one packet about member `about` from the address of `h`. It
-    /// goes to the first other node that runs, to `about` only if there is no third node.
+    /// Simulates an attacker without the gossip key, who sends one false statement about member
+    /// `about` from the address of `h`. It goes to a third running node, or to `about` if there is
+    /// none.
     pub(super) fn forge(&mut self, h: usize, about: usize, forgery: Forgery, highest: bool) {
         if h == about || !is_running(&self.hosts[about]) {
             return;

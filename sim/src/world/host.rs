@@ -81,12 +81,12 @@ impl OnStream {
     }
 }
 
-/// Nodes to join, in rounds, as `retry_join` does.
+/// The progress of a node through its join addresses, which it tries repeatedly like `retry_join`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Joining {
     /// The numbers of the hosts to join.
     pub targets: Vec<u32>,
-    /// Index of the next target of this round.
+    /// Index in `targets` of the host to try next.
     pub next: usize,
     /// The attempt under way.
     pub id: Option<JoinId>,
@@ -122,13 +122,13 @@ pub(super) struct GossipHost {
     pub suspended_until: u64,
     pub node: Option<Box<Node>>,
     pub inbox: VecDeque<Input>,
-    /// The CPU time of the process.
+    /// When the process gets the CPU, if it is starved or shares cores with others.
     pub share: Share,
     pub clock: Clock,
     pub addr: SocketAddr,
     /// The node's change counter when it was last checked. A new value triggers the checks again.
     pub revision: u64,
-    /// Number of tombstones that the node has dropped.
+    /// How many tombstones (records of removed members) the node had dropped at the last check.
     pub tombstones_dropped: u64,
     /// Whether the host runs a server, and not a client agent.
     pub is_server: bool,
@@ -142,9 +142,10 @@ pub(super) struct GossipHost {
     pub inbox_datagrams: usize,
     /// World time at which the host has sent all queued packets, if its bandwidth is limited.
     pub link_free_at: u64,
-    /// The last write that its node requested, and the generation in it.
+    /// The node's latest disk write, and the generation in it: the part of the node's version that
+    /// rises at each restart.
     pub asked: Option<(PersistToken, u64)>,
-    /// Keyrings that are being written.
+    /// Gossip keyrings whose write to disk has not finished yet, each with the token of that write.
     pub keys_asked: Vec<(PersistToken, Keyring)>,
     pub name: Name,
     /// How often the host has changed its address.
@@ -159,7 +160,8 @@ pub(super) struct GossipHost {
     pub accepted: u64,
     /// Writes to disk so far.
     pub writes: u64,
-    /// The last datagrams, if the scenario replays them: time, receiver, bytes.
+    /// The latest sent datagrams (time, receiver, bytes), kept only for `replay` and `garbage`
+    /// steps.
     pub history: VecDeque<(u64, u32, Vec<u8>)>,
     /// The last streams that the node opened, if the scenario replays them.
     pub recorded_streams: VecDeque<RecordedStream>,
@@ -185,7 +187,7 @@ pub(super) struct GossipHost {
     pub memory: Option<Memory>,
     /// When the node's member list was last checked against the invariants.
     pub listed_at: u64,
-    /// Time since which its process has been running undisturbed.
+    /// When the host's process last started, or resumed after a pause or suspension.
     pub well_since: u64,
     /// When its process started.
     pub started_at: u64,
@@ -251,7 +253,8 @@ impl GossipHost {
         Instant::from_nanos(self.clock.monotonic(t))
     }
 
-    /// The first world time at which the clock shows that; none while it is frozen.
+    /// The earliest simulation time at which the host's clock reads `shown`. `None` while the clock
+    /// is stopped because the machine is suspended.
     pub(super) fn when_clock_shows(&self, shown: Instant) -> Option<u64> {
         self.clock.when(shown.as_nanos())
     }
@@ -299,7 +302,8 @@ impl GossipHost {
     }
 }
 
-/// Address of host `number` after this many moves: 10.MOVES.HIGH.LOW.
+/// The address of host `number` after `moves` address changes: `10.<moves>.x.y`, where `x.y` are
+/// the two low bytes of `number`.
 pub(super) fn address(number: u32, moves: u8) -> SocketAddr {
     let [_, _, high, low] = number.to_be_bytes();
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, moves, high, low)), PORT)

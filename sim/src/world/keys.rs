@@ -17,8 +17,8 @@ impl World {
         keyring(&(1..=KeyNo::MAX).map(KeyNo).collect::<Vec<_>>())
     }
 
-    /// The keyring of a process that starts: the one in the step, the one on its disk, or the one
-    /// that every node begins with.
+    /// Sets the keyring of a starting process. Keys in `options` come first, then the keyring on
+    /// the host's disk, then the scenario's initial keys.
     pub(super) fn starts_with_keys(&mut self, h: usize, options: &StartOptions) {
         if self.ring.is_none() {
             return;
@@ -62,7 +62,8 @@ impl World {
         }
     }
 
-    /// Returns the goal that a finished keyring operation meets, and its description for the trace.
+    /// Describes a finished keyring operation: its name for `sometimes` and `never` lines, and its
+    /// text for the trace.
     pub(super) fn keyring_ended(report: &KeyringReport) -> (&'static str, String) {
         let goal = if report.is_complete() { "keyring-done" } else { "keyring-refused" };
         (goal, report.to_string())

@@ -1,13 +1,15 @@
-//! Decides when the liveness bounds apply to a run, and checks them.
+//! Checks the liveness bounds: deadlines by which all nodes must learn of a join, failure or
+//! change.
 //!
 //! The checks themselves are in [`crate::invariants::liveness`]. This module keeps what they need:
 //! which nodes run, how long they have been undisturbed, and who joined, failed or left. The checks
-//! run twice a second between occurrences, so they do not change the run.
+//! run twice a second between simulated events, so they do not change the run.
 //!
 //! No protocol can promise progress while faults go on. Each fault therefore counts as a
 //! disturbance, which restarts the time allowed for agreement and cancels the deadlines of earlier
 //! joins and failures. That alone would let one flapping node excuse the whole cluster forever, so
-//! L4 looks at each pair of nodes and counts only the faults that affect this pair.
+//! invariant L4 (no reachable node stays failed) counts for each pair of nodes only the faults that
+//! affect this pair.
 
 use std::collections::BTreeMap;
 
@@ -61,28 +63,29 @@ struct Left {
     well_since: u64,
 }
 
-/// The precedence of a claim about a member: generation, has left, incarnation, has failed. A claim
-/// with a higher tuple overrides one with a lower tuple.
+/// The precedence of a gossiped statement about a member: generation (which rises at each restart),
+/// has left, incarnation, has failed. A higher tuple overrides a lower one.
 type News = (u64, bool, u32, bool);
 
-/// The state of the checks.
+/// The state for checking that nodes learn of joins, failures and changes within their deadlines.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
     /// Time of the next check.
     due: u64,
-    /// When the latest fault ended or will end. The liveness bounds count from then.
+    /// When the latest fault ended or will end. The time that nodes have to converge counts from
+    /// then.
     disturbed_at: u64,
     /// Time at which a member was last suspected, failed or paused.
     troubled_at: u64,
     /// Time of the last change that some members may not know yet.
     changed_at: u64,
-    /// The newest claim about each member.
+    /// For each member, the newest version and state that any node has learned.
     newest: Vec<News>,
-    /// Whether all links are open and good enough for the liveness bounds to apply.
+    /// Whether all network links are open, with so little loss and delay that deadlines apply.
     fair: bool,
     /// The highest loss of any link, parts per million.
     loss: u32,
-    /// Whether all bounds have passed since the last change, so that checks can be skipped.
+    /// Whether all deadlines since the last change have passed, so that checks can be skipped.
     settled: bool,
     joined: Vec<Joined>,
     /// When a node last listed a member as suspect, or a dead member as alive.
@@ -95,14 +98,15 @@ pub(super) struct Liveness {
 }
 
 impl World {
-    /// Suspends the liveness bounds until time `until`, because of a fault.
+    /// Notes a fault that lasts until `until`. The time that nodes have to converge restarts then.
     pub(super) fn disturbs(&mut self, until: u64) {
         let l = &mut self.liveness;
         l.disturbed_at = l.disturbed_at.max(until).max(self.now);
         l.settled = false;
     }
 
-    /// The network has changed.
+    /// Reassesses the quality of the network after a change, and restarts the time allowed to
+    /// converge.
     pub(super) fn network_changed(&mut self) {
         let highest = self.hosts.len() as u32 - 1;
         self.liveness.fair = self.network.is_fair(highest);
@@ -110,8 +114,8 @@ impl World {
         self.disturbs(self.now);
     }
 
-    /// Suspends the liveness bounds for the duration of `action`, if it is a fault. Changes to
-    /// links are handled by `network_changed`.
+    /// If `action` is a fault, suspends the deadlines for convergence while it lasts. Changes to
+    /// network links are handled by `network_changed`.
     pub(super) fn step_disturbs(&mut self, action: &Action) {
         self.liveness.settled = false;
         let lasts = match action {
@@ -137,7 +141,8 @@ impl World {
         self.liveness.settled = false;
     }
 
-    /// Notes a claim about member `subject`. If no node knew it before, it counts as a change.
+    /// Notes that a node has learned this version and state of member `subject`. If no node knew
+    /// them before, the time allowed for all nodes to agree restarts.
     pub(super) fn learns_claim(&mut self, subject: u32, record: &Record, state: State) {
         let l = &mut self.liveness;
         l.settled = false;
@@ -153,7 +158,7 @@ impl World {
         }
     }
 
-    /// Updates the times that the liveness bounds count from, after a node's membership event.
+    /// Updates the times from which the deadlines for convergence count, after a membership event.
     pub(super) fn learns_event(&mut self, told: Told, subject: u32, record: &Record) {
         if matches!(told, Told::Suspected | Told::SuspicionRefuted | Told::Failed) {
             self.liveness.troubled_at = self.now;
@@ -161,8 +166,8 @@ impl World {
         match told {
             Told::Failed => self.learns_claim(subject, record, State::Failed),
             Told::Left => self.learns_claim(subject, record, State::Left),
-            // Reaping is a local decision without a claim, but the lists differ until all nodes
-            // have done it.
+            // Each node reaps a member by itself, without gossip, so member lists differ until all
+            // have done so.
             Told::Reaped => self.has_changed(),
             // When clusters merge, members learn of each other although no version changes.
             Told::Alive => {
@@ -173,7 +178,8 @@ impl World {
         }
     }
 
-    /// A join of the process on `h` succeeded.
+    /// Notes a successful join of host `h`, to check later that the other members learn of it in
+    /// time.
     pub(super) fn has_joined(&mut self, h: usize) {
         self.has_changed();
         let joined = Joined { h, life: self.hosts[h].life, t: self.now, found: Vec::new() };
@@ -191,7 +197,7 @@ impl World {
     }
 
     /// Notes that the process on `h` ends, and sets the time within which the others must detect
-    /// that (L2). `silent` means that the host lost power, and so refuses no connections.
+    /// that (invariant L2). `silent` means that the host lost power, so peers see only timeouts.
     pub(super) fn has_ended(&mut self, h: usize, silent: bool) {
         let subject = self.hosts[h].identity;
         if self.liveness.left.contains_key(&subject) {
@@ -220,8 +226,8 @@ impl World {
         self.has_changed();
     }
 
-    /// Checks L6 when `h` reports `subject` as failed: a member that left gracefully must not be
-    /// reported so, unless a fault may have kept the news from `h`.
+    /// Called when `h` reports `subject` as failed. That breaks invariant L6 if the member has left
+    /// gracefully, unless a fault may have kept the news from `h`.
     pub(super) fn failed_after_leave(&mut self, h: usize, subject: u32, record: &Record) {
         let Some(left) = self.liveness.left.get(&subject) else { return };
         let well = self.hosts[h].well_since.max(left.well_since);
@@ -323,7 +329,9 @@ impl World {
         due.iter().try_for_each(|d| look.detected(d.subject))
     }
 
-    /// L3 and L4: every running and reachable node is alive in all lists that have it.
+    /// Checks that no node lists a running, reachable member as gone for too long. Invariant L3
+    /// counts from the last fault anywhere, `calm` nanoseconds ago, and L4 from the last fault
+    /// between the two.
     fn checks_returns(&mut self, look: &Look, calm: u64) -> Result<(), Late> {
         let before = std::mem::take(&mut self.liveness.missed);
         for (a, b, held) in look.missed() {
@@ -378,13 +386,14 @@ impl World {
         look.digests(|a, b| self.can_communicate(a, b))
     }
 
-    /// L7: every catalog has what the owners' applications have registered, and nothing else.
+    /// Checks that, some time after the last change, every node's catalog has exactly the
+    /// registered services (invariant L7). `calm` is the time since the last fault.
     fn checks_catalogs(&self, look: &Look, calm: u64) -> Result<(), Late> {
-        // Version 1 of the protocol passes on no catalog digests, so such members need a longer
-        // bound.
+        // Members with protocol version 1 do not pass on the hashes by which nodes notice an
+        // outdated catalog, so catalogs get more time to converge.
         let is_old = |v: &Viewer| self.hosts[v.node as usize].speaks.1 < 2;
         // With heavy loss, TCP's backoff can stall a catalog sync until it is retried after 3 s, so
-        // that case needs the longer bound too.
+        // catalogs get more time then too.
         let is_lossy = self.liveness.loss > JOIN_LOSS_PPM / 2;
         let limit =
             if is_lossy || look.viewers.iter().any(is_old) { 3 * CATALOG_NS } else { CATALOG_NS };
@@ -424,7 +433,7 @@ impl World {
         opens && old <= to && from <= new && self.hosts[a].is_foreign == self.hosts[b].is_foreign
     }
 
-    /// The running nodes and their lists.
+    /// Takes a snapshot of the member lists of all running nodes that are not starved of CPU.
     fn look(&self) -> Look {
         let mut look = Look::default();
         let mut known = BTreeMap::new();
@@ -480,14 +489,14 @@ mod tests {
         failures.into_iter().map(|f| f.check).collect()
     }
 
-    /// Failed members are not contacted again.
+    /// Changes the settings so that nodes do not contact failed members again during a test.
     fn unsought(t: &mut Tuning) {
         t.reconnect_interval = Duration::from_secs(300);
         t.gossip_to_failed = Duration::ZERO;
         t.isolated_after = Duration::ZERO;
     }
 
-    /// Updates spread with pings only.
+    /// Changes the settings so that updates spread only by piggybacking on pings.
     fn untold(t: &mut Tuning) {
         t.gossip_interval = Duration::from_secs(100);
         t.immediate_gossip = false;
@@ -508,9 +517,11 @@ mod tests {
         let lines = |t| format!("at {t}s crash n2\nat 130s heal\n");
         assert_eq!(breaks(&lines(70), |_| ()), [""; 0]);
         assert_eq!(breaks(&lines(70), slow), ["L2-detection"]);
-        // An earlier failure passes, because the tight bound applies only after a healthy minute.
+        // A crash at 40 s may be detected slowly, because the short deadline for detection applies
+        // only after a minute without faults.
         assert_eq!(breaks(&lines(40), slow), [""; 0]);
-        // Packet loss that has ended long before does not relax the bound.
+        // Packet loss that ended long before the crash does not extend the deadline for detecting
+        // it.
         let before = "at 1s link n1 -> n2 loss 10%\nat 5s link all -> all loss 0%\n";
         assert_eq!(breaks(&format!("{before}{}", lines(70)), slow), ["L2-detection"]);
         let still = "at 1s link n1 -> n2 loss 10%\n";

@@ -1,12 +1,14 @@
 //! The discrete-event world: runs one scenario on nodes of [`quorate_core`] in virtual time.
 //!
-//! Each occurrence is one input of one node or of the network. Its outputs are taken at once and
-//! become further occurrences. Guarantees: the same scenario and options give the same trace hash,
-//! every message is encoded as bytes, and the invariants are checked after every input.
+//! Each entry of the event queue is one input of a node or of the network. Its outputs are
+//! collected immediately and become further entries. Guarantees: the same scenario and options give
+//! the same trace hash, every message is encoded as bytes, and the invariants are checked after
+//! every input.
 //!
-//! Nothing is ever removed from the queue of occurrences early. When a process dies, a timer moves
-//! or a stream closes, its entries stay and are recognized as stale when their time comes: by the
-//! host's `life`, by the timer's current time, or by the generation of the stream's slot.
+//! Nothing is ever removed from the queue early. When a process dies, a timer moves or a stream
+//! closes, its entries stay and are recognized as stale when their time comes: by the host's count
+//! of starts and stops (`life`), by the timer's current time, or by the reuse count (`generation`)
+//! of the stream's slot.
 
 mod bootstrap;
 mod catalog;
@@ -55,7 +57,7 @@ use queue::{Plan, Queue};
 /// How to run a scenario.
 #[derive(Debug)]
 pub struct Options {
-    /// What every node runs.
+    /// The protocol constants and encryption setting of all nodes.
     pub program: Program,
     /// Limits of every node.
     pub limits: Limits,
@@ -63,7 +65,7 @@ pub struct Options {
     pub sink: Sink,
     /// Stop at the first broken invariant or expectation.
     pub stop_at_failure: bool,
-    /// Records what the nodes receive.
+    /// Records the nodes' inputs, to be used as seeds for fuzzing.
     pub recorder: Option<Arc<Mutex<Recorder>>>,
     /// Datagrams that arrive in addition to those of the nodes.
     pub inject: Vec<Injected>,
@@ -105,11 +107,11 @@ pub struct Failure {
     pub check: String,
     /// Virtual time, nanoseconds.
     pub t: u64,
-    /// The node that showed it; 0 for the world.
+    /// The number of the node at which the check failed, or 0 if it concerns no single node.
     pub node: u32,
     /// Details as text.
     pub message: String,
-    /// `seq` of its event in the trace.
+    /// The sequence number of the trace event that reports this failure.
     pub cause: u64,
     /// Location of a panic: file, line and column.
     pub place: Option<String>,
@@ -134,7 +136,8 @@ pub struct Measures {
     pub false_failures: u64,
     /// Number of `false_failures` whose reporter had enough CPU time.
     pub false_at_healthy: u64,
-    /// Failures reported about processes that had not ended: paused, isolated or well.
+    /// How often a member was declared failed while its process existed, even if paused or
+    /// isolated.
     pub live_failures: u64,
     /// Time from the end of a process to each report of its failure, nanoseconds.
     pub detections_ns: Vec<u64>,
@@ -181,7 +184,7 @@ pub struct Outcome {
     pub end: u64,
     /// Failures in order; at most [`World::FAILURES`].
     pub failures: Vec<Failure>,
-    /// The goals that were met.
+    /// The named situations, such as a refuted suspicion, that occurred in the run.
     pub goals: BTreeSet<Goal>,
     /// Measurements.
     pub measures: Measures,
@@ -211,7 +214,8 @@ pub struct World {
     hosts: Vec<GossipHost>,
     /// All members so far: ID and host.
     identities: Vec<(NodeId, u32)>,
-    /// The indexes in `identities` of the members that belong to the second cluster.
+    /// The indexes in `identities` of the members that a scenario has started as `foreign`, that
+    /// is, in a second cluster on the same network.
     foreign: BTreeSet<u32>,
     claims: Arc<shared::Claims>,
     /// The record of each member that was checked last, and its hash.
@@ -457,7 +461,8 @@ impl World {
         }
     }
 
-    /// Adds an event of host `h` (0: the world) to the trace.
+    /// Adds an event of host `h` (0: the simulator itself) to the trace. Returns its sequence
+    /// number.
     fn note(
         &mut self,
         h: usize,

@@ -20,10 +20,10 @@ use crate::{
 
 /// Inputs that a process handles before it checks its timers.
 const BATCH: u32 = 64;
-/// Mean length of a turn of a starved process, like the quantum of Linux' round robin and the
-/// period of its quotas.
+/// Mean time for which a CPU-starved process runs between two stalls. It matches the time slice of
+/// Linux's round-robin scheduler and the period of its CPU quotas.
 const TURN_NS: u64 = 100_000_000;
-/// Longest stall, as a multiple of the mean.
+/// The longest time that a CPU-starved process stalls or runs, as a multiple of the mean.
 const LONGEST: u64 = 6;
 /// Time after which a process leaves a shared core if others wait.
 const QUANTUM_NS: u64 = 4_000_000;
@@ -39,7 +39,7 @@ const NEVER: u64 = u64::MAX;
 /// In the queue for a core, this host number stands for an unrelated busy process.
 const BUSY: u32 = 0;
 
-/// The current or next turn of a starved process, and the number of turns so far.
+/// The current or next time slice of a CPU-starved process, and the number of slices so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Turn {
     starts: u64,
@@ -47,7 +47,7 @@ pub(super) struct Turn {
     drawn: u64,
 }
 
-/// The CPU time of a process.
+/// The scheduling state of a simulated process, which decides when it gets the CPU.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Share {
     /// The time until which the process is starved of CPU, and the factor by which it is slowed.
@@ -84,7 +84,7 @@ impl Share {
         self.starved.0 > now
     }
 
-    /// The process ends. Its core becomes free at the end of its turn.
+    /// Resets the state when the process ends. A core that it holds or waits for is released later.
     pub(super) fn forget(&mut self) {
         *self = Self { core: self.core, in_line: self.in_line, turn: self.turn, ..Self::default() };
     }
@@ -128,7 +128,7 @@ impl GossipHost {
 }
 
 impl World {
-    /// Can the process handle an input at once?
+    /// Whether the process on `h` can handle an input immediately, without queueing it.
     pub(super) fn is_ready(&self, h: usize) -> bool {
         let host = &self.hosts[h];
         host.inbox.is_empty() && !host.is_stopped(self.now) && host.is_free(self.now, &self.cores)
@@ -138,7 +138,7 @@ impl World {
     pub(super) fn starve(&mut self, h: usize, factor: u32, lasts: u64) {
         let now = self.now;
         let host = &mut self.hosts[h];
-        // End the current turn, which an earlier `starve` step may have drawn with another factor.
+        // End the current time slice, whose length an earlier `starve` step may have chosen.
         host.share.turn.ends = now;
         host.share.starved = (now + lasts, factor.max(1));
         self.queue.plan(now + lasts, Plan::Resume(h as u32, host.life));
@@ -158,7 +158,8 @@ impl World {
         self.wake_later(h);
     }
 
-    /// Plans the next turn of a process that cannot run at once.
+    /// Schedules when the process on `h` next gets the CPU, unless it is stopped or already
+    /// scheduled.
     pub(super) fn wake_later(&mut self, h: usize) {
         let now = self.now;
         let host = &mut self.hosts[h];
@@ -171,7 +172,8 @@ impl World {
         self.queue.plan(at, Plan::Wake(h as u32));
     }
 
-    /// Like `wake_later`, but replaces a turn that was planned under conditions that have changed.
+    /// Reschedules when the process on `h` next gets the CPU, after a pause or starvation has
+    /// changed.
     pub(super) fn wake_anew(&mut self, h: usize) {
         let host = &mut self.hosts[h];
         if !host.share.in_line {
@@ -314,7 +316,8 @@ impl World {
         }
     }
 
-    /// The quantum of a busy process is over.
+    /// Ends the time slice of one of the background processes that a `saturate` step has added. It
+    /// queues for a core again while the step lasts.
     pub(super) fn busy_turn_ends(&mut self) {
         if self.now < self.cores.busy_until {
             self.cores.line.push_back(BUSY);

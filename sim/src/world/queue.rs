@@ -1,4 +1,4 @@
-//! The queue of future occurrences, sorted by time and then by the order of planning.
+//! The simulator's queue of future events, sorted by time and then by the order of insertion.
 
 use std::{cmp::Ordering, collections::BinaryHeap};
 
@@ -33,7 +33,7 @@ pub(super) enum Side {
 /// Something that is scheduled to happen at a later virtual time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
-    /// A datagram arrives: its index in the slab.
+    /// A datagram arrives. The field is its index in `World::packets`.
     Datagram(u32),
     /// The timer of the node on this host expires.
     Timer(u32),
@@ -41,11 +41,13 @@ pub(super) enum Plan {
     Wake(u32),
     /// A shared core is free.
     Core,
-    /// The quantum of another busy process is over.
+    /// A background process that competes for the shared CPU cores has used up its time slice.
     Busy,
-    /// Something happens on a stream, which is given by its slot and that slot's generation.
+    /// Something happens on a stream. The numbers are its slot in `World::conns` and that slot's
+    /// reuse count.
     Stream(u32, u32, Part),
-    /// A write to disk ends. The fields are the host and its `GossipHost::life` at the request.
+    /// A write to disk ends. The fields are the host and which of its processes requested the write
+    /// (`GossipHost::life`).
     Disk(u32, u32),
     /// The scenario step with this line index takes effect.
     Line(u32),
@@ -53,11 +55,11 @@ pub(super) enum Plan {
     Resume(u32, u32),
     /// This flapping host switches between isolated and connected.
     Flap(u32),
-    /// A join is tried again. The fields are the host and its `GossipHost::life`.
+    /// A join is tried again. The fields are the host and which of its processes joins.
     Join(u32, u32),
-    /// A process exits after its leave. The fields are the host and its `GossipHost::life`.
+    /// A process exits after its leave. The fields are the host and which of its processes exits.
     Exit(u32, u32),
-    /// Expectations are checked.
+    /// The scenario's active `within` lines are checked.
     Poll,
     /// The `within` or `for` expectation with this index in `World::watches` runs out of time.
     Deadline(u32),
@@ -96,7 +98,7 @@ impl Ord for Entry {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     heap: BinaryHeap<Entry>,
-    /// Number of occurrences planned so far.
+    /// Number of entries added so far, which orders entries with equal times.
     sequence: u64,
 }
 
@@ -107,7 +109,7 @@ impl Queue {
         self.heap.push(Entry { time, sequence: self.sequence, plan });
     }
 
-    /// The next occurrence not after `end`.
+    /// Removes and returns the earliest entry, unless its time is after `end`.
     pub(super) fn next(&mut self, end: u64) -> Option<(u64, Plan)> {
         if self.heap.peek()?.time > end {
             return None;

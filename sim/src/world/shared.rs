@@ -1,4 +1,5 @@
-//! Shares decoded claims among all simulated nodes. Otherwise 10,000 nodes would need 60 GB.
+//! Shares decoded claims (gossiped statements about a member) among all simulated nodes. Otherwise
+//! 10,000 nodes would need 60 GB.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,10 +8,10 @@ use quorate_core::{
     wire::{MessageError, Packed, SharedClaims},
 };
 
-/// Number of claims about one member that are remembered.
+/// Number of decoded gossip statements that are cached for each member.
 const KEPT: usize = 8;
 
-/// The latest claims about each member that a node has decoded, by the index in its ID.
+/// Caches the latest decoded gossip statements about each member, at the position `index_in(id)`.
 #[derive(Debug, Default)]
 pub(super) struct Claims(Mutex<Vec<Vec<Arc<Packed>>>>);
 

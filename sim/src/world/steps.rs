@@ -102,8 +102,8 @@ impl World {
         }
     }
 
-    /// Applies `change` to the network. Every change must go through here, so that the history of
-    /// paths and the liveness checks learn of it.
+    /// Applies `change` to the network. Every change must go through here, because checks need to
+    /// know since when two nodes have been able to reach each other.
     fn changes_paths(&mut self, change: impl FnOnce(&mut Self)) {
         let before = self.network.clone();
         change(self);

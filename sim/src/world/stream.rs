@@ -8,7 +8,7 @@
 //! A stream belongs to the two kernels and can outlive both processes, because queued bytes, a FIN
 //! or a reset must still be delivered. Its slot is freed only when both ends are closed and both
 //! send queues are empty. Almost any call here can free it, so the functions pass a slot and its
-//! generation around, and look the stream up again after each call.
+//! reuse count (`generation`) around, and look the stream up again after each call.
 
 pub(super) mod playback;
 mod slab;
@@ -139,7 +139,7 @@ const fn other(side: Side) -> Side {
 }
 
 impl World {
-    /// The node at `h` acts on a stream.
+    /// Carries out the request of node `h` to open, write to, close or abort a stream.
     pub(super) fn stream_action(&mut self, h: usize, action: StreamAction) {
         match action {
             StreamAction::Open { id, to } => self.opens(h, id, to),
@@ -165,7 +165,8 @@ impl World {
         }
     }
 
-    /// Checks that the member `own` at `h` does not accuse itself in `action` (S5).
+    /// Checks that the member `own` on host `h` does not call itself suspect or failed in the bytes
+    /// that `action` writes (invariant S5).
     pub(super) fn checks_stream(&mut self, h: usize, own: NodeId, action: &StreamAction) {
         let StreamAction::Write { id, bytes } = action else { return };
         let Some((slot, generation, side)) = self.side_of(h, *id) else { return };

@@ -300,8 +300,8 @@ fn a_forged_packet_is_refuted_and_has_no_effect_on_an_encrypted_cluster() {
         ("forge n2 accuse n3 highest", false),
         ("forge n2 leave n3", true),
         ("forge n2 prune n3", true),
-        // The member overrides this forgery with a higher generation, as after a real address
-        // change.
+        // n3 reports no refutation here. It overrides the forged address with a newer version of
+        // its record, as after a real address change.
         ("forge n2 move n3", false),
     ] {
         let text = text.replace("FORGE", forge);

@@ -20,7 +20,7 @@ pub(super) struct Said {
 }
 
 impl World {
-    /// An application at `h` sent an event.
+    /// Records that an application on host `h` has fired a user event, to check its delivery later.
     pub(super) fn fired(&mut self, h: usize, what: &Order, key: EventKey) {
         let (time, id) = key;
         let Order::Event(name) = what else { return };
@@ -45,7 +45,8 @@ impl World {
         true
     }
 
-    /// Checks the event clock at `h` and the number of remembered events (S12, S8).
+    /// Checks that the Lamport clock for user events on `h` never goes back, and that the node
+    /// keeps no more events than its limits allow.
     pub(super) fn checks_events(&mut self, h: usize, node: &Node) {
         if node.event_time() == 0 {
             return;

@@ -1,7 +1,8 @@
 //! Checks the expectations of a scenario: `within`, `for`, `never`, `sometimes`.
 //!
 //! A `within` is checked every 20 ms of virtual time if something has changed, and at its end. A
-//! `for` is checked at every change of a view, and `never` at every reported failure.
+//! `for` is checked at every change of a member list, and `never false-failed` at every reported
+//! failure.
 
 #[cfg(test)]
 mod tests;
@@ -15,13 +16,13 @@ use crate::{
     trace::Kind,
 };
 
-/// Interval at which a `within` is checked.
+/// Interval at which the condition of a scenario's `within` line is checked.
 const POLL_NS: u64 = 20_000_000;
 /// Time after the last fault within which every node must again have enough observers, the members
 /// that monitor its heartbeats.
 const WATCHED_NS: u64 = 30_000_000_000;
 
-/// An expectation that covers a span of time.
+/// The progress of checking one `within` or `for` line of a scenario.
 #[derive(Debug)]
 pub(super) struct Watch {
     line: usize,
@@ -117,7 +118,8 @@ impl World {
         }
     }
 
-    /// The time of an expectation is over.
+    /// Checks the `within` or `for` expectation `i` a last time at its deadline, and reports a
+    /// failure.
     pub(super) fn watch_ends(&mut self, i: usize) {
         self.check_everywhere(i);
         let wrong = match &self.watches[i].expect {
@@ -143,7 +145,8 @@ impl World {
         }
     }
 
-    /// The failure of a `for` that no node could observe.
+    /// Returns an error if the `for` expectation `i` was never checked, because no suitable node
+    /// ran.
     fn unseen(&self, i: usize) -> Option<Wrong> {
         let w = &self.watches[i];
         (!w.seen && !w.done).then_some(Wrong::Nobody)
@@ -208,7 +211,8 @@ impl World {
         let hit = match (found, held) {
             (None, Held::Unknown) => true,
             (Some(_), Held::Degraded) => self.is_degraded(h, subject),
-            // An entry from an earlier generation does not count.
+            // "Alive" counts only for the member's current generation, not for one from before a
+            // restart.
             (Some((State::Alive, v)), Held::Alive) => {
                 let now = current.map(|l| l.record.version.generation);
                 !starting && now.is_none_or(|g| v.generation == g)
@@ -243,7 +247,7 @@ impl World {
         node.member(id).map(|m| (m.state, m.record.version))
     }
 
-    /// Do all running nodes that can reach each other agree?
+    /// Checks that all running nodes that can reach each other have matching member lists.
     fn converged(&self, first: usize) -> Result<(), Wrong> {
         let starting = |h: &GossipHost| {
             let state = h.node.as_ref().map(|n| n.local().state);
@@ -257,7 +261,8 @@ impl World {
             return Err(Wrong::Nobody);
         }
         for group in groups {
-            // Use vectors indexed by member for speed: thousands of lists are compared with them.
+            // Use vectors indexed by member for speed: thousands of member lists are compared with
+            // them.
             let mut live: Vec<Option<Version>> = vec![None; self.identities.len()];
             let mut gone: Vec<Option<State>> = vec![None; self.identities.len()];
             for &h in &group {
@@ -307,7 +312,7 @@ impl World {
                 }
             }
         }
-        // The list has no entry for the node itself.
+        // Add one, because a node's member list has no entry for the node itself.
         if found + 1 == count {
             return Ok(());
         }
@@ -340,7 +345,7 @@ impl World {
         groups
     }
 
-    /// The view of `h` has changed. Checks all active `for` lines.
+    /// Checks the scenario's active `for` lines on node `h`, whose member list has changed.
     pub(super) fn check_lasting(&mut self, h: usize) {
         for i in 0..self.watches.len() {
             self.check_lasting_one(i, h);
@@ -365,7 +370,8 @@ impl World {
         }
     }
 
-    /// Checks a `for` at its start and end, even if nothing changes.
+    /// If expectation `i` is a `for` line, checks it on all nodes. This runs at its start and end,
+    /// because it is otherwise checked only when a member list changes.
     fn check_everywhere(&mut self, i: usize) {
         if matches!(self.watches[i].expect, Expect::For { .. }) {
             for h in 1..self.hosts.len() {
@@ -374,7 +380,8 @@ impl World {
         }
     }
 
-    /// `h` declared a running and reachable member failed.
+    /// Called when `h` declares a running, reachable member failed. Fails the run if the scenario
+    /// has a `never false-failed` line.
     pub(super) fn false_failed(&mut self, h: usize, subject: usize) {
         let never = |l: &Line| matches!(l, Line::Expect(Expect::NeverFalseFailed));
         if self.scenario.lines.iter().any(never) {
@@ -382,8 +389,9 @@ impl World {
         }
     }
 
-    /// Checks that each node has the configured number of observers, or as many as it can reach.
-    /// This applies only if the cluster has converged and had no step for `WATCHED_NS`.
+    /// Checks that each node has the configured number of observers (members that monitor its
+    /// heartbeats), or as many as it can reach. This applies only if the cluster has converged and
+    /// no scenario step has run for `WATCHED_NS`.
     pub(super) fn check_observers(&mut self) {
         let since = self.hosts.iter().map(|h| h.well_since).fold(self.stepped_at, u64::max);
         if self.now < since.saturating_add(WATCHED_NS) || self.converged(0).is_err() {

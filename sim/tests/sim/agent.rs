@@ -1,4 +1,4 @@
-//! Whole agents on simulated hosts: the scenarios of this layer, and its commands.
+//! Tests the simulation of whole agents: replays its scenario files and runs its `sim` commands.
 
 use std::fs;
 

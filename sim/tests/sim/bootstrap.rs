@@ -27,7 +27,8 @@ const ENDS: &[(&str, &str)] = &[
     ("crash", "at 700ms restart nX join nY nZ\nwithin 6s quorum n1 n2 n3\n"),
     ("poweroff", "at 4s restart nX join nY nZ\nwithin 6s quorum n1 n2 n3\n"),
     ("isolate", "at 4s heal\nat 4s join nX via nY nZ\nwithin 6s quorum n1 n2 n3\n"),
-    // The server is lost: a fourth one takes its place, or it was a voter already.
+    // The server never returns. Either n4 takes its place, or the quorum had already formed with
+    // it.
     ("poweroff", "server n4 expect 3\nat 4s start n4 join nY nZ\nwithin 6s quorum\n"),
     ("crash", "at 4s restart nX fresh join nY nZ\nwithin 6s quorum\n"),
 ];
@@ -48,7 +49,7 @@ fn moments(seed: u64) -> Vec<u64> {
         "receive" => reports.contains(&e.cause),
         _ => false,
     };
-    // Before its first write a server does not exist yet.
+    // Skip the first 5 ms, in which a server may not have stored its node ID yet.
     let formation = 5_000_001..=last + 5_000_000;
     let steps = o.trace.iter().filter(counts).map(|e| e.t).filter(|t| formation.contains(t));
     let mut times: BTreeSet<u64> = steps.map(|t| t + 1).collect();
@@ -114,9 +115,9 @@ fn every_order_of_start_forms_the_quorum() {
     }
 }
 
-/// All 4096 combinations of broken one-way links between four servers. If three servers reach each
-/// other, there is a quorum. If no server is in contact with two others, there is none. In all
-/// other cases it depends on the proposer. There are never two (S11).
+/// Tries all 4096 combinations of broken one-way links between four servers. If three servers reach
+/// each other, a quorum must form. If no server is in contact with two others, none may form.
+/// Otherwise either result is allowed, but never two quorums.
 #[test]
 #[ignore = "needs much CPU time"]
 fn long_simulation_of_four_servers_with_every_assignment_of_views() {

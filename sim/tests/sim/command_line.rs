@@ -9,7 +9,7 @@ use std::{
 use super::{FAILS, sim};
 
 const PASSES: &str = "cluster 3 seed 4\nat 0s join all via n1\nwithin 30s converged\n";
-/// Exit code, standard output, standard error.
+/// Runs `sim` in `folder`, and returns its exit code, standard output and standard error.
 fn said(folder: &Path, args: &[&str]) -> (Option<i32>, String, String) {
     let out = sim(folder, args);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -68,7 +68,8 @@ fn an_input_is_never_overwritten() {
         assert_eq!(sim(folder, &other).status.code(), Some(0), "an earlier output is replaced");
     }
     refuses(folder, &["render", "out.jsonl", "--html", "out.jsonl"], why);
-    // A device may be input and output at once.
+    // The protection against overwriting must not refuse a device such as `/dev/null` as the
+    // output.
     let null = sim(folder, &["render", "--seed", "1", "--trace", "/dev/null"]);
     assert_eq!(null.status.code(), Some(0));
 }

@@ -39,7 +39,7 @@ impl GossipHost {
         self.recorded_streams.push_back(RecordedStream { id, to, at: now, bytes: Vec::new() });
     }
 
-    /// Adds data to the recording.
+    /// Appends `bytes`, which the node has written to stream `id`, to that stream's recording.
     pub(in crate::world) fn speaks(&mut self, id: StreamId, bytes: &[u8], now: u64) {
         // Search from the end, because an earlier process may have used the same stream ID.
         if let Some(s) = self.recorded_streams.iter_mut().rev().find(|s| s.id == id) {
@@ -60,7 +60,8 @@ impl Conn {
         self.is_playback() && side == Side::Opener
     }
 
-    /// All recorded data from `side` has been sent.
+    /// Closes the attacker's end of a replayed stream once its FIN has arrived. Does nothing if
+    /// `side` is a real node.
     pub(super) fn end_playback(&mut self, side: Side) {
         if self.is_played_from(side) {
             self.opener.open = false;
@@ -98,7 +99,8 @@ impl World {
         }
     }
 
-    /// Replayed data arrives at `h`. With encryption it has no effect (S9).
+    /// Passes an event of a replayed stream to node `h`. With encryption, checks that it has no
+    /// effect (invariant S9).
     pub(in crate::world) fn takes_playback(
         &mut self,
         h: usize,
@@ -114,8 +116,8 @@ impl World {
         }
     }
 
-    /// The node at `h` wrote to a stream. With encryption, the answer to a replayed stream is at
-    /// most the head of a stream or a refusal (S9).
+    /// Called after node `h` writes to stream `id`. With encryption, checks that it answers a
+    /// replayed stream with at most one write: the stream header or a refusal (invariant S9).
     pub(in crate::world) fn checks_answer(&mut self, h: usize, id: StreamId) {
         if self.ring.is_some()
             && let Some((slot, generation, Side::Acceptor)) = self.side_of(h, id)

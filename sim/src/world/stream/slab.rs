@@ -1,8 +1,9 @@
-//! Storage for streams, by index and generation.
+//! Storage for the simulated TCP streams, in slots that are reused.
 
 use super::Conn;
 
-/// All streams. The index of a closed stream is reused with a new generation.
+/// All streams. Each slot counts how often it was reused (its generation), so that a late event for
+/// a closed stream cannot reach the slot's next stream.
 #[derive(Debug, Default)]
 pub(in crate::world) struct Conns {
     slots: Vec<(u32, Option<Conn>)>,

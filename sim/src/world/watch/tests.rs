@@ -42,7 +42,7 @@ fn never_false_failed() {
         )
     };
     breaks("false-failed", [&lossy("97%", ""), &lossy("20%", "")]);
-    // Faults at other members do not justify a false failure, but a completely blocked path does.
+    // Declaring n4 failed is still wrong while n5 flaps, but is right if n4 loses all its packets.
     let flap = "at 20s flap n5 every 2s for 60s\n";
     breaks("false-failed", [&lossy("97%", flap), &lossy("100%", flap)]);
 }
@@ -83,8 +83,8 @@ fn an_event_that_was_never_sent_is_another_failure() {
     breaks("never-sent", [&format!("at 20s event other on n1\n{event}"), &said]);
 }
 
-/// The check `watched` fails if slow links keep a restarted node from finding three observers, and
-/// passes if the links recover in time.
+/// The check `watched` fails if slow links keep a restarted node from finding three members to
+/// monitor its heartbeats, and passes if the links recover in time.
 #[test]
 fn watched() {
     let text = "at 20s link n1 <-> n2 n3 latency 6s..6s\nat 20s restart n1\nFOR 60s n1 not left";
@@ -106,7 +106,7 @@ fn what_nobody_can_see_is_a_failure_of_its_own() {
         (all, "within 20s converged", one),
         (all, "for 20s n1 not failed", one),
         (all, "for 20s n1 failed", "at 10s crash n1\nat 20s heal\n"),
-        // A node cannot observe its own end, but it knows that it is alive.
+        // If only n1 runs, no node can confirm "n1 failed", but n1 itself can confirm "n1 alive".
         (one, "within 20s n1 failed everywhere", "at 20s crash n1\n"),
         (all, "within 20s n1 alive everywhere", one),
         (two, "within 20s n1 alive on n4 n5", "at 20s crash n4\n"),
