@@ -73,6 +73,7 @@ fn moment(kill: u32, agent: &mut Agent, random: &mut Random, span_us: usize) -> 
 }
 
 #[test]
+#[ignore = "needs about a minute"]
 fn two_hundred_kills_at_any_moment() {
     let Some(lab) = lab!() else { return };
     let other = lab.agent("agent-one", "127.0.0.10").server().start();

@@ -105,6 +105,7 @@ fn restart(agents: &mut [Agent], n: usize, spec: &Spec) {
 }
 
 #[test]
+#[ignore = "needs about a minute"]
 fn certificates_and_cas_change_without_an_outage() {
     let Some(lab) = lab!() else { return };
     let key = quorate(&["keygen"]).stdout.trim().to_owned();

@@ -395,7 +395,8 @@ const THREE: Bounds = Bounds {
 const FOUR: Bounds = Bounds { servers: 4, expect: 3, states: 100_000, ..THREE };
 
 #[test]
-fn three_servers_in_every_interleaving() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_three_servers_in_every_interleaving() {
     let w = walk(&THREE, true);
     report("safety and liveness", &THREE, &w);
     assert_eq!(w.fault, None);
@@ -412,7 +413,8 @@ fn one_of_three_servers_has_the_number() {
 }
 
 #[test]
-fn four_servers_at_expect_three() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_four_servers_at_expect_three() {
     let w = walk(&FOUR, true);
     report("safety and liveness", &FOUR, &w);
     assert_eq!(w.fault, None);

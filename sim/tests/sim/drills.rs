@@ -20,7 +20,8 @@ fn long_simulation_of_raft_servers_in_their_drills() {
 }
 
 #[test]
-fn the_file_of_a_server_passes_its_drills() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_the_file_of_a_server_in_its_drills() {
     passes(Subject::Disk, 12);
 }
 

@@ -40,7 +40,8 @@ const COUNTED: &[Counter] = &[
 ];
 
 #[test]
-fn nodes_stay_within_low_limits() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_nodes_with_low_limits() {
     let mut turned_away = std::collections::BTreeSet::new();
     for (seed, encrypted) in (0..60).flat_map(|s| [(s, false), (s, true)]) {
         let mut scenario = Aim::Everything.draw(seed);

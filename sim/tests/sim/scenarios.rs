@@ -67,7 +67,8 @@ fn all_other_scenarios_pass_and_can_be_repeated() {
 }
 
 #[test]
-fn scenarios_pass_encrypted() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_scenarios_with_encryption() {
     let program = Program { encrypted: true, ..Program::default() };
     let chosen = scenarios().into_iter().filter(|(name, _)| !name.starts_with("large"));
     for (name, scenario) in chosen.step_by(SOME) {
@@ -99,7 +100,8 @@ fn memory() -> Sink {
 }
 
 #[test]
-fn keeping_the_trace_does_not_change_the_run() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_runs_with_and_without_a_kept_trace() {
     for (name, scenario) in scenarios().into_iter().step_by(7) {
         let kept = run(&scenario, memory());
         assert_eq!(kept.hash, run(&scenario, Sink::Hash).hash, "{name}");

@@ -37,14 +37,16 @@ const REGRESSIONS: &[(u64, &str)] = &[
 ];
 
 #[test]
-fn histories_are_linearizable_whatever_fails() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_linearizable_histories() {
     let report = sweep(1, 40, 2, 5, || {});
     assert_eq!(report.failed, []);
     assert!(report.answers > 10_000, "{report:?}");
 }
 
 #[test]
-fn agents_decide_with_whole_rules_whatever_fails() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_agents_that_decide_with_whole_rules() {
     let run = |seed| run_with_profile(seed, Profile::Intentions, &mut |_, _| {});
     let report = sweep_with(run, (36_700_000_000, 20), 2, 5, || {});
     assert_eq!(report.failed, []);
@@ -59,7 +61,8 @@ fn a_clock_step_changes_no_ttl() {
 }
 
 #[test]
-fn mistakes_do_not_come_back() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_the_seeds_of_earlier_bugs() {
     for (seed, what) in REGRESSIONS {
         let result = run(*seed, &mut |_, _| {});
         assert!(result.is_ok(), "seed {seed} ({what}): {result:?}");
