@@ -1,8 +1,9 @@
-//! The gRPC ports, on which Envoy asks for its listeners, certificates, rules and instances.
+//! The agent's gRPC ports, on which Envoy asks for its listeners, certificates, intentions and
+//! endpoints.
 //!
-//! The protocol is the incremental one of Envoy's aggregated discovery service, version 3.
-//! Certificates and rules are resources with names of their own. If they were inside a listener,
-//! each change would end its connections.
+//! The protocol is delta xDS, version 3, over the aggregated discovery service (ADS). Certificates
+//! and intentions are sent as separate resources. If they were inside a listener, each change would
+//! make Envoy drain that listener's connections.
 //!
 //! A module uses only those below it in this list:
 //!

@@ -1,7 +1,7 @@
 //! Private parsers, for the targets in `fuzz`. This module is no part of the public API.
 //!
-//! The checks of a parser are beside it, in a file `fuzz_tests.rs`. They sign and checksum the
-//! input where the parser would otherwise refuse nearly all of it.
+//! Each parser's fuzz harness is in a `fuzz_tests.rs` next to the parser. A harness adds valid
+//! signatures and checksums to the input where the parser would otherwise reject nearly all of it.
 
 pub use quorate_agent::servers::fuzz_tests::{RPC, snapshot_requests};
 pub use quorate_certificates::{fuzzing::Parser, tls::fuzz_tests::X509};

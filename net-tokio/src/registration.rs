@@ -1,7 +1,8 @@
 //! Automatic registration of the services of Docker containers and Nomad allocations.
 //!
-//! Each source has a task, which exists only if the source is configured. It finds out what runs on
-//! this host, and gives that to its registrar.
+//! Docker and Nomad are called sources here. Each enabled source has a task that finds the services
+//! that it runs on this host, and passes them to a `Registrar`, which registers them with the
+//! agent.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -29,7 +30,8 @@ use registrar::Registrar;
 pub use config::{Address, DockerConfig, NomadConfig, RegistrationConfig};
 pub use docker::{Labels, PortLabels, engine_sockets, image_name};
 
-/// The registrars of the configured sources, before their tasks run.
+/// The state of automatic registration from Docker and Nomad, after the saved services are restored
+/// and before the watcher tasks start. A field is `None` if that integration is disabled.
 pub(crate) struct Registration {
     docker: Option<Registrar>,
     nomad: Option<Registrar>,

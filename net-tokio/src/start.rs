@@ -1,7 +1,7 @@
-//! Starts and stops an agent: the driver, the DNS and HTTP servers, and the configured joins.
+//! Starts and stops an agent: its gossip task, the DNS and HTTP servers, and the configured joins.
 //!
-//! [`Agent::start`] returns only after all sockets are bound and the state is on disk, so that
-//! errors of the configuration, the addresses and the data directory appear at once.
+//! [`Agent::start`] returns only after all sockets are bound and the state is on disk, so that it
+//! can report errors in the configuration, the addresses and the data directory.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -173,7 +173,8 @@ impl Agent {
         config.http.bridge = migration::bridge(&mut config, &tls)?;
         let sockets = Sockets::bind(&config, &tls)?;
 
-        // Create the gossip nodes and the handle. The nodes send nothing yet.
+        // Create the LAN and WAN gossip nodes, and the `AgentHandle` through which all other parts
+        // reach them. The nodes send nothing yet.
         let info = sockets.info(&config, stored.durable.id);
         let own = own_node(&config, &sockets, stored.durable.clone())?;
         let keys = Keys::new(tls.for_servers(&info, is_enrolled));
@@ -254,7 +255,8 @@ impl Agent {
         }
     }
 
-    /// The handle for reads and commands.
+    /// The handle through which callers read the agent's catalog and send it commands, such as join
+    /// or leave.
     pub const fn handle(&self) -> &AgentHandle {
         &self.handle
     }
@@ -288,7 +290,8 @@ impl Agent {
     async fn stop_parts(self) {
         if self.stopped.borrow().is_none() {
             self.handle.store().retire().await;
-            // The shutdown continues even if the announcement cannot be sent in time.
+            // Tell the other members that this agent is stopping. If that takes too long, shut down
+            // anyway.
             let _ = timeout(10 * GOODBYE_TIME, say_goodbye(&self.handle)).await;
         }
         let Self { handle, tasks, store, mut hooks, .. } = self;
@@ -316,8 +319,9 @@ fn must_join(pool: &Pool, config: &AgentConfig, has_left: bool) -> bool {
     names_others && (has_left || !has_copy)
 }
 
-/// Makes lookups fail until the agent has joined. A server that can be a cluster by itself gets a
-/// task that ends this state after [`SINGLE_SERVER_WAIT`].
+/// If `must_join` is true, makes catalog lookups fail until the agent has joined its cluster. For a
+/// server that can form a cluster alone, returns a task that allows lookups again after
+/// [`SINGLE_SERVER_WAIT`].
 fn expect_cluster(handle: &AgentHandle, must_join: bool) -> Option<Task> {
     let history = Arc::clone(handle.history());
     history.expect_cluster(must_join);
@@ -330,8 +334,8 @@ fn expect_cluster(handle: &AgentHandle, must_join: bool) -> Option<Task> {
     }))
 }
 
-/// Lets requests wait in the sockets while the node is about to find its cluster again, so that a
-/// restart causes no errors.
+/// Waits up to `MAX_START_WAIT` for the gossip node to find its cluster again after a restart. DNS
+/// and HTTP requests queue in their sockets meanwhile, instead of getting errors.
 async fn until_started(handle: &AgentHandle) {
     let started = async {
         while handle.view().knowledge() == Knowledge::Starting {
@@ -421,8 +425,9 @@ async fn say_goodbye(handle: &AgentHandle) {
     }
 }
 
-/// Starts the tasks for discovery by rendezvous, mDNS and meeting point. With encrypted gossip,
-/// also starts the task that watches for clock jumps.
+/// Starts the configured discovery tasks: a rendezvous server (which tells agents each other's
+/// addresses), a client of such a server, and the mDNS responder. With encrypted gossip, also
+/// starts the task that watches for clock jumps.
 fn start_discovery(
     pool: &Pool,
     config: &AgentConfig,

@@ -45,7 +45,8 @@ pub(crate) enum Content {
     /// The raw value of a KV key. Anybody may have written it, so browsers must not run scripts in
     /// it.
     Raw,
-    /// A file of the web interface, with its type. It may load nothing from elsewhere.
+    /// A file of the web UI, with its media type. Its Content-Security-Policy forbids loading
+    /// anything from another origin.
     Page(&'static str),
     /// Any other media type.
     Other(&'static str),
@@ -59,7 +60,7 @@ pub(crate) struct ReadMeta {
     /// The index for blocking queries. With 0, the header is omitted.
     pub(crate) index: u64,
     pub(crate) known_leader: bool,
-    /// How old the answer may be.
+    /// An upper bound on how stale the reply's data is, for `X-Consul-LastContact`.
     pub(crate) last_contact: Duration,
 }
 
@@ -98,9 +99,10 @@ pub(crate) struct Reply {
     pub(crate) header: Option<(&'static str, String)>,
     /// More headers, such as those with which another datacenter has answered.
     pub(crate) headers: Option<Arc<HeaderMap>>,
-    /// Whether something is left out because of the caller's rights.
+    /// Whether ACLs have hidden some results from the caller.
     pub(crate) is_filtered: bool,
-    /// Whether the reply lists a healthy instance, so that no other datacenter has to be asked.
+    /// Whether the reply lists a healthy service instance. If it does, the lookup does not fail
+    /// over to another datacenter.
     pub(crate) has_healthy: bool,
     /// Whether to close the connection after the reply.
     pub(crate) close: bool,
@@ -154,7 +156,7 @@ impl Reply {
         Self { stream: Some(Stream { parts, is_file: true }), body: Bytes::new(), ..self }
     }
 
-    /// Whether the body is JSON that follows in parts.
+    /// Whether the body is JSON that is streamed instead of being held in `body`.
     pub(crate) fn is_streamed_json(&self) -> bool {
         self.stream.is_some() && self.content == Content::Json
     }
@@ -175,7 +177,8 @@ impl Reply {
             .map_or_else(Self::from, |json| Self::text(Content::Json, json))
     }
 
-    /// Keeps only the elements that match the filter, in the list or object at a JSON pointer.
+    /// Applies `?filter=` to a JSON reply: removes the elements that do not match from the list or
+    /// object at the JSON pointer `place`.
     pub(crate) fn filtered(self, filter: &TimedFilter, place: &str, layout: Layout) -> Self {
         if self.content != Content::Json {
             return self;
@@ -221,7 +224,7 @@ impl From<Refusal> for Reply {
     }
 }
 
-/// A list whose elements are computed while it is written, so that only one is in memory.
+/// Serializes an iterator as a list, so that only one element is in memory at a time.
 pub(super) struct LazyList<I>(pub(super) I);
 
 impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazyList<I> {
@@ -294,7 +297,7 @@ impl io::Write for LimitedBuffer<'_> {
     }
 }
 
-/// A value as JSON of up to `limit` bytes.
+/// Serializes `value` to JSON. Fails if the JSON exceeds `limit` bytes.
 pub(super) fn to_json<T: Serialize>(
     value: &T,
     layout: Layout,

@@ -70,7 +70,7 @@ pub struct Connections {
 #[serde(rename_all = "PascalCase")]
 pub struct Peer {
     pub name: String,
-    /// When a connection was last allowed. See [`store::pairs::Times`].
+    /// When a connection with this peer was last allowed, in seconds since 1970, or 0 for never.
     #[serde(default)]
     pub allowed: u64,
     pub refused: u64,
@@ -89,7 +89,8 @@ pub struct Dependent {
     pub through: String,
 }
 
-/// What `intention suggest` shows.
+/// The response for `intention suggest`: intentions that allow the observed mesh connections and
+/// deny the rest.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Suggestion {
@@ -103,8 +104,8 @@ pub struct Suggestion {
     pub left_out: Vec<LeftOut>,
     /// Existing intentions that allow more than the observed connections.
     pub wider: Vec<String>,
-    /// Why some connections may not have been observed. The final deny-all intention is then
-    /// omitted, because it could end them. Empty if the observations are complete.
+    /// Why some mesh connections may not have been observed, or empty if all were. If some may be
+    /// missing, `rules` omits the final deny-all intention, which could block them.
     pub incomplete: String,
 }
 
@@ -121,7 +122,7 @@ pub struct SuggestedIntention {
 pub struct LeftOut {
     pub source_name: String,
     pub destination_name: String,
-    /// Whether the pair had connected before an intention denied it.
+    /// Whether the source had connected to the destination before an intention denied that.
     pub was_allowed: bool,
 }
 
@@ -144,7 +145,7 @@ pub struct NodeCoordinate {
     pub coord: CoordinateJson,
 }
 
-/// A change in the history.
+/// An entry of `/v1/quorate/history`: one change in the cluster, such as a failed node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ChangeJson {
@@ -165,7 +166,7 @@ pub struct ChangeJson {
     pub text: String,
 }
 
-/// Keys in base64, with the number of members that have each.
+/// Maps each gossip key, in base64, to the number of members that have it.
 pub type Counts = BTreeMap<String, usize>;
 
 /// The gossip keys of one pool.
@@ -188,17 +189,18 @@ pub struct Pool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// This agent has no contact with others, so it may miss problems of all other kinds.
+    /// This agent has no contact with other agents, so its list of problems may be incomplete.
     Agent,
     /// No instance of a service is healthy.
     Service,
-    /// The host of the last instance of a service has left lately.
+    /// A service has disappeared, because the host of its last instance has recently left the
+    /// cluster.
     Gone,
     /// The KV store cannot be written.
     Store,
     /// Another datacenter does not answer. Only servers report this problem.
     Datacenter,
-    /// A node has failed, or one of its own checks.
+    /// A node has failed, or a node-level health check fails.
     Node,
     /// An instance is unhealthy, but its service has others.
     Instance,
@@ -206,7 +208,7 @@ pub enum Kind {
     Certificate,
     /// A node or instance is in maintenance mode.
     Maintenance,
-    /// Nothing is wrong, but the caller may not see everything.
+    /// No problem is visible to the caller, but ACLs hide part of the cluster from its token.
     Hidden,
     /// A kind that a newer agent has sent, and this version does not know.
     #[serde(other)]
@@ -239,8 +241,8 @@ pub struct Problem {
     /// When a certificate expires, in seconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
-    /// Whether the instances are on unreachable hosts, but lookups still return them if they find
-    /// no others.
+    /// Whether the affected instances are on unreachable hosts, but service lookups still return
+    /// them when no reachable instance matches.
     #[serde(default, rename = "LastResort", skip_serializing_if = "std::ops::Not::not")]
     pub is_last_resort: bool,
     /// The number of affected instances.

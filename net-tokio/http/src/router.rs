@@ -50,12 +50,12 @@ impl Resource {
 /// The result of looking up a path.
 #[derive(Debug)]
 pub(crate) enum RouteMatch<'p> {
-    /// A resource, with the variable part of the path, not decoded yet.
+    /// The routes of the path, and its parameter (such as a KV key), still percent-encoded.
     Found(&'static Resource, &'p str),
     /// The path lacks its parameter, such as a service ID. The value names that parameter for the
     /// error.
     Incomplete(&'static str),
-    /// The path needs a slash at its end.
+    /// The path exists only with a trailing slash, so the client is redirected.
     Moved,
     /// The path exists in Consul, but not in quorate.
     NotSupported,
@@ -74,7 +74,8 @@ fn build() -> matchit::Router<Resource> {
     for (pattern, routes) in by_pattern {
         let methods = Vec::from_iter(routes.iter().map(|route| route.method.as_str()));
         let allow = format!("OPTIONS,{}", methods.join(","));
-        // Leaked once for each path, so that replies can borrow it.
+        // Leak the `Allow` value so that replies can hold it as `&'static str`. The router is built
+        // only once.
         let resource = Resource { routes, allow: allow.leak() };
         if let Err(e) = router.insert(pattern, resource) {
             unreachable!("conflicting patterns in the route table: {e}");
@@ -115,7 +116,7 @@ pub(crate) fn find(path: &str) -> RouteMatch<'_> {
     if NOT_SUPPORTED.iter().any(is_below) { RouteMatch::NotSupported } else { RouteMatch::Unknown }
 }
 
-/// The route that a request will get.
+/// Finds the route that handles this method and path.
 pub(crate) fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
     let RouteMatch::Found(resource, _) = find(&plain(path)) else { return None };
     resource.route(method)
@@ -128,7 +129,8 @@ pub(crate) fn may_be_passed(method: &Method, path: &str) -> bool {
     path.starts_with("/v1/") && !route_of(method, path).is_some_and(is_private)
 }
 
-/// The datacenter to which a request must be forwarded, or `None` if this one (`own`) answers it.
+/// The datacenter to which a request must be forwarded, or `None` if the local datacenter (`own`)
+/// answers it.
 pub(crate) fn datacenter(own: &str, route: &Route, query: &Query, body: &[u8]) -> Option<String> {
     let given = match route.scope {
         Scope::Host | Scope::Proxy | Scope::Global => None,
@@ -153,8 +155,9 @@ fn missing(head: &str) -> Option<&'static str> {
     })
 }
 
-/// The path without double slashes in its fixed part. They appear when the configured address of an
-/// agent ends with a slash. Keys and other names that follow are taken as they are.
+/// Collapses double slashes in the fixed part of a path, such as `/v1/kv/`. Clients send them if
+/// their configured agent address ends with a slash. A KV key or other name after the fixed part
+/// stays unchanged.
 pub(crate) fn plain(path: &str) -> Cow<'_, str> {
     if !path.contains("//") {
         return Cow::Borrowed(path);
@@ -171,7 +174,7 @@ pub(crate) fn plain(path: &str) -> Cow<'_, str> {
     Cow::Owned(head.to_owned() + &path[end..])
 }
 
-/// The same URI with a [`plain`] path.
+/// Returns `uri` with the double slashes in the fixed part of its path collapsed by [`plain`].
 pub(crate) fn plain_uri(uri: &Uri) -> Uri {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     // Parsing cannot fail, because removing slashes keeps a URI valid.

@@ -38,14 +38,16 @@ use crate::{
     state::ServerState,
 };
 
-/// Computes a reply from the view. It must be a pure function, because replies are cached. Work
-/// that grows with the cluster has to [spend](Call::spend) its budget.
+/// Computes a reply from the view, this agent's snapshot of the catalog. The handler must be a pure
+/// function, because replies are cached. It must report work that grows with the cluster to
+/// [`Call::spend`], so that a large request is moved off the event loop.
 pub(crate) type ViewHandler = fn(&View, &AgentInfo, &Call<'_>) -> Reply;
 
-/// The answer of a request that needs more than the view.
+/// The future that an `AsyncHandler` returns.
 pub(crate) type ReplyFuture<'a> = BoxFuture<'a, Result<Reply, ApiError>>;
 
-/// Carries out a request that needs more than the view, such as counters or the node.
+/// Handles a request that needs more than this agent's snapshot of the catalog, such as metrics or
+/// a call to the gossip node.
 pub(crate) type AsyncHandler = for<'a> fn(&'a ServerState, &'a Call<'a>) -> ReplyFuture<'a>;
 
 /// How a request is handled.
@@ -53,7 +55,7 @@ pub(crate) type AsyncHandler = for<'a> fn(&'a ServerState, &'a Call<'a>) -> Repl
 pub(crate) enum Handler {
     /// The handler only reads the view, this agent's snapshot of the catalog.
     Plain(ViewHandler),
-    /// A read of the view that accepts `dc`, `stale` and `consistent`.
+    /// Like `Plain`, but the request may have the parameters `dc`, `stale` and `consistent`.
     Status(ViewHandler),
     /// Like `Status`, with index headers and blocking queries. The function maps the path parameter
     /// to the topic whose changes wake a query. See [`quorate_agent::catalog::changes`].
@@ -63,7 +65,8 @@ pub(crate) enum Handler {
     Members(ViewHandler),
     /// An asynchronous handler, for requests that need more than this agent's view of the catalog.
     Run(AsyncHandler),
-    /// Like `Run`, for what the whole cluster shares. It accepts `dc`, `stale` and `consistent`.
+    /// Like `Run`, for cluster-wide state such as KV and sessions. The request may have the
+    /// parameters `dc`, `stale` and `consistent`.
     Shared(AsyncHandler),
     /// A request that the leader answers.
     Manage(&'static store::manage::Route),
@@ -72,16 +75,17 @@ pub(crate) enum Handler {
 /// Who answers a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// The agent that receives the request. Other agents may not forward it here.
+    /// The agent that receives the request answers it. The request is refused if another agent has
+    /// forwarded it.
     Host,
     /// Like `Host`, but the route is also served to proxies on the gRPC ports.
     Proxy,
-    /// The agent that receives the request, even if `?dc=` names another datacenter. Other agents
-    /// may forward it here.
+    /// The agent that receives the request answers it, even if `?dc=` names another datacenter.
+    /// Unlike with `Host`, requests that other agents forward are accepted.
     Global,
-    /// The datacenter in the parameter `dc`.
+    /// The request is forwarded to the datacenter that `?dc=` names.
     Dc,
-    /// The datacenter in the body, as in Consul.
+    /// The request is forwarded to the datacenter that its JSON body names, as in Consul.
     DcInBody,
 }
 
@@ -92,13 +96,14 @@ pub(crate) enum Flag {
     RawBody,
     /// The route's resource has no namespaces, so `?ns=` is ignored.
     NoNamespaces,
-    /// The answers have `x-cache`, if the request has `cached`.
+    /// The reply has the header `X-Cache` if the request has `?cached`.
     Cached,
     /// The answers contain addresses, to which `translate_wan_addrs` applies.
     Addresses,
-    /// Other datacenters can answer if no instance is healthy.
+    /// The lookup can fail over to other datacenters if no local service instance is healthy.
     Failover,
-    /// The route has parameters that Consul lacks, which are refused during a live migration.
+    /// The route has parameters that Consul lacks. They are refused during a live migration from
+    /// Consul.
     Extended,
 }
 
@@ -158,7 +163,8 @@ macro_rules! routes {
     ($($method:ident $pattern:literal $permission:ident $(($($needed:ident),+))?, $effect:ident,
         $forwarding:ident, $scope:ident $([$($flag:ident),+])? => $handler:expr,
         $(filter $filterable:expr,)? $about:literal;)+) => {
-        /// The routes that agents answer.
+        /// Builds the routes whose handlers run on the agent, as opposed to the leader's management
+        /// routes.
         fn own() -> Vec<Route> {
             vec![$(Route {
                 method: Method::$method,
@@ -443,9 +449,11 @@ routes! {
         "the addresses of the voters, once they are final";
 }
 
-/// The permission for `/ui/`. Its files have no data: the page reads that with its user's token.
+/// The permission for `/ui/`. The static files are public because they contain no cluster data. The
+/// page fetches its data from the API with the user's token.
 pub(crate) const UI: Permission = Permission::Public;
-/// The permission for `/acme/`. A request is signed by an account, which belongs to a token.
+/// The permission for `/acme/`. ACME requests carry no ACL token, so the handler finds the token
+/// through the ACME account that has signed the request.
 pub(crate) const ACME: Permission = Permission::HandlerResolves;
 
 /// All routes: those that agents answer, followed by those that the leader answers.

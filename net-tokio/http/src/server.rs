@@ -63,8 +63,8 @@ use crate::{
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Shortest time between two warnings about connections that were not accepted.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of connections that are being refused at the same time. Further ones are closed
-/// without an answer.
+/// Maximum number of connections over the connection limit that are being sent an error response at
+/// the same time. Further connections are closed without a response.
 const MAX_PENDING_REFUSALS: usize = 64;
 /// The error for a snapshot beyond [`MAX_BUFFERED_SNAPSHOT_BYTES`].
 const SNAPSHOT_TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old \
@@ -72,7 +72,7 @@ const SNAPSHOT_TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one data
 /// The answer of the gRPC ports for a route that is not for proxies.
 const NOT_FOR_PROXIES: &str = "this port is only for proxies; use the HTTP port of the agent";
 const DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
-/// Smallest buffer that hyper accepts.
+/// Lower bound for the size limit of request headers, because hyper accepts no smaller read buffer.
 const MIN_HEAD_BYTES: usize = 8192;
 
 /// A running HTTP server. Dropping it stops it without finishing open requests.
@@ -97,7 +97,7 @@ impl HttpServer {
         Self { tasks: listeners.into_iter().map(start).collect(), streams }
     }
 
-    /// The counters since the start.
+    /// The server's counters of connections, requests and errors since it started.
     pub fn counters(&self) -> &Arc<HttpCounters> {
         &self.streams.api.counters
     }
@@ -107,10 +107,10 @@ impl HttpServer {
         self.streams.clone()
     }
 
-    /// Stops the server. Blocking queries end at once. Other open requests have
+    /// Stops the server. Blocking queries end immediately. Other open requests have
     /// [`HttpConfig::shutdown_grace`] to finish.
     pub async fn shutdown(self) {
-        // This fails if all tasks have ended already.
+        // Sending fails only if no task is left to stop, so the error is ignored.
         let _ = self.streams.stop.send(true);
         for task in self.tasks {
             // This fails only if the task has panicked, which is in the log.
@@ -147,7 +147,7 @@ impl HttpStreams {
         Self { api: Arc::new(api), stop }
     }
 
-    /// Answers a request that another agent has passed on.
+    /// Answers an HTTP request that another agent has forwarded over RPC.
     pub async fn answer(
         &self,
         method: &str,
@@ -187,8 +187,8 @@ impl HttpStreams {
         self.serve_boxed(Box::new(stream), Peer::Client(Origin { ip: None, is_tls: false })).await;
     }
 
-    /// Serves a stream of a gRPC port. `ip`: the address of the client, unless it uses a Unix
-    /// socket.
+    /// Serves HTTP on a connection to the agent's gRPC port, where only the routes for mesh proxies
+    /// are available. `ip` is the client's address, or `None` on a Unix socket.
     pub async fn serve_proxy<S>(&self, stream: S, ip: Option<IpAddr>, is_tls: bool)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -213,7 +213,8 @@ impl HttpStreams {
         self.serve_boxed(Box::new(stream), Peer::Agent { is_near }).await;
     }
 
-    /// Serves a stream. The boxes keep the server from being compiled again in the calling crate.
+    /// Serves HTTP on a stream. The stream and the future are boxed so that the server's code is
+    /// not compiled again in the calling crate.
     #[inline(never)]
     fn serve_boxed(&self, stream: Box<dyn Duplex>, from: Peer) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -311,7 +312,8 @@ async fn begin_tls(
     Err(io::Error::other("the client speaks plain HTTP"))
 }
 
-/// Tells a client why its connection is closed, without reading its request.
+/// Sends a "too many connections" error to a client and closes the connection, without parsing the
+/// request.
 async fn refuse(stream: Accepted, _permit: Permit) {
     let stream: Box<dyn Duplex> = match stream {
         // Close an HTTPS connection silently, because an answer would need a TLS handshake.
@@ -348,14 +350,15 @@ async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -
     let head = HeadMemory::new(&api.memory, head_bytes);
     let io = TokioIo::new(ClientIo::new(&mut stream, config.write_timeout, Some(&head)));
     let service = service_fn(|request| {
-        // Mark the head complete outside the async function, because hyper goes on reading before
-        // it polls the future.
+        // Record that the request's headers are complete, so that further bytes do not count as
+        // header memory. This cannot wait for `respond_http1`, because hyper goes on reading before
+        // it polls that future.
         head.set_complete(true);
         respond_http1(api, from, &head, &ends_by_closing, request)
     });
     let result = {
         let connection = http1::Builder::new()
-            // Some clients look for `X-Consul-Index` as Consul writes it.
+            // Some clients match header names such as `X-Consul-Index` case-sensitively.
             .title_case_headers(true)
             .timer(TokioTimer::new())
             .header_read_timeout(config.head_timeout)
@@ -393,7 +396,8 @@ async fn respond_http1(
     // HTTP/1.0 has no chunks, so only the end of the connection can end a streamed body.
     if head.version == Version::HTTP_10 && matches!(response.body(), Either::Right(_)) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        // With its default version, hyper would add `Connection: keep-alive`.
+        // If the response kept its default version, HTTP/1.1, hyper would add `Connection:
+        // keep-alive`.
         *response.version_mut() = Version::HTTP_10;
         ends_by_closing.store(true, Relaxed);
     }
@@ -423,7 +427,8 @@ async fn respond(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Respons
         },
         start.elapsed()
     );
-    // Only a whole body is compressed here. Streamed JSON is compressed by its thread.
+    // Keep a buffered body for gzip compression below. Streamed JSON is left out, because the
+    // thread that produces it also compresses it.
     let whole = (!reply.is_streamed_json()).then(|| reply.body.clone());
     let mut response = response(api, reply);
     let policy = if api.access().allows_by_default() { "allow" } else { "deny" };
@@ -442,8 +447,9 @@ async fn respond(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Respons
     response
 }
 
-/// Whether the gRPC ports serve this request. Unknown proxy paths count too, so that a newer proxy
-/// gets the router's error.
+/// Whether the request is for a mesh proxy route, the only kind that the gRPC ports serve. Unknown
+/// paths under `/v1/quorate/proxy` pass too, so that a newer proxy gets the usual error for an
+/// unknown endpoint.
 fn is_for_proxies(head: &Parts) -> bool {
     let path = head.uri.path();
     route_of(&head.method, path)
@@ -483,7 +489,8 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
     }
 }
 
-/// Answers a request for a snapshot. Its body is read while it arrives.
+/// Answers a request to `/v1/snapshot`. The request body is streamed to the handler instead of
+/// being buffered.
 async fn exchange(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Reply {
     let config = &api.config;
     let upload = Upload::new(body, from, config.body_timeout);

@@ -65,7 +65,8 @@ impl Drop for SocketFile {
 pub enum Listener {
     /// A TCP socket, with certificates for HTTPS.
     Tcp(tokio::net::TcpListener, Option<Arc<Certificates>>),
-    /// A TCP address that another program had at startup. The socket is bound once it is free.
+    /// A TCP address that was in use by another program at startup. The socket is bound once the
+    /// address is free.
     Busy(SocketAddr, OnceCell<tokio::net::TcpListener>, Option<Arc<Certificates>>),
     /// A Unix socket.
     Unix(UnixListener, SocketFile),
@@ -76,7 +77,8 @@ pub enum Listener {
 pub enum Acceptor {
     /// A TCP socket, with certificates for HTTPS.
     Tcp(TcpListener, Option<Arc<Certificates>>),
-    /// A TCP address that another program had at startup. The socket is bound once it is free.
+    /// A TCP address that was in use by another program at startup. The socket is bound once the
+    /// address is free.
     Busy(SocketAddr, OnceCell<TcpListener>, Option<Arc<Certificates>>),
     /// A Unix socket.
     Unix(UnixListener, SocketFile),
@@ -140,7 +142,7 @@ async fn accept(
     tls: &Option<Arc<Certificates>>,
 ) -> io::Result<(Accepted, IpAddr)> {
     let (stream, from) = listener.accept().await?;
-    // If an option cannot be set, the connection still works.
+    // Ignore a failure to enable TCP keepalive, because the connection works without it.
     let _ = stream.set_silence_timeout(KEEPALIVE_TIMEOUT);
     Ok((Accepted::Tcp(stream, tls.clone()), from.ip()))
 }

@@ -14,7 +14,8 @@ use crate::{config::HttpConfig, error::ApiError, readers::Readers};
 /// Timeout for asking this agent's gossip node for its statistics.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The agent, with the settings and the lifetime of its HTTP server.
+/// What handlers can use: the agent's handle, and the HTTP server's settings, start time, worker
+/// threads and stop signal.
 pub(crate) struct ServerState {
     pub(crate) handle: AgentHandle,
     pub(crate) config: HttpConfig,
@@ -42,6 +43,6 @@ impl ServerState {
 
 /// Waits until the server stops.
 pub(crate) async fn until_stopped(mut stop: watch::Receiver<bool>) {
-    // Drop the guard in the result at once, because it locks the channel.
+    // `wait_for` returns a guard that locks the channel, so drop it immediately.
     let _ = stop.wait_for(|&stop| stop).await.map(drop);
 }

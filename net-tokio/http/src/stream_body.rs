@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::state::until_stopped;
 
-/// A body whose parts follow over time. It ends when the server stops.
+/// A response body that is streamed from a channel. It ends early if the server stops.
 pub(super) struct StreamBody {
     parts: mpsc::Receiver<Bytes>,
     /// Whether the body counts as truncated unless an empty part marks its end.

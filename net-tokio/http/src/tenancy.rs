@@ -22,7 +22,8 @@ pub(super) fn check(route: &Route, query: &Query, headers: &HeaderMap) -> Result
         let asked = parameters.iter().filter_map(|name| Some((*name, query.get(name)?)));
         let sent = headers.iter().filter(|(name, _)| name.as_str() == header);
         let sent = sent.map(|(_, value)| (header, value.to_str().unwrap_or("?")));
-        // `default` is accepted, because Consul puts everything there that names no other scope.
+        // The name `default` is accepted, because in Consul it is the same as naming no namespace
+        // or partition.
         let is_other =
             |(_, value): &(_, &str)| !value.is_empty() && !value.eq_ignore_ascii_case("default");
         if let Some((name, value)) = asked.chain(sent).find(is_other) {

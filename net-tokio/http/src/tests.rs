@@ -175,7 +175,7 @@ async fn members_lists_all() {
     assert_eq!(status, [1, 1, 4, 3]);
     assert_eq!(value[1]["Tags"]["role"], "node");
     assert_eq!(rig.get("/v1/agent/members?wan=1").await, "null");
-    // The tag `degraded` appears only on request.
+    // A degraded member has the tag `degraded` only if the request has `?degraded`.
     assert_eq!(rig.get("/v1/agent/members?degraded").await, all);
     let id = NodeId::from_bytes([11; 16]);
     let mut degraded = view(41);

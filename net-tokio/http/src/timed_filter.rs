@@ -16,10 +16,11 @@ use tokio::time::Instant;
 use crate::error::ApiError;
 
 const MAX_TIME: Duration = Duration::from_secs(2);
-/// Time per element that is not charged to the limit, so that a fast filter passes on any long
-/// list.
+/// Evaluation time per list element that does not count towards `MAX_TIME`, so that a cheap filter
+/// never times out, however long the list is.
 const FREE_TIME: Duration = Duration::from_micros(10);
-/// On the event loop, a filter's limits on time and regex cost are divided by this number.
+/// When a filter runs on the event loop instead of a worker thread, its limits on time and regex
+/// cost are divided by this number, because it delays all other requests.
 const EVENT_LOOP_DIVISOR: u64 = 1000;
 /// Limit on the filter's size times the length of a text that it matches with a regular expression.
 /// A match cannot be interrupted, and its worst-case time grows with that product.
@@ -47,7 +48,7 @@ impl TimedFilter {
         Self { filter, bytes, max_text_bytes, nanos_left }
     }
 
-    /// A copy of the filter with fresh time, for another attempt at the response.
+    /// Copies the filter and resets its time limit, for another attempt at computing the response.
     pub(super) fn renewed(&self, is_on_event_loop: bool) -> Self {
         let divisor = if is_on_event_loop { EVENT_LOOP_DIVISOR } else { 1 };
         Self::with_share(Arc::clone(&self.filter), self.bytes, divisor)

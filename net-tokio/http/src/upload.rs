@@ -14,7 +14,8 @@ use crate::error::ApiError;
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that are read and discarded from a request body that is too large.
 const MAX_DRAIN_BYTES: usize = 32 << 20;
-/// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
+/// Maximum size of a snapshot that is forwarded to or from an agent of version 0.3.0. That version
+/// cannot stream snapshots, so they are buffered in memory.
 pub(super) const MAX_BUFFERED_SNAPSHOT_BYTES: usize = 1 << 30;
 
 /// Where an HTTP client connects from, and whether it uses TLS.
@@ -29,7 +30,7 @@ pub(crate) struct Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Peer {
     Client(Origin),
-    /// A client on a gRPC port, which has only the paths for proxies.
+    /// A client on the agent's gRPC port, which serves only the HTTP routes for mesh proxies.
     Proxy(Origin),
     /// Another agent, which passes on a request for a snapshot.
     Agent {
@@ -64,7 +65,8 @@ impl Upload {
     }
 }
 
-/// Reads a request body. Data beyond the limit is discarded. `pause`: maximum time without data.
+/// Reads a whole request body. Fails if it exceeds `limit_bytes`, or if no data arrives for
+/// `pause`.
 pub(super) async fn collect(
     mut body: impl Body<Data = Bytes> + Unpin,
     limit_bytes: usize,

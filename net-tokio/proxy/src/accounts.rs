@@ -20,13 +20,14 @@ const GROUPS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
 const MAX_CACHED: usize = 20_000;
 /// Maximum number of control groups read below `user.slice`, where users can create any number.
 const MAX_USER_GROUPS: usize = 2000;
-/// Time until a user that does not exist is looked up again.
+/// How long a failed lookup of a Unix user name stays cached.
 const USER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Units that run other people's programs, so being in one does not identify a service.
+/// systemd units that run arbitrary programs, so being in one does not identify a service.
 const SHARED: [&str; 9] =
     ["atd", "containerd", "cron", "crond", "docker", "init", "nomad", "ssh", "sshd"];
 
-/// The units by the inodes of their control groups. See [`unit`].
+/// Maps the inode of a control group to its systemd unit: empty if it has no unit, and `None` if
+/// the group was not found.
 type Units = BTreeMap<u64, Option<String>>;
 /// For each user name: its ID, or the time of the lookup that failed.
 type Users = BTreeMap<String, Result<u32, Instant>>;
@@ -58,9 +59,9 @@ fn unit_in(units: &mut Units, roots: &[&str], group: u64) -> Option<String> {
     units.get(&group).cloned().flatten()
 }
 
-/// Records the unit of each control group below `dir`. `unit` is the unit of `dir` itself, or
-/// `None` below `user.slice`, where names prove nothing because users choose them. `budget` limits
-/// how many groups are read there.
+/// Records in `to` the systemd unit of each control group below `dir`. `unit` is the unit of `dir`
+/// itself. It is `None` below `user.slice`, where users choose unit names and could impersonate a
+/// service. `budget` limits how many groups are read below `user.slice`.
 fn read_groups(dir: &Path, unit: Option<&str>, budget: &mut usize, to: &mut Units) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -94,7 +95,7 @@ pub(super) fn is_dedicated(unit: &str) -> bool {
     !unit.is_empty() && !SHARED.contains(&stem)
 }
 
-/// The ID of the user with a name or number.
+/// Resolves a Unix user, given by name or numeric ID, to its ID. `None` if no user has that name.
 pub(super) fn user(name: &str) -> Option<u32> {
     static USERS: Mutex<Users> = Mutex::new(BTreeMap::new());
     if name.is_empty() || name.parse::<u32>().is_ok() {
@@ -134,7 +135,8 @@ mod tests {
             ("system.slice", ""),
         ];
         all.iter().for_each(|(path, _)| fs::create_dir_all(root.path().join(path)).unwrap());
-        // The user's group `web` is found only if the budget allows reading three user groups.
+        // The `web.service` under `user.slice` is three levels deep, so it is found only if the
+        // budget allows reading three control groups there.
         for (mut budget, is_enough) in [(3, true), (2, false)] {
             let mut units = Units::new();
             read_groups(root.path(), Some(""), &mut budget, &mut units);

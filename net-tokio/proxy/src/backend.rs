@@ -1,4 +1,4 @@
-//! The last hop: from the proxy to an instance on its host.
+//! The last hop of a mesh connection: from the proxy to a service instance on the same host.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -46,10 +46,11 @@ pub(super) enum HopError {
     Timeout,
 }
 
-/// The owner of the listener at an address, if any. An error if that owner is not the service.
+/// The Unix user and systemd unit that listen at an address, or `None` if no listener is found. An
+/// error if the listener is not accepted as the service.
 type Listening = Result<Option<PortOwner>, OwnerError>;
 
-/// An instance on this host.
+/// A service instance on this host, to which the proxy forwards incoming mesh connections.
 #[derive(Debug)]
 pub(super) struct Backend<'a> {
     pub(super) claim: Claim<'a>,
@@ -60,15 +61,17 @@ pub(super) struct Backend<'a> {
 impl<'a> Backend<'a> {
     fn new(service: &'a str, defined: Option<&'a Instance>, addresses: Vec<Address>) -> Self {
         let (user, unit) = defined.map_or(("", ""), |one| (&one.user, &one.unit));
-        // The port's owner is remembered under this key. Use the last address, because it stays the
-        // same when the host's address changes.
+        // `PortOwners` remembers under `key` which user first listened on the port. Build the key
+        // from the last address, which is loopback or explicitly registered, so that the key
+        // survives a change of the host's address.
         let at = addresses.last().map(|(host, port)| join(host, *port)).unwrap_or_default();
         let key = format!("{service} {at} user={user} unit={unit}");
         Self { claim: Claim { key, service, user, unit, is_contested: false }, addresses }
     }
 
-    /// An instance behind the host proxy. `has_address` says whether a local interface has the
-    /// host's `advertised` address, which is not so behind NAT.
+    /// The backend for an instance that is served by the host-wide proxy instead of a sidecar.
+    /// `has_address` says whether a local interface has the host's `advertised` address, which is
+    /// false behind NAT.
     pub(super) fn of_instance(
         service: &'a str,
         one: &'a Instance,
@@ -107,8 +110,9 @@ impl<'a> Backend<'a> {
         };
         let found: Vec<_> = self.addresses.iter().map(listener).collect();
         let all: Vec<_> = found.iter().flatten().collect();
-        // If there are several addresses, the last is `::1`, where an unrelated program may have
-        // the same port.
+        // If there are several addresses, the last is `::1`. An unrelated program may listen there
+        // on the service's port number, so decide whether running as root is enough for that
+        // listener to be trusted.
         let is_contested = matches!(&found[..], [ipv4 @ .., Some(ipv6)]
             if !ipv4.is_empty() && owners.is_contested(&self.claim, ipv4, ipv6));
         let claim = Claim { is_contested, ..self.claim.clone() };
@@ -149,8 +153,8 @@ impl<'a> Backend<'a> {
                 let connected = timeout(patience, N::connect(address, from)).await;
                 let socket = connected.map_err(|_| HopError::Timeout)??;
                 match socket.ends() {
-                    // Check again after connecting, because a DNS name can resolve to a virtual
-                    // address.
+                    // A DNS name can resolve to a virtual address, which would loop back into this
+                    // proxy, so also check the address that was actually reached.
                     Some((_, to)) if is_virtual(setup, to.ip()) => return Err(HopError::Virtual),
                     Some(ends) => owners.confirm(&self.claim, ends, before)?,
                     None => {}
@@ -167,8 +171,9 @@ impl<'a> Backend<'a> {
     }
 }
 
-/// Whether this is a host proxy and `ip` a virtual address. Connecting there would loop back into
-/// the proxy, and give the remote client the host's identity.
+/// Whether this proxy serves the whole host and `ip` is a service's virtual address (240.0.0.0/8).
+/// Connecting there would loop back into the proxy, and give the remote client this host's mesh
+/// identity.
 fn is_virtual(setup: &Setup, ip: IpAddr) -> bool {
     let IpAddr::V4(ip) = ip.to_canonical() else { return false };
     ip.octets()[0] == store::addresses::NETWORK

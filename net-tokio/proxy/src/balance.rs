@@ -12,8 +12,9 @@ use std::{
 
 use super::plan::{Instance, Service, selector};
 
-/// The round-robin counters of a service, chosen by a hash of the client's selectors. With a single
-/// counter, two clients that alternate would each get the same instance every time.
+/// The round-robin counters of a service. A hash of the set of instances that a client asks for
+/// selects the counter. With a single counter, two clients that alternate would each get the same
+/// instance every time.
 #[derive(Debug, Default)]
 pub(super) struct Turns([AtomicUsize; 32]);
 
@@ -26,8 +27,8 @@ impl Turns {
         selectors: &[String],
     ) -> Vec<&'a Instance> {
         let all = service.instances.iter().filter_map(|(id, one)| {
-            // A selected instance is accepted even if critical, because a prepared query can ignore
-            // the failing check.
+            // An instance that the client names in `selectors` is accepted even if it is critical,
+            // because the client's prepared query may ignore the failing check.
             let is_accepted = match selectors {
                 [] => one.is_offered,
                 _ => (one.is_offered || one.weight.is_some()) && selectors.contains(&selector(id)),
@@ -50,9 +51,9 @@ pub(super) fn by_weight<T>(mut all: Vec<(T, u32)>, turn: usize) -> impl Iterator
         let unit = all.iter().fold(0, |unit, (_, weight)| gcd((*weight).into(), unit));
         let share = |(_, weight): &(T, u32)| u64::from(*weight).checked_div(unit).unwrap_or(1);
         let total = Some(all.iter().map(share).sum::<u64>()).filter(|total| *total > 0)?;
-        // Walk through the total weight with a stride near its golden section, so that an item's
-        // turns are spread out and not consecutive. A stride coprime to `total` visits every
-        // position.
+        // Each item owns a range of `0..total` as long as its share. Each turn advances by about
+        // 5/8 of `total` (near the golden ratio), so that one item is not chosen many times in a
+        // row. A step coprime to `total` visits every position.
         let step = (total * 5 / 8..).find(|step| gcd(*step, total) == 1)?;
         let place = turn * u128::from(step) % u128::from(total);
         let mut end = 0;

@@ -1,10 +1,11 @@
 //! Identifies the service of a program that connects to a virtual address.
 //!
-//! The kernel knows the user and the control group of its socket. The first of these that fits any
-//! service decides: the unit in a definition, the user in a definition, the unit that holds the
-//! port of a service, and the unit with its name. If it fits several services, or none fits, the
-//! program counts as the host itself. If the kernel does not say enough to decide, it is refused. A
-//! container with a network of its own is known by its address.
+//! The kernel reports the Unix user and the control group, and so the systemd unit, of the
+//! program's socket. The first of these rules that matches any service decides: the service's
+//! `connect.unit`, its `connect.user`, the unit that listens on its port, and a unit named like the
+//! service. If several services match, or none, the program gets the host's own mesh identity. If
+//! the decision needs a user or unit that the kernel does not report, the connection is refused. A
+//! container with its own network is identified by its IP address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +30,8 @@ const BRIDGES: [&str; 7] = ["cni", "docker", "incusbr", "lxcbr", "lxdbr", "nomad
 /// Why a connection to a virtual address is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallerError {
-    /// The kernel does not say enough about the program.
+    /// The kernel no longer reports the user or control group of the connecting program, usually
+    /// because the program has exited.
     #[error(
         "the program was gone before it could be identified (let it wait for an answer, or see \
          what 'quorate connect prepare' says)"
@@ -41,8 +43,8 @@ pub enum CallerError {
          containers with -containers)"
     )]
     Foreign,
-    /// The caller has tried too many unassigned virtual addresses. The values are its description,
-    /// and the seconds that it must wait.
+    /// The program has tried too many virtual addresses that belong to no service. The values are a
+    /// description of the program, and the seconds that it must wait.
     #[error(
         "{0} it has tried too many virtual addresses without a service (new ones work again in \
          {1} seconds)"
@@ -56,7 +58,8 @@ pub type Holders = BTreeMap<String, (u16, String)>;
 /// Identifies the service of a local program by its Unix user and systemd unit.
 #[derive(Debug, Default)]
 pub struct Callers {
-    /// The unit that holds each instance's port. A proxy passes these on to its replacement.
+    /// The systemd unit first seen listening on each instance's port. Programs in that unit connect
+    /// as the instance's service. The map is passed to the new process in an upgrade.
     pub holders: Holders,
     /// Container networks, in addition to those of the known bridge interfaces.
     pub containers: Vec<IpNet>,
@@ -72,7 +75,8 @@ pub struct Caller {
     pub name: String,
     /// A description for the log, such as the program's user and unit.
     pub about: String,
-    /// The matching services if there are several, and otherwise empty.
+    /// The services that match the program, if several do and it therefore gets the host's
+    /// identity. Otherwise empty.
     pub candidates: Vec<String>,
 }
 
@@ -88,14 +92,15 @@ fn services(setup: &Setup, fits: impl Fn(&str, &str, &Instance) -> bool) -> BTre
 }
 
 impl Callers {
-    /// Records which units listen on the instances' ports. Call it after each change of the setup,
-    /// and periodically. Returns warnings about unknown users, and about ports that changed owner.
+    /// Records which systemd units listen on the ports of local service instances. Call it whenever
+    /// the agent sends a new `setup`, and periodically. Returns warnings about unknown Unix users,
+    /// and about ports that changed owner.
     pub fn learn(&mut self, setup: &Setup) -> Vec<String> {
         let mut old = std::mem::take(&mut self.holders);
         let mut warnings = Vec::new();
         let mut keys = BTreeSet::new();
-        // `survey` warns of foreign listeners on a backend's port, and returns the rightful one's
-        // unit.
+        // `survey` returns the systemd unit in which the service listens on the backend's port, and
+        // adds a warning for each listener there that is not the service.
         let mut survey = |backend: Backend<'_>, warnings: &mut Vec<String>| {
             let mut unit = None;
             for ((host, port), listening) in backend.survey(&self.port_owners) {
@@ -181,16 +186,17 @@ impl Callers {
         let mut about = format!("from={}", from.ip());
         let mut found = match open.or_else(closed) {
             Some(Owner { user, group }) => {
-                // If the socket is still open, a control group that cannot be found is hidden
-                // rather than gone, since no unit can remove its own. That counts as having no
-                // unit.
+                // A control group with a live process cannot be removed. So if the socket is still
+                // open and its group is not found, the group is only invisible to the proxy. Treat
+                // the program as having no systemd unit, instead of refusing it.
                 let known = accounts::unit(group).or(open.map(|_| String::new()));
                 let unit = known.as_deref().unwrap_or_default();
                 let number = user.map_or("unknown".into(), |user| user.to_string());
                 about =
                     format!("uid={number} unit={}", if unit.is_empty() { "none" } else { unit });
                 if !unit.is_empty() && self.of_program(setup, user, unit).is_empty() {
-                    // Refresh the port holders, because the service may have started a moment ago.
+                    // No service matches this unit. Look again at which units listen on the
+                    // services' ports, because the service may have started a moment ago.
                     self.learn(setup);
                 }
                 self.decide(setup, user, known.as_deref()).ok_or(CallerError::Gone)?
@@ -214,8 +220,8 @@ impl Callers {
         Ok(Caller { name: setup.host.clone(), about, candidates })
     }
 
-    /// The services that match a program. `None` if the answer depends on a user or unit that is
-    /// unknown.
+    /// Finds the services that match a program's Unix user and systemd unit. Returns `None` if
+    /// `user` or `unit` is unknown and could change the result.
     fn decide<'a>(
         &self,
         setup: &'a Setup,

@@ -1,11 +1,13 @@
-//! An agent sends a proxy what has changed, not whole lists (JSON Merge Patch, RFC 7396).
+//! Encodes the configuration updates that an agent streams to a proxy as JSON Merge Patches (RFC
+//! 7396), so that only what has changed is sent.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Longest silence on a configuration stream. After it, the agent sends an empty line.
+/// The agent sends an empty line on a proxy's configuration stream after this long without an
+/// update, to show that it is alive.
 pub const HEARTBEAT: Duration = Duration::from_secs(20);
 
 /// One line of the configuration stream from an agent to a proxy.
@@ -31,7 +33,7 @@ pub fn difference(old: &Value, new: &Value) -> Value {
     Value::Object(changes)
 }
 
-/// Applies a [`difference`].
+/// Applies a JSON Merge Patch, as made by [`difference`], to `state`.
 pub fn apply(state: &mut Value, changes: Value) {
     let Value::Object(changes) = changes else { return *state = changes };
     let mut fields = match state.take() {

@@ -14,14 +14,16 @@ pub use quorate_host::net::proxy::Delivery;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-/// Keepalive between hosts: seconds of silence before the first probe, seconds between probes, and
-/// their number. There are many probes, so that a lossy link ends no connection.
+/// TCP keepalive between proxies: idle seconds before the first probe, seconds between probes, and
+/// the number of probes. There are many probes, so that packet loss alone does not end a
+/// connection.
 pub const PEER_KEEPALIVE: (u32, u32, u32) = (10, 1, 10);
-/// Silence after which a host counts as dead.
+/// How long the other host may leave TCP data or keepalive probes unacknowledged before the
+/// connection is closed.
 pub(super) const PEER_TIMEOUT: Duration =
     Duration::from_secs((PEER_KEEPALIVE.0 + PEER_KEEPALIVE.1 * PEER_KEEPALIVE.2) as u64);
 
-/// Sets [`PEER_KEEPALIVE`].
+/// Enables TCP keepalive on `stream`, with the timing of [`PEER_KEEPALIVE`].
 pub(super) fn keep_alive(stream: &TcpStream) {
     let (idle, interval, probes) = PEER_KEEPALIVE;
     let [idle, interval] = [idle, interval].map(|seconds| Duration::from_secs(seconds.into()));

@@ -20,13 +20,15 @@ use super::{
 /// How long the proxy stays subscribed to a destination's instances after the last connection to
 /// it. This is long because, while the agent is down, only subscribed destinations can be reached.
 const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Maximum number of resolved destinations. Beyond it, the least recently used ones are dropped.
+/// Maximum number of subscribed destinations whose instances the agent has sent. Beyond this
+/// number, the least recently used subscriptions are dropped.
 const MAX_DESTINATIONS: usize = 2000;
-/// Maximum number of unresolved virtual addresses for one caller. Each counts for [`UNKNOWN_TTL`].
-/// The limit is per caller, so that one program's scan of the range does not block others.
+/// Maximum number of virtual addresses without a known service that one local program may try
+/// within [`UNKNOWN_TTL`]. The limit is per program, so that one program's scan of the address
+/// range does not block others.
 const MAX_UNKNOWN_PER_CALLER: usize = 64;
-/// Maximum number of unresolved virtual addresses for all callers with one mesh identity. The limit
-/// per caller is not enough, because one user can have many user IDs.
+/// Like `MAX_UNKNOWN_PER_CALLER`, but for all programs that connect as the same service together.
+/// Programs are told apart by Unix user ID and unit, and one person can control many user IDs.
 const MAX_UNKNOWN_PER_SERVICE: usize = 1024;
 /// How long an unused subscription is kept if the agent has not resolved its destination.
 const UNKNOWN_TTL: Duration = Duration::from_secs(10);
@@ -38,7 +40,8 @@ struct Subscription {
     targets: Arc<Targets>,
     task: AbortHandle,
     used: Instant,
-    /// The program that first connected to this virtual address, against whose limit it counts.
+    /// The program that first connected to this virtual address. Until the address resolves to a
+    /// service, it counts towards that program's `MAX_UNKNOWN_PER_CALLER`.
     caller: Option<Caller>,
 }
 
@@ -56,7 +59,8 @@ pub struct Destinations {
 }
 
 impl Destinations {
-    /// Starts without subscriptions.
+    /// Creates an empty set of subscriptions. `subscribe` is called for each destination on first
+    /// use.
     pub fn new(subscribe: Subscribe, proxy: Arc<Proxy>) -> Self {
         Self { subscribe, proxy, all: Mutex::default() }
     }
@@ -109,7 +113,8 @@ impl Destinations {
         all.iter().filter(|(_, one)| one.targets.is_known()).map(|(to, _)| to.clone()).collect()
     }
 
-    /// Drops the subscriptions that have been idle too long, or exceed the limit.
+    /// Drops the subscriptions that have been unused for too long, and the least recently used ones
+    /// beyond `MAX_DESTINATIONS`.
     pub fn tidy(&self) {
         let mut all = self.all.locked();
         let is_used = |one: &Subscription| Arc::strong_count(&one.targets) > 1;

@@ -34,7 +34,8 @@ use super::{
     port_owners::PortOwner,
 };
 
-/// The environment variable that tells the helper (`first`) from the new proxy (`second`).
+/// The environment variable that gives a process its role in a handover: `first` for the
+/// short-lived helper that launches the new proxy, and `second` for the new proxy.
 const STEP: &str = "QUORATE_PROXY_STEP";
 
 /// The state that a proxy passes to its replacement.
@@ -45,11 +46,11 @@ pub struct HandoverState {
     pub addresses: Vec<Address>,
     /// The destinations that local programs have connected to.
     pub destinations: Vec<Destination>,
-    /// The systemd unit first seen listening on each instance's port, which identifies its
-    /// programs.
+    /// The systemd unit first seen listening on each instance's port. Programs in that unit connect
+    /// as the instance's service.
     pub holders: Holders,
-    /// Whether a proxy has set up the host for virtual addresses, and so must undo that when it
-    /// stops.
+    /// Whether a proxy process has installed the route and eBPF program for virtual addresses. If
+    /// so, the new process must remove them when it stops.
     pub has_prepared: bool,
     /// The user and unit first seen listening on each local port, so that the new proxy trusts the
     /// same processes.
@@ -73,7 +74,8 @@ fn again(program: &Path, step: &str) -> Command {
     command
 }
 
-/// Finds out how this process was started, and takes what the old one sends.
+/// Finds out whether this process was started to replace a running proxy. If so, receives that
+/// proxy's state and listening sockets.
 ///
 /// # Errors
 /// Fails if the old process is gone, or the helper cannot start the new proxy.
@@ -93,7 +95,8 @@ pub fn start(program: &Path) -> io::Result<Start> {
     Ok(Start::Heir(state, sockets, old))
 }
 
-/// Tells the old process that this one is ready, and waits until it may begin.
+/// Tells the old proxy process that this process is ready, and waits for its permission to start
+/// accepting connections.
 ///
 /// # Errors
 /// Fails if the old process is gone, or has started another replacement instead.
@@ -102,8 +105,9 @@ pub async fn take_over(old: &mut UnixStream) -> io::Result<()> {
     old.read_u8().await.map(drop)
 }
 
-/// Starts a new proxy, and waits until it is ready, however long the agent is down. Returns the ID
-/// of the new process, which accepts the connections from then on.
+/// Starts a new proxy process, sends it `state` and the listening sockets, and waits until it has
+/// its configuration. There is no timeout, because the agent may be down. Returns the ID of the new
+/// process, which accepts the connections from then on.
 ///
 /// # Errors
 /// Fails if the new process cannot be started, or exits before it is ready.

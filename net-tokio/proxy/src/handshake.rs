@@ -4,7 +4,8 @@
 //! [`Verdict`]. The client sends no application data before that, so it can still try another
 //! instance. With all other proxies, a connection is ordinary TLS.
 //!
-//! Any client can offer selectors as further ALPN protocols, to name the instances that it accepts.
+//! A client can restrict which service instances behind a proxy may get its connection. It does so
+//! by offering one further ALPN protocol for each instance, called a selector.
 
 use std::io;
 
@@ -17,7 +18,8 @@ use super::{
     tls::{Buffer, Next, Say, Tls},
 };
 
-/// The ALPN name with which two quorate proxies agree to exchange a [`Verdict`].
+/// The ALPN protocol by which two quorate proxies recognize each other. The server then sends a
+/// one-byte [`Verdict`] that says whether it accepts the connection.
 pub(super) const PROTOCOL: &[u8] = b"quorate/1";
 /// Maximum number of unprocessed bytes that are buffered during a handshake.
 const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
@@ -31,7 +33,8 @@ pub(super) enum Verdict {
     Accepted,
     /// An intention denies the connection, or the client's host is revoked.
     Forbidden,
-    /// No local instance accepts the connection. An unknown verdict is also read as this one.
+    /// No local instance accepts the connection. A client also treats an unknown verdict byte as
+    /// `Unavailable`.
     Unavailable,
 }
 
@@ -47,7 +50,8 @@ pub(super) struct Opening<S> {
     pub(super) data: Vec<u8>,
     /// Whether the peer has sent `close_notify`.
     pub(super) is_ended: bool,
-    /// On the server side, the instances that the client accepts. See [`Hello::selectors`].
+    /// On the server side, the hashed IDs of the service instances that the client has asked for.
+    /// Empty if any instance will do.
     pub(super) selectors: Vec<String>,
 }
 
@@ -56,9 +60,11 @@ pub(super) struct Opening<S> {
 pub(super) struct Hello {
     /// The requested server name (SNI).
     pub(super) name: String,
-    /// Whether the client is a quorate proxy, and so waits for a [`Verdict`].
+    /// Whether the client is a quorate proxy, and so waits after the handshake to be told whether
+    /// its connection is accepted ([`Verdict`]).
     pub(super) is_quorate: bool,
-    /// The instances that the client accepts. Empty if it accepts all.
+    /// The hashed IDs of the service instances that the client asks for through ALPN. Empty if any
+    /// instance will do.
     pub(super) selectors: Vec<String>,
     /// All bytes read so far, which the TLS handshake has to process again.
     pub(super) bytes: Vec<u8>,
@@ -154,7 +160,8 @@ impl<S: Socket> Opening<S> {
         self.tls.state().and_then(|state| state.alpn_protocol()) == Some(PROTOCOL)
     }
 
-    /// Sends the verdict, if the client is a quorate proxy.
+    /// Tells the client whether its connection is accepted. Sends nothing unless the client is a
+    /// quorate proxy.
     pub(super) async fn tell(&mut self, verdict: Verdict) -> io::Result<()> {
         if !self.has_verdict() {
             return Ok(());
@@ -163,7 +170,8 @@ impl<S: Socket> Opening<S> {
         self.flush().await
     }
 
-    /// Waits for the server's verdict. Other proxies send none, which counts as `Accepted`.
+    /// Waits for the byte in which the server says whether it accepts the connection. Only quorate
+    /// proxies send that byte, so any other server counts as `Accepted`.
     ///
     /// # Errors
     /// Fails if the server closes the connection, or refuses our certificate.

@@ -57,11 +57,12 @@ pub(super) enum IdentityError {
     Verifier(#[from] VerifierBuilderError),
 }
 
-/// A certificate with its key, and the CAs of services.
+/// A service's certificate and private key, with the CAs against which its peers are verified.
 pub(super) struct Identity {
     /// Key, certificate and CAs in PEM.
     texts: [String; 3],
-    /// Two server configurations: for other clients, and with [`PROTOCOL`] for quorate's proxies.
+    /// Two TLS server configurations. Index 1 negotiates the ALPN name [`PROTOCOL`] with quorate
+    /// proxies, and index 0 is for all other clients.
     servers: [Arc<ServerConfig>; 2],
     own: Arc<SingleCertAndKey>,
     cas: Arc<RootCertStore>,
@@ -124,14 +125,16 @@ impl Identity {
         Ok(Arc::new(Self { texts, servers, own, cas, provider, clients: Mutex::default() }))
     }
 
-    /// Begins a connection as a server. `is_quorate`: whether the client waits for a verdict.
+    /// Creates the server side of a TLS connection. `is_quorate` says whether the client has
+    /// offered quorate's ALPN protocol.
     pub(super) fn server(&self, is_quorate: bool) -> Result<Tls, Error> {
         let config = Arc::clone(&self.servers[usize::from(is_quorate)]);
         Ok(Tls::Server(Box::new(UnbufferedServerConnection::new(config)?)))
     }
 
-    /// Begins a connection to an instance of a service. `name`: what to ask for (SNI).
-    /// `selectors`: the instances behind the address that may get the connection.
+    /// Creates the client side of a TLS connection to `service` at `address`. `name` is sent as
+    /// SNI. `selectors` are sent through ALPN, and name the instances behind that address that may
+    /// get the connection.
     pub(super) fn client(
         &self,
         service: &str,
@@ -169,8 +172,8 @@ impl Identity {
         let mut client = client.with_client_cert_resolver(self.own.clone());
         client.resumption = Resumption::store(Arc::new(Sessions::default()));
         if transport == Transport::Proxy {
-            // Also offer `http/1.1`, because proxies in Go refuse a client if they know none of its
-            // protocols.
+            // Also offer `http/1.1`, because proxies written in Go refuse a client if they know
+            // none of its ALPN protocols.
             client.alpn_protocols = vec![PROTOCOL.to_vec(), b"http/1.1".to_vec()];
         }
         Ok(Arc::new(client))

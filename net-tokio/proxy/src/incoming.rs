@@ -1,4 +1,4 @@
-//! Accepts connections of other services.
+//! Accepts incoming mesh connections, and forwards them to service instances on this host.
 
 use std::{
     net::IpAddr,
@@ -79,9 +79,9 @@ impl Proxy {
 
     /// Checks the client's certificate and the intentions, and connects it to a local instance.
     ///
-    /// A change of intentions or revocations ends only the connections in the ledger, so it misses
-    /// one that is still being opened. The checks are therefore repeated after the connection has
-    /// entered the ledger: either the change or the second check sees it.
+    /// A change of intentions or revoked hosts ends only the connections that `self.ledger` tracks
+    /// as open, so it misses one that is still being opened. The checks are therefore repeated
+    /// after the connection is added there: either the change or the second check ends it.
     async fn admit<N: Network>(
         &self,
         mut opening: Opening<impl Socket>,
@@ -122,7 +122,8 @@ impl Proxy {
         opening.tell(Verdict::Accepted).await.map_err(|e| e.to_string())?;
         pair.carry(Pipe::new(local, opening), host, (inbound, self.connections().add()));
         self.recheck_host(host);
-        // Check again, because the intentions may have changed while the instance was connected.
+        // Check the intentions and the proxy's token again, because they may have changed while the
+        // proxy was connecting to the local instance.
         let now = self.setup();
         if now.is_denied(name) || now.services.get(name).is_some_and(|s| !s.rules.allow(&source)) {
             pair.end();
@@ -137,11 +138,13 @@ struct Inbound<'a> {
     destination: &'a str,
     /// The ID of the sidecar whose port the client has reached. `None` for the host proxy's port.
     sidecar: Option<&'a str>,
-    /// The instances that the client accepts. Empty if it accepts all.
+    /// The hashed IDs of the service instances that the client asks for. Empty if any instance will
+    /// do.
     selectors: &'a [String],
 }
 
-/// Connects to the service itself: to the first instance on this host that answers.
+/// Connects to the first instance of the destination service on this host that accepts the
+/// connection.
 async fn connect<N: Network>(
     state: &State,
     owners: &PortOwners,

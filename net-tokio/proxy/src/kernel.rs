@@ -1,4 +1,5 @@
-//! Gives one socket all connections to virtual addresses, on every port. It needs Linux 5.9.
+//! Redirects all connections to the virtual IP addresses of services, on every port, to one
+//! listening socket of the proxy. This needs Linux 5.9.
 //!
 //! A route makes all of 240.0.0.0/8 local to this host. An eBPF `sk_lookup` program then hands
 //! those connections to the socket in an eBPF map. The program and the map are pinned and outlive

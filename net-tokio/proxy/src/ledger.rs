@@ -50,8 +50,8 @@ pub(super) struct Pair {
 
 #[derive(Debug, Default)]
 struct Open {
-    /// The task of each open connection, with the tag that identifies the peer's host for
-    /// revocation.
+    /// For each open connection by ID: its task, and the number that identifies the peer's host in
+    /// its certificate. That number finds the connections to end when a host is revoked.
     tasks: BTreeMap<u64, (AbortHandle, Option<u64>)>,
     /// The number of connections so far, which is also the ID of the latest.
     total: u64,
@@ -61,8 +61,8 @@ struct Open {
 }
 
 impl Pair {
-    /// Moves a connection's bytes in a new task, which needs less memory than the task that ran the
-    /// handshake. `kept` is dropped when the connection ends.
+    /// Records a connection as open, and spawns a task that copies its bytes. A new task needs less
+    /// memory than the one that ran the handshake. `kept` is dropped when the connection ends.
     pub(super) fn carry(
         self: &Arc<Self>,
         mut pipe: Pipe<impl Socket, impl Socket>,
@@ -74,7 +74,8 @@ impl Pair {
         open.total += 1;
         let id = open.total;
         let task = tokio::spawn(async move {
-            // An error needs no handling, because both ends learn of it by a reset.
+            // An error needs no handling, because dropping the failed pipe sends a TCP reset to
+            // both ends.
             let _ = pipe.run(&pair.bytes).await;
             pair.open.locked().tasks.remove(&id);
             drop(kept);
@@ -82,7 +83,7 @@ impl Pair {
         open.tasks.insert(id, (task.abort_handle(), host));
     }
 
-    /// Ends all connections. Returns their number.
+    /// Ends all open connections between this pair of services, and returns their number.
     pub(super) fn end(&self) -> usize {
         let all = std::mem::take(&mut self.open.locked().tasks);
         all.values().for_each(|(task, _)| task.abort());
@@ -127,7 +128,8 @@ impl Ledger {
         }
     }
 
-    /// Ends the connections from and to local services that the proxy's token no longer covers.
+    /// Ends the connections from and to the local services for which the proxy's ACL token has lost
+    /// its permission.
     pub(super) fn revoke(&self, is_denied: impl Fn(&str) -> bool) {
         for ((side, destination, source), pair) in self.pairs.locked().iter() {
             if is_denied(if *side == Side::Here { destination } else { source })
@@ -200,7 +202,8 @@ impl Ledger {
         }
     }
 
-    /// Whether to write this warning now. If so, it counts as written.
+    /// Whether the rate limit allows logging the warning `line` now. If so, records the line as
+    /// logged.
     pub(super) fn admit_warning(&self, line: &str) -> bool {
         let mut recent_warnings = self.recent_warnings.locked();
         recent_warnings.retain(|_, at| at.elapsed() < WARNING_INTERVAL);

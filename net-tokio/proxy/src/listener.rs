@@ -1,4 +1,5 @@
-//! One socket on which a proxy listens. Any thread can drive the connections that it accepts.
+//! A listening socket of the proxy. Accepted connections are not yet tied to an event loop, so they
+//! can be handed to any thread.
 
 use std::{
     io,
@@ -26,7 +27,7 @@ pub(super) enum Listener {
     Simulated(TcpListener),
 }
 
-/// A connection that no event loop drives yet.
+/// An accepted connection that is not yet registered with any thread's event loop.
 pub(super) enum Accepted {
     /// A real socket. The flag is `true` for TCP, and `false` for a Unix socket.
     Os(Socket, bool),
@@ -108,7 +109,8 @@ impl Listener {
         }
     }
 
-    /// Another descriptor of the socket, for another process or for the kernel.
+    /// Duplicates the socket's file descriptor, to pass it to a new proxy process or to the eBPF
+    /// program that redirects virtual addresses.
     pub(super) fn duplicate(&self) -> io::Result<OwnedSocket> {
         match self {
             Self::Os(listener) => proxy::duplicate(listener),

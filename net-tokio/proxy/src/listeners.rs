@@ -1,4 +1,5 @@
-//! The sockets on which a proxy listens, and what becomes of their connections.
+//! Opens and closes the proxy's listening sockets, and dispatches accepted connections to worker
+//! threads.
 
 use std::{
     collections::BTreeMap,
@@ -55,9 +56,9 @@ pub enum Role {
 
 /// The state that all listeners share, and the threads to which they hand accepted connections.
 pub struct Dispatcher {
-    /// Carries the connections.
+    /// The proxy that authorizes and forwards the accepted connections.
     pub proxy: Arc<Proxy>,
-    /// Where outgoing connections go.
+    /// The current instances of the services that local programs connect to.
     pub destinations: Destinations,
     /// Identifies the programs that connect to virtual addresses.
     pub callers: Mutex<Callers>,
@@ -95,7 +96,8 @@ impl Dispatcher {
         let proxy = Arc::clone(&self.proxy);
         let counted = proxy.connections().add();
         thread.spawn(async move {
-            // Count the connection while it is being opened. Afterwards, its own task counts it.
+            // Keep the connection in the proxy's count of open connections during its handshake.
+            // Afterwards, the task that copies its bytes holds its own guard.
             let _counted = counted;
             match socket.into_stream() {
                 Ok(stream) => work(proxy, stream).await,
@@ -172,7 +174,8 @@ impl Dispatcher {
 
     /// Accepts connections. Never returns.
     async fn accept(self: Arc<Self>, listener: Arc<Listener>, role: Role) {
-        // Holding `targets` keeps the upstream's subscription alive as long as this listener runs.
+        // Holding `targets` keeps the proxy subscribed to the upstream's instances as long as this
+        // listener runs.
         let targets = match &role {
             Role::Outgoing(_, upstream) => Some(self.destinations.get(&upstream.destination)),
             _ => None,
@@ -208,7 +211,9 @@ impl Dispatcher {
     }
 }
 
-/// The listeners that a setup needs. `host`: where the proxy of a host listens.
+/// Lists the addresses on which the proxy must listen, each with its role. `host` is the address
+/// for incoming mesh connections if the proxy serves a whole host. `is_virtual` adds the listener
+/// for virtual addresses.
 pub fn wanted(setup: &Setup, host: Option<&Address>, is_virtual: bool) -> BTreeMap<Address, Role> {
     let mut all = BTreeMap::new();
     for (id, sidecar) in &setup.sidecars {
@@ -251,27 +256,30 @@ pub struct Listeners {
     open: BTreeMap<Address, OpenListener>,
     /// The last logged error of each unusable address, so that it is not logged again.
     problems: BTreeMap<Address, String>,
-    /// Whether a proxy has prepared the host for virtual addresses.
+    /// Whether this proxy, or a process that it has replaced, has installed the route and eBPF
+    /// program for virtual addresses.
     pub has_prepared: bool,
     /// When this process last checked that no real network overlaps the virtual addresses.
     range_checked: Option<Instant>,
 }
 
 impl Listeners {
-    /// Adds a socket that already listens, such as one inherited in a handover.
+    /// Adds a socket that already listens, such as one inherited from the previous proxy process in
+    /// an upgrade.
     pub fn add(&mut self, address: Address, socket: OwnedSocket) -> io::Result<()> {
         let socket = Arc::new(Listener::Os(watch(socket)?));
         self.open.insert(address, OpenListener { socket, task: None });
         Ok(())
     }
 
-    /// Whether connections to virtual addresses come here.
+    /// Whether this proxy has the listener that receives connections to the virtual IP addresses of
+    /// services.
     #[doc(hidden)]
     pub fn has_virtual(&self) -> bool {
         self.open.contains_key(&(VIRTUAL.to_owned(), 0))
     }
 
-    /// The sockets with their addresses, for another process.
+    /// Duplicates all listening sockets, to pass them with their addresses to a new proxy process.
     pub fn copies(&self) -> io::Result<(Vec<Address>, Vec<OwnedSocket>)> {
         let copy = |(address, open): (&Address, &OpenListener)| {
             Ok((address.clone(), open.socket.duplicate()?))
@@ -298,8 +306,9 @@ impl Listeners {
         }
     }
 
-    /// Logs an error if a real network overlaps the virtual addresses. As root, the first call also
-    /// completes the host's setup, because this process may only have inherited the socket.
+    /// Logs an error if a real network overlaps the range of virtual addresses. As root, the first
+    /// call also installs the optional kernel support for those addresses, because a process that
+    /// has inherited its socket in an upgrade has not done so yet.
     fn check_host(&mut self, address: &Address) {
         if self.range_checked.is_none() && is_privileged() {
             kernel::prepare_extras().iter().for_each(|line| tracing::warn!("{line}"));

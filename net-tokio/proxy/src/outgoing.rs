@@ -20,7 +20,8 @@ use super::{
     tls::Tls,
 };
 
-/// The search for an instance gives up after this many times the timeout of one attempt.
+/// An outgoing connection tries no further instance once this multiple of the per-instance connect
+/// timeout has passed.
 const MAX_TIMEOUTS: u32 = 4;
 
 /// Why an outgoing connection could not be opened.
@@ -69,13 +70,14 @@ impl Proxy {
         let line = match self.find::<N>(source, &targets, &known, patience).await {
             Ok(opening) if allows(&targets, source) => {
                 let host = peer_host(&opening.tls);
-                // The connection holds `targets`, so that the destination's intentions keep
-                // arriving.
+                // Holding `targets` keeps the proxy subscribed to the destination, so that a later
+                // change of its intentions can end this connection.
                 let kept = (Arc::clone(&targets), self.connections().add(), counted);
                 pair.carry(Pipe::new(socket, opening), host, kept);
                 self.recheck_host(host);
-                // Check the intentions and the token again. An update ends only the connections in
-                // the ledger, so it would have missed this one while it was being opened.
+                // Check the intentions and the proxy's token again. A change to them ends only the
+                // connections that `carry` has recorded, so a change during the handshake would
+                // have missed this connection.
                 if !allows(&targets, source) || self.setup().is_denied(source) {
                     pair.end();
                 }
@@ -102,8 +104,8 @@ impl Proxy {
         known: &PeerSet,
         patience: Duration,
     ) -> Result<Opening<N::Socket>, Failure> {
-        // Plaintext requires that intentions allow by default, because a host without a proxy
-        // cannot enforce them.
+        // Plaintext to a host without a proxy is an option only if the destination's intentions
+        // allow by default, because such a host cannot enforce them.
         let rules = known.reach.rules.as_ref();
         let is_open = rules.is_some_and(|rules| rules.default && rules.allow(source));
         let mut why = match (known.plain.first(), self.allows_plain_text) {

@@ -38,12 +38,15 @@ const INWARD: usize = 1;
 const CHUNK: usize = 128 << 10;
 /// Maximum size of a TLS record, with its header and encryption overhead.
 const RECORD: usize = (16 << 10) + 2053;
-/// Time between two checks that the other host answers, while bytes are on their way to it.
+/// While sent bytes are unacknowledged, how often the proxy asks the kernel whether the other host
+/// still responds.
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time between two checks that the last bytes of a broken connection have arrived. A program has
-/// at least this long to read them before the reset.
+/// After one side of a connection has failed, how often the proxy checks whether the remaining
+/// bytes have reached the other side. That side has at least this long to read them before it gets
+/// a TCP reset.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Longest time for which a broken connection waits while the surviving side reads nothing.
+/// After one side of a connection has failed, how long the other side may go without reading the
+/// remaining bytes before it gets a TCP reset.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The buffers that all connections of a thread share.
@@ -69,20 +72,21 @@ pub(super) type Bytes = [AtomicU64; 2];
 struct Unwritten {
     bytes: Vec<u8>,
     written: usize,
-    /// Number of writes so far, including the shutdown. A change shows progress.
+    /// Number of writes to the socket so far, including the shutdown. Callers compare it with an
+    /// earlier value to detect progress.
     writes: u64,
     /// The error with which the socket has failed. All further bytes for that socket are dropped.
     error: Option<io::ErrorKind>,
 }
 
 impl Unwritten {
-    /// Writes as much as possible now, and keeps the other bytes.
+    /// Writes as much of `bytes` as the socket takes without blocking, and buffers the rest.
     fn send(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, bytes: &[u8]) {
         let written = if self.bytes.is_empty() { self.write(cx, to, bytes) } else { 0 };
         self.bytes.extend_from_slice(&bytes[written..]);
     }
 
-    /// Writes what was kept. Returns whether nothing is left.
+    /// Writes the buffered bytes to the socket. Returns whether the buffer is now empty.
     fn flush(&mut self, cx: &mut Context<'_>, to: &mut impl Socket) -> bool {
         let bytes = std::mem::take(&mut self.bytes);
         let written = self.written + self.write(cx, to, &bytes[self.written..]);
@@ -95,7 +99,8 @@ impl Unwritten {
         self.bytes.is_empty()
     }
 
-    /// Returns how many of the bytes are written or dropped.
+    /// Writes `bytes` until the socket would block, and returns how many were consumed. If the
+    /// socket has failed, all bytes are dropped and count as consumed.
     fn write(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, bytes: &[u8]) -> usize {
         let mut written = 0;
         while self.error.is_none() && written < bytes.len() {
@@ -114,7 +119,8 @@ impl Unwritten {
 
     /// Shuts down the socket's sending half. Returns whether the shutdown has finished.
     fn end(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, flow: &mut FlowState) -> bool {
-        // Ignore a failed shutdown: the peer is gone, and the next read from it finds out how.
+        // Ignore a failed shutdown: the peer is gone, and the next read shows whether it has closed
+        // or reset the connection.
         let is_done = self.error.is_some() || Pin::new(to).poll_shutdown(cx).is_ready();
         if is_done {
             *flow = FlowState::Ended;
@@ -123,9 +129,9 @@ impl Unwritten {
         is_done
     }
 
-    /// Reads from the socket that this buffer writes to. The kernel reports a reset only once, so
-    /// if a write has got it, a read sees what looks like a regular end. The write's error is
-    /// returned then, except for `BrokenPipe`, which writes get after a regular end.
+    /// Reads from the socket that this buffer writes to. The kernel reports a TCP reset only once,
+    /// so if a write has received that error, a read sees a normal EOF. In that case this returns
+    /// the write's error, except for `BrokenPipe`, which writes also get after a normal close.
     fn read(
         &self,
         cx: &mut Context<'_>,
@@ -145,7 +151,8 @@ impl Unwritten {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FlowState {
     Open,
-    /// Nothing more can be read. What is left has to be written.
+    /// The source has closed this direction. The buffered bytes and the shutdown still have to be
+    /// passed on.
     Ending,
     Ended,
     /// The source has vanished without closing. The remaining bytes still have to be written.
@@ -185,8 +192,8 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         let is_over = |pipe: &Self| pipe.is_ended() || pipe.error().is_some();
         while timeout(DELIVERY_POLL_INTERVAL, self.pump(bytes, is_over)).await.is_err() {
             match self.secure.delivery() {
-                // Everything is delivered, so stop polling until the next write. TCP keepalive
-                // watches an idle connection.
+                // The peer has acknowledged everything, so stop polling until the next write. While
+                // the connection is idle, TCP keepalive detects a dead peer.
                 Delivery::Complete => {
                     let writes = self.to_secure.writes;
                     self.pump(bytes, |pipe| is_over(pipe) || pipe.to_secure.writes != writes).await;
@@ -216,9 +223,10 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         }
     }
 
-    /// Passes on what a broken side has sent, and waits until it has arrived, because the reset
-    /// that follows discards the kernel's send buffer. The surviving side's data is read meanwhile,
-    /// because that program may read only after it has written everything.
+    /// After one side has failed, forwards its remaining bytes to the other side and waits until
+    /// they are acknowledged, because the TCP reset that follows discards the kernel's send buffer.
+    /// Keeps reading from the surviving side, because its program might not start reading until it
+    /// has written everything.
     async fn drain(&mut self, bytes: &Bytes) {
         let mut before = None;
         let mut since = Instant::now();
@@ -242,7 +250,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         }
     }
 
-    /// Moves bytes until a condition holds.
+    /// Copies bytes in both directions until `is_done` returns true.
     async fn pump(&mut self, bytes: &Bytes, is_done: impl Fn(&Self) -> bool) {
         std::future::poll_fn(move |cx| {
             SHARED.with_borrow_mut(|shared| {
@@ -292,8 +300,8 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                 if read == 0 {
                     self.flows[OUTWARD] = FlowState::Ending;
                 }
-                // If the peer is broken, discard the bytes before encrypting, because the TLS state
-                // may be unusable.
+                // If the connection to the TLS peer has failed, discard the bytes without
+                // encrypting them, because the TLS state may be unusable.
                 if self.to_secure.error.is_some() {
                     return Ok(true);
                 }

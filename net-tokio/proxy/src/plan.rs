@@ -15,13 +15,15 @@ use serde_json::Value;
 /// The default timeout for connecting to an instance, in milliseconds.
 pub const PATIENCE_MS: u32 = 5000;
 
-/// What each [`selector`] begins with.
+/// The prefix of the ALPN protocol names with which a client asks for specific service instances.
+/// See [`selector`].
 pub(super) const SELECTOR_PREFIX: &str = "quorate/i/";
 
 /// An IP address or a host name, and a port.
 pub type Address = (String, u16);
 
-/// All that a proxy needs, except the instances of other services.
+/// The configuration that an agent sends to a proxy: certificates, intentions and local services.
+/// The instances of upstream services are sent separately, as `Endpoints`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Setup {
@@ -31,12 +33,13 @@ pub struct Setup {
     pub trust_domain: String,
     /// The certificates of the CAs, in PEM.
     pub authorities: String,
-    /// The address at which other hosts reach this one.
+    /// The advertised address of the proxy's host.
     pub address: String,
-    /// The host's identity in `services`, used by programs that belong to no service. Empty unless
-    /// this is the host proxy.
+    /// The key in `services` of the host's own mesh identity, which programs get if they belong to
+    /// no service. Empty unless the proxy serves the whole host.
     pub host: String,
-    /// The virtual addresses that differ from the default that is derived from a service's name.
+    /// Virtual IP addresses by service name, only for services that do not have the default address
+    /// derived from their name.
     pub moved: BTreeMap<String, Ipv4Addr>,
     /// The local services whose identity this proxy presents in TLS, by their names in lower case.
     pub services: BTreeMap<String, Service>,
@@ -49,7 +52,8 @@ pub struct Setup {
     pub left_out: BTreeMap<String, BTreeMap<String, Instance>>,
 }
 
-/// A [`Setup`] with the additions for the built-in proxy, which version 0.5.0 ignores.
+/// A [`Setup`] with further fields that only the built-in proxy uses. Proxies of version 0.5.0
+/// ignore those fields.
 #[doc(hidden)]
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FullSetup {
@@ -80,9 +84,11 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// How the error about an unknown sidecar begins. These words are part of the protocol.
+    /// The start of the agent's error text for an unknown sidecar ID. Proxies match on it, so it
+    /// must not change.
     pub const UNKNOWN_ID: &str = "no service has the ID ";
-    /// How the error about an ordinary service ends. These words are part of the protocol.
+    /// The end of the agent's error text for an ID whose service is not a proxy. Proxies match on
+    /// it, so it must not change.
     pub const NO_PROXY: &str = " is not a proxy";
 
     pub fn decode(why: &str) -> Self {
@@ -150,8 +156,9 @@ pub struct Instance {
     /// Whether the host proxy sends connections to the instance: it is healthy, and has neither a
     /// sidecar nor native TLS.
     pub is_offered: bool,
-    /// The instance's weight at the host proxy, or 0 while it is critical. `None` if it accepts
-    /// mesh connections in another way, or the agent is of version 0.4.
+    /// The instance's load-balancing weight at the host-wide proxy, or 0 while it is critical.
+    /// `None` if the instance accepts mesh connections through a sidecar or natively, or the agent
+    /// is of version 0.4.
     pub weight: Option<u16>,
     /// The systemd unit whose outgoing connections get the service's identity, or empty.
     pub unit: String,
@@ -162,7 +169,7 @@ pub struct Instance {
     pub socket_path: String,
 }
 
-/// The registration of a proxy.
+/// A sidecar proxy, as registered with the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sidecar {
@@ -179,7 +186,7 @@ pub struct Sidecar {
     pub settings: Value,
 }
 
-/// A port for connections to another service.
+/// An upstream of a sidecar: a local listener whose connections are forwarded to another service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Upstream {
@@ -216,19 +223,21 @@ pub struct Endpoints {
     pub rules: Option<Rules>,
     /// The healthy instances, by `host:port`. An IPv6 address is in brackets.
     pub targets: BTreeMap<String, Transport>,
-    /// Whether the agent has seen no instance since it started. A proxy then keeps the instances
-    /// that it already knows, because their agents may be restarting too.
+    /// Whether the agent has seen no instance of the destination since the agent started. A proxy
+    /// then keeps the instances that it already knows, because their agents may be restarting too.
     pub is_unseen: bool,
     /// The load-balancing weights of the targets, omitted if 1. A host proxy's weight is the sum of
     /// the weights of the instances behind it.
     pub weights: BTreeMap<String, u32>,
-    /// For targets that are the proxy of a host: the `selector` of each instance that a prepared
-    /// query has found there. Without an entry, that proxy chooses among all healthy ones.
+    /// For each target that is a host-wide proxy: the hashed IDs (see `selector`) of the instances
+    /// that a prepared query has found on that host. Without an entry, that proxy chooses among all
+    /// its healthy instances.
     pub selectors: BTreeMap<String, Vec<String>>,
     /// Number of instances left out of `selectors`, because one host has more than a TLS handshake
     /// may name.
     pub omitted: usize,
-    /// Whether no instance is healthy, and the targets are those on failed nodes.
+    /// Whether the destination has no healthy instance, so that `targets` falls back to instances
+    /// on failed nodes.
     pub is_last_resort: bool,
 }
 
@@ -247,7 +256,8 @@ impl Endpoints {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
-    /// A proxy. If it is for a whole host, the client has to send [`server_name`].
+    /// A mesh proxy. If it serves a whole host, the client must name the service by sending
+    /// [`server_name`] as SNI.
     Proxy,
     /// The service itself, with TLS.
     Native,
@@ -292,7 +302,7 @@ pub struct Count {
     /// Number of connections that the proxy has denied or ended, for example because of an
     /// intention.
     pub refused: u64,
-    /// Number of connections that no instance has taken.
+    /// Number of connections that failed because no instance of the destination accepted them.
     pub failed: u64,
     /// Bytes from the source to the destination, before encryption.
     pub sent: u64,
@@ -314,7 +324,8 @@ pub fn selector(id: &str) -> String {
     format!("{SELECTOR_PREFIX}{short:016x}")
 }
 
-/// Splits a key of [`Endpoints::targets`].
+/// Parses `host:port`, where an IPv6 address is in brackets, as in the keys of
+/// [`Endpoints::targets`].
 pub fn split(target: &str) -> Option<Address> {
     let (host, port) = target.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))

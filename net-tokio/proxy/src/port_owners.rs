@@ -44,7 +44,8 @@ pub enum OwnerError {
          restart the proxy)"
     )]
     NotService(u32, OwnerConflict),
-    /// This user must not see the proxy's token.
+    /// The user with this ID listens on the agent's port, but is not trusted to receive the proxy's
+    /// ACL token.
     #[error(
         "uid={0} listens there, and gets no token (if that is the agent, set \
          QUORATE_AGENT_USER={0} for the proxy)"
@@ -70,7 +71,7 @@ pub enum OwnerConflict {
     NotNamed,
 }
 
-/// Who listens on a port.
+/// The Unix user and systemd unit of a process that listens on a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PortOwner {
@@ -84,14 +85,15 @@ impl PortOwner {
         Some(Self { user: owner.user?, unit: accounts::unit(owner.group).unwrap_or_default() })
     }
 
-    /// Who would get a connection to an address of this host.
+    /// Asks the kernel which user and unit listen at a local address. `None` if the address is not
+    /// local, or no listener is found.
     pub fn at(address: SocketAddr) -> Option<Self> {
         Self::of(kernel::owner(address, None, kernel::local_interface(address.ip())?)?)
     }
 
-    /// The owner of the other end of a connection, or `None` if that is no process of this host.
-    /// `ends` has our address and the peer's. `before` is the listener seen before connecting, and
-    /// counts if the kernel no longer names an owner.
+    /// Finds the user and unit at the other end of a connection, or `None` if that is no process of
+    /// this host. `ends` has our address and the peer's. `before` is the listener seen before
+    /// connecting, and is returned if the kernel no longer reports an owner.
     fn of_peer(
         ends: (SocketAddr, SocketAddr),
         before: Option<Self>,
@@ -136,8 +138,8 @@ pub(super) struct Claim<'a> {
     pub(super) service: &'a str,
     pub(super) user: &'a str,
     pub(super) unit: &'a str,
-    /// Whether root and the proxy's user lose their automatic trust. See
-    /// [`PortOwners::is_contested`].
+    /// If true, running as root or as the proxy's user is not enough for a listener to count as the
+    /// service, because another user has the same port. See [`PortOwners::is_contested`].
     pub(super) is_contested: bool,
 }
 
@@ -155,8 +157,9 @@ impl Claim<'_> {
     /// Picks the service among the listeners on a port that has no recorded owner yet. `None` if no
     /// listener qualifies, or several users tie.
     fn choose<'a>(&self, all: &[&'a PortOwner]) -> Option<&'a PortOwner> {
-        // A systemd unit that runs only one program qualifies even if the definition names another:
-        // `connect.unit` names the programs that connect out, which need not be the listener.
+        // A listener in a single-program systemd unit can be the service even if `connect.unit`
+        // names another unit. That setting names the programs that connect out, which need not
+        // include the listener.
         let is_open = self.is_open();
         let rank = |owner: &PortOwner| {
             let fits = [self.names(owner), accounts::is_dedicated(&owner.unit), is_open];
@@ -179,14 +182,15 @@ impl PortOwners {
         self.0.locked()
     }
 
-    /// Forgets the ports of services, except those with these keys.
+    /// Forgets the recorded owners of all ports, except the agent's port and those in `keys`.
     pub(super) fn keep(&self, keys: &BTreeSet<String>) {
         self.all().retain(|key, _| key == AGENT || keys.contains(key));
     }
 
     /// Whether the listener on `::1` may be an unrelated program that has the same port as a
-    /// service on IPv4. If so, running as root does not make that listener the service. A listener
-    /// in a dedicated unit is not contested by users without one.
+    /// service on IPv4. If so, running as root does not make that listener the service. If it runs
+    /// in a single-program systemd unit, only IPv4 listeners that also have such a unit are
+    /// considered.
     pub(super) fn is_contested(
         &self,
         claim: &Claim<'_>,
@@ -201,8 +205,9 @@ impl PortOwners {
             && ipv4.iter().flatten().chain(self.all().get(&claim.key)).any(is_rival)
     }
 
-    /// Fails unless `owner` counts as the service. `all` has the listeners on all of the instance's
-    /// addresses. Records the port's first owner if none is known.
+    /// Fails unless the listening process `owner` is accepted as the service that `claim`
+    /// describes. `all` has the listeners on all of the instance's addresses. Records the port's
+    /// first owner if none is known.
     pub(super) fn check(
         &self,
         claim: &Claim<'_>,
@@ -241,8 +246,9 @@ impl PortOwners {
             .map_or(Ok(()), |owner| self.check(claim, &owner, &[&owner]))
     }
 
-    /// Checks the owner of the agent's end of a connection from `own` to `other`. Whoever answers
-    /// there decides where connections go, and gets the proxy's token if it has one.
+    /// Checks that the process at the other end of a connection from `own` to `other` can be
+    /// trusted as the agent. That process will configure where the proxy sends traffic, and
+    /// receives the proxy's ACL token if there is one.
     ///
     /// # Errors
     /// Fails if an untrusted user listens on the agent's port, or the listener has exited.

@@ -28,7 +28,8 @@ pub(super) enum ScreenError {
     Ambiguous(String, String),
 }
 
-/// The tag in the peer's certificate that identifies its host for revocation.
+/// Reads from the peer's certificate the number that identifies its host in the list of revoked
+/// hosts.
 pub(super) fn peer_host(tls: &Tls) -> Option<u64> {
     host_of(tls.state()?.peer_certificates()?.first()?)
 }
@@ -47,17 +48,18 @@ impl Proxy {
         host.is_some_and(|host| self.revoked.load().contains(&host))
     }
 
-    /// Ends a new connection if its host was revoked while it was opened.
+    /// Ends the connections with `host` if it is revoked. Call it after recording a new connection,
+    /// which a revocation during the handshake would have missed.
     pub(super) fn recheck_host(&self, host: Option<u64>) {
         if self.is_revoked(host) {
             self.ledger.end_hosts(|other| other == host);
         }
     }
 
-    /// Handles an error that the agent sends instead of a setup. If the token is refused, all
-    /// connections end, and new ones are refused until the next setup. The ports stay open, so that
-    /// nobody else takes them. If the sidecar is not registered, only incoming connections are
-    /// affected.
+    /// Handles an error that the agent sends instead of the proxy's configuration. If the proxy's
+    /// ACL token is refused, all connections end, and new ones are refused until a configuration
+    /// arrives. The ports stay open, so that no other program takes them. If the sidecar is not
+    /// registered, only incoming connections are ended and refused.
     pub fn set_problem(&self, why: &str) {
         let mut setup = Setup::clone(&self.setup());
         let problem = Problem::decode(why);
@@ -91,8 +93,9 @@ impl Proxy {
         }
     }
 
-    /// Refuses a program whose service the proxy cannot serve, or whose ambiguous identity could
-    /// bypass an intention. `patience` limits the wait for the destination's intentions.
+    /// Refuses an outgoing connection if the proxy cannot serve the caller's service, or if the
+    /// caller matches several services and an intention may deny one of them. `patience` limits the
+    /// wait for the destination's intentions.
     pub(super) async fn screen(
         &self,
         caller: &Caller,
@@ -106,8 +109,8 @@ impl Proxy {
         if caller.candidates.is_empty() {
             return Ok(());
         }
-        // A program that matches several services connects as the host. That must not bypass an
-        // intention that denies one of those services.
+        // A program that matches several services gets the host's mesh identity. That must not
+        // bypass an intention that denies one of those services.
         targets.wait(patience).await;
         let known = targets.latest().map_err(|why| ScreenError::NoIntentions(name.clone(), why))?;
         let rules = known.reach.rules.as_ref();

@@ -25,15 +25,16 @@ pub(super) struct Shares {
     /// Outgoing connections that are still being opened. They count twice against the file limit,
     /// because one to a local service also arrives here as an incoming connection.
     pub(super) opening: ConnectionCount,
-    /// Incoming connections that have not shown a certificate yet. Anybody can open those.
+    /// Incoming connections whose TLS handshake is unfinished. They are limited together, because
+    /// anybody can open them without a certificate.
     handshakes: ConnectionCount,
-    /// Tells the oldest pending handshake to give up.
+    /// Aborts the oldest unfinished TLS handshake, to free its file descriptor for a newer one.
     displace: Notify,
 }
 
 impl Shares {
-    /// The connection limit for one client while the proxy has `open` connections, each with two
-    /// files.
+    /// How many connections one client may have while the proxy has `open` connections. There is no
+    /// limit until they use 7/8 of the file descriptors, at two for each connection.
     fn share(&self, open: usize) -> usize {
         let files = self.files.load(Relaxed);
         let is_crowded = files > 0 && 2 * (open + self.opening.get()) >= files / 8 * 7;
@@ -50,7 +51,8 @@ impl Shares {
         callers.entry(caller.to_owned()).or_default().add_up_to(self.share(open))
     }
 
-    /// Counts a pending handshake while awaited. Completes when it must give way to a newer one.
+    /// Await this alongside an incoming TLS handshake. It completes when that handshake must be
+    /// aborted in favor of a newer one, because file descriptors are scarce.
     pub(super) async fn displaced(&self, open: usize) {
         if self.handshakes.get() > self.share(open) {
             self.displace.notify_one();

@@ -54,7 +54,8 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     }
 }
 
-/// Opens connections.
+/// Opens the proxy's outgoing connections. It is a trait so that tests can substitute their own
+/// network.
 pub trait Network {
     /// The type of this network's connections.
     type Socket: Socket;
@@ -70,7 +71,7 @@ pub trait Network {
 #[derive(Clone, Copy, Debug)]
 pub struct System;
 
-/// A connection of the [`System`].
+/// A connection on this host's network ([`System`]).
 #[derive(Debug)]
 pub enum Stream {
     /// Over TCP.

@@ -35,11 +35,12 @@ pub(super) struct LocalService {
     pub(super) identity: Arc<Identity>,
     /// The round-robin position among the service's local instances.
     pub(super) turn: Arc<Turns>,
-    /// The connections to the service.
+    /// The number of open incoming connections to the service, for `max_inbound_connections`.
     pub(super) inbound: ConnectionCount,
 }
 
-/// Carries connections in both directions. All threads of a process share one.
+/// The core of the mesh proxy, which authorizes and forwards incoming and outgoing connections. All
+/// threads of a process share one `Proxy`.
 #[derive(Debug, Default)]
 pub struct Proxy {
     pub(super) state: ArcSwap<State>,
@@ -61,7 +62,7 @@ impl Proxy {
         Self { allows_plain_text, ..Self::default() }
     }
 
-    /// The latest setup.
+    /// The proxy's current configuration.
     pub fn setup(&self) -> Arc<Setup> {
         Arc::clone(&self.state.load().setup)
     }
@@ -83,8 +84,8 @@ impl Proxy {
         &self.port_owners
     }
 
-    /// Replaces the setup. Open connections end immediately if the new intentions deny them, or the
-    /// proxy's token no longer covers their service.
+    /// Applies a new configuration. Open connections end immediately if the new intentions deny
+    /// them, or the proxy's ACL token has lost the permission for their service.
     pub fn set(&self, setup: Setup) {
         let old = self.state.load_full();
         let mut own = BTreeMap::new();

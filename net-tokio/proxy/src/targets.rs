@@ -29,7 +29,8 @@ pub(super) struct Peer {
     pub(super) address: Address,
     pub(super) transport: Transport,
     weight: u32,
-    /// The instances to ask a host proxy for. See [`Endpoints::selectors`].
+    /// If the address is a host-wide proxy: the hashed IDs of the instances behind it that may get
+    /// the connection. Empty if any may.
     pub(super) selectors: Vec<String>,
 }
 
@@ -94,8 +95,9 @@ impl Targets {
         let _ = self.known.send_replace(Ok(Arc::new(PeerSet { reach, secure, plain })));
     }
 
-    /// Records why the agent sends no instances. If the service is already known, its instances
-    /// stay.
+    /// Records the error that the agent has sent instead of the destination's instances. If the
+    /// destination has already resolved to a service, ignores the error and keeps the known
+    /// instances.
     pub fn set_problem(&self, why: &str) {
         self.known.send_if_modified(|known| {
             if known.as_ref().ok().is_none_or(|set| set.reach.service.is_empty()) {
@@ -122,8 +124,9 @@ impl Targets {
         }
     }
 
-    /// The targets in the order in which to try them. They take turns by weight, and those that
-    /// have just failed come last. `with_plain`: also those on hosts without a proxy.
+    /// Orders the targets for one connection, by weighted round robin, with recently failed targets
+    /// last. `with_plain` includes the instances on hosts without a proxy, which are reached in
+    /// plaintext.
     pub(super) fn in_turn<'a>(
         &self,
         known: &'a PeerSet,

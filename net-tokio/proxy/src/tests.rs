@@ -1,5 +1,5 @@
-//! Tests with two proxies, and of the bytes that they move. `endings` and `network` have those with
-//! faults.
+//! Tests of connections between two proxies. The modules `endings` and `network` test broken
+//! connections and network faults.
 
 mod endings;
 mod network;
@@ -54,7 +54,8 @@ impl Ca {
         Self { issuer: Issuer::new(params, key), certificate }
     }
 
-    /// A host with one service, whose instances have these ports. Everybody may connect.
+    /// Builds a proxy configuration with one service, which has an instance on each of `ports`. Its
+    /// intentions allow all sources.
     fn setup(&self, name: &str, ports: &[u16]) -> Setup {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
@@ -131,8 +132,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Noted<S> {
 
 type Side = Pipe<Noted<DuplexStream>, Noted<DuplexStream>>;
 
-/// Two connected pipes after their handshake, and the streams of the client and the service. The
-/// arguments are the buffer sizes of the three links.
+/// Returns the pipes of two proxies after their TLS handshake, and the streams of the client and
+/// the service. The arguments are buffer sizes: client to proxy, proxy to proxy, and proxy to
+/// service.
 async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream; 2]) {
     let ca = Ca::new();
     let [web, db] = ["web", "db"].map(|name| {
@@ -156,7 +158,8 @@ async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream
     ([Pipe::new(near.into(), client), Pipe::new(far.into(), server)], [program, service])
 }
 
-/// Sends everything, and returns what arrives until the other side ends, or until an error.
+/// Writes `sent` in chunks of `part` bytes, and returns what it reads meanwhile, up to EOF or an
+/// error.
 async fn exchange(stream: impl AsyncRead + AsyncWrite, sent: &[u8], part: usize) -> Vec<u8> {
     let (mut reader, mut writer) = split(stream);
     let write = async {
@@ -209,7 +212,7 @@ proptest! {
     }
 }
 
-/// A service that sends everything back, and its port.
+/// Starts a TCP echo server, and returns its port.
 async fn echo() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -237,7 +240,7 @@ async fn listen(proxy: &Arc<Proxy>) -> String {
     address.to_string()
 }
 
-/// Connects a program of `web`, and waits for the answer to its first bytes.
+/// Connects through `proxy` as the service `web`, sends `ping`, and waits for the echo.
 async fn ask(proxy: &Arc<Proxy>, targets: &Arc<Targets>) -> io::Result<TcpStream> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let mut stream = TcpStream::connect(listener.local_addr()?).await?;

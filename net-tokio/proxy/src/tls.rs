@@ -52,7 +52,7 @@ pub(super) enum Tls {
     None,
 }
 
-/// The state of a TLS connection after a step.
+/// The state of a TLS connection after `Tls::step` has processed the available input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     /// The handshake needs more data from the peer.

@@ -51,7 +51,8 @@ pub(super) struct Delta {
     answers: u64,
 }
 
-/// A subscription has more than [`MAX_NAME_BYTES`].
+/// The error if the resource names and versions that Envoy has sent for one resource type exceed
+/// [`MAX_NAME_BYTES`].
 #[derive(Debug)]
 pub(super) struct TooManyNames;
 
@@ -94,8 +95,8 @@ impl Delta {
     pub(super) fn answers(&mut self, all: &Resources) -> Vec<Response> {
         let mut answers: Vec<_> =
             Kind::ALL.into_iter().filter_map(|kind| self.changes(kind, all)).collect();
-        // Clusters are removed last, because an old listener may have used them. Envoy itself
-        // drops the other kinds, which it has asked for by name.
+        // Clusters are removed last, because an old listener may have used them. Secrets, endpoints
+        // and filters need no removal, because Envoy unsubscribes from them by itself.
         let gone = self.gone(Kind::Cluster, all);
         if !gone.is_empty() {
             answers.push(self.answer(Kind::Cluster, Vec::new(), gone));

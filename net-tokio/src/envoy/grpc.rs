@@ -1,4 +1,5 @@
-//! The messages of a gRPC stream, on HTTP/2. Each has a flag and its length in front.
+//! Reads and writes gRPC messages on an HTTP/2 stream. Each message is prefixed with a compression
+//! flag and its length.
 
 use std::future::poll_fn;
 
@@ -28,7 +29,7 @@ pub(super) const UNAUTHENTICATED: u16 = 16;
 pub(super) enum StreamEnd {
     /// The client has ended the stream, or the connection is lost.
     Closed,
-    /// The client gets this status and text.
+    /// The agent ends the stream with this gRPC status code and error message.
     Refused(u16, &'static str),
 }
 
@@ -78,7 +79,8 @@ impl GrpcCall {
         }
     }
 
-    /// Sends an answer. It waits for a slow client, so that no answers pile up.
+    /// Sends a response message. Waits for HTTP/2 flow control, so that responses to a slow client
+    /// do not pile up in memory.
     pub(super) async fn write(&mut self, message: &impl Message) -> Result<(), StreamEnd> {
         let mut rest = framed(message);
         while !rest.is_empty() {
@@ -125,7 +127,8 @@ pub(super) fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option
     take_bytes(unread)?.map(decode).transpose()
 }
 
-/// Removes the first message, if it is complete.
+/// Removes the first gRPC message from `unread`, and returns it without its prefix. `None` if the
+/// message is still incomplete.
 fn take_bytes(unread: &mut BytesMut) -> Result<Option<Bytes>, StreamEnd> {
     let Some(&[is_compressed, a, b, c, d]) = unread.first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use prost::Message;
 
 /// The key in Envoy's `node.metadata` that says that its kernel has the socket option
-/// `TCP_RTO_MAX_MS` (Linux 6.15). Envoy fails on every socket with an option that it cannot set.
+/// `TCP_RTO_MAX_MS` (Linux 6.15). The agent configures the option only if this key is present,
+/// because Envoy cannot use a socket on which setting an option fails.
 pub const HAS_RTO_MAX: &str = "has_tcp_rto_max_ms";
 
 /// A message that can be inside an [`Any`].
@@ -258,8 +259,9 @@ messages! {
     }
 }
 
-// Further fields of messages above, whose structs are public and so cannot get new fields. In
-// Protocol Buffers, a message whose bytes are appended to another one of its type merges with it.
+// Further fields of `Cluster`, `Listener` and `TcpProxy`. They are separate structs because adding
+// fields to those public ones would break the API. `merged` appends their encoding to the original
+// message, and Protocol Buffers reads both as one.
 messages! {
     ClusterAdditions = "config.cluster.v3.Cluster" {
         19 outlier_detection: Option<OutlierDetection> [message],

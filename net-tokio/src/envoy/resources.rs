@@ -1,4 +1,4 @@
-//! Translates what an agent tells a proxy into Envoy's resources.
+//! Translates a proxy's configuration into xDS resources for Envoy.
 //!
 //! Envoy ends the connections of a listener some minutes after its content has changed. So a
 //! listener depends on as little as possible, and must stay the same from one version of quorate
@@ -86,8 +86,8 @@ pub(super) struct Item {
     /// A hash of the content, so that it is the same after a restart of the agent.
     pub(super) version: String,
     pub(super) body: Any,
-    /// Whether the resource was made before the agent knew the destination's instances. Such a
-    /// guess never replaces a version that Envoy already has.
+    /// Whether the resource is a placeholder, built before the agent knew the upstream's instances.
+    /// A placeholder is sent only if Envoy has no version of the resource yet.
     pub(super) is_guess: bool,
 }
 
@@ -133,7 +133,8 @@ impl<'a> ProxySetup<'a> {
 }
 
 impl Resources {
-    /// The resources of a proxy, without those that [`Resources::set_destination`] adds.
+    /// Builds a proxy's secrets, its public listener and its exposed paths.
+    /// [`Resources::set_destination`] adds the resources for each upstream.
     pub(super) fn new(own: ProxySetup<'_>) -> Self {
         let mut all = Self::default();
         all.add_secrets(own);
@@ -256,8 +257,9 @@ impl Resources {
         let targets = found.into_iter().flat_map(endpoints);
         self.add(&name, &assignment(&name, targets), reach.is_none_or(|reach| reach.is_unseen));
 
-        // The destination's RBAC filter only keeps new connections out. A denying filter at this
-        // end changes the upstream's listener, so Envoy also ends the open connections there.
+        // If intentions deny this upstream, add a deny-all filter to its listener. The RBAC filter
+        // at the destination only stops new connections, but changing this listener makes Envoy end
+        // the open ones too.
         let rules = found.and_then(|reach| reach.rules.as_ref());
         let is_forbidden = rules.is_some_and(|rules| !rules.allow(&own.sidecar.service));
         let mut chain = FilterChain::default();
@@ -282,7 +284,8 @@ fn socket_option((level, name, value): (i64, i64, u32)) -> SocketOption {
     SocketOption { level, name, int_value: value.into() }
 }
 
-/// The targets that Envoy can connect to.
+/// Converts a destination's instances to Envoy endpoints, leaving out those without TLS or without
+/// an IP address and port.
 fn endpoints(reach: &Endpoints) -> impl Iterator<Item = LbEndpoint> {
     let targets = reach.targets.iter().filter(|(_, way)| **way != Transport::Plain);
     targets.filter_map(|(target, _)| {
@@ -295,14 +298,16 @@ fn endpoints(reach: &Endpoints) -> impl Iterator<Item = LbEndpoint> {
     })
 }
 
-/// The name of a destination in Envoy's statistics and in listeners.
+/// The name of the Envoy cluster for a destination, such as `service_db@dc2`. It also appears in
+/// Envoy's statistics.
 fn cluster_name(to: &Destination) -> String {
     let kind = if to.is_query { "query" } else { "service" };
     let at = if to.datacenter.is_empty() { "" } else { "@" };
     format!("{kind}_{}{at}{}", to.name, to.datacenter)
 }
 
-/// The cluster of a destination. It accepts only certificates of that service.
+/// Builds the Envoy cluster for the destination `to`. Its TLS settings accept only certificates of
+/// the destination service.
 fn cluster(
     setup: &Setup,
     to: &Destination,

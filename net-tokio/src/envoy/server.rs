@@ -1,7 +1,8 @@
 //! Accepts connections on the gRPC ports.
 //!
-//! A sidecar in a job of Nomad can reach no other port of the agent. So quorate's own proxy gets
-//! its paths of the HTTP API here, too. The first bytes tell the two protocols apart.
+//! A sidecar in a Nomad job can reach no other port of the agent, so these ports also serve the
+//! HTTP/1 endpoints that quorate's built-in proxy needs. The first bytes of a connection tell gRPC
+//! and HTTP/1 apart.
 
 use std::{
     io::{self, Cursor},
@@ -41,8 +42,8 @@ const OTHER_METHOD: &str = "quorate has only DeltaAggregatedResources of Envoy's
                             create the bootstrap file with 'quorate connect envoy -bootstrap'";
 /// The first bytes of a connection with HTTP/2.
 const HTTP2_PREFACE: [u8; 4] = *b"PRI ";
-/// Maximum number of open connections. One address may have all of them, because the sidecars of
-/// a host often share one.
+/// Maximum number of open connections on the gRPC ports. There is no limit per client IP address,
+/// because the sidecars of a host often share an address.
 const MAX_CONNECTIONS: usize = 4096;
 /// Maximum number of streams on one connection. Envoy needs one.
 const MAX_STREAMS: u32 = 4;
@@ -69,7 +70,8 @@ pub(crate) fn start(
     listeners: Vec<Acceptor>,
     http: HttpStreams,
 ) -> Vec<Task> {
-    // The limit of HTTP connections already allows for a low limit of open files, so follow it.
+    // Derive the gRPC connection limit from the HTTP one, which already takes the process's file
+    // descriptor limit into account.
     let most = http.max_connections().clamp(256, MAX_CONNECTIONS);
     let limit = ConnectionLimit::new(most).per_address(usize::MAX);
     let server = Arc::new(GrpcServer { handle: handle.clone(), http, limit });
@@ -201,8 +203,8 @@ mod tests {
     use quorate_catalog::testing::{info, view};
     use quorate_http::{HttpConfig, HttpServer};
 
-    /// Opens streams with headers of these sizes, before the server has told its limits. Returns
-    /// their statuses.
+    /// Opens one HTTP/2 stream for each header size in `sizes`, before the client has received the
+    /// server's SETTINGS. Returns each stream's HTTP status, or the reason for its reset.
     async fn open(sizes: &[usize]) -> Vec<Result<u16, Option<Reason>>> {
         let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
         let http = HttpServer::start(handle.clone(), Vec::new(), HttpConfig::default());

@@ -1,9 +1,10 @@
 //! The xDS stream of one Envoy, which is sent each change of its configuration.
 //!
-//! A stream is never refused because of its token or its registration. It stays open and silent
-//! until the agent knows them. After a refusal, Envoy would wait up to 30 seconds before it asks
-//! again. An Envoy whose token is refused, or whose registration the agent has never seen, loses
-//! its listeners: it would keep old intentions.
+//! A stream is never closed because its ACL token or its proxy registration is unknown, since Envoy
+//! would then wait up to 30 seconds before it reconnects. The stream stays open, and gets its
+//! resources once the agent knows both. If the token is refused, or the agent has never seen the
+//! registration, Envoy's listeners are removed, because they would keep enforcing outdated
+//! intentions.
 
 use std::{
     collections::BTreeMap,
@@ -42,7 +43,7 @@ const MAX_LOGGED_CHARS: usize = 500;
 
 type Update<T> = Result<Arc<T>, ProxyConfigError>;
 
-/// A destination that the proxy has an upstream for.
+/// A subscription to the instances of one of the proxy's upstream destinations.
 struct UpstreamWatch {
     news: News<Endpoints>,
     latest: Option<Arc<Endpoints>>,
@@ -53,19 +54,21 @@ struct UpstreamWatch {
 struct XdsStream<'a> {
     handle: &'a AgentHandle,
     caller: Caller,
-    /// The ID of the proxy.
+    /// The service ID under which the proxy is registered, from Envoy's `node.id`.
     id: String,
     /// Whether Envoy can set the socket option `TCP_RTO_MAX_MS`. See [`HAS_RTO_MAX`].
     has_rto_max: bool,
     needs_inline_filters: bool,
-    /// The proxy's setup. While it is `None`, no resources are sent to Envoy.
+    /// The proxy's certificates, intentions and registration. While this is `None`, no resources
+    /// are sent to Envoy.
     setup: Option<Arc<Setup>>,
     followed: BTreeMap<Destination, UpstreamWatch>,
     resources: Resources,
     delta: Delta,
     /// When to send the listeners again, after Envoy has failed to bind one.
     repeat_at: Option<Instant>,
-    /// The last logged reason why the proxy has no setup. Empty while it has one.
+    /// The last logged reason why the agent has no configuration for this proxy. Empty while it has
+    /// one.
     told: String,
     /// For each resource type, the last logged error with which Envoy has rejected an update.
     refusals: BTreeMap<Kind, String>,
@@ -99,8 +102,8 @@ pub(super) async fn serve(
         handle,
         caller,
         id,
-        // Leave the option out for old Envoys, which may not accept socket options without a source
-        // address.
+        // Do not set `TCP_RTO_MAX_MS` for Envoys before 1.28 (those that need inline filters),
+        // which might reject upstream socket options without a source address.
         has_rto_max: has_rto_max && !needs_inline_filters,
         needs_inline_filters,
         setup: None,
@@ -192,7 +195,7 @@ impl XdsStream<'_> {
         self.setup = built.ok();
     }
 
-    /// Computes all resources again, and follows the destinations of the upstreams.
+    /// Rebuilds all xDS resources from `setup`, and subscribes to the instances of each upstream.
     fn rebuild(&mut self, setup: &Setup) -> Result<(), SetupError> {
         let mut own = ProxySetup::new(setup, &self.id, self.has_rto_max)?;
         own.needs_inline_filters = self.needs_inline_filters;

@@ -1,4 +1,5 @@
-//! The version that an Envoy announces in its first request, and what follows from it.
+//! Reads the version that an Envoy reports in its first xDS request, and decides which features it
+//! supports.
 
 use bytes::Bytes;
 use prost::Message;
@@ -42,7 +43,8 @@ impl Version {
         Request::decode(request).ok()?.node?.build?.version.filter(|version| version.major > 0)
     }
 
-    /// Whether this Envoy would refuse our regular expressions, or ignore names in certificates.
+    /// Whether this Envoy is too old to be supported: it would reject the regular expressions in
+    /// our configuration, or skip the check of service names in certificates.
     pub(super) fn is_too_old(self) -> bool {
         (self.major, self.minor) < OLDEST_ENVOY
     }

@@ -1,4 +1,5 @@
-//! Requests to Docker and Nomad. They only read, and never go through a proxy.
+//! The HTTP client for the APIs of Docker and Nomad. It sends only GET requests, and never uses an
+//! HTTP proxy.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -86,7 +87,8 @@ impl Client {
         self.get_indexed(path, REQUEST_TIMEOUT).await.map(|(value, _)| value)
     }
 
-    /// Reads JSON from a path. Also returns Nomad's index of the answer, or 0.
+    /// Fetches JSON from `path` within `time`. Also returns `X-Nomad-Index` for blocking queries,
+    /// or 0 if that header is missing.
     pub(super) async fn get_indexed<T: DeserializeOwned>(
         &mut self,
         path: &str,
@@ -184,7 +186,8 @@ pub(super) async fn read_more(
 impl ApiEndpoint {
     async fn connect(&self, limit: Limit) -> Result<Box<dyn Duplex>, FetchError> {
         let target = match &self.address {
-            // Retry while a slow engine's accept queue is full. The caller's timeout ends the loop.
+            // `WouldBlock` means that the socket's accept queue is full, as with an overloaded
+            // Docker, so retry. The caller's timeout ends the loop.
             Address::Unix(path) => loop {
                 match unix::connect(path).await {
                     Ok(stream) => return Ok(Box::new(stream)),

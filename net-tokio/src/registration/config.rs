@@ -23,11 +23,13 @@ pub struct DockerConfig {
     /// The service names that may be registered. A trailing `*` matches any suffix, and an empty
     /// list allows all names.
     pub allowed_services: Vec<String>,
-    /// Whether labels and variables may define checks that run a command.
+    /// Whether a container's labels and environment variables may define checks that run a command.
     pub enable_script_checks: bool,
-    /// The keys of the variables that become metadata, such as `region` for `SERVICE_REGION`.
+    /// The container environment variables that become service metadata, by key: `region` selects
+    /// `SERVICE_REGION`.
     pub env_meta: Vec<String>,
-    /// Whether a port is registered only if a label or variable names its service.
+    /// If true, a container's port is registered only if `SERVICE_NAME` or `SERVICE_<port>_NAME`
+    /// names its service.
     pub explicit: bool,
     /// Whether services get the addresses and ports of containers instead of published ones.
     pub internal: bool,
@@ -89,8 +91,8 @@ pub enum Address {
 }
 
 impl Address {
-    /// Reads an absolute path, `unix://PATH`, or `HOST:PORT`, also behind `tcp://`, `http://` or
-    /// `https://`. `None`: it is something else.
+    /// Parses an absolute socket path, `unix://PATH`, or `HOST:PORT` with an optional `tcp://`,
+    /// `http://` or `https://`. Returns `None` for anything else.
     pub fn parse(text: &str) -> Option<Self> {
         let usual = if text.starts_with('/') { "unix" } else { "http" };
         let (scheme, rest) = text.split_once("://").unwrap_or((usual, text));

@@ -1,7 +1,9 @@
-//! Follows the containers of Docker, or of Podman through its compatible socket.
+//! Watches the containers of Docker, or of Podman through its compatible socket, and registers
+//! their services.
 //!
-//! An event only queues a container for inspection, except that a dead container is deregistered at
-//! once. A periodic round inspects all containers, to repair what events have missed.
+//! A Docker event only queues its container for inspection, except that a dead container is
+//! deregistered immediately. All containers are also inspected periodically (a round), in case
+//! events were missed.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -52,12 +54,14 @@ pub use labels::{Labels, PortLabels};
 
 /// The stream of container events. The path names no API version, so each engine uses its own.
 const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%7D";
-/// Maximum number of concurrent requests. Several run, so that a hung container delays no others.
+/// Maximum number of concurrent requests to the container engine. It is above 1, so that a hung
+/// inspection of one container does not delay the others.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// Longest time for which results of container inspections are collected, so that many containers
 /// cause only one update of the registry.
 const BATCH_TIME: Duration = Duration::from_secs(1);
-/// Time after which a container counts as running again if it has survived its stop signal.
+/// A container's services are deregistered when it gets its stop signal. If it still runs after
+/// this time, they are registered again.
 const STOP_TIME: Duration = Duration::from_secs(120);
 
 #[derive(Default, Deserialize)]
@@ -108,8 +112,8 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut regis
                 "docker uses {first}, not {second}; set docker.address to choose"
             );
         }
-        // Pin the first socket found, so that another engine cannot take over while this one
-        // restarts.
+        // Keep using the first socket found, so that the agent does not switch from Docker to
+        // Podman, or back, while the chosen engine restarts.
         config.address = config.address.or_else(|| first.cloned().map(Address::Unix));
         // If no socket was found, try an inaccessible one first: its error is more helpful than
         // "not found".
@@ -155,17 +159,19 @@ struct EngineSession<'a> {
     separates_ipv6: bool,
     /// Containers that have to be inspected because of an event, the oldest first.
     changed: VecDeque<String>,
-    /// Containers that the current periodic round has not inspected yet.
+    /// Containers that the current periodic inspection of all containers has not reached yet.
     round: VecDeque<String>,
     /// Which queue was served last. `round` and `changed` alternate, so that neither starves.
     is_rounds_turn: bool,
     /// Containers that share another container's network or want its service ID. They are inspected
     /// again whenever a container is removed.
     dependents: BTreeSet<String>,
-    /// The latest request for each container. Answers to earlier ones are outdated.
+    /// The task of the latest inspect request for each container. Responses to earlier requests are
+    /// ignored as outdated.
     asked: BTreeMap<String, task::Id>,
     requests: JoinSet<Answer>,
-    /// When containers got signals, by container and number of the signal.
+    /// When each container was sent a signal, by container ID and signal number. A container that
+    /// has got its stop signal is deregistered before it exits.
     signals: BTreeMap<(String, u8), Instant>,
 }
 

@@ -1,9 +1,9 @@
 //! Follows the services with `provider = "nomad"` that the Nomad client of this host runs.
 //!
-//! Nomad's servers know the allocations and their services. Only the client knows the results of
-//! checks, and it has no way to wait for a change. So one loop waits for changes of this node's
-//! allocations, and another one asks for results each second. The second one continues while the
-//! servers are down.
+//! Nomad's servers know the allocations and their services. Only the Nomad client knows the check
+//! results, and it has no blocking query for them. So one loop runs blocking queries for this
+//! node's allocations, and another polls the check results every second. The polling continues
+//! while Nomad's servers are down.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -44,8 +44,9 @@ const CHECK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BLOCKING_WAIT: Duration = Duration::from_secs(60);
 /// Shortest time between two requests for the list of this node's allocations.
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(250);
-/// For this long after an allocation changes, its services are read again with every poll of the
-/// checks. The Nomad client registers them separately, a little before or after the change.
+/// For this long after an allocation changes, its service list is fetched again with every poll of
+/// the checks. That is because the Nomad client registers services in a separate request, shortly
+/// before or after it reports the change.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Largest file with a token, in bytes.
 const MAX_TOKEN_BYTES: usize = 1 << 16;
@@ -59,7 +60,8 @@ struct Listing {
     failure: Option<String>,
 }
 
-/// Follows Nomad, also through its restarts. Never returns.
+/// Keeps the services of this host's Nomad allocations registered, and reconnects when Nomad
+/// restarts. Never returns.
 pub(super) async fn follow(config: NomadConfig, registrar: Registrar) {
     let local = "127.0.0.1:4646".to_owned();
     let default = if config.has_tls() { Address::Tls(local) } else { Address::Tcp(local) };
@@ -76,7 +78,8 @@ pub(super) async fn follow(config: NomadConfig, registrar: Registrar) {
         CheckPoller { config: &config, registrar, client: None, known: BTreeMap::new() };
     let results = async {
         loop {
-            // Poll after the interval or on a new list, whichever comes first.
+            // Poll the check results after the interval, or earlier if a new list of allocations
+            // arrives.
             let _ = timeout(CHECK_POLL_INTERVAL, listings.changed()).await;
             let Listing { known, mut failure } = listings.borrow_and_update().clone();
             if let Some((api, allocations)) = &known {
@@ -110,7 +113,7 @@ fn explain(e: FetchError) -> String {
     }
 }
 
-/// Reads the token and the certificates.
+/// Loads the ACL token and the TLS certificates for requests to Nomad at `address`.
 fn open(config: &NomadConfig, address: Address) -> Result<ApiEndpoint, String> {
     let token = match &config.token_file {
         Some(path) => {
@@ -142,7 +145,8 @@ fn open(config: &NomadConfig, address: Address) -> Result<ApiEndpoint, String> {
     Ok(ApiEndpoint { address, tls, token })
 }
 
-/// Sends each new list of this node's allocations, until a request fails.
+/// Watches this node's allocations with blocking queries, and publishes each result on `sender`.
+/// Returns only when a request fails.
 async fn list(
     config: &NomadConfig,
     address: &Address,
@@ -193,7 +197,9 @@ struct CheckPoller<'a> {
 }
 
 impl CheckPoller<'_> {
-    /// Updates all services. `failure` is set if the servers are down, or if a request fails.
+    /// Polls Nomad for the services and check results of the allocations in `all`, and passes them
+    /// to the registrar. If `failure` is already set, Nomad's servers count as down and only check
+    /// results are polled. A failed request sets `failure`.
     async fn run(
         &mut self,
         api: &Arc<ApiEndpoint>,
@@ -228,7 +234,8 @@ impl CheckPoller<'_> {
                 let path = format!("/v1/allocation/{id}/services?namespace={namespace}");
                 match client.get::<Option<_>>(&path).await {
                     Ok(list) => known.entries = Some((list.unwrap_or_default(), Instant::now())),
-                    // The allocation is gone, and the next list will remove its services.
+                    // The allocation is gone. Its services are removed when the next list of
+                    // allocations arrives.
                     Err(FetchError::Status { status: StatusCode::NOT_FOUND, .. }) => {}
                     Err(e) => {
                         has_servers = false;

@@ -1,8 +1,9 @@
 //! Registers the services found in Docker or Nomad (a source), and keeps them while the source or
 //! the agent is down.
 //!
-//! Only an answer of the source removes a service. While there is none, the registrar connects to
-//! the ports of the services, and marks those critical that are closed.
+//! A service is removed only when the source reports that it is gone. While the source is
+//! unreachable, the registrar connects to the services' ports, and marks a service critical if its
+//! port is closed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -71,7 +72,7 @@ struct State {
 
 /// A period in which Docker or Nomad does not answer.
 struct Outage {
-    /// The reasons that have been logged, so that none is repeated.
+    /// The errors that have been logged during this outage, so that none is logged twice.
     logged: BTreeSet<String>,
     /// When the ports of the services are tested next.
     next_test: Instant,
@@ -79,7 +80,7 @@ struct Outage {
 
 /// Keeps the agent's registry in step with the services of one source, Docker or Nomad.
 pub(super) struct Registrar {
-    /// The name of the source, as in the configuration.
+    /// `docker` or `nomad`, as in the configuration.
     name: &'static str,
     local: Arc<Local>,
     /// The setting `allowed_services`.
@@ -89,18 +90,21 @@ pub(super) struct Registrar {
     due: Instant,
     /// The warnings about refused services from the last `apply`, so that none is logged twice.
     refused: Vec<String>,
-    /// Whether the source has answered since the start, or since the last outage.
+    /// Whether Docker or Nomad has delivered a complete list of services since the agent started,
+    /// or since the last outage.
     is_connected: bool,
-    /// Set while the source does not answer.
+    /// Set while Docker or Nomad does not answer.
     outage: Option<Outage>,
-    /// The services that have accepted a connection during the current outage.
+    /// The IDs of the services whose port has accepted a test connection during the current outage
+    /// of Docker or Nomad.
     open: BTreeSet<String>,
     /// The task that saves `state`, and the channel to it. `None` without a data directory.
     saver: Option<(watch::Sender<Vec<u8>>, Task)>,
 }
 
 impl Registrar {
-    /// Registers what is saved in `dir`. `has_scripts`: whether checks may run commands.
+    /// Creates a registrar, and registers the services that the agent's previous run has saved in
+    /// `dir`. Services with script checks are dropped unless `has_scripts` is true.
     pub(super) fn restore(
         name: &'static str,
         local: &Arc<Local>,
@@ -182,8 +186,9 @@ impl Registrar {
         }
     }
 
-    /// Registers and saves all changes. Without changes, it does so once in [`RESYNC_INTERVAL`],
-    /// because somebody may have deregistered one of the services, or freed an ID that one needs.
+    /// Updates the agent's registry to match the services from Docker or Nomad, and saves them to
+    /// disk. If they have not changed, this happens only once per [`RESYNC_INTERVAL`], in case
+    /// somebody has deregistered one of them, or freed a service ID that one needs.
     pub(super) fn apply(&mut self) {
         if Instant::now() < self.due {
             return;
@@ -206,7 +211,8 @@ impl Registrar {
         }
     }
 
-    /// Lets the next [`Registrar::apply`] compare everything, even without changes.
+    /// Makes the next [`Registrar::apply`] update the agent's registry even if no service has
+    /// changed.
     pub(super) fn resync(&mut self) {
         self.due = Instant::now();
     }
@@ -224,7 +230,8 @@ impl Registrar {
         self.state.groups.values().flat_map(|g| &g.services).cloned().map(with_port).collect()
     }
 
-    /// Records that the source has delivered a complete list of services, which ends an outage.
+    /// Records that Docker or Nomad has delivered a complete list of services, which ends an
+    /// outage.
     pub(super) fn connected(&mut self, address: &dyn std::fmt::Display) {
         if !self.is_connected {
             tracing::info!(by = %self.name, addr = %address, "{} connected: {address}", self.name);
@@ -259,9 +266,10 @@ impl Registrar {
         self.apply();
     }
 
-    /// Tests the ports of the services for which the agent runs no check itself, and returns the
-    /// errors by service ID. A port that may be for UDP, or out of this host's reach, counts as
-    /// closed only if it was open before.
+    /// Connects to the ports of the services for which the agent runs no check itself, and returns
+    /// the errors by service ID. A failed connection proves nothing if the port might be UDP or
+    /// unreachable from this host, so such a port is reported only if it was open earlier in this
+    /// outage.
     async fn closed_ports(&mut self) -> BTreeMap<String, String> {
         let all = self.state.groups.values().flat_map(|group| &group.services);
         let unchecked = all.filter(|found| found.checks.iter().all(|c| c.probe == Probe::Copied));
@@ -283,7 +291,8 @@ impl Registrar {
     }
 }
 
-/// A connection test that stands in for a service's health while the source does not answer.
+/// A TCP connection test that stands in for a service's health while Docker or Nomad does not
+/// answer.
 #[derive(Clone)]
 struct PortTest {
     service_id: String,
@@ -306,7 +315,7 @@ impl PortTest {
     async fn run(self) -> (Self, Option<DialError>) {
         let mut error = dial(&self.target, Limit::new(PORT_TIMEOUT)).await.err();
         if error.is_some() {
-            // Try once more, because a restarting engine closes published ports for a moment.
+            // Try once more, because Docker closes published ports for a moment when it restarts.
             sleep(RETRY_INTERVAL).await;
             error = dial(&self.target, Limit::new(PORT_TIMEOUT)).await.err();
         }
@@ -344,7 +353,8 @@ fn load(path: &Path) -> Option<State> {
     state.ok()
 }
 
-/// Writes each new content to the file. Only its owner can read it: checks can contain passwords.
+/// Writes each new value of `content` to `file` in `dir`. The file is readable only by its owner,
+/// because check definitions can contain passwords.
 async fn save(dir: PathBuf, file: String, mut content: watch::Receiver<Vec<u8>>) {
     while content.changed().await.is_ok() {
         let dir = dir.clone();

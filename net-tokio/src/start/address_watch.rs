@@ -1,5 +1,5 @@
-//! Follows the address of this host: a laptop changes networks, a DHCP lease ends, or the network
-//! comes up after the agent.
+//! Moves gossip to a new IP address when this host's address changes, for example when a laptop
+//! changes networks, a DHCP lease ends, or the network comes up after the agent.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +16,8 @@ use quorate_catalog::view::AgentInfo;
 use quorate_host::{net::check_local, thread::spawn_blocking};
 use tokio::time::sleep;
 
-/// Time between two checks of the address, shorter than it takes to declare this agent failed.
+/// Time between two checks that this host still has the agent's IP address. It is shorter than
+/// other members take to declare the agent failed.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Chooses the gossip addresses from the current addresses of this host. The choice is always the
@@ -43,11 +44,13 @@ pub trait ChooseAddrs: fmt::Debug + Send + Sync {
     }
 }
 
-/// From how far an address can be reached. The agent never moves to a smaller scope.
+/// How widely an IP address is reachable, narrowest first. The agent never switches to an address
+/// with a narrower scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     Loopback,
-    /// A container bridge, or the link-local address that a host takes while DHCP is silent.
+    /// The address of a container bridge, or the link-local address that a host takes while it gets
+    /// no DHCP lease.
     Local,
     Network,
 }
@@ -68,7 +71,8 @@ impl Scope {
 struct Current {
     addrs: Addrs,
     scope: Scope,
-    /// Whether the address may be a stopgap, to be given up if the previous one comes back.
+    /// Whether the agent has switched to this address from another one. If so, it keeps checking
+    /// whether it can return to the previous address.
     has_moved: bool,
 }
 
@@ -86,8 +90,8 @@ pub(super) struct Addrs {
 }
 
 impl Addrs {
-    /// The source address of gossip. With several addresses on this host, the system could choose
-    /// one that the other members do not know.
+    /// The source IP address for gossip packets. It is set explicitly, because on a host with
+    /// several addresses the kernel could pick one that the other members do not know.
     pub(super) fn source(&self) -> IpAddr {
         let bound = self.bind.ip();
         if bound.is_unspecified() { self.advertise.ip() } else { bound }
@@ -97,11 +101,12 @@ impl Addrs {
 /// What to do after a look at the host's addresses.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// The address works.
+    /// Keep the current gossip addresses.
     Stay,
     /// Switch to these addresses.
     Move(Addrs),
-    /// The address is gone, and the configuration leads to no other one.
+    /// This host no longer has the gossip address, and there is no suitable replacement. The text
+    /// is the reason for the log.
     Lost(String),
 }
 
@@ -113,8 +118,8 @@ enum Step {
 fn step(current: Current, choice: &dyn ChooseAddrs, has: impl Fn(IpAddr) -> bool) -> Step {
     let Current { addrs: now, scope, has_moved } = current;
     let is_here = has(now.source());
-    // Keep a working address, unless it may be a stopgap. An agent that starts before the network
-    // has only loopback or Docker's bridge, and must keep looking.
+    // Keep a working address unless it may be temporary: one to which the agent has switched, or
+    // loopback or Docker's bridge, which are all that exists before the network is up.
     if is_here && scope == Scope::Network && !has_moved {
         return Step::Stay;
     }
@@ -173,8 +178,9 @@ pub(super) async fn follow(
 ) {
     let is_fixed = || choice.choose() == Ok((addrs.bind.ip(), addrs.advertise.ip()));
     if !host_has(addrs.source()) && is_fixed() {
-        // A configured address that this host does not have is behind NAT, so there is nothing to
-        // watch. An automatically chosen one has vanished during startup, which the loop handles.
+        // The host lacks the address and yet it is still the one chosen, so it is configured for
+        // NAT and there is nothing to watch. An automatically chosen address that has vanished
+        // during startup is handled by the loop below.
         return;
     }
     let has_moved = remember(&choice, addrs).await;
@@ -188,7 +194,8 @@ pub(super) async fn follow(
         match step(current, &*choice, host_has) {
             Step::Stay => {
                 if lost.take().is_some() {
-                    // Without a new listen address, `move_to` binds nothing and cannot fail.
+                    // Resume sending gossip from `ip`. With `None` as the listen address, `move_to`
+                    // binds nothing and cannot fail.
                     let _ = sockets.move_to(None, ip);
                     tracing::info!(addr = %ip, "address available again: {ip}");
                 }

@@ -1,7 +1,8 @@
 //! HTTP/2, which clients of the HTTPS port can choose in the TLS handshake.
 //!
-//! With HTTP/1, the limits and timeouts of a connection also bound its one request. Here a
-//! connection has many requests, so each of them is counted until its reply is sent.
+//! With HTTP/1, the limits and timeouts of a connection also bound its one request. An HTTP/2
+//! connection has many requests, so each request counts against a limit of open requests until its
+//! reply is sent.
 
 use std::{
     convert::Infallible,
@@ -48,8 +49,9 @@ use crate::{
 const MAX_STREAMS: u32 = 250;
 /// hyper gets a reply in parts of this size, because it would buffer a larger one as a whole.
 const PART_BYTES: usize = 64 << 10;
-/// The flow-control window of one request. It is a quarter of the connection's window, so that a
-/// body that waits for memory does not block the other requests.
+/// The flow-control window of one request. It is a quarter of the connection's window, so that one
+/// request whose body is not being read (because the server's memory budget is used up) does not
+/// block the others.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// What the requests of one connection share.
@@ -144,7 +146,8 @@ impl OpenRequest {
         Self { connection, permit }
     }
 
-    /// Closes the connection after the write timeout, unless the task is dropped before.
+    /// Starts a timer that closes the connection after the write timeout. Dropping the returned
+    /// task cancels the timer.
     fn write_timer(&self) -> Task {
         let connection = Arc::clone(&self.connection);
         Task::start(async move {
@@ -195,12 +198,13 @@ fn move_authority_to_host(head: &mut Parts) {
 }
 
 fn size_of_head(head: &Parts) -> usize {
-    // HTTP/2 adds 32 bytes for the structures around each field.
+    // HTTP/2 defines the size of a header field as its name and value plus 32 bytes of overhead.
     let fields = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32);
     fields.sum::<usize>() + head.uri.path_and_query().map_or(0, |target| target.as_str().len())
 }
 
-/// A reply that keeps its request counted until all of it is sent.
+/// A response body that keeps its request's slot in the limit of open requests until the whole body
+/// is sent.
 struct CountedBody {
     body: ReplyBody,
     unsent: Bytes,
@@ -209,8 +213,9 @@ struct CountedBody {
     request: Arc<OpenRequest>,
 }
 
-/// A part of a reply. hyper drops the body once it has the last part, and buffers that part until
-/// the client has room. Each part therefore keeps the request counted, and has its own timeout.
+/// A chunk of a response body. hyper drops the body once it has the last chunk, and buffers that
+/// chunk until the client's flow-control window opens. Each chunk therefore holds the request's
+/// slot in the limit of open requests, and has its own write timeout.
 struct Part {
     bytes: Bytes,
     _request: Arc<OpenRequest>,

@@ -11,7 +11,8 @@ async fn a_blocking_query_waits_for_a_change_or_timeout() {
     let start = Instant::now();
     assert_eq!(index(rig.ask(Method::GET, "/v1/catalog/nodes?index=19").await), 20);
     assert_eq!(start.elapsed(), Duration::ZERO);
-    // Index 21 is ahead of this agent, but too low to be another agent's, so the wait is cut short.
+    // Index 21 is ahead of this agent's index, 20, but too low to have come from another agent. The
+    // query therefore returns after 1 s instead of 10 min.
     assert_eq!(index(rig.ask(Method::GET, "/v1/catalog/nodes?index=21&wait=10m").await), 20);
     assert_eq!(start.elapsed(), Duration::from_secs(1));
     let start = Instant::now();
@@ -19,7 +20,8 @@ async fn a_blocking_query_waits_for_a_change_or_timeout() {
     assert_eq!(index(rig.ask(Method::GET, "/v1/health/state/any?index=20&wait=16s").await), 20);
     let waited = start.elapsed();
     assert!(waited >= Duration::from_secs(16) && waited < Duration::from_millis(17_010));
-    // Only a change of the answer wakes the query. The reply contains the new view.
+    // Changes to checks or services do not wake a query for the node list. A change to the node
+    // list does, and the reply has the new index.
     let api = Arc::clone(&rig.api);
     let uri: Uri = "/v1/catalog/nodes?index=20".parse().unwrap();
     let waiting =

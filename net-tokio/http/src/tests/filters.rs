@@ -37,7 +37,8 @@ async fn filters_select_elements() {
     assert_eq!(super::names(&members, "Name"), ["agent-two", "down"]);
     let members = rig.ask(Method::GET, "/v1/agent/members?after=1&filter=Status==1").await;
     assert!(members.meta.is_some(), "clients wait for changes after this index");
-    // A match keeps the reply as it is, including the order of the fields.
+    // A filter that matches every element leaves the reply unchanged, including the order of the
+    // fields.
     for (path, filter) in [
         ("/v1/catalog/node/agent-one", "Service==consul"),
         ("/v1/health/service/consul", "Checks.Status==passing+and+Node.Meta+is+not+empty"),
@@ -61,7 +62,7 @@ async fn a_wrong_filter_is_an_error_even_if_there_are_no_results() {
         assert_eq!(code, 400, "{path}");
         assert!(text.starts_with("invalid filter: column 1: no field 'Nope'"), "{text}");
     }
-    // As in Consul, other endpoints ignore the parameter.
+    // As in Consul, endpoints that do not support filtering ignore even an invalid `?filter=`.
     assert_eq!(rig.get("/v1/catalog/datacenters?filter=Nope==1").await, r#"["dc1"]"#);
 }
 

@@ -1,4 +1,5 @@
-//! The event loop does little for a request, however large the cluster is.
+//! Tests that a request does only a bounded amount of work on the event loop's thread, however
+//! large the cluster is.
 
 use quorate_catalog::{record::ServiceRecord, view::steps::steps};
 use quorate_core::{
@@ -46,7 +47,8 @@ fn the_event_loop_looks_at_no_long_list() {
         "/v1/quorate/problems",
         "/v1/quorate/timeline",
     ] {
-        // `steps` counts only this thread, which runs the event loop, and not the worker threads.
+        // `steps` counts the catalog entries visited on this thread, which runs the event loop.
+        // Work on worker threads is not counted.
         let taken = steps(|| drop(runtime.block_on(rig.get(path))));
         assert!(taken < 100, "{path}: {taken}");
     }

@@ -26,8 +26,8 @@ const NODE: &str = "agent-one";
 /// The address of this agent. No interface has it, as behind NAT.
 const NODE_IP: &str = "192.0.2.10";
 
-/// ACLs in which each token's secret is its name. The token `web` and the host tokens may write the
-/// service `web`. `one` is the token of this agent's host.
+/// Builds ACLs with three tokens, whose secrets are their names. All may write the service `web`.
+/// The token `one` may also write this agent's node, and `two` the node `agent-two`.
 fn acls() -> AclState {
     let mut acls = AclState::new("dc1");
     let mut set = |key: String, value: Value| acls.set(&key, value.to_string().as_bytes());
@@ -97,7 +97,8 @@ fn the_user_who_listens_for_a_service_belongs_to_it() {
     let db = service("db", "", port);
     assert!(!may_register(&taking, &[&db]));
     assert!(may_register(&other, &[&db]));
-    // `web` may name the user of `db`'s listener only if it is already registered with that user.
+    // `taking` claims the Unix user that listens on `db`'s port. That is allowed only if `web` is
+    // already registered with that user.
     assert!(may_register(&taking, &[&db, &taking]));
     assert!(!may_register(&taking, &[&db, &other]));
     // The local listener does not belong to `db` if `db` has a remote address or is a gateway.

@@ -49,7 +49,8 @@ fn apply(services: &mut Services, changes: Vec<RecordChange>) {
     services.apply(changes, 30, |_| None, &mut Touched::default());
 }
 
-/// A rig with instances of `web` on three nodes. `w3` warns, and the node of `w4` has failed.
+/// Sets up an API with the instances `w1` to `w4` of `web` on three nodes. `w3` has a check in the
+/// warning state, and the node of `w4` has failed.
 fn with_services() -> Rig {
     let rig = rig();
     let full = ServiceRecord {
@@ -178,7 +179,7 @@ async fn checks_belong_to_a_service_or_a_node() {
     let entries: serde_json::Value = serde_json::from_str(&entries).unwrap();
     assert_eq!(ids(&entries[0]["Checks"].to_string(), "/CheckID"), ["memory", "serfHealth"]);
 
-    // A check of the node counts for its services.
+    // A node-level check in the warning state removes that node's instances from `?passing`.
     let mut view = View::clone(&rig.view.load());
     apply(&mut view.services, vec![check(TWO, "memory", "", CheckStatus::Warning)]);
     rig.view.store(Arc::new(view));
@@ -239,7 +240,8 @@ async fn prometheus_finds_targets_with_the_labels_of_its_discovery_through_consu
 #[tokio::test]
 async fn lists_can_leave_out_what_has_not_changed() {
     let rig = with_services();
-    // All indexes of one agent have the same remainder modulo 1024.
+    // An agent recognizes the indexes that it has issued by their remainder modulo 1024, so these
+    // go in steps of 1024.
     let indexes = [40, 40 + 1024, 40 + 2048];
     let publish = |index: u64, changes: Vec<RecordChange>| {
         let mut view = View::clone(&rig.view.load());
@@ -325,8 +327,8 @@ async fn a_total_outage_is_the_first_of_many_problems() {
     assert_eq!(all.len(), 153);
 }
 
-/// A rig in which the node of `w4` has been unreachable for a minute. That node has the only
-/// instance of `db`, and the only instance with the tag `far`.
+/// Sets up an API in which the node `DOWN` has been unreachable for a minute. That node has the
+/// only instance of `db`, and the only instance of `web` with the tag `far`.
 fn in_doubt() -> Rig {
     let rig = with_services();
     let mut view = View::clone(&rig.view.load());
@@ -367,7 +369,8 @@ async fn a_client_can_refuse_silent_instances_by_their_age() {
         ("health/service/db?max_stale=61s", 200),
         ("health/service/db?max_stale=soon", 400),
         ("health/service/web?consistent", 200),
-        // Fabio sends these queries with `consistent`, so they must still succeed.
+        // The load balancer Fabio sends these queries with `consistent`, so they must succeed even
+        // though a node is unreachable.
         ("health/state/any?consistent", 200),
         ("catalog/service/db?consistent", 200),
     ] {

@@ -1,4 +1,4 @@
-//! How connections end when one side does not read, on the sockets of this host.
+//! Tests on real sockets of how proxied connections end when one side does not read.
 
 use tokio::{net::TcpSocket, time::sleep};
 
@@ -73,7 +73,8 @@ async fn an_answer_to_an_unread_upload_arrives() {
     }
 }
 
-/// The proxy's write consumes the reset, so its next read looks like a regular end of the stream.
+/// The kernel reports the service's TCP reset only to the proxy's pending write, so the proxy's
+/// next read sees a normal EOF. The client must still get a reset.
 #[tokio::test]
 async fn a_reset_during_an_upload_is_not_a_regular_end() {
     let (mut program, service) = connected().await;

@@ -53,7 +53,8 @@ fn add_db(sim: &mut Sim<'_>, name: &'static str, setup: Setup) {
     });
 }
 
-/// Runs a simulation. Returns for each connection whether it completed; the others must be reset.
+/// Simulates connections from `web` to two hosts with `db`, and calls `faults` before each step.
+/// Returns for each connection whether it completed, and asserts that incomplete ones were reset.
 fn run(seed: u64, mut faults: impl FnMut(&mut Sim<'_>, u64)) -> Vec<bool> {
     let mut builder = Builder::new();
     builder.rng_seed(seed).tcp_capacity(1024).simulation_duration(Duration::from_secs(600));
@@ -125,7 +126,8 @@ fn a_crash_breaks_only_its_own_connections_and_says_so() {
                 sim.bounce("one");
             }
         });
-        // Some connections must complete on the surviving host. The last begins after the crash.
+        // At least three connections must complete despite the crash, because the host `two` stays
+        // up.
         assert!(done.iter().filter(|is_done| **is_done).count() >= 3, "seed {seed}: {done:?}");
         broken += done.iter().filter(|is_done| !**is_done).count();
     }

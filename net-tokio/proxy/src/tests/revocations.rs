@@ -23,7 +23,7 @@ impl Network for Slow {
     }
 }
 
-/// A host with the service `db`.
+/// The configuration of a proxy that serves the service `db`.
 fn db_setup(ca: &Ca) -> Setup {
     let mut setup = ca.setup("db", &[1]);
     let instances = setup.services.get_mut("db").unwrap().instances.values_mut();
@@ -33,8 +33,8 @@ fn db_setup(ca: &Ca) -> Setup {
 
 type Client = Opening<Noted<DuplexStream>>;
 
-/// Connects to `db` as `web` on the host with the tag `host`. `meanwhile` runs before the service
-/// has accepted the connection.
+/// Connects to `db` as `web`, with a certificate whose serial number identifies the client's host
+/// as `host`. `meanwhile` runs while the proxy is still connecting to the `db` instance.
 async fn connect(ca: &Ca, host: u64, db: &Arc<Proxy>, meanwhile: impl FnOnce()) -> Client {
     let serial = SerialNumber::from_slice(&[&[0x52][..], &host.to_be_bytes(), &[0; 10]].concat());
     let web = ca.identity("web", |params| params.serial_number = Some(serial));

@@ -17,7 +17,8 @@ use crate::{
 };
 
 impl Ca {
-    /// The key and the certificate of a service, with the changes of `edit`.
+    /// Issues a key and a certificate for the service `name`, in PEM. `edit` can change the
+    /// certificate's parameters before it is signed.
     fn issue(&self, name: &str, edit: impl FnOnce(&mut CertificateParams)) -> [String; 2] {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([format!("{name}.test")]).unwrap();
@@ -43,7 +44,8 @@ fn begin(from: &Identity, port: u16, selectors: &[String]) -> Tls {
     from.client("db", &to, Transport::Proxy, "db.test".into(), selectors).unwrap()
 }
 
-/// Completes a handshake. Returns whether it has resumed a session, and the offered selectors.
+/// Completes a TLS handshake. Returns whether it has resumed a session, and the hashed instance IDs
+/// that the client has asked for through ALPN.
 async fn complete(client: Tls, server: &Identity) -> io::Result<(bool, Vec<String>)> {
     let (near, far) = duplex(100_000);
     let accept = async {

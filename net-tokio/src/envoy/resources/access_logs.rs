@@ -8,7 +8,8 @@ use crate::envoy::message::{
     StdoutLog, Typed,
 };
 
-/// The keys of the default format. In upper case, each is also the name of Envoy's variable.
+/// The fields of the default JSON access log. Each is filled from the Envoy variable of the same
+/// name in upper case, such as `%DURATION%`.
 const DEFAULT_KEYS: [&str; 14] = [
     "start_time",
     "duration",

@@ -1,7 +1,7 @@
 //! Intentions as SAN matchers, which Envoy checks in the TLS handshake.
 //!
-//! Envoy's RBAC filter decides only at the client's first byte. Until then, the client would read
-//! what the service sends unasked.
+//! The RBAC filter alone is not enough, because it decides only at the client's first byte. A
+//! denied client that sends nothing could read whatever the service sends first, such as a banner.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,10 @@ use crate::envoy::message::StringMatcher;
 
 /// Matches the rest of a service name: printable ASCII without a slash.
 const SEGMENT_PATTERN: &str = "[ -.0-~]*";
-/// Longest name in a certificate.
+/// Service names longer than this cannot occur in a certificate, so they get no SAN matcher.
 const MAX_NAME_BYTES: usize = 512;
-/// The maximum number of trie nodes in one regular expression, because Envoy refuses large ones.
+/// `all_but` encodes a trie of denied service names as regular expressions. One expression covers
+/// at most this many trie nodes, because Envoy refuses large ones.
 const MAX_NODES: usize = 32;
 
 /// SAN matchers that together accept the certificates of the allowed services, from any datacenter.
@@ -45,7 +46,7 @@ fn all_but(denied: &[&str]) -> Vec<String> {
     if denied.is_empty() {
         return vec![SEGMENT_PATTERN.into()];
     }
-    // The characters that follow each prefix.
+    // Maps each prefix of a denied name to the characters that follow it in any denied name.
     let mut trie = BTreeMap::<&str, String>::new();
     for name in denied {
         for at in 0..=name.len() {

@@ -53,7 +53,8 @@ fn address((host, port): &plan::Address) -> Option<Address> {
     })
 }
 
-/// An endpoint of a cluster. If it is a host proxy, `selectors` names the instances to ask it for.
+/// Builds an endpoint of an Envoy cluster. If the endpoint is a proxy for a whole host, `selectors`
+/// has the hashed IDs of the instances behind it that may get the connection.
 pub(super) fn endpoint(
     at: &plan::Address,
     weight: u32,
@@ -70,14 +71,14 @@ pub(super) fn endpoint(
     }
 }
 
-/// The metadata by which Envoy matches an endpoint to the TLS settings that offer these instance
-/// selectors in ALPN.
+/// Builds the metadata by which Envoy picks the TLS settings for an endpoint. Those settings send
+/// `selectors`, the hashed IDs of the wanted service instances, through ALPN.
 pub(super) fn label(selectors: &[String]) -> Struct {
     let value = StructValue { string_value: selectors.join(",") };
     Struct { fields: [("instances".into(), value)].into() }
 }
 
-/// The instances of a cluster.
+/// Builds the endpoint list (`ClusterLoadAssignment`) of the Envoy cluster `name`.
 pub(super) fn assignment(name: &str, all: impl Iterator<Item = LbEndpoint>) -> Assignment {
     let endpoints = vec![Locality { lb_endpoints: all.collect() }];
     Assignment { cluster_name: name.to_owned(), endpoints }
@@ -101,7 +102,7 @@ pub(super) fn cluster(name: &str, patience_ms: u32, most: u32) -> Cluster {
 pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32) -> Cluster {
     let is_ip = at.0 == "localhost" || at.0.parse::<IpAddr>().is_ok();
     let is_name = at.1 != 0 && !is_ip;
-    // A service without a port takes no connections.
+    // A service without a port does not listen, so its cluster gets no endpoint.
     let at = if is_ip && at.1 == 0 { None } else { Some(at) };
     Cluster {
         discovery_type: if is_name { STRICT_DNS } else { 0 },
@@ -110,9 +111,9 @@ pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32)
     }
 }
 
-/// The addresses of the listeners for one address. Envoy's socket for `::` accepts only IPv6, and
-/// `ipv4_compat` cannot be changed on an open socket, so IPv4 gets a listener of its own. That one
-/// is left out if `sidecar` has another listener on the port.
+/// The addresses on which Envoy must listen to serve `at`. For `::` this adds `0.0.0.0`, because
+/// Envoy's `::` socket accepts only IPv6, and `ipv4_compat` cannot be changed on an open socket.
+/// `0.0.0.0` is left out if `sidecar` has another listener on the same port.
 pub(super) fn dual_stack(sidecar: &plan::Sidecar, at: &plan::Address) -> Vec<plan::Address> {
     let mut others = sidecar.upstreams.iter().map(|one| &one.listen).chain(&sidecar.listen);
     let is_any = at.0.parse().is_ok_and(|ip: Ipv6Addr| ip.is_unspecified());
@@ -149,12 +150,14 @@ pub(super) fn tcp_proxy(cluster: &str, stat_prefix: &str, settings: &Value) -> F
     Filter { typed_config: Some(merged(&proxy, &logs)), ..filter(&proxy) }
 }
 
-/// TLS with the certificate of the service. `other` must match the peer's certificate.
+/// TLS settings that present the local service's certificate, and require a URI SAN that matches
+/// `other` in the peer's certificate.
 pub(super) fn tls(other: StringMatcher) -> Option<CommonTls> {
     tls_with(CA_SECRET, vec![other])
 }
 
-/// Accepts a certificate with a URI that fits one of the matchers.
+/// Builds an Envoy validation context that accepts a certificate if one of `names` matches its URI
+/// SAN.
 pub(super) fn validation(trusted_ca: Option<DataSource>, names: Vec<StringMatcher>) -> Validation {
     let names = names.into_iter().map(|name| NameMatcher { san_type: URI, matcher: Some(name) });
     Validation { trusted_ca, match_typed_subject_alt_names: names.collect() }
@@ -178,7 +181,7 @@ pub(super) fn tls_with(trusted: &str, names: Vec<StringMatcher>) -> Option<Commo
     })
 }
 
-/// The transport with these settings for TLS.
+/// Wraps a TLS context in an Envoy transport socket.
 pub(super) fn transport(context: &impl Typed) -> Option<TransportSocket> {
     Some(TransportSocket { name: "tls".into(), typed_config: Some(context.any()) })
 }

@@ -67,8 +67,8 @@ fn positive(value: &Value) -> Option<u32> {
     number(value).filter(|number| *number > 0)
 }
 
-/// Reads a duration. Envoy counts in milliseconds, so a shorter one leaves Envoy's default in
-/// place.
+/// Parses a duration setting. Returns `None` below 1 ms, which is Envoy's resolution, so that
+/// Envoy's default applies.
 fn duration(value: &Value) -> Option<Duration> {
     let time = Field { name: "", value: value.clone() }.duration().ok()??;
     if time.as_millis() == 0 {

@@ -1,4 +1,4 @@
-//! The check that the labels of a port ask for.
+//! Builds the health check for a container's port from its `SERVICE_CHECK_*` labels.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -27,7 +27,7 @@ pub(super) enum PortError {
     AgentPort(u16),
 }
 
-/// Which label is wrong, and what to do.
+/// An error in a container's check labels. Its message names the label, and says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LabelError {
     #[error("{label} is not valid; {advice}")]
@@ -46,7 +46,8 @@ pub(super) struct CheckTarget<'a> {
     pub(super) container: &'a str,
     /// Whether the check may run a command.
     pub(super) has_scripts: bool,
-    /// Finds the address to connect to.
+    /// Finds the address to which the check connects, which `SERVICE_CHECK_PORT` can make differ
+    /// from `at`.
     pub(super) locate: &'a Locate<'a>,
 }
 
@@ -153,8 +154,8 @@ fn request(
     }
     check.http = Some(format!("{scheme}://{at}{}", path.value));
     check.method = method.map(|method| method.value.to_ascii_uppercase());
-    // Version 0.4 follows the redirects of a saved check to any address. In case of a downgrade,
-    // disable them for methods that can change something.
+    // This check is saved to disk, and after a downgrade quorate 0.4 would follow its HTTP
+    // redirects to any address. So disable redirects for all methods except GET and HEAD.
     check.disable_redirects = Some(!matches!(check.method.as_deref(), None | Some("GET" | "HEAD")));
     Ok(())
 }

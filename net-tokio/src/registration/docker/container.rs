@@ -21,7 +21,8 @@ pub(super) struct Container {
     host_config: HostConfig,
     #[serde(default, deserialize_with = "or_empty")]
     pub(super) network_settings: NetworkSettings,
-    /// The network mode of the container whose network this one shares.
+    /// If this container shares another container's network namespace: that container's network
+    /// mode.
     #[serde(skip)]
     shared_mode: Option<String>,
 }
@@ -169,8 +170,9 @@ impl Container {
             && self.labels().has_name()
     }
 
-    /// Takes over the ports and addresses of [`Container::network_owner`], unless the owner started
-    /// after this container. The owner then has a new namespace, which this container is not in.
+    /// Copies the ports and addresses of `owner`, the container whose network namespace this
+    /// container has joined. Does nothing if `owner` has stopped or restarted since, because a
+    /// restart gives it a new namespace.
     pub(super) fn share_network(&mut self, owner: Self) {
         let started = |of: &Self| of.state.started_at.parse::<jiff::Timestamp>().ok();
         if owner.is_alive() && started(&owner).zip(started(self)).is_none_or(|(a, b)| a <= b) {

@@ -1,9 +1,9 @@
-//! The labels and variables of a container that begin with `SERVICE_`. The agent and
-//! `services suggest` both read them here.
+//! Parses a container's labels and environment variables that begin with `SERVICE_`, for the agent
+//! and for `quorate services suggest`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A label or variable.
+/// One `SERVICE_*` label or environment variable of a container.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Label<'a> {
     /// The full name, such as `SERVICE_80_NAME`, for messages.
@@ -28,7 +28,8 @@ impl Label<'_> {
 pub struct Labels<'a>(BTreeMap<(Option<u16>, String), Label<'a>>);
 
 impl<'a> Labels<'a> {
-    /// `env` has the variables as `NAME=VALUE`. A label replaces a variable with the same name.
+    /// Collects the `SERVICE_*` entries of a container's environment (`NAME=VALUE`) and labels. A
+    /// label overrides an environment variable with the same name.
     pub fn new(env: &'a [String], labels: &'a BTreeMap<String, String>) -> Self {
         let variables = env.iter().filter_map(|pair| Some((pair.split_once('=')?, true)));
         let labels = labels.iter().map(|(name, value)| ((&**name, &**value), false));
@@ -61,7 +62,7 @@ impl<'a> Labels<'a> {
         let valid = self.0.iter().filter(|((of, _), _)| of.is_none_or(|of| of == port));
         let mut rest: BTreeMap<_, _> = valid.map(|((_, key), l)| (key.clone(), *l)).collect();
         rest.retain(|_, label| !label.value.is_empty());
-        // Commas separate tags, unless a backslash comes first.
+        // Commas separate tags, and `\,` is a literal comma.
         let tags = rest.remove("tags").map_or("", |label| label.value).replace("\\,", "\0");
         let tags = tags.split(',').map(|tag| tag.trim().replace('\0', ","));
         let name = rest.remove("name");
@@ -77,7 +78,7 @@ impl<'a> Labels<'a> {
     }
 }
 
-/// What the labels and variables say about one port.
+/// The `SERVICE_*` labels and environment variables that apply to one port of a container.
 #[derive(Debug)]
 pub struct PortLabels<'a> {
     /// The service name from `SERVICE_NAME`.
@@ -96,8 +97,9 @@ pub struct PortLabels<'a> {
 }
 
 impl<'a> PortLabels<'a> {
-    /// The name of the port's service. `default`: the name without a label. `has_several`: whether
-    /// the container has other ports.
+    /// The service name for this port: the name from the labels, or else `default`. If the
+    /// container has several ports (`has_several`), `-PORT` is appended unless the label is
+    /// specific to this port.
     pub fn service_name(&self, default: &str, has_several: bool) -> String {
         let name = self.name.unwrap_or(default);
         if has_several && !self.has_own_name {

@@ -20,7 +20,7 @@ use crate::registration::{config::DockerConfig, registrar::Group};
 const MAX_UNNAMED_PORTS: usize = 100;
 /// Maximum number of services per container, so that one container cannot crowd out the others.
 const MAX_SERVICES: usize = 256;
-/// Most lines in the log about one container.
+/// Maximum number of warnings that are logged about one container.
 const MAX_WARNINGS: usize = 100;
 /// The suffixes that turn a service's ID into the IDs of the checks that registration adds.
 const CHECK_SUFFIXES: [&str; 3] = [":health", ":labels", ":port"];
@@ -48,7 +48,7 @@ struct Port {
 }
 
 impl Port {
-    /// Reads a name such as `80/tcp`. `None`: it is neither TCP nor UDP.
+    /// Parses a port such as `80/tcp`. Returns `None` if it is malformed, or neither TCP nor UDP.
     fn named(name: &str) -> Option<Self> {
         let (number, protocol) = name.split_once('/').unwrap_or((name, "tcp"));
         let port = Self { number: number.parse().ok()?, is_udp: protocol == "udp" };
@@ -60,7 +60,8 @@ impl Port {
 /// the port is published only where other hosts cannot reach it.
 type PortAddress = Option<SocketAddr>;
 
-/// The services of a container that runs.
+/// Computes the services of a running container, with warnings about the ports and labels that are
+/// ignored.
 pub(super) fn of(container: &Container, host: &Host<'_>) -> Group {
     let labels = container.labels();
     let mut services = Vec::new();
@@ -261,15 +262,17 @@ impl ServiceBuilder<'_> {
             (Some(network), true) => return Some(network),
             (None, true) => "the container has no address in a network with this name",
             (Some(_), false) => "a published port has the host's address; set docker.internal",
-            // The label names no network, so take it as ordinary metadata and do not warn.
+            // `SERVICE_NETWORK` matches none of the container's networks, so it is probably meant
+            // as ordinary metadata. Do not warn.
             (None, false) => return None,
         };
         warn(format!("{} chooses no network: {why}", label.name));
         first
     }
 
-    /// Chooses a service's ID: `wanted`, from `SERVICE_ID`, if it is available, and otherwise the
-    /// default ID. The default is always free, because no label may take another container's.
+    /// Chooses a service's ID: `wanted`, from `SERVICE_ID`, if it is allowed and unused, and
+    /// otherwise `NODE:CONTAINER:PORT`. That default is always free, because `SERVICE_ID` is
+    /// ignored if it looks like another container's default ID.
     fn id(
         &self,
         port: Port,

@@ -1,8 +1,9 @@
 //! The services and checks that a job declares for one allocation.
 //!
-//! Nomad does not say which instance a check result belongs to. The ID of an instance has its task,
-//! name and port label, and the ID of a result is a digest of the check's settings. Both lead back
-//! to the job, in which names can still have variables.
+//! Nomad does not say which service instance a check result belongs to, so this module matches both
+//! to the blocks of the job specification. An instance's ID contains its task, name and port label,
+//! and a result's ID is a digest of the check's settings. Names in the specification can contain
+//! unexpanded `${...}` variables, so matching by name is approximate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use sha2::{Digest, Sha256};
 use super::md5;
 use crate::registration::api::or_empty;
 
-/// A job, a group or a task.
+/// One level of a Nomad job specification: the job itself, a task group or a task.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct JobLevel {
@@ -133,8 +134,9 @@ impl Declared {
         self.running.len()
     }
 
-    /// The `service` blocks that may have produced an instance. There are several only if variables
-    /// make them ambiguous. `id` is the part of the instance's ID after the allocation ID.
+    /// Finds the job's `service` blocks that may have produced a service instance. There are
+    /// several only if `${...}` variables in their names or port labels make them ambiguous. `id`
+    /// is the part of the instance's ID after the allocation ID.
     pub(super) fn blocks_of(&self, id: &str, name: &str) -> Vec<&ServiceBlock> {
         closest(self.services.iter().filter_map(|service| {
             let port = id.strip_prefix(&format!("{}-{name}-", service.owner))?;
@@ -161,7 +163,8 @@ impl Declared {
 }
 
 impl ServiceBlock {
-    /// Whether a check result with these [`Declared::origins`] applies to this service.
+    /// Whether a check result applies to this service. `origins` has the indexes of the checks that
+    /// may have produced the result, from [`Declared::origins`].
     pub(super) fn has_result(&self, origins: &[usize]) -> bool {
         origins.iter().any(|place| self.results.contains(place))
     }
@@ -193,7 +196,8 @@ impl CheckBlock {
     }
 }
 
-/// How well a text fits a template in which `${NAME}` stands for anything. More is better.
+/// Matches `text` against a template in which `${NAME}` stands for anything. Returns `None` if it
+/// does not match, and otherwise a score that grows with the number of literal bytes matched.
 fn likeness(template: &str, text: &str) -> Option<usize> {
     if template == text {
         return Some(text.len() + 1);

@@ -11,8 +11,9 @@ use serde::Deserialize;
 use super::job::{CheckNames, Declared, JobLevel};
 use crate::registration::{api::or_empty, config::NomadConfig, registrar::Group};
 
-/// How Nomad's IDs of services begin. Ours must begin differently: Nomad removes services with
-/// such an ID from the agent unless it has registered them there itself.
+/// The prefix of Nomad's service IDs. The IDs that quorate registers must not have it, because
+/// Nomad's Consul integration deregisters such services from the agent unless it has registered
+/// them itself.
 const NOMADS_PREFIX: &str = "_nomad-task-";
 
 /// An element of `/v1/node/ID/allocations`.
@@ -138,7 +139,8 @@ impl CheckResult {
     }
 }
 
-/// Computes the services of an allocation. `before` are its services from the previous round.
+/// Computes the services of an allocation. `before` has its services from the previous poll, whose
+/// check results are kept while Nomad reports none.
 pub(super) fn of(
     allocation: &Allocation,
     entries: &[Entry],

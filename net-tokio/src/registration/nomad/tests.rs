@@ -27,8 +27,8 @@ fn failed(task: &str, service: &str, check: &str) -> Value {
     json!({"Task": task, "Service": service, "Check": check, "Status": "failure"})
 }
 
-/// Computes the services of allocation `a` in task group `g`. Each of `instances` is an owner, a
-/// service name and a port label.
+/// Computes the services of allocation `a` in task group `g`. Each of `instances` is a task name
+/// (or `group-g` for a group service), a service name and a port label.
 fn group(mut job: Value, instances: &[[&str; 3]], results: Value) -> Group {
     job["Name"] = json!("g");
     let allocation = json!({

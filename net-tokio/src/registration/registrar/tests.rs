@@ -16,7 +16,8 @@ fn start(dir: Option<&Path>) -> Registrar {
     Registrar::restore("docker", handle.local(), dir, CheckSettings::default(), false, &[])
 }
 
-/// Registers a container with a service. Its target has no port, so connections fail at once.
+/// Registers a container with one service. The address for its port test is invalid (`nowhere`), so
+/// that test fails immediately.
 fn add(registrar: &mut Registrar, container: &str, name: &str) {
     let fields = ServiceFields { name: Some(name.into()), ..ServiceFields::default() };
     let found = Found::new(ServiceDefinition::new(fields).unwrap(), Some("nowhere".into()), false);
@@ -34,7 +35,8 @@ async fn saved_services_are_there_at_once_and_keep_their_containers() {
     let mut first = start(Some(dir.path()));
     add(&mut first, "c1", "web");
     add(&mut first, "c2", "db");
-    // This waits for the save, because paused time does not advance while a thread writes.
+    // Wait until the state file is saved. The sleep is enough, because tokio's paused clock does
+    // not advance while a blocking task runs.
     sleep(SECOND).await;
     let second = start(Some(dir.path()));
     assert!(has(&second, "web") && has(&second, "db"));
