@@ -23,7 +23,8 @@ use store::consul::{caveats::Caveat, ignored_settings};
 
 use super::{config::AgentConfig, error::StartError};
 
-/// A marker file that prevents a second adoption, which would bring deregistered services back.
+/// A marker file that says that Consul's data directory was imported. It prevents a second import,
+/// which would bring deregistered services back.
 const ADOPTED: &str = "consul-adopted";
 /// The content of [`ADOPTED`] after an adoption for a live migration. If that migration is
 /// abandoned, Consul's state moves on and must be adopted again.
@@ -112,7 +113,8 @@ fn files(dir: &Path, refused: &mut Vec<String>) -> Result<Vec<Value>, StartError
     Ok(all)
 }
 
-/// The last report of a TTL check, unless it has expired.
+/// Reads the check ID and the last reported result from Consul's state `file` of a TTL check.
+/// Returns `None` if the TTL has expired or the file is incomplete.
 pub(super) fn result(file: &Value) -> Option<(String, Outcome)> {
     result_at(file, clock::since_epoch().as_secs())
 }
@@ -141,7 +143,8 @@ pub(super) struct Registrations {
 }
 
 pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
-    // A missing directory must not look like one without services.
+    // Fail if Consul's data directory is missing. The reads below would take it for a directory
+    // without services.
     fs::metadata(consul).map_err(failed(consul))?;
     let mut services = Vec::new();
     let mut checks = Vec::new();

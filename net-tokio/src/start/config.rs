@@ -32,7 +32,7 @@ pub struct AgentConfig {
     /// Whether encryption keys stay off the disk (`disable_keyring_file`). After a restart, the
     /// agent has only those in `keys`.
     pub forgets_keys: bool,
-    /// Client or server.
+    /// Whether the agent is a client or a server.
     pub role: Role,
     /// The gossip pool of the datacenter.
     pub pool: PoolConfig,
@@ -65,7 +65,7 @@ pub struct AgentConfig {
     pub alt_domain: Option<String>,
     /// The DNS server.
     pub dns: DnsConfig,
-    /// The HTTP server. The agent sets its data directory and counters.
+    /// The settings of the HTTP server. The agent fills in `data_dir` and `metrics` at startup.
     pub http: HttpConfig,
     /// The gRPC ports, from which Envoy gets its configuration.
     pub grpc: GrpcConfig,
@@ -83,7 +83,8 @@ pub struct AgentConfig {
     pub services: LocalConfig,
     /// Automatic registration of services (`docker`, `nomad`).
     pub registration: RegistrationConfig,
-    /// Address on which to answer agents that look for each other, UDP (`-rendezvous`).
+    /// The UDP address on which this agent acts as a rendezvous server, which tells other agents
+    /// each other's addresses so that they can join (`-rendezvous`).
     pub rendezvous: Option<SocketAddr>,
     /// The rendezvous server to ask for the addresses of other agents (`-atlas-join`).
     pub meeting_point: Option<MeetingPoint>,
@@ -116,8 +117,8 @@ pub struct ServerConfig {
 }
 
 impl AgentConfig {
-    /// An HTTP address and a gRPC address, if any, that other hosts can use with no protection
-    /// other than ACLs.
+    /// Finds listeners that other hosts can use with no protection other than ACLs. Returns the
+    /// first such HTTP address and the first such gRPC address, each `None` if there is none.
     pub fn open_addrs(&self) -> [Option<SocketAddr>; 2] {
         let Self { http, grpc, tls, .. } = self;
         if !http.writers.is_empty() && http.writers.iter().all(|net| net.prefix_len() > 0) {
@@ -179,7 +180,8 @@ impl AgentConfig {
             rendezvous: None,
             meeting_point: None,
             rejoin_after_leave: false,
-            // The total is high, because one remote address may hold `MAX_PER_ADDRESS` streams.
+            // Allow many gossip TCP streams in total, so that a few remote addresses, each with up
+            // to `MAX_PER_ADDRESS` streams, cannot use them all up.
             limits: Limits { streams: 20_480, ..Limits::default() },
         }
     }

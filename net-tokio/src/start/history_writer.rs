@@ -35,7 +35,7 @@ pub(super) async fn load_history(handle: &AgentHandle, dir: Option<PathBuf>) -> 
     tasks
 }
 
-/// Writes changes soon after they have happened. Never returns.
+/// Saves the history to disk soon after each new entry, with a rate limit. Never returns.
 async fn save_all(history: Arc<History>) {
     let news = history.news();
     // The rate limit: each write moves `until` forward by one interval, and the task sleeps until
@@ -55,7 +55,7 @@ async fn save_all(history: Arc<History>) {
     }
 }
 
-/// Writes what is new. Returns whether everything is saved.
+/// Writes the unsaved entries of the history to disk. Returns whether everything is saved.
 pub(super) async fn save(history: &Arc<History>) -> bool {
     let history = Arc::clone(history);
     // A panic is already logged, and counts as a failed save.
@@ -98,7 +98,8 @@ mod tests {
         let mut sizes = std::collections::BTreeSet::new();
         for n in 0..250 {
             change(&history, n);
-            // This waits for any write, because paused time does not advance while a thread runs.
+            // This sleep also waits for a write in progress, because tokio's paused time does not
+            // advance while a blocking task runs.
             sleep(Duration::from_millis(10)).await;
             sizes.insert(size());
             assert!(size() > 0, "the first change waits for nothing");

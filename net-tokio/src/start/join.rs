@@ -92,8 +92,8 @@ impl Join for Joiner {
     }
 
     fn looked(&self, why: Option<String>) {
-        // A sole voter is a complete cluster, so finding nobody is not a problem: the servers in
-        // its join list may have been removed.
+        // If this server is the only Raft voter, it is a complete cluster. Do not report failed
+        // joins as a problem then, because the servers in its join list may have been removed.
         let view = self.node.view();
         let is_only_voter = view.lead().is_some_and(|(_, lead)| lead.voters == [view.local_id]);
         if is_only_voter {

@@ -26,7 +26,7 @@ use super::{expect_cluster, join::Joiner, wan};
 const SECOND: Duration = Duration::from_secs(1);
 const ONE_OF_THREE: Role = Role::Server { port: 8300, expect: 3, bootstrap: false };
 
-/// The view of the member whose ID and address end with 10.
+/// Builds the member list of the agent under test, whose node ID and address end with 10.
 fn view_of(label: &str, members: Vec<Member>) -> View {
     View::new(1, info().id, Label::new(label).unwrap(), members)
 }

@@ -1,5 +1,6 @@
-//! This host's part in a live migration. Until the handover, the agent mirrors the registrations of
-//! the local Consul agent. It reads them from Consul's data directory, so it needs no ACL token.
+//! This host's part in a live migration from Consul. Until quorate takes over for good, the agent
+//! mirrors the registrations of the local Consul agent. It reads them from Consul's data directory,
+//! so it needs no ACL token.
 
 use std::{
     collections::BTreeSet,
@@ -36,15 +37,18 @@ use super::{
     tls::Tls,
 };
 
-/// The DNS address that `packaging/names` sets up. Consul never uses it, so it needs no redirect.
+/// The address on which the agent answers DNS for the system's resolver, as `packaging/names` sets
+/// it up. Consul never listens there, so a migration need not redirect its traffic.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// While the data directory has this file, Consul's ports stay free for it after the handover, too.
-/// Otherwise, Consul would fail at its next start, and so would the units that require it.
+/// While the data directory has this file, the agent does not bind Consul's ports, even after the
+/// migration has finished. Otherwise, Consul would fail at its next start, and so would the systemd
+/// units that require it.
 const KEEPS_PORTS: &str = "consul-keeps-ports";
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Creates the bridge to the local Consul agent, if this agent takes part in a live migration.
+/// Creates the `Bridge`, through which this agent talks to the local Consul agent during a live
+/// migration. Returns `None` unless `-consul-addr` is set.
 pub(super) fn bridge(
     config: &mut AgentConfig,
     tls: &Tls,
@@ -158,7 +162,8 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
     };
     loop {
         sleep(SYNC_INTERVAL).await;
-        // Ask Consul before taking the lock, so that registrations do not wait for its answer.
+        // Ask Consul for the status of the TTL checks that have no current state file. Do so before
+        // taking the lock, so that registrations do not wait for Consul's answer.
         let statuses = bridge.check_results(&last.unreported).await;
         let _exclusive = bridge.registrations.write().await;
         let path = consul.to_owned();
@@ -182,7 +187,8 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
                 }
                 repeat_reports(local, &now.reports, &mut unexpired).await;
                 for (id, result) in statuses {
-                    // Drop Consul's answer if the check has since got a report or been removed.
+                    // Use the status from Consul's API only if the TTL check still exists and still
+                    // has no current state file, which would be newer.
                     if now.unreported.contains_key(&id) && !unexpired.contains(&id) {
                         let _ = local.report_ttl(&id, result).await;
                     }
@@ -197,9 +203,9 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
     }
 }
 
-/// Repeats Consul's TTL reports here until they expire in Consul. The local TTL timers would
-/// otherwise fire early: reports are mirrored with a varying delay, and Vault sends them just in
-/// time.
+/// Applies the last update of each of Consul's TTL checks to the local check, again at each call,
+/// until it expires in Consul. The local TTL would otherwise expire early: updates are mirrored
+/// with a varying delay, and clients such as Vault send them just in time.
 async fn repeat_reports(local: &Arc<Local>, files: &[Value], unexpired: &mut BTreeSet<String>) {
     let before = std::mem::take(unexpired);
     // Allow two extra seconds, because `Expires` is rounded down and the files are a moment old.

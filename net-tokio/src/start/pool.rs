@@ -37,7 +37,7 @@ use super::{
     join::{Joiner, suffix},
 };
 
-/// Time for a node to stop at a shutdown. After it, its task is aborted.
+/// How long a shutdown waits for the gossip node to stop, before it aborts the node's task.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of a gossip pool. The field comments name the flags of the LAN pool, and those of
@@ -182,8 +182,8 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Creates the gossip node from `own`, and saves its state. `info` describes this agent, and
-    /// `keys` is kept in step with the pool's keyring.
+    /// Creates the gossip node with the configuration `own`, and saves its state. `info` describes
+    /// this agent. The shared handle `keys` is updated whenever the pool's keyring changes.
     pub(super) async fn new(
         config: &PoolConfig,
         own: Config,

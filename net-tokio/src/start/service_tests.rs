@@ -124,7 +124,8 @@ async fn a_crash_loses_no_change_that_was_answered() {
     std::fs::write(&journal, lines).unwrap();
     assert_eq!(ids_after_start(copy.path()).await, ["a", "c", "d"]);
 
-    // The journal is ignored if an older version, which has none, has rewritten the file.
+    // An older version knows no journal. If it has rewritten `services.json`, the journal is
+    // outdated and must be ignored.
     let copy = crashed(dir.path());
     let old = "{\"version\":1,\"services\":{},\"checks\":[],\"results\":{}}";
     std::fs::write(copy.path().join(FILE), old).unwrap();

@@ -59,8 +59,9 @@ pub(super) struct GrpcSockets {
     info: GrpcInfo,
 }
 
-/// The addresses that another program uses, such as Consul before a migration. The agent binds them
-/// once they are free. If all are busy, returns none, so that binding fails and reports the error.
+/// Returns those of `addrs` that another program uses, such as Consul before a migration. The agent
+/// binds them once they are free. If all are in use, returns an empty list, so that the caller
+/// tries to bind them and reports the error.
 fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     let is_busy = |addr: &&SocketAddr| {
         reserved().contains(addr)

@@ -227,7 +227,8 @@ async fn a_living_member_is_never_marked_as_left() {
     }
     let after = until(&a, "n2", Status::Alive).await.record.version;
     assert!(after > before);
-    // The generation is unchanged, which shows that n2 did not leave and come back.
+    // The generation, a counter that rises when a member restarts or returns after a leave, is
+    // unchanged. So n2 did not leave and come back.
     assert_eq!(after.generation, before.generation);
     b.shutdown().await;
     a.shutdown().await;
@@ -339,7 +340,8 @@ async fn garbage_and_half_open_streams_do_no_harm() {
     for len in 0..600 {
         udp.send_to(&junk(len * 7 % 2000), to).await.unwrap();
     }
-    // More streams than allowed. Half of them send garbage, the others nothing.
+    // Open more gossip streams than the agent accepts. Half of them send garbage, the others
+    // nothing.
     let mut half_open = Vec::new();
     for i in 0..300 {
         let s = TcpStream::connect(to).await.unwrap();

@@ -66,7 +66,7 @@ impl Tls {
         Ok(Self { config, https, grpc, servers })
     }
 
-    /// All certificates, each once.
+    /// The certificates of all ports. Those that several ports share are listed once.
     pub(super) fn all(&self) -> Vec<Arc<Certificates>> {
         let mut all = Vec::new();
         for tls in [&self.https, &self.servers, &self.grpc].into_iter().flatten() {
@@ -100,8 +100,8 @@ impl Tls {
         Some(ServerTls { certificates, domain: info.domain.clone(), issuer, is_enrolled })
     }
 
-    /// Starts the tasks that read changed files and renew the certificate of this agent. `dir`: the
-    /// data directory. `host` knows the addresses of this host.
+    /// Starts the tasks that reload changed certificate files and renew this agent's certificate.
+    /// `dir` is the data directory, and `host` lists this host's IP addresses for the certificate.
     pub(super) fn start(
         self,
         handle: &AgentHandle,

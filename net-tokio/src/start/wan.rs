@@ -83,8 +83,9 @@ pub(super) struct Wan {
 }
 
 impl Wan {
-    /// Derives the WAN node from `own` and `info`, which describe this agent in the LAN pool.
-    /// `keys` are those of the server port. Returns `None` if this agent is not in the WAN pool.
+    /// Creates the WAN gossip node from `own` and `info`, which describe this agent in the LAN
+    /// pool. `keys` are the gossip keys and certificates that protect RPC connections. Returns
+    /// `None` if this agent is not in the WAN pool.
     pub(super) async fn new(
         config: &AgentConfig,
         own: Config,

@@ -81,8 +81,8 @@ pub const INVARIANTS: [&str; 59] = [
 
 /// The prefixes of the log lines that an agent may write while nothing is wrong with the cluster.
 const EXPECTED_LOGS: [&str; 3] = ["[INFO]", "[WARN] check critical", "[WARN] service critical"];
-/// Part of a warning that is expected with the feature `snapshots`, because a server's
-/// configuration file then overrides the schedule that `init` has written.
+/// Part of the warning that a snapshot setting is set twice. It is expected in scenarios with the
+/// feature `snapshots`, whose configuration file overrides the schedule from `quorate init`.
 const SET_TWICE: &str = "has no effect: snapshots.";
 
 /// One entry in the trace of a run.
@@ -106,9 +106,9 @@ impl fmt::Display for Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The name of the broken invariant: one of [`INVARIANTS`], `exit`, `operator`, `panic`, or an
-    /// invariant that only `doctor` scenarios, the simulated operator or a drill check.
+    /// invariant that only scenarios with the feature `doctor`, `operator` or `drills` check.
     pub invariant: &'static str,
-    /// What a user has seen.
+    /// Describes the wrong behavior that was observed.
     pub message: String,
 }
 
@@ -122,9 +122,11 @@ pub struct Outcome {
     pub hash: u64,
     /// The first failure, which ends the run.
     pub failure: Option<Failure>,
-    /// The first occurrence of each known failure. The run goes on after it, if it can.
+    /// The first occurrence of each failure that `tests/known-failures.txt` lists. The run goes on
+    /// after such a failure, if it can.
     pub known: BTreeMap<KnownFailure, Failure>,
-    /// Whether the operator's model has lost track of the cluster, so that steps were left out.
+    /// Whether a run with the simulated operator has ended before its last step, for example
+    /// because the expected state of the cluster could no longer be predicted.
     pub is_cut_short: bool,
     /// The steps that were applied, and the invariants that were checked.
     pub reached: BTreeSet<&'static str>,
@@ -153,11 +155,12 @@ pub(crate) struct Checks {
     pub(crate) outcome: Outcome,
     pub(crate) keeps_events: bool,
     pub(crate) expects_quiet_logs: bool,
-    /// The log lines, each after the name of its process. `None` unless a drill collects them.
+    /// The log lines, each after the name of its process. `None` until a drill (a scripted test of
+    /// one situation) begins to collect them.
     pub(crate) logs: Option<Vec<(String, String)>>,
     pub(crate) conditions: Conditions,
-    /// The faults that `aim` steps have injected. They are recorded because the scenario does not
-    /// show which host was the leader, and so was hit.
+    /// The faults that `aim` steps, which hit the current Raft leader, have injected. They are
+    /// recorded because the scenario does not show which host that was.
     pub(crate) leader_faults: Vec<Step>,
     /// The total time by which the simulator has fast-forwarded the monotonic clocks of all hosts.
     pub(crate) skipped: Duration,
@@ -165,13 +168,14 @@ pub(crate) struct Checks {
     pub(crate) outages: Duration,
     /// Whether any agent has been started since the cluster was ready.
     pub(crate) has_restarted: bool,
-    /// When an operator, or a leader with a blocked link or port, has last moved the leadership.
+    /// When the Raft leadership was last transferred, either by an operator or by a leader that was
+    /// partly cut off from the network.
     pub(crate) transferred_at: Duration,
     /// The tasks of the simulated clients. They are aborted before the idle cluster is measured.
     pub(crate) programs: Vec<AbortHandle>,
     pub(crate) instances: Instances,
-    /// The last `LockIndex` that a holder of the shared lock has read, and the `epoch` at that
-    /// time.
+    /// The last `LockIndex` that a holder of the clients' shared KV lock has read, and the number
+    /// of snapshot restores (`epoch`) at that time.
     pub(crate) fencing_token: (u64, u32),
     /// The hosts whose disks were wiped, with one entry per wipe.
     emptied: Vec<usize>,
@@ -190,23 +194,25 @@ pub(crate) struct Checks {
     /// Whether the scenario has only harmless steps, such as reloads and rolling upgrades, so that
     /// a service must never vanish from DNS.
     pub(crate) is_gentle: bool,
-    /// Whether the host of the other cluster has booted from a copy of a member's disk.
+    /// Whether a member has a clone: an extra host has booted from a copy of that member's disk.
     pub(crate) has_clone: bool,
     /// Whether the last acknowledged intention lets `web` connect to `db`. `None` if a later write
     /// may have taken effect without an acknowledgement.
     pub(crate) is_allowed: Option<bool>,
-    /// The hosts whose clients have moved from Consul.
+    /// The hosts whose applications have switched from Consul to quorate in a live migration.
     pub(crate) moved: BTreeSet<usize>,
-    /// Whether an operator has asked for the handover from Consul with `accept=catalog`, so that it
-    /// may finish although the catalogs differ.
+    /// Whether an operator has asked to finish the migration from Consul with `accept=catalog`, so
+    /// that it may finish although the catalogs of Consul and quorate differ.
     pub(crate) accepts_catalog: bool,
     /// The new keys whose writes were acknowledged since the last restore.
     pub(crate) created: Vec<String>,
-    /// The numbers of the keys below `count/`, and when each was acknowledged.
+    /// The numbered KV keys that a client has written below `count/`: each number, and when its
+    /// write was acknowledged.
     pub(crate) counted: Vec<(u64, Duration)>,
     /// Whether a token that expires was created.
     pub(crate) has_expiring_token: bool,
-    /// Whether `api` must be registered on a host. `None`: the last request has got no answer.
+    /// For each host, whether the service `api` must be registered there. `None` if that is
+    /// unknown, because the last registration or deregistration was not acknowledged.
     pub(crate) registered: BTreeMap<usize, Option<bool>>,
     /// For each host, the ports of the healthy instances in its latest blocking query result.
     pub(crate) watched: BTreeMap<usize, BTreeSet<u16>>,
@@ -323,7 +329,8 @@ impl Checks {
         self.emptied.iter().filter(|emptied| **emptied == host).count()
     }
 
-    /// The highest index of a key that a finished request has seen.
+    /// The highest Raft index of the KV `key` that any finished request has seen. A request that
+    /// begins now must not see a lower one.
     pub(crate) fn floor(&self, key: &str) -> u64 {
         self.registers.get(key).and_then(|r| r.values.keys().next_back().copied()).unwrap_or(0)
     }
@@ -375,8 +382,8 @@ impl Checks {
         if self.refusing.contains(&host) {
             let why = || format!("it works again at n{}{remark}", host + 1);
             self.check("deleted-token", !works, why);
-            // The run continues after a known failure. Do not report this agent again until it has
-            // refused the token once more.
+            // The run continues if this failure is in `tests/known-failures.txt`. Do not report
+            // this agent again until it has refused the token once more.
             if works {
                 self.refusing.remove(&host);
             }

@@ -63,7 +63,7 @@ impl Client {
         stream.map(TcpStream::Simulated).map_err(|e| e.to_string())
     }
 
-    /// Returns as soon as the head of the response has arrived.
+    /// Sends an HTTP request, and returns as soon as the headers of the response have arrived.
     async fn begin(
         &self,
         line: &str,
@@ -121,7 +121,7 @@ impl Client {
         }
     }
 
-    /// The ports in the SRV records of a name.
+    /// Asks this host's agent for the SRV records of `name`, and returns their ports.
     pub(crate) async fn lookup(&self, name: &str) -> Result<BTreeSet<u16>, String> {
         let mut query = Message::query();
         query.add_query(Query::query(Name::from_ascii(name).expect("a name"), RecordType::SRV));

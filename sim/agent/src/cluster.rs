@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use crate::{network::PUBLISHED_PORT, random::Random, scenario::Scenario};
 
 pub(crate) const CONFIG_FILE: &str = "/etc/quorate.d/quorate.json";
-/// The command that a host repeats at boot until it is set up, and the files that it reads.
+/// The file with the `init` or `join` command that a host repeats at boot until it is set up. The
+/// next two files are inputs of that command.
 pub(crate) const SETUP_FILE: &str = "/etc/setup";
 pub(crate) const INVITATION_FILE: &str = "/etc/invitation";
 pub(crate) const SNAPSHOT_FILE: &str = "/etc/backup.snap";
@@ -49,8 +50,8 @@ pub(crate) const PROXY_TOKEN: &str = "00000000-0000-4000-8000-000000000006";
 pub(crate) const COPIES: [&str; 5] =
     ["access.json", "catalog", "history", "certificates.pem", "service-certificates"];
 
-/// Whether the workload may keep changing ACLs and intentions. It may not in `doctor` scenarios,
-/// where that would cause findings, or during a migration from Consul.
+/// Whether the simulated clients may keep changing ACLs and intentions. They may not during a
+/// migration from Consul, or in scenarios that test `doctor`, which would report problems then.
 fn has_administrators(scenario: &Scenario) -> bool {
     !scenario.has("doctor") && !scenario.has("consul")
 }
@@ -60,8 +61,8 @@ pub(crate) fn has_acl_clients(scenario: &Scenario) -> bool {
     scenario.has("acl") && has_administrators(scenario)
 }
 
-/// Whether each agent registers a host proxy. With a host proxy, a registration that uses another
-/// service's port needs permission for that service.
+/// Whether each agent registers a host proxy, one mesh proxy for all services of its host. With it,
+/// a registration that uses another service's port needs permission for that service.
 pub(crate) fn has_host_proxy(scenario: &Scenario) -> bool {
     has_acl_clients(scenario) && !scenario.has("mesh")
 }
@@ -98,12 +99,14 @@ pub(crate) fn gossip_key(number: u8) -> String {
     STANDARD.encode([number; 32])
 }
 
-/// Whether the agent of a host has its invitation in a setting, as in a container.
+/// Whether the agent of `host` reads its invitation from `enrollment.invitation_file`, as in a
+/// container, instead of being set up by `quorate join`.
 pub(crate) const fn enrolls_by_itself(host: usize) -> bool {
     host % 2 == 1
 }
 
-/// The configuration file of a host, with the gossip key of this number.
+/// Returns the content of the configuration file of `host`, with `gossip_key(key)` as its gossip
+/// key.
 pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
     let is_primary = host < scenario.primary();
     let is_foreign = host >= scenario.members();
@@ -177,7 +180,8 @@ fn acl(settings: AclSettings, tokens: &Value) -> Value {
     })
 }
 
-/// With the feature `outages`: the service that only this host has.
+/// The name of a service that runs only on `host`. It exists in scenarios with the feature
+/// `outages`.
 pub(crate) fn service_of(host: usize) -> String {
     format!("only-n{}", host + 1)
 }

@@ -11,14 +11,16 @@ use crate::{
     network::{Faults, TICK},
 };
 
-/// Time in which the others notice that an agent is gone or has started, and elect a leader.
+/// Time within which the other agents must notice that an agent has stopped or started, and elect a
+/// new leader if necessary.
 pub(crate) const DETECTION: Duration = Duration::from_secs(6);
 /// Time in which an agent that is reachable again has caught up.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
 /// An agent that is down for less than this is back before its sessions end.
 const SHORT_ABSENCE: Duration = Duration::from_secs(4);
-/// If hosts fall silent within this time of each other, agents suspect a partition. For
-/// [`GROUP_PATIENCE`], a lookup may then return their instances if it finds no others.
+/// If several hosts stop answering within this time of each other, agents suspect a partition. For
+/// [`GROUP_PATIENCE`], a lookup may then return those hosts' service instances if it finds no
+/// others.
 const GROUP_WINDOW: Duration = Duration::from_secs(10);
 const GROUP_PATIENCE: Duration = Duration::from_secs(30);
 const WAN_PORT: u16 = 8302;
@@ -70,18 +72,21 @@ pub(crate) struct Conditions {
     hosts: Vec<HostState>,
     /// When the cluster must have coped with the last change of each host.
     settles_at: Vec<Duration>,
-    /// From when on no leader has a reason to end the sessions of each host.
+    /// For each host, the time from which the leader must consider it healthy, and so must not
+    /// invalidate its sessions.
     healthy_from: Vec<Duration>,
     /// Each agent's total downtime since it last ran past its deadline in `settles_at`.
     down_for: Vec<Duration>,
-    /// When each host was last down, or had a fault of its link.
+    /// When each host was last down, or had a network fault.
     troubled_at: Vec<Option<Duration>>,
-    /// The pairs of hosts for which [`Conditions::is_known_healthy`] holds.
+    /// The pairs `(asked, owner)` of hosts in which the agent of `asked` must know that the
+    /// services of `owner` are up. See [`Conditions::is_known_healthy`].
     known_healthy: BTreeSet<(usize, usize)>,
-    /// When a single link or port was last blocked.
+    /// The last time at which a port, or the traffic between a pair of hosts, was blocked.
     blocked_at: Option<Duration>,
     now: Duration,
-    /// Whether an operator is replacing the servers or their data, or a host has a clone.
+    /// Whether no time bound applies for now, because a snapshot is being restored or a second host
+    /// runs from a copy of a member's disk.
     is_suspended: bool,
 }
 
@@ -164,14 +169,15 @@ impl Conditions {
     }
 
     /// Whether the agent on the host `asked` has once known the services of `owner`, and the agent
-    /// of `owner` has run and kept its servers ever since. What has happened to `asked` in the
-    /// meantime does not matter.
+    /// of `owner` has run and reached a majority of the servers ever since. What has happened to
+    /// `asked` in the meantime does not matter.
     pub(crate) fn is_known_healthy(&self, asked: usize, owner: usize) -> bool {
         self.known_healthy.contains(&(asked, owner))
     }
 
-    /// Whether an agent may list the instances of a dead host if it finds no others: it lacks a
-    /// quorum of servers, or the host has lately fallen silent together with another one.
+    /// Whether the agent of `host` may list the service instances of the dead host `gone` if it
+    /// finds no others. It may if it has reason to suspect a partition: it reaches no majority of
+    /// the servers, or `gone` has recently stopped answering together with another host.
     pub(crate) fn may_presume_alive(&self, host: usize, gone: usize) -> bool {
         let noticed_at = self.settles_at[gone];
         let has_joined_it = |other: usize| {
@@ -220,8 +226,9 @@ impl Conditions {
         }
     }
 
-    /// Shortens all deadlines after the cluster was seen to converge. Only the latest changes still
-    /// need time to spread.
+    /// Brings forward the times by which the cluster must have recovered from each host's faults,
+    /// because it was just seen to be healthy. Only the latest catalog changes still need time to
+    /// spread.
     pub(crate) fn settle(&mut self) {
         self.settles_at.iter_mut().for_each(|at| *at = (self.now + PROPAGATION).min(*at));
         self.healthy_from.iter_mut().for_each(|at| *at = self.now.min(*at));
@@ -303,16 +310,16 @@ impl Conditions {
             return None;
         }
         self.linked_since(host, host)?;
-        // Require a link to another agent. Without one, nobody confirms this agent's suspicions,
-        // and detection takes longer than the bound.
+        // Require that `host` reaches another agent. Otherwise nobody confirms its SWIM suspicion
+        // of `gone`, and failure detection takes longer than `DETECTION`.
         (0..self.hosts.len())
             .filter(|other| *other != host)
             .find_map(|o| self.linked_since(host, o))?;
         self.since(0..self.hosts.len())
     }
 
-    /// Since when an agent must have full service: it reaches a server that is part of a quorum,
-    /// and at most one link or port is blocked.
+    /// Since when all requests to the agent of `host` must succeed: it reaches a server that is
+    /// part of a quorum, and at most one port or one path between two hosts is blocked.
     pub(crate) fn served_since(&self, host: usize) -> Option<Duration> {
         self.linked_since(host, host)?;
         let servers = 0..self.servers;
@@ -332,7 +339,8 @@ impl Conditions {
         self.since(servers.chain([host]))
     }
 
-    /// Since when an agent has reached a server with data, whether that has a quorum or not.
+    /// Since when the agent of `host` has reached every running server, with or without a quorum.
+    /// `None` if it does not now, or no server runs.
     pub(crate) fn reaches_server_since(&self, host: usize) -> Option<Duration> {
         self.linked_since(host, host)?;
         let running = (0..self.servers).filter(|server| self.hosts[*server].started_at.is_some());
@@ -353,7 +361,8 @@ impl Conditions {
         dead.max()
     }
 
-    /// Since when nothing at all has been wrong.
+    /// Since when all agents have been up, connected and recovered from earlier faults. `None` if
+    /// they are not now.
     pub(crate) fn calm_since(&self) -> Option<Duration> {
         let all = 0..self.hosts.len();
         let is_calm = self.partial_faults() == 0

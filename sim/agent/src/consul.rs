@@ -44,7 +44,8 @@ pub(crate) struct Consul {
     records: BTreeMap<(u8, String), Value>,
     session_ends: BTreeMap<String, Instant>,
     pub(crate) has_leader: bool,
-    /// The percentage of a write's delays that may last for seconds instead of milliseconds.
+    /// The probability, in percent, that the delay before or after a write is up to 3 s instead of
+    /// up to 10 ms.
     pub(crate) slow_percent: u64,
 }
 

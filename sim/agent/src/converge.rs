@@ -84,8 +84,8 @@ impl User {
         Ok(())
     }
 
-    /// Checks that each registered instance of `api` passes, and that the deregistered and
-    /// abandoned ones are gone.
+    /// Checks that each registered instance of `api` is passing, and that an instance is gone if it
+    /// was deregistered or its TTL check gets no heartbeats.
     async fn has_registrations(&self) -> Result<(), Pending> {
         let registered = self.checks().registered.clone();
         let primary = self.scenario.primary();

@@ -78,7 +78,8 @@ impl Disk {
         self.operations_left != Some(0)
     }
 
-    /// Returns the inode, or `None` for a directory.
+    /// Opens or creates the file at `path`, and returns its inode number, or `None` for a
+    /// directory.
     pub(crate) fn open(
         &mut self,
         path: &Path,
@@ -177,7 +178,7 @@ impl Disk {
         self.names.remove(path).map(drop).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Writes a file that is durable at once, and creates its directory.
+    /// Writes a file and creates its directory. The file needs no sync to survive a power failure.
     pub(crate) fn install(&mut self, path: &Path, content: impl Into<Vec<u8>>) {
         self.create_dir_all(path.parent().unwrap_or(path));
         let current = content.into();

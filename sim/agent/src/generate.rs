@@ -1,4 +1,4 @@
-//! Makes the scenario of a seed.
+//! Generates a random scenario (a cluster and its faults) from a seed.
 
 mod drills;
 mod outages;
@@ -46,7 +46,8 @@ pub const CONSUL_GOALS: &[&str] = &[
     "consul-slow",
 ];
 
-/// Calls [`generate_with_profile`] with the profile that earlier releases gave to this seed.
+/// Generates the scenario of a seed with [`generate_with_profile`]. The profile (the set of
+/// possible features) is the one that earlier releases gave to this seed.
 pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     generate_with_profile(seed, Profile::of_released_seed(seed), is_dense)
 }
@@ -64,7 +65,8 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     let mut random = Random::new(seed, "scenario");
     let servers = random.pick(&[1, 3, 3, 3]);
     let clients = random.pick(&[1, 2, 2, 3]);
-    // Consecutive seeds go through all kinds, so that a short sweep has each.
+    // Consecutive seeds cycle through the kinds of steps for their first step, so that even a small
+    // range of seeds covers each kind.
     let general = Kind::ALL.iter().copied().filter(|kind| {
         *kind != Kind::Up
             && !kind.is_drill()
@@ -160,9 +162,10 @@ const fn needed_feature(kind: Kind) -> Option<&'static str> {
     }
 }
 
-/// Generates a live migration. Hosts move from Consul, one goes back, and the operator asks for the
-/// handover, first too early and then in time. A fault follows each such request, and some other
-/// steps. Half of the scenarios begin with [`hesitate`], and a quarter with [`give_up`].
+/// Generates a live migration. Hosts move from Consul, one goes back, and the operator asks to
+/// finish the migration, first too early and then in time. A fault follows each such request, and
+/// some of the other steps. Half of the scenarios begin with refused and interrupted attempts
+/// ([`hesitate`]), and a quarter with aborted migrations ([`give_up`]).
 fn generate_migration(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "migration");
     let servers = 3;
@@ -209,9 +212,9 @@ fn generate_migration(seed: u64) -> Scenario {
 /// The milliseconds since the previous step, followed by a step's kind, host and number.
 type Timed = (u64, (Kind, usize, i64));
 
-/// The steps of a hesitant migration: all hosts move from Consul, the handover is refused, some
-/// hosts go back and move again, and the operator interrupts a handover. In between, the request to
-/// start the migration is repeated, and agents crash.
+/// The steps of a hesitant migration: all hosts move from Consul, a request to finish is refused,
+/// some hosts go back and move again, and the operator interrupts a second attempt to finish. In
+/// between, the request to start the migration is repeated, and agents crash.
 fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     let first = random.bits() as usize % hosts;
     let order = Vec::from_iter((0..hosts).map(|n| (first + n) % hosts));
@@ -226,7 +229,8 @@ fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     for step in plan {
         steps.push((10 * random.between(20, 100), step));
         if step.0 == Kind::TryFinish {
-            // Leave time for the handover to compare the catalogs, which takes three seconds.
+            // Finishing the migration first compares the catalogs of Consul and quorate, which
+            // takes three seconds. Leave time for that.
             steps.push((10 * random.between(200, 500), (Kind::Up, 0, 0)));
         }
         if random.percent(20) {
@@ -242,9 +246,10 @@ fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     steps
 }
 
-/// The steps of an operator who aborts migrations. The first abort is refused, and succeeds after
-/// all hosts have returned to Consul. In a second migration, a forced abort races the handover, and
-/// leaves the clients at quorate. Then a third migration starts.
+/// The steps of an operator who aborts migrations from Consul. The first abort is refused, and
+/// succeeds after all hosts have returned to Consul. In a second migration, a forced abort races
+/// with the request to finish, while the applications keep using quorate. Then a third migration
+/// starts.
 fn give_up(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     let first = random.bits() as usize % hosts;
     let each = |number| (0..hosts).map(move |n| (Kind::Migrate, (first + n) % hosts, number));
@@ -328,8 +333,8 @@ pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
     Scenario { servers, clients, seed, features, steps }
 }
 
-/// Calls [`generate_recovery_with_profile`] with the profile that earlier releases gave to this
-/// seed.
+/// Calls [`generate_recovery_with_profile`] with the profile (the set of possible features) that
+/// earlier releases gave to this seed.
 pub fn generate_recovery(seed: u64) -> Scenario {
     generate_recovery_with_profile(seed, Profile::of_released_seed(seed))
 }
@@ -399,7 +404,8 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
     }
 }
 
-/// Whether the step at `index` could rightly merge the foreign cluster with this one.
+/// Whether the step at `index` could legitimately merge the cluster under test with the unrelated
+/// ("foreign") cluster on the same network.
 ///
 /// A `reuse` step can give a `retry_join` address to the foreign host. An agent cannot tell that
 /// from an intended join if it has never seen a member at that address, and its gossip pool has no

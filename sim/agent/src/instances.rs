@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-/// Time in which a change of the catalog reaches each agent that is linked to its source.
+/// Time within which a catalog change must reach each agent that can reach the agent that made it.
 pub(crate) const PROPAGATION: Duration = Duration::from_secs(3);
-/// Time in which the status of a health check is on disk.
+/// Time within which an agent must have saved a new status of a health check to disk.
 pub(crate) const STATUS_SAVE_TIME: Duration = Duration::from_secs(2);
 /// For this long after a write to an external node, an agent may not have saved it to disk yet.
 const RECENT_WRITE: Duration = Duration::from_secs(10);
@@ -39,7 +39,8 @@ pub(crate) enum Durability {
     External,
 }
 
-/// What was last acknowledged about an instance.
+/// The expected state of a service instance, according to the last change that an agent has
+/// acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Instance {
     pub(crate) service: &'static str,

@@ -8,7 +8,8 @@ const LIST: &str = include_str!("../../../tests/known-failures.txt");
 pub struct KnownFailure {
     /// The invariant that the fault breaks.
     pub invariant: &'static str,
-    /// A part of the message, which tells it from other failures of the invariant.
+    /// Text that the failure message must contain. It tells this failure from others of the same
+    /// invariant.
     pub text: &'static str,
     /// What goes wrong for a user.
     pub fault: &'static str,

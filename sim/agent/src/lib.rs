@@ -9,7 +9,7 @@
 //! - `shrink` reduces a failing scenario, and `render` draws a run.
 //! - `run` starts the cluster and applies the steps.
 //! - `generate` makes the scenario of a seed.
-//! - `operator` does what takes requests, and `converge` checks the cluster after the faults.
+//! - `operator` sends an operator's requests, and `converge` checks the cluster after the faults.
 //! - `workload` has the clients, and `snapshots` reads scheduled snapshots.
 //! - `consul` is a model of the Consul cluster in a live migration.
 //! - `checks` has the invariants that hold at all times.

@@ -9,7 +9,7 @@ use tracing::{
     span::{Attributes, Id, Record},
 };
 
-/// Passes each line from the level `info` on to a function.
+/// A `tracing` subscriber that calls a function with each log line of level `info` or more severe.
 pub(crate) struct Log<F>(pub(crate) F);
 
 impl<F: Fn(String) + 'static> Subscriber for Log<F> {

@@ -79,7 +79,8 @@ impl Link {
 pub(crate) struct Faults {
     /// The host's side of a network partition. It reaches only hosts with the same value.
     pub(crate) side: bool,
-    /// The agents' ports are closed between the hosts with a firewall and those without one.
+    /// If set, this host's gossip and server ports are cut off from all hosts that have no
+    /// firewall.
     pub(crate) firewall: Option<Firewall>,
     /// A firewall drops what other hosts send to this port.
     pub(crate) blocked_port: Option<u16>,
@@ -272,7 +273,7 @@ impl Network {
         32_768 + (self.next_id % 28_000) as u16
     }
 
-    /// The host that gets a packet. `None`: it is lost.
+    /// Returns the host that receives a packet, or `None` if the packet is lost.
     fn route(&self, sender: usize, from: SocketAddr, to: SocketAddr, id: u64) -> Option<usize> {
         let own = &self.links[sender];
         if own.is_off || !self.has_address(sender, from.ip()) {
@@ -309,8 +310,8 @@ impl Network {
         cuts.iter().any(|(peer, port)| *peer == host && port.is_none_or(|port| port == to.port()))
     }
 
-    /// Whether a cut link loses the acknowledgements that `host` sends back to this end of a
-    /// connection.
+    /// Whether a one-way network fault drops the TCP acknowledgements that `host` sends back to the
+    /// end `side` of connection `id`.
     fn lacks_acks(&self, id: u64, side: usize, host: usize) -> bool {
         let own = &self.connections[&id].ends[side];
         own.host.is_some_and(|sender| self.is_cut(host, sender, own.address))
@@ -371,7 +372,7 @@ impl Network {
         }
     }
 
-    /// Begins the next tick.
+    /// Advances the network by one tick of virtual time, and delivers the packets that are due.
     pub(crate) fn advance(&mut self) {
         self.now += 1;
         for (n, (sender, datagram)) in std::mem::take(&mut self.datagrams).into_iter().enumerate() {
@@ -399,7 +400,8 @@ impl Network {
         }
     }
 
-    /// The host that gets a packet from one end, and whether it knows the connection.
+    /// Returns the host that receives a packet from the end `side` of connection `id`, and whether
+    /// that host still has the connection. `None` if the packet is lost.
     fn reach(&self, id: u64, side: usize) -> Option<(usize, bool)> {
         let connection = self.connections.get(&id).filter(|c| !c.is_forgotten)?;
         let own = &connection.ends[side];

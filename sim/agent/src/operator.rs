@@ -43,7 +43,8 @@ impl User {
         }
     }
 
-    /// Creates the revocable token.
+    /// Waits until the cluster accepts writes. With ACLs, also creates the token that the step
+    /// `revoke` deletes.
     pub(crate) async fn set_up(&self) -> Option<()> {
         self.insist("PUT /v1/kv/ready", "").await?;
         if self.scenario.has("acl") {
@@ -74,8 +75,8 @@ impl User {
         }
     }
 
-    /// Restores snapshots of Consul until one is acknowledged. Each has higher indexes than the
-    /// cluster, and a session that holds the lock.
+    /// Restores generated Consul snapshots until one restore is acknowledged. Each snapshot has
+    /// higher Raft indexes than the cluster, and a session that holds the KV key `lock`.
     pub(crate) async fn import(&self) {
         let end = Instant::now() + LONG_PATIENCE;
         while let Err(why) = self.import_once().await {
@@ -133,7 +134,8 @@ impl User {
         }
     }
 
-    /// Removes `api` from this host (0), adds it (1), or adds it and sends no heartbeat (2).
+    /// Depending on `how`, deregisters the service `api` on this host (0), registers it (1), or
+    /// registers it and lets its TTL check expire (2).
     pub(crate) async fn register(&self, how: i64) {
         let mut check = json!({"TTL": "8s", "Status": "passing"});
         if how == 2 {
@@ -183,7 +185,7 @@ impl User {
         let body = json!({"Key": gossip_key(number)}).to_string();
         self.client.ask("POST /v1/operator/keyring", body.clone()).await?;
         // Use the key only if every member has installed it, because any other member would be
-        // locked out. A clone makes the count unreliable.
+        // locked out. A host that runs from a copy of a member's disk makes the count unreliable.
         if self.checks().has_clone {
             return Err("a copy may have answered for a member".into());
         }

@@ -133,7 +133,8 @@ impl Process {
         })
     }
 
-    /// Makes the current event loop that of this process.
+    /// Registers the current tokio runtime as this process's, so that its tasks use this process's
+    /// simulated disk, network and clock.
     pub(crate) fn enter(self: &Arc<Self>) {
         RUNNING.with_borrow_mut(|all| {
             all.retain(|(_, process)| !process.is_killed.load(Relaxed));
@@ -188,8 +189,8 @@ impl Host for Process {
 
     fn blocking_time(&self) -> Duration {
         let mut random = lock(&self.random);
-        // Slow the disks down while a blackout is pending, so that a write that was acknowledged
-        // too early is still unfinished when the power fails.
+        // Slow the disks down while a power failure of all hosts is pending, so that a write that
+        // was acknowledged too early is still unfinished when the power fails.
         let is_slow = lock(&self.machine.stack.network).blackout != Blackout::None;
         let most = if is_slow || random.percent(2) { 200 } else { 5 };
         Duration::from_millis(random.between(1, most))

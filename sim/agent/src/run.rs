@@ -54,8 +54,9 @@ const LAST_STEP: Duration = Duration::from_secs(5);
 /// Time for which clients keep running after the final convergence, so that they check all that
 /// they have written.
 const AFTERMATH: Duration = Duration::from_secs(6);
-/// The longest downtime that a restarting agent bridges: it delays its first answers slightly
-/// longer than this, to wait for other agents that restart at the same time.
+/// The longest downtime of an agent during which its services stay in DNS even if all other agents
+/// restart too. A restarted agent delays its first answers slightly longer than this, to wait for
+/// the others.
 const SHORT_RESTART: Duration = Duration::from_millis(1500);
 /// The largest clock skew at which a host still accepts a newly issued certificate.
 const MAX_SKEW_MS: i64 = 60_000;
@@ -106,7 +107,7 @@ struct World {
     programs: Vec<Program>,
     users: Vec<User>,
     consul: Arc<Mutex<Consul>>,
-    /// Runs tasks on the event loop of all users.
+    /// Sends tasks to the event loop that all simulated applications share, which runs them.
     tasks: mpsc::UnboundedSender<Task>,
     /// The hosts on which `web` listens. Dropping a host's sender closes its listener.
     listening: BTreeMap<usize, oneshot::Sender<()>>,
@@ -118,7 +119,7 @@ struct World {
     operator: Arc<tokio::sync::Mutex<()>>,
     /// Counts the pending requests to `/v1/agent/leave`: each holds a clone until it ends.
     leaves: Rc<()>,
-    /// The number of the latest gossip key.
+    /// The argument of `cluster::gossip_key` that gives the newest gossip key.
     key: u8,
     /// The number of address changes so far, which is also the last byte of the newest address.
     moves: u8,
@@ -408,7 +409,7 @@ impl World {
         }
     }
 
-    /// Ends all faults, starts what does not run, and waits for the cluster.
+    /// Ends all faults, starts the stopped programs, and waits until all agents answer correctly.
     fn recover(&mut self) -> Option<()> {
         lock(&self.checks).see("world", "all faults end".into());
         self.heal();
@@ -510,7 +511,7 @@ impl World {
 }
 
 impl Program {
-    /// Adds a program to turmoil. It does not run yet.
+    /// Registers a program with turmoil, the simulation runtime, without starting the program.
     fn new(sim: &mut Sim<'_>, host: usize, name: String, arguments: &str) -> Self {
         let process: Rc<RefCell<Option<Arc<Process>>>> = Rc::default();
         let slot = Rc::clone(&process);

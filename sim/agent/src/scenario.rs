@@ -118,7 +118,7 @@ steps! {
 }
 
 impl Kind {
-    /// Whether the step needs the feature `drills`.
+    /// Whether the step is a drill (a scripted test), which needs the scenario feature `drills`.
     pub(crate) const fn is_drill(self) -> bool {
         matches!(self, Self::Drill | Self::Lead | Self::Endure)
     }
@@ -142,7 +142,7 @@ pub(crate) struct Step {
     pub(crate) kind: Kind,
     /// The index of the host that the step applies to: 0 is `n1`.
     pub(crate) host: usize,
-    /// The second host of a link.
+    /// The index of the second host, for steps that name two, such as `cut`.
     pub(crate) peer: usize,
     pub(crate) number: i64,
 }
@@ -269,7 +269,8 @@ impl Scenario {
         Ok(step)
     }
 
-    /// Whether the cluster has a feature.
+    /// Whether the scenario enables `feature`, such as `acl`. Some features imply or exclude
+    /// others.
     pub fn has(&self, feature: &str) -> bool {
         match feature {
             "acl" | "tls" if self.has("invite") => true,
@@ -314,7 +315,8 @@ impl Scenario {
     }
 
     /// Number of hosts in the cluster: those of the first datacenter, plus the server of the second
-    /// one or the operator's spare machines. This is also the index of the foreign host.
+    /// one or the operator's spare machines. This is also the index of the extra host that runs an
+    /// unrelated cluster with the feature `foreign`.
     pub(crate) fn members(&self) -> usize {
         self.primary()
             + usize::from(self.has("wan"))

@@ -10,7 +10,7 @@ use crate::{
     process::Machine,
 };
 
-/// A file that can be restored.
+/// A scheduled snapshot whose file is intact.
 pub(crate) struct SavedSnapshot {
     index: u64,
     /// The age of the file. `None` if the clock has stepped back to before it was written.

@@ -35,7 +35,7 @@ impl Stack {
         lock(&self.network).links[self.host].inside(addr)
     }
 
-    /// Checks the address, and chooses a port if there is none.
+    /// Checks that the host has the IP address in `addr`, and replaces port 0 by an ephemeral port.
     fn bind(&self, network: &mut Network, addr: SocketAddr) -> io::Result<SocketAddr> {
         let addr = network.links[self.host].outside(addr);
         match addr.port() {

@@ -38,7 +38,7 @@ use crate::{
 pub(crate) use access::Issuer;
 
 pub(crate) const SESSION_TTL: Duration = Duration::from_secs(10);
-/// The TTL of a health check that outlasts each run, with its outages.
+/// A TTL so long that a health check never expires during a run, even if the run skips months.
 const FOREVER: &str = "87600h";
 
 /// The simulated applications on one host, which send requests to agents and check the answers.
@@ -88,7 +88,7 @@ impl User {
         self.checks().begin() == Some(epoch)
     }
 
-    /// When the agent of a client was started, if it runs.
+    /// When the agent that `client` talks to was started. `None` if it does not run.
     fn agent_life(&self, client: &Client) -> Option<Duration> {
         self.checks().conditions.started_at(client.stack.host)
     }
@@ -104,7 +104,7 @@ impl User {
         }
     }
 
-    /// A client on any host of the first datacenter.
+    /// Returns an HTTP and DNS client for the agent of a random host in the first datacenter.
     fn some_agent(&self, random: &mut Random) -> Client {
         let host = random.bits() as usize % self.scenario.primary();
         Client { stack: Stack { host, ..self.client.stack.clone() }, port: self.client.port }
@@ -118,7 +118,7 @@ impl User {
         self.checks().programs.push(task.abort_handle());
     }
 
-    /// Starts all programs of this host.
+    /// Starts all simulated applications of this host.
     pub(crate) async fn work(self) {
         let host = self.host();
         let scenario = &self.scenario;
@@ -142,9 +142,9 @@ impl User {
         self.start("acls", async |user, _| user.use_acls().await);
         self.start("mesh", async |user, _| user.use_mesh().await);
         self.start("certificates", async |user, _| user.use_certificates().await);
-        // The remaining clients run only in the first datacenter. They are also left out with
-        // Consul, whose model has no catalog, and with `doctor`, which would report their failing
-        // checks.
+        // The remaining clients run only in the first datacenter. They are also left out of
+        // migrations, because the simulated Consul has no catalog, and of `doctor` scenarios,
+        // because `doctor` would report their failing health checks.
         if host >= scenario.primary() || scenario.has("consul") || scenario.has("doctor") {
             return;
         }
@@ -182,7 +182,8 @@ impl User {
         }
     }
 
-    /// Looks services up, and uses the revocable token.
+    /// Keeps looking services up in DNS, and checks the answers. After the step `revoke`, also
+    /// checks that the deleted token never works again once the agent has refused it.
     async fn look(&self, mut random: Random) {
         let mut last = None;
         let name = format!("n{}", self.host() + 1);
@@ -212,7 +213,8 @@ impl User {
         }
     }
 
-    /// Whether the agent accepts a token, or says that it does not exist.
+    /// Returns true if the agent accepts `token`, and false if it answers `ACL not found`. Any
+    /// other response is an error.
     pub(crate) async fn token_works(&self, token: &str) -> Result<bool, String> {
         let response = self.client.send("GET /v1/agent/self", token, "".into()).await?;
         match response.status {
@@ -250,7 +252,8 @@ impl User {
         }
     }
 
-    /// The agent that gets requests for the KV store and sessions.
+    /// The client for KV and session requests. During a migration, it talks to Consul until this
+    /// host has moved to quorate.
     fn store(&self) -> Client {
         match self.scenario.has("consul") && !self.checks().moved.contains(&self.host()) {
             true => Client { stack: self.client.stack.clone(), port: CONSUL_PORT },

@@ -1,20 +1,20 @@
-//! Scenarios that consist of drills.
+//! Generates scenarios that consist of drills: scripted tests of one situation each.
 
 use crate::{
     random::Random,
     scenario::{DRILL_COUNT, Kind, Scenario, Step},
 };
 
-/// The drill that does nothing in a cluster with several servers. Drills are named by their index
-/// in `run::drills::DRILLS`.
+/// The drill (scripted test) that does nothing in a cluster with several servers. Drills are named
+/// by their index in `run::drills::DRILLS`.
 const NEEDS_ONE_SERVER: usize = 30;
-/// The drills that do nothing in a cluster from `init`.
+/// The drills that do nothing in a cluster that was set up with `quorate init`.
 const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 38, 39];
 /// The drills that take long. To keep runs short, they occur only as a scenario's first drill.
 const ONLY_FIRST: [usize; 3] = [37, 38, 39];
 
-/// The minimum number of servers and the features that a drill needs. Without them, it does
-/// nothing.
+/// The minimum number of servers and the scenario features that the scripted test with the index
+/// `drill` needs. Without them, the test does nothing.
 const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     match drill {
         15 | 16 | 28 | 37 | 38 => (3, &[]),
@@ -30,8 +30,8 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     }
 }
 
-/// Generates three drills in a small cluster. Consecutive seeds begin with each drill in turn. If
-/// the drills need conflicting features, the first drill wins.
+/// Generates a scenario with three drills (scripted tests) in a small cluster. Consecutive seeds
+/// begin with each drill in turn. If the drills need conflicting features, the first drill wins.
 pub fn generate_drills(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "drills");
     let numbers = [seed, random.bits(), random.bits()];
@@ -63,8 +63,9 @@ pub fn generate_drills(seed: u64) -> Scenario {
 /// Number of scenarios of [`generate_link_fault`].
 pub const LINK_FAULTS: u64 = 210;
 
-/// Three servers and two clients with one blocked link or port. [`LINK_FAULTS`] consecutive seeds
-/// have each of them, with each server as the leader.
+/// Generates a scenario with three servers and two clients, in which one port or the path between
+/// two hosts is blocked. [`LINK_FAULTS`] consecutive seeds cover every such fault, with each server
+/// as the leader.
 pub fn generate_link_fault(seed: u64) -> Scenario {
     let servers = 3;
     let hosts = 5;

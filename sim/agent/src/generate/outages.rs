@@ -22,8 +22,8 @@ pub fn generate_outage(seed: u64) -> Scenario {
     let clients = random.pick(&[2, 3, 4, 5, 9]);
     let mut features = vec!["outages"];
     features.extend(random.subset(&["packed", "tls"], 20));
-    // Begin early or late: after 30 s without trouble, failure detection trusts a member's link,
-    // and declares the member failed much sooner.
+    // Begin the first outage early or late, to cover both modes of failure detection: a member that
+    // has answered reliably for 30 s is declared failed much sooner.
     let at_ms = random.pick(&[5000, 35_000]);
     let scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
     let mut script = Script { scenario, random, at_ms };
@@ -76,7 +76,8 @@ impl Script {
         self.pause(1000, 25_000);
     }
 
-    /// The partition heals and returns while failure detection is still at work.
+    /// Adds a partition that heals and returns several times, while failure detection is still at
+    /// work.
     fn flap(&mut self) {
         let group = self.group();
         for _ in 0..4 {

@@ -76,7 +76,7 @@ struct Generator {
     needs_healing: bool,
 }
 
-/// The scenario of a seed, with about this many steps.
+/// Generates a scenario for the simulated operator from `seed`, with about `length` steps.
 pub(super) fn generate(seed: u64, length: u64) -> Scenario {
     let mut random = Random::new(seed, "operator");
     let (servers, clients) = random.pick(&[(1, 2), (1, 2), (3, 1), (3, 1), (3, 2)]);
@@ -88,7 +88,8 @@ pub(super) fn generate(seed: u64, length: u64) -> Scenario {
         Generator { random, machines, named: Vec::new(), off: Vec::new(), needs_healing: false };
     let mut at_ms = 0;
     let mut sequels = &[][..];
-    // Consecutive seeds go through the procedures, so that a short sweep has all of them.
+    // Each scenario has one fixed operator procedure, `focus`. Seeds cycle through the procedures,
+    // so that even a small range of seeds covers all of them.
     let procedures = STEPS.iter().filter(|(kind, weight, ..)| kind.is_procedure() && *weight > 0);
     let procedures: Vec<_> = procedures.copied().collect();
     let focus = procedures[(seed / 4 % procedures.len() as u64) as usize];

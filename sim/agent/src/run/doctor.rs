@@ -1,4 +1,5 @@
-//! Compares the findings of `quorate doctor` with the faults that were injected.
+//! Compares the findings of `quorate doctor` (the problems that it reports) with the faults that
+//! were injected.
 
 use std::time::Duration;
 
@@ -12,35 +13,36 @@ use crate::{
 };
 
 /// Time for gossip and Raft to react to a fault. Until it has passed, only the response time of
-/// `doctor` is checked, and not its findings.
+/// `doctor` is checked, and not what it reports.
 const SETTLING: Duration = Duration::from_secs(20);
-/// Time in which each asked agent must have named the cause.
+/// Time within which `doctor` must report the injected fault on each agent that is asked.
 const DIAGNOSIS: Duration = Duration::from_secs(60);
-/// Time to wait before expecting no findings, because a new sidecar is critical until its next
-/// health check.
+/// Time to wait before expecting `doctor` to report nothing, because a new sidecar is critical
+/// until its next health check.
 const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_hours(24);
-/// The ID of the finding that advises copying snapshots off their servers.
+/// The ID under which `doctor` advises copying snapshots off their servers.
 pub(super) const LOCAL_SNAPSHOTS: &str = "snapshots-not-copied";
 
-/// The IDs of the findings that `doctor` on host `asker` may report for a step. Empty if the step
+/// The IDs of the problems that `doctor` on host `asker` may report for a step. Empty if the step
 /// is not a fault.
 fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str] {
     match (step.kind, step.number) {
         (Kind::Crash, _) => &["agent-down"],
         (Kind::Isolate | Kind::Unplug, _) if asker == step.host => &["isolated"],
         (Kind::Poweroff | Kind::Isolate | Kind::Unplug, _) => &["host-unreachable"],
-        // A client has only the gossip port, so nothing else shows that its address works. Until it
-        // refutes a suspicion, it looks like a host that is off. Accept both findings, because both
-        // name the port.
+        // Other agents reach a client agent only on its gossip port. With that port blocked, it
+        // looks like a host that is off, until it refutes a SWIM suspicion. Accept both diagnoses,
+        // because both name the port.
         (Kind::Block, 8301) if step.host >= servers && asker != step.host => {
             &["address-unreachable", "host-unreachable"]
         }
         (Kind::Block, _) => &["port-blocked"],
         (Kind::Narrow, _) => &["mtu"],
-        // Sometimes too few packets arrive to measure the loss, so other findings are allowed, too.
+        // Sometimes too few packets arrive for `doctor` to measure the loss, so it may report other
+        // network problems, too.
         (Kind::Lose, 6..) => &["packet-loss", "no-answer", "port-blocked", "address-unreachable"],
         (Kind::Fill, _) => &["disk-full"],
         (Kind::Clock, ..-3 | 4..) => &["clock-skew"],
@@ -51,7 +53,8 @@ fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str
     }
 }
 
-/// The subset of the allowed finding `ids` of which `doctor` must report at least one.
+/// Of the problem `ids` that `doctor` may report for `step`, returns those of which it must report
+/// at least one.
 fn required(step: &Step, ids: &'static [&'static str]) -> &'static [&'static str] {
     if step.kind == Kind::Lose { &ids[..1] } else { ids }
 }
@@ -62,9 +65,9 @@ fn describes(finding: &Value, step: &Step, ids: &[&str]) -> bool {
 }
 
 impl World {
-    /// Whether a server's clock may show that the cluster is over a day old. From then on, the
-    /// finding [`LOCAL_SNAPSHOTS`] is correct, because nothing copies snapshots off a simulated
-    /// host.
+    /// Whether a server's clock may show that the cluster is over a day old. From then on, `doctor`
+    /// is right to advise copying snapshots off the servers ([`LOCAL_SNAPSHOTS`]), because nothing
+    /// in the simulation does that.
     pub(super) fn may_be_a_day_old(&self) -> bool {
         let is_far =
             |s: &Step| s.kind == Kind::Clock && s.number.unsigned_abs() >= DAY.as_secs() / 2;
@@ -72,8 +75,8 @@ impl World {
         skipped + self.now() >= DAY || self.scenario.steps.iter().any(is_far)
     }
 
-    /// The findings of `doctor` at a host. Mere advice is included only if the cluster is
-    /// configured so well that there should be none.
+    /// Runs `doctor` on `host`, and returns the problems that it reports. Mere advice is included
+    /// only if the cluster is configured so well that there should be none.
     fn findings(&mut self, host: usize) -> Option<Vec<Value>> {
         let client = self.users[host].client.clone();
         let (answer, time) = self.wait_for(async move {
@@ -94,11 +97,11 @@ impl World {
     }
 
     /// Checks that `doctor` on each reachable agent reports each injected fault and nothing else,
-    /// and that the findings end once the faults do. For a scenario with a `heal` step, checks only
-    /// that they end.
+    /// and that it reports nothing once the faults have ended. For a scenario with a `heal` step,
+    /// checks only the latter.
     pub(super) fn diagnose(&mut self) -> Option<()> {
-        // Proxies report once a second. Wait until their reports no longer include failures from
-        // the startup.
+        // Proxies report their failed connections to their agents once a second. Wait until those
+        // reports no longer include failures from the startup, which `doctor` would show.
         self.wait(3 * SETTLE_TIME)?;
         if self.scenario.has_step(Kind::Heal) {
             return self.findings_end();

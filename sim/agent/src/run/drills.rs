@@ -11,7 +11,7 @@ macro_rules! ensure {
     };
 }
 
-/// Ends the drill unless two values are equal.
+/// Returns an error from the enclosing function unless two values are equal.
 macro_rules! ensure_eq {
     ($got:expr, $due:expr, $($what:tt)+) => {{
         let got = &$got;
@@ -48,7 +48,8 @@ use crate::{
     scenario::{DRILL_COUNT, Kind, Step},
 };
 
-/// The result of a drill or of a part of it. The error describes the wrong behavior.
+/// The result of a drill (a scripted test) or of a part of it. The error describes the wrong
+/// behavior.
 type Checked<T = ()> = Result<T, String>;
 /// The name of an invariant, and the drill that checks it at a host.
 type Drill = (&'static str, fn(&mut World, usize) -> Checked);
@@ -99,7 +100,8 @@ const DRILLS: [Drill; DRILL_COUNT] = [
 ];
 
 impl World {
-    /// Runs a drill, and waits until the cluster is healthy again.
+    /// Runs the drill (scripted test) that a step selects, and waits until the cluster is healthy
+    /// again.
     pub(super) fn drill(&mut self, Step { kind, host, number, .. }: Step) -> Option<()> {
         let (invariant, drill): Drill = match kind {
             Kind::Lead => ("full-service", links::prepare),
@@ -110,8 +112,8 @@ impl World {
         let result = drill(self, host % self.scenario.primary());
         let has_passed = result.is_ok();
         lock(&self.checks).check(invariant, has_passed, || result.err().unwrap_or_default());
-        // End the run even after a known failure, because the drill has left the cluster in an
-        // unknown state.
+        // End the run even if `tests/known-failures.txt` lists the failure, because the test has
+        // stopped halfway and left the cluster in an unknown state.
         if !has_passed {
             return None;
         }

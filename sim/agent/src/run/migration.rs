@@ -1,4 +1,4 @@
-//! A live migration from the model of Consul.
+//! Runs a live migration from a simulated Consul cluster to quorate.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -14,7 +14,8 @@ const START: &str = "PUT /v1/quorate/migration/start";
 const FINISH: &str = "PUT /v1/quorate/migration/finish";
 const ABORT: &str = "PUT /v1/quorate/migration/abort";
 const STATUS: &str = "GET /v1/quorate/migration";
-/// How often the operator polls the migration's status after asking for a handover, once a second.
+/// The maximum number of times that the operator polls the migration's status, once a second, after
+/// asking to finish it.
 const MAX_LOOKS: usize = 10;
 
 impl World {
@@ -102,8 +103,9 @@ impl User {
         }
     }
 
-    /// Moves this host from Consul to quorate, or back. Its clients switch to quorate before the
-    /// move is recorded, and return to Consul only after the record is deleted.
+    /// Moves this host from Consul to quorate if `moves`, and back otherwise. Its applications
+    /// switch to quorate before the agent is told of the move, and return to Consul only after the
+    /// agent has acknowledged the return.
     pub(super) async fn migrate(&self, moves: bool) {
         if moves {
             self.checks().moved.insert(self.host());
@@ -117,8 +119,8 @@ impl User {
         }
     }
 
-    /// Asks for the handover with `accept=catalog`. The catalogs always differ, because the model
-    /// of Consul has no services.
+    /// Asks to finish the migration even if the catalogs of Consul and quorate differ
+    /// (`accept=catalog`). They always do, because the simulated Consul has no services.
     pub(super) async fn ask_for_handover(&self, parameters: &str) {
         self.checks().accepts_catalog = true;
         let asked = self.client.ask(&format!("{FINISH}?accept=catalog{parameters}"), "").await;
@@ -131,7 +133,8 @@ impl User {
         if number == 1 {
             return self.ask_for_handover("&timeout=1s").await;
         }
-        // Accepting the loss of the CA must not skip the comparison of the catalogs.
+        // `accept=ca` only permits finishing without Consul's CA, so the differing catalogs must
+        // still prevent the migration from finishing.
         let asked = self.client.ask(&format!("{FINISH}?accept=ca"), "").await;
         self.see(asked.map_or_else(|why| why, |_| "the handover is tried".into()));
         for _ in 0..MAX_LOOKS {
@@ -149,8 +152,8 @@ impl User {
         }
     }
 
-    /// Aborts the migration. Checks that this is refused only if the handover has finished, or if a
-    /// host has moved and the abort is not forced.
+    /// Aborts the migration. Checks that this is refused only if the migration has finished, or if
+    /// a host has moved to quorate and the abort is not forced.
     pub(super) async fn abort(&self, is_forced: bool) {
         let status = async || self.client.ask(STATUS, "").await.ok().map(|status| status.json());
         let Some(before) = status().await else { return };

@@ -1,8 +1,9 @@
 //! The feature `operator`: an operator follows the manual with the commands that ship, between
 //! faults of machines. After each step, the cluster is compared with a reference model.
 //!
-//! A step that the manual does not allow at that moment does nothing. After a known failure, the
-//! model follows the cluster. If it cannot, the run ends without a failure.
+//! A step that the manual does not allow at that moment does nothing. After a failure that
+//! `tests/known-failures.txt` lists, the model is adjusted to match the cluster. If that is not
+//! possible, the run ends without a failure.
 //!
 //! - `diagnosis` compares `doctor` with the model, and runs the repairs that it prints.
 //! - `recovery` has snapshots and the loss of servers, and `access` has tokens, keys and CAs.
@@ -44,7 +45,8 @@ use machines::CommandLine;
 pub(super) use machines::SETTINGS;
 use model::{HostModel, Model, REAP_HOURS, State, Terms};
 
-/// The invariants that only this feature checks. docs/internals/simulator.md says what they mean.
+/// The invariants that only scenarios with the simulated operator check.
+/// docs/internals/simulator.md says what they mean.
 pub const OPERATOR_INVARIANTS: [&str; 12] = [
     "procedure",
     "refusal",
@@ -62,12 +64,13 @@ pub const OPERATOR_INVARIANTS: [&str; 12] = [
 
 /// Time in which a command must succeed, and the cluster must agree with the model.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long to wait before recording a mismatch that matches a known failure. Waiting for all of
-/// `PATIENCE` would only slow the run.
+/// How long to wait for a wrong result to correct itself if `tests/known-failures.txt` lists it.
+/// Waiting for all of `PATIENCE` would only slow the run.
 const SHORT_PATIENCE: Duration = Duration::from_secs(8);
 /// The interval at which gossip looks for failed members to reap.
 const REAP_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval at which the leader looks for ephemeral hosts whose members were reaped.
+/// The interval at which the leader looks for hosts to expire: those that have joined with an
+/// invitation for unlimited uses, and that gossip has reaped.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 /// Number of KV keys that the operator overwrites in turn, so that lost data shows.
 const KEYS: u64 = 5;
@@ -82,9 +85,10 @@ struct Operator {
     command_lines: Vec<CommandLine>,
     /// The previous disk of each machine.
     old_disks: BTreeMap<usize, (Disk, HostModel)>,
-    /// Snapshots, the latest one last.
+    /// The snapshots that the operator has saved, each with its expected content, the latest last.
     backups: Vec<(Vec<u8>, State)>,
-    /// The scheduled snapshots of a former cluster, by machine.
+    /// For each machine, the scheduled snapshot files from before the cluster lost its Raft log.
+    /// The server must not delete them.
     kept_snapshots: BTreeMap<usize, Vec<PathBuf>>,
     /// If set, the power fails during the next command. The number selects the disk operation or
     /// tick.
@@ -99,7 +103,8 @@ struct Operator {
     may_reuse_invitation: bool,
     /// Whether the next `join` has `-rotate`.
     rotates: bool,
-    /// Whether an evicted host still has the gossip key, because a voter was down.
+    /// Whether the gossip key still has to be rotated after an eviction. The rotation is refused
+    /// while a voter is down, so the evicted host then still has a valid key.
     owes_key: bool,
     /// The number of hosts installed so far, which gives each a unique port.
     installations: u16,
@@ -141,7 +146,8 @@ fn is_known(invariant: &str, message: &str) -> bool {
 }
 
 impl Operator {
-    /// Returns whether an invariant holds, or `None` after a failure that is not known.
+    /// Records the check of an invariant, and returns `holds`. Returns `None`, which ends the run,
+    /// after a failure that `tests/known-failures.txt` does not list.
     fn check(
         &self,
         invariant: &'static str,
@@ -219,8 +225,8 @@ impl Operator {
                     self.follow_manual(step)?;
                 }
                 (self.interruption, self.paste) = (None, 0);
-                // Do not wait after `erase`, so that the next step can hit before the erased server
-                // votes again.
+                // Do not wait after the step `erase`, which deletes a host's data, so that the next
+                // step can hit before an erased server is a voter again.
                 if step.kind != Erase {
                     self.await_votes()?;
                 }
@@ -291,7 +297,8 @@ impl Operator {
         }
     }
 
-    /// Waits until the cluster agrees with the model, and lets the applications work.
+    /// Waits until the cluster agrees with the reference model. With a quorum, then writes and
+    /// reads a KV key and takes a lock, as an application would.
     fn settle(&mut self) -> Option<()> {
         self.model.note_strays();
         while let Some(subject) = self.audit()? {
@@ -313,7 +320,7 @@ impl Operator {
         self.take_lock()
     }
 
-    /// By how much the clock of the first host is ahead at `init`.
+    /// The hours by which the clock of the first host is ahead when it runs `quorate init`.
     fn wrong_hours(&self) -> i64 {
         Random::new(self.world.scenario.seed, "clock").pick(&WRONG_HOURS)
     }
@@ -334,8 +341,8 @@ impl Operator {
         self.note_hours(0)
     }
 
-    /// Adds `hours` to the downtime of failed hosts in the model. A host from an unlimited
-    /// invitation loses its token after three days.
+    /// Adds `hours` to the downtime of failed hosts in the model. A host that has joined with an
+    /// invitation for unlimited uses loses its ACL token after three days of downtime.
     fn note_hours(&mut self, hours: i64) -> Option<()> {
         let has_quorum = self.model.has_quorum();
         for host in self.model.hosts.values_mut() {
@@ -349,11 +356,13 @@ impl Operator {
             if grant.is_none_or(|grant| !grant.terms.is_ephemeral) {
                 continue;
             }
-            // The leader notices the expiry only between clock jumps, so allow one more day.
+            // The simulator skips hours in jumps, and the leader can expire the host's token only
+            // between them, so allow one more day.
             let is_due = hours >= REAP_HOURS + 24;
             if is_due && self.is_valid(&token)? {
-                // A clock jump does not advance gossip's timers, so wait for it to reap the member.
-                // The leader then needs two of its periodic passes.
+                // A clock jump does not advance gossip's timers, so wait for gossip to reap the
+                // member. The leader then deletes the token in its second periodic scan for reaped
+                // hosts.
                 self.world.wait(REAP_INTERVAL)?;
                 (0..2).try_for_each(|_| self.world.age(LOOK_INTERVAL))?;
             }

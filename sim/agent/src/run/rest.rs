@@ -12,7 +12,8 @@ use serde_json::Value;
 use super::World;
 use crate::{lock, network::Traffic, random::Random, scenario::Kind};
 
-/// Time in which the last changes of the clients spread.
+/// Time to wait after the simulated clients have stopped, so that their last changes reach all
+/// agents.
 const WIND_DOWN: Duration = Duration::from_secs(3);
 const SHORT_REST: Duration = Duration::from_secs(5);
 /// The length of the long idle period. It exceeds the intervals at which agents save their catalog
@@ -21,7 +22,7 @@ const LONG_REST: Duration = Duration::from_secs(65);
 const LONG_REST_PERCENT: u64 = 12;
 /// The longest time from when a new agent has the catalog until it records changes in its history.
 const HISTORY_DELAY: Duration = Duration::from_secs(5);
-/// Time in which an agent that is alone answers after its start.
+/// Time within which a restarted agent must answer requests, even if it reaches no other member.
 const START_TIME: Duration = Duration::from_secs(4);
 /// Time after [`START_TIME`] in which a restarted agent has tried to reach all members that it
 /// knew.
@@ -38,7 +39,7 @@ const LIMITS: [(&str, [u64; 2]); 4] = [
 ];
 
 impl World {
-    /// What a host has used so far, in the order of [`LIMITS`].
+    /// The datagrams, TCP segments, new connections and disk syncs of a host so far.
     pub(super) fn usage(&self, host: usize) -> [u64; 4] {
         let Traffic { datagrams, segments, connections } = lock(&self.network).links[host].traffic;
         [datagrams, segments, connections, lock(&self.machines[host].disk).syncs]
@@ -82,7 +83,8 @@ impl World {
         self.wait_for(async move { Ok(client.ask(&format!("GET {path}"), "").await?.json()) })
     }
 
-    /// The registrations in the history of an agent.
+    /// Reads the registrations and deregistrations of the service `app` from the change history of
+    /// the agent on `host`, from the Unix time `since` on.
     pub(super) fn history(
         &mut self,
         host: usize,
@@ -127,8 +129,8 @@ impl World {
         self.start(host);
         self.wait(START_TIME)?;
         let ports = self.external_ports(host)?;
-        // The history names another node only once the agent has tried to reach it. That takes a
-        // while, because the agent tries three at a time.
+        // After a restart, entries of the history show another node's name only once the agent has
+        // tried to reach that node. Wait for that, because the agent tries only three at a time.
         self.wait(CONTACT_TIME)?;
         let kept = self.history(host, since)?;
         lock(&self.checks).check("history", kept == history, || {

@@ -32,7 +32,8 @@ use crate::{
 const MAX_JUMP: Duration = Duration::from_secs(8 * 3600);
 const TIME_BETWEEN_JUMPS: Duration = Duration::from_secs(3);
 
-/// The paths of the kinds of writes that the step `blackout` waits for.
+/// The HTTP path prefixes of the writes after which the step `blackout` can cut the power of all
+/// hosts. The step's number selects one.
 const WRITES: [&str; 7] = [
     "/v1/kv/new",
     "/v1/agent/service",
@@ -65,8 +66,8 @@ impl World {
         let program = &mut self.programs[host];
         if let Some(process) = &*program.process.borrow() {
             process.signal(signal).notify_one();
-            // A second SIGTERM ends the agent before it can announce its restart, so its services
-            // may leave DNS.
+            // A second SIGTERM ends the agent before it can tell the other members that it is only
+            // restarting, so its services may leave DNS.
             let is_second = signal == Signal::Terminate && program.returns_at.is_some();
             let runs_solo = host + 1 == self.scenario.primary();
             if is_second && runs_solo {
@@ -304,7 +305,8 @@ impl World {
         checks.conditions.disturb_all();
     }
 
-    /// Waits until the cluster is healthy, and accepts new hosts.
+    /// Ends all faults and completes any rotation of the gossip key, so that a host with an empty
+    /// disk can join.
     fn prepare_new_hosts(&mut self) -> Option<()> {
         self.recover()?;
         let user = self.users[0].clone();
@@ -312,7 +314,8 @@ impl World {
         self.wait_for(async move { user.finish_rotation(key).await })?
     }
 
-    /// Replaces a client, or a server that the others can do without.
+    /// Gives `host` an empty disk and lets it join again, if it is a client or one of at least
+    /// three servers.
     fn replace(&mut self, host: usize) -> Option<()> {
         let Scenario { servers, .. } = *self.scenario;
         if host < self.scenario.primary() && (host >= servers || servers >= 3) {

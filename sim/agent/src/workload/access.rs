@@ -35,7 +35,7 @@ pub(crate) use login::Issuer;
 use model::{Acls, Rights};
 use probes::{Decider, Fixtures, Generator, Probe, Verdict};
 
-/// The time in which an ACL change must reach an agent. The manual calls this "at once".
+/// The time within which an ACL change must reach an agent of the first datacenter.
 const AT_ONCE: Duration = Duration::from_secs(1);
 /// The time in which an ACL change must reach the second datacenter: with a replication token, and
 /// without one.
@@ -43,7 +43,7 @@ const REPLICATION: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(
 /// How long to wait for a response. An agent without an ACL replica returns its error only after
 /// two seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Time in which an agent that was started answers.
+/// Time after its start from which an agent must answer requests.
 const STARTUP: Duration = Duration::from_secs(3);
 /// Time in which an agent reports to the leader what it has allowed by default, for `acl suggest`.
 const SUGGESTION_DELAY: Duration = Duration::from_secs(4);
@@ -67,8 +67,8 @@ struct Object {
     expiry: Option<(Duration, Duration)>,
     /// Whether the token comes from a login, and so exists only in its own datacenter.
     is_login: bool,
-    /// Whether the administrator must leave the record alone, for example because an unacknowledged
-    /// change may still take effect.
+    /// Whether the workload must not update or delete this policy, role or token, for example
+    /// because an unacknowledged change may still take effect.
     is_pinned: bool,
 }
 
@@ -91,11 +91,13 @@ struct State {
     /// When each agent last denied a request, which proves that it had an ACL replica by then.
     refused_at: BTreeMap<usize, Duration>,
     /// Requests that reveal whether an agent has a recent ACL change, because that change has
-    /// altered their verdict. Each is a token, and the random state that generates the request.
+    /// altered whether they are allowed. Each is the index of a token in `objects`, and the random
+    /// state that generates the request.
     witnesses: Vec<(usize, Random)>,
 }
 
-/// What was known when a request began.
+/// What was known about the agents' ACL replicas when a request began. Its response is checked
+/// against this.
 struct Beginning {
     at: Duration,
     /// The earliest wall clock of any host.
@@ -107,7 +109,8 @@ struct Beginning {
     refused: BTreeSet<(usize, usize)>,
 }
 
-/// The ACL workload from one snapshot restore to the next. Each round creates its own records.
+/// The ACL workload from one snapshot restore to the next. After each restore, a new `Round`
+/// creates new policies, roles and tokens.
 struct Round<'a> {
     user: &'a User,
     epoch: u32,
@@ -116,7 +119,8 @@ struct Round<'a> {
 }
 
 impl User {
-    /// Runs the administrator and the clients with its tokens, for the whole cluster.
+    /// Runs the ACL workload: one task keeps changing policies, roles and tokens, and another sends
+    /// requests with those tokens to all agents. Does nothing except on the first host.
     pub(super) async fn use_acls(&self) {
         while self.host() == 0 && cluster::has_acl_clients(&self.scenario) {
             let epoch = self.next_epoch().await;
@@ -152,7 +156,7 @@ impl Round<'_> {
         self.user.machine.now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
     }
 
-    /// The earliest and the latest time that a wall clock may show.
+    /// The earliest and the latest Unix time that any host's clock may show now.
     fn wall_clock(&self) -> (Duration, Duration) {
         let skew = if self.user.scenario.has_step(Kind::Clock) { 7201 } else { 1 };
         let now = self.unix_time();
@@ -209,8 +213,8 @@ impl Round<'_> {
         }
     }
 
-    /// The tokens with known secrets that exist in the latest version, or in the `back` versions
-    /// before it.
+    /// The indexes of the tokens with known secrets that exist now, or existed before one of the
+    /// last `back` ACL changes.
     fn tokens(&self, back: usize) -> Vec<usize> {
         let state = self.state.borrow();
         let versions = state.versions.since(state.versions.latest().saturating_sub(back));
@@ -367,8 +371,8 @@ impl Round<'_> {
         }
     }
 
-    /// Whether an agent with default allow may still be without an ACL replica: none is due yet,
-    /// and no refusal has shown that it has one.
+    /// Whether an agent with default allow may still be without an ACL replica: no ACL change had
+    /// to reach it yet, and it has denied no request since its start.
     fn may_lack_replica(&self, host: usize, began: &Beginning) -> bool {
         let refused_at = self.state.borrow().refused_at.get(&host).copied();
         self.settings.allows_by_default
@@ -377,7 +381,8 @@ impl Round<'_> {
             && refused_at.is_none_or(|at| !self.has_run_since(host, at))
     }
 
-    /// Whether a newly enrolled agent may not have announced the services of its files yet.
+    /// Whether the services in the agent's configuration files may still be missing from the
+    /// catalog, because the agent has only just joined by invitation.
     fn may_withhold_services(&self, host: usize, began: &Beginning) -> bool {
         self.user.scenario.has("invite")
             && !self.user.scenario.keeps_disk(host)
@@ -452,8 +457,8 @@ impl Round<'_> {
         self.expect_age(host, began, asked, got, newest);
     }
 
-    /// Checks that the agent has not decided by outdated ACLs. `newest` is the newest version that
-    /// gives the verdict `got`.
+    /// Checks that the agent has not decided a request by outdated ACLs. `got` is its decision, and
+    /// `newest` is the newest version of the ACLs that leads to this decision.
     fn expect_age(
         &self,
         host: usize,
@@ -542,8 +547,8 @@ impl Round<'_> {
         })
     }
 
-    /// Raises the oldest version that the agent's replica may have, as far as the verdict proves
-    /// it. Also checks that a deleted token never works again.
+    /// Concludes from the agent's decision `got` which ACL version its replica must at least have,
+    /// and records that for later checks. Also checks that a deleted token never works again.
     fn learn(&self, host: usize, began: &Beginning, asked: (usize, &Probe), got: Verdict) {
         let is_revived = began.refused.contains(&(host, asked.0)) && got != Verdict::UnknownToken;
         self.check("deleted-token", !is_revived, || format!("it works again at n{}", host + 1));

@@ -1,4 +1,4 @@
-//! The permissions for a registration, and the tokens of an agent.
+//! Checks which ACL permissions a service registration needs, and how an agent uses its own tokens.
 
 use std::time::UNIX_EPOCH;
 
@@ -178,7 +178,8 @@ fn register_jobs(w: &mut World, host: usize, policy: &str) -> Checked {
     Ok(())
 }
 
-/// Checks that a token needs a permission for all that a registration names, and for nothing else.
+/// Checks that registering a service needs an ACL permission for each other service or node that
+/// the registration refers to, and no further ones.
 pub(super) fn register(w: &mut World, host: usize) -> Checked {
     if !w.scenario.has("acl") || w.scenario.has("mesh") {
         return Ok(());

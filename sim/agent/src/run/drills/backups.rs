@@ -48,8 +48,8 @@ fn save_first(w: &mut World, host: usize) -> Checked {
     saves(w, host, 8000, 1)?;
     let at = metric(w, host, &["snapshot_last_success"])?;
     ensure!((began..began + 15).contains(&at), "the last success is at {at}, the start at {began}");
-    // Skip the reminder in a cluster from `init`: the other servers save snapshots too, and may be
-    // past their first day.
+    // Do not expect `doctor`'s first-day reminder to copy snapshots if `quorate init` has set up
+    // several servers: the others save snapshots too, and may be over a day old.
     if w.scenario.servers > 1 && w.scenario.has("invite") {
         return Ok(());
     }
@@ -91,8 +91,8 @@ fn fail(w: &mut World, host: usize) -> Checked {
     let newest = format!("snapshots/{}", own_files(w, host).last().ok_or("no snapshot")?);
     lock(&w.machines[host].disk).damage(&data_path(&newest), true);
     w.set_settings(host, &json!({"snapshots": {"interval": "2s", "retain": 1}}));
-    // Fill the disk only of a single server. With several, the full one would lag behind, and not
-    // even try to save.
+    // Fill the disk only if the cluster has a single server. With several, the server with the full
+    // disk would fall behind in Raft, and not even try to save a snapshot.
     lock(&w.machines[host].disk).is_full = w.scenario.servers == 1;
     w.bring_up(host)?;
     w.within(8000, |w| {
@@ -124,8 +124,8 @@ fn lose_data(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// Checks that a scheduled snapshot can be restored, and metrics and `doctor` say whether it is
-/// safe.
+/// Checks that a scheduled snapshot can be restored, and that metrics and `doctor` say when it was
+/// saved and that it has not been copied off the server.
 pub(super) fn keep(w: &mut World, host: usize) -> Checked {
     let host = host % w.scenario.servers;
     let node = format!("saved-{}", w.ms());

@@ -1,4 +1,5 @@
-//! What drills observe in a data directory, and in the metrics. All times are in milliseconds.
+//! Helpers with which scripted tests inspect an agent's data directory and metrics. All times are
+//! in milliseconds.
 
 use serde_json::Value;
 

@@ -48,8 +48,8 @@ pub(super) fn fail_over(w: &mut World, host: usize) -> Checked {
     ensure!(outcome.contains("carried out or not"), "a write that was under way gets {outcome:?}");
     w.pass(4000)?;
     fails(w, "dc2", 700)?;
-    // The registered host proxy does not really run. The finding about that takes precedence, and
-    // may hide `wan-unreachable`.
+    // Some scenarios register a mesh proxy for each host without running it. `doctor` then reports
+    // that first, and may leave out `wan-unreachable`.
     let is_hidden = has_host_proxy(&w.scenario);
     w.within(60_000, |w| {
         let findings = w.get(0, "quorate/doctor")?["Findings"].to_string();
@@ -176,8 +176,8 @@ fn lose_connections(w: &mut World, far: usize) -> Checked {
     Ok(())
 }
 
-/// Checks that requests pass between the datacenters in both directions while only one server has a
-/// WAN link.
+/// Checks that requests pass between the datacenters in both directions while only one server of
+/// dc1 can reach the server of dc2.
 fn lose_links(w: &mut World, far: usize) -> Checked {
     for server in 0..w.scenario.servers - 1 {
         lock(&w.network).links[far].faults.cuts.push((server, Some(8300)));
@@ -222,7 +222,8 @@ fn add_third(w: &mut World, host: usize) -> Checked {
     w.prune_guest(host, "guest.dc3")
 }
 
-/// Checks that a client agent without TLS says so as the reason why its servers refuse it.
+/// Checks that a client agent without TLS, whose servers require TLS, names that as a possible
+/// cause in its errors.
 fn omit_tls(w: &mut World, host: usize) -> Checked {
     let mut config = w.config_like(host);
     config["auto_encrypt"] = json!({});

@@ -1,4 +1,5 @@
-//! Drills for registering containers as services (docs/guides/registration.md), with a fake Docker.
+//! Tests the registration of containers as services (docs/guides/registration.md), with a fake
+//! Docker.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
@@ -16,7 +17,7 @@ use crate::{cluster::WEB_PORT, lock};
 const ENGINE_PORT: u16 = 2375;
 const SHOP: &str = "shop-a.service";
 const PASSING: &str = "SERVICE_CHECK_INITIAL_STATUS=passing";
-/// Time in which the agent probes ports after the engine has stopped.
+/// Time within which the agent must probe the containers' ports after Docker has stopped.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -91,8 +92,8 @@ fn has_service(w: &mut World, host: usize, name: &str, is_due: bool) -> Checked 
 }
 
 /// Checks how the agent probes containers while Docker is down: a port counts as closed if it
-/// refuses twice, or was open and falls silent. Also checks that a saved script check is dropped
-/// once scripts are disabled.
+/// refuses two connections, or was open and stops answering. Also checks that a saved script check
+/// is dropped once scripts are disabled.
 fn probe_ports(w: &mut World, host: usize) -> Checked {
     let [open, checked, late, unreachable, blocked, refusing] = [11, 12, 13, 14, 15, 16];
     let engine = Engine::default();

@@ -7,8 +7,8 @@ use crate::{cluster::MANAGEMENT, lock};
 
 const NODE_ID: &str = "eeeeeeee-0000-4000-8000-000000000001";
 
-/// Registers the service `far` on an external node, and checks that the agent of `host` resolves it
-/// to the ports `due` at once.
+/// Registers the service `far` on an external node, and checks that the next DNS lookup at `host`
+/// already returns the ports in `due`.
 pub(super) fn register(w: &mut World, host: usize, node: &str, port: u16, due: &[u16]) -> Checked {
     let service = json!({"Service": "far", "Port": port});
     let check = json!({"CheckID": "up", "ServiceID": "far", "Status": "passing"});
@@ -24,7 +24,8 @@ pub(super) fn all_resolve(w: &mut World, time: u64, due: &[u16]) -> Checked {
     w.within(time, |w| (0..hosts).try_for_each(|host| w.resolves(host, "far.service", due)))
 }
 
-/// Checks that a transaction writes its KV key exactly if its `cas` on the catalog wins.
+/// Checks that a transaction with a KV write and a check-and-set on a service writes the key if and
+/// only if the check-and-set succeeds.
 pub(super) fn transact(w: &mut World, host: usize) -> Checked {
     let index = w.get(host, "catalog/service/far")?[0]["ModifyIndex"].clone();
     for (port, status) in [(2, 200), (3, 409)] {

@@ -245,13 +245,14 @@ pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
     w.resolves(host, &format!("{name}.service"), &before)
 }
 
-/// Checks that an agent's certificate has the DNS name `wanted`, but not the name of a service, and
-/// the name of a server only on a server.
+/// Checks the DNS names in an agent's certificate: it must have `wanted`, must not have
+/// `db.service.consul`, and has `server.dc1.consul` only on a server.
 fn has_names(w: &World, host: usize, wanted: &str) -> Checked {
     let file = w.data_file(host, CERTIFICATES)?;
     let blocks = Pem::iter_from_buffer(&file).map_while(Result::ok);
     let all = Vec::from_iter(blocks.filter(|pem| pem.label == "CERTIFICATE"));
-    // A cluster from `init` may have more CA certificates, because another drill rotates its CA.
+    // Expect the agent's certificate and one CA. A cluster that was set up with `quorate init` may
+    // have more CAs, because an earlier test may have rotated its CA.
     ensure!(all.len() == 2 || w.scenario.has("invite"), "it has {} certificates", all.len());
     let own = all.first().ok_or("no certificate")?.parse_x509().map_err(|e| e.to_string())?;
     let names = own.subject_alternative_name().ok().flatten().ok_or("it has no names")?;
@@ -389,8 +390,8 @@ pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
     ensure!(w.data_files(host, "serf").is_empty(), "a gossip key is on disk");
     w.reconfigure(host, json!({}))?;
     ensure_eq!(w.get(host, "agent/self")?["Config"]["NodeID"], id, "the node ID");
-    // A changed node ID can cause lasting gossip traffic. Restart all hosts to end it before the
-    // next drill.
+    // A changed node ID can cause lasting gossip traffic. Restart all hosts, so that this traffic
+    // does not disturb the next test.
     w.pass(5000)?;
     w.outage(0);
     Ok(())

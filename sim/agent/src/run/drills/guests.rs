@@ -1,4 +1,4 @@
-//! Helpers for drills that run guests: temporary agents with their own configuration on the
+//! Helpers for scripted tests that run guests: temporary agents with their own configuration on the
 //! cluster's machines, without proxies. Also has helpers for concurrent requests.
 
 use std::{mem, ops::Range, path::Path};

@@ -16,7 +16,8 @@ fn has_status(w: &mut World, host: usize, id: &str, status: &str, output: &str) 
     Ok(())
 }
 
-/// Checks that an HTTP check runs at once and then once in each interval, and obeys its thresholds.
+/// Checks that an HTTP check runs right after its registration and then once in each interval, and
+/// obeys its success and failure thresholds.
 pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     let target = Rc::new((Cell::new(500), Cell::new(0)));
     let shared = Rc::clone(&target);

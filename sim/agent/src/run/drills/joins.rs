@@ -1,4 +1,5 @@
-//! Drills with small temporary clusters, whose agents join each other, restart, and are replaced.
+//! Scripted tests with small temporary clusters, whose agents join each other, restart, and are
+//! replaced.
 
 use serde_json::{Value, json};
 
@@ -28,7 +29,7 @@ fn server(settings: Value) -> Value {
     with(client(json!({"server": true, "bootstrap_expect": 1})), settings)
 }
 
-/// A client with ACLs that allow by default.
+/// The configuration of a client agent with ACLs and `default_policy = "allow"`, plus `settings`.
 fn allowing(settings: Value) -> Value {
     with(client(json!({"acl": {"enabled": true, "default_policy": "allow"}})), settings)
 }
@@ -206,8 +207,9 @@ fn wake_connections(w: &mut World) -> Checked {
     Ok(())
 }
 
-/// Checks that a server with a full disk names it in errors, retries slowly, and can still shut
-/// down. While it is down, its client agent must keep its observations for `acl suggest`.
+/// Checks that a server with a full disk names the disk in errors, retries slowly, and can still
+/// shut down. While it is down, its client agent must remember the requests that it has allowed by
+/// default, so that `acl suggest` later proposes rules for them.
 fn lose_server(w: &mut World) -> Checked {
     let mut config = allowing(server(json!({})));
     config["acl"]["tokens"] = json!({"initial_management": MANAGEMENT});
@@ -313,7 +315,7 @@ fn find_successors(w: &mut World) -> Checked {
     w.serves(3)
 }
 
-/// Runs each drill of this file, and kills all agents before each one.
+/// Runs each test of this file on empty disks, and kills all agents before each test.
 pub(super) fn begin_clusters(w: &mut World, _: usize) -> Checked {
     let hosts = w.scenario.members();
     let mut parts: Vec<fn(&mut World) -> Checked> =

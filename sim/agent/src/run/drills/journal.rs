@@ -20,8 +20,8 @@ fn register(w: &mut World, host: usize, port: u16, size: usize) -> Checked {
     w.put(host, "agent/service/register", service).map(drop)
 }
 
-/// Checks that a registration rewrites a small `services.json` at once and a large one later, and
-/// only appends to the history file.
+/// Checks that a registration rewrites `services.json` immediately if that file is small, and with
+/// a delay if it is large. The history file must be appended to, not rewritten.
 fn write(w: &mut World, host: usize) -> Checked {
     w.pass(3000)?;
     let history = inode(w, host, "history");

@@ -1,4 +1,5 @@
-//! Checks that every agent keeps serving all requests while one link or port is blocked.
+//! Checks that every agent keeps serving all requests while one port, or the network path between
+//! two hosts, is blocked.
 
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ pub(super) fn serve(w: &mut World, _: usize) -> Checked {
     Ok(())
 }
 
-/// A client of one agent.
+/// A simulated application that keeps sending requests to one agent during the fault.
 struct Visitor {
     user: User,
     /// A user on another host, who makes changes that must reach the agent of `user`.

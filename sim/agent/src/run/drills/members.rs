@@ -58,9 +58,10 @@ pub(super) fn stop_briefly(w: &mut World, host: usize) -> Checked {
     w.deregister(other, "news")
 }
 
-/// Checks DNS on an agent that hears no other member. It returns only its own instance while that
-/// is healthy. Otherwise it returns those of the silent hosts, until it hears one of them again. It
-/// never returns those of agents that were killed.
+/// Checks DNS on an agent that reaches no other member. It returns only its own instance of `web`
+/// while that is healthy. Otherwise it assumes that it is cut off, and returns the instances of
+/// hosts that do not answer at all, until it reaches one of them again. It never returns those of
+/// killed agents, whose hosts still refuse connections.
 pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     let others: Vec<_> = (0..w.scenario.primary()).filter(|other| *other != host).collect();
     if others.len() < 3 {
@@ -151,7 +152,8 @@ pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
     for id in &ids {
         w.put(owner, "agent/service/register", json!({"ID": id, "Name": "app"}))?;
     }
-    // The history has a resolution of one second, so wait to keep the deregistrations apart.
+    // The history's timestamps have a resolution of one second, so wait to give the deregistrations
+    // a later time than the registrations.
     w.pass(2000)?;
     ids.iter().try_for_each(|id| w.deregister(owner, id))?;
     w.pass(2000)?;
@@ -172,8 +174,8 @@ pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
     has_it(w, host)
 }
 
-/// Checks that an enrolled host that has missed a rotation of the gossip key gets the new key, and
-/// no other.
+/// Checks that a host that has joined by invitation, and was down during a rotation of the gossip
+/// key, ends up with the same keyring as a server.
 pub(super) fn miss_rotation(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("invite") {
         return Ok(());

@@ -60,8 +60,8 @@ pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     };
     let snapshot = w.send((0, MANAGEMENT), "GET /v1/snapshot", "")?.body;
     w.pass(3000)?;
-    // Make the agent save its ACL replica now, so that it delays the next save, which has the
-    // deletion.
+    // Create a token, so that the agent saves its ACL replica now. Saves are rate-limited, so the
+    // deletion below is not in the saved replica yet when the power fails.
     w.put(0, "acl/token", json!({}))?;
     let pause = w.random.between(0, 8) * 20;
     w.pass(pause)?;

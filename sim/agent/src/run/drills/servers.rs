@@ -215,14 +215,14 @@ pub(super) fn renew_session(w: &mut World, _: usize) -> Checked {
     w.put(host, &format!("session/renew/{id}"), Value::Null)?;
     ensure!(w.ms() - began <= 2500, "a renewal takes {} ms", w.ms() - began);
     w.put(host, &format!("session/destroy/{id}"), Value::Null)?;
-    // Restart all hosts, because the other forgotten connections would time out during the next
-    // drill.
+    // Restart all hosts, because the simulated firewall also drops the packets of the host's other
+    // connections, which would time out during the next test.
     w.outage(0);
     Ok(())
 }
 
-/// Checks that a leader hands over when it stops. Then restarts it with an outdated `store.redb`,
-/// which it must keep as `store.redb.replaced`.
+/// Checks that a leader transfers the Raft leadership when it stops. Then restarts that server with
+/// an outdated `store.redb`, which it must set aside as `store.redb.replaced`.
 pub(super) fn restart_leader(w: &mut World, host: usize) -> Checked {
     if w.scenario.servers < 3 {
         return Ok(());

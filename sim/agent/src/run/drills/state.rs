@@ -1,4 +1,5 @@
-//! The files that say who an agent is: its generation, node ID, cluster ID and gossip keys.
+//! Tests the files that say who an agent is: its generation (a counter that rises with each start),
+//! node ID, cluster ID and gossip keys.
 
 use std::path::Path;
 
@@ -31,7 +32,8 @@ enum Fault {
     FullDisk,
 }
 
-/// Starts the agent, waits until it has saved its new generation, and returns that generation.
+/// Starts the agent, waits until it has saved its new generation (a counter that rises with each
+/// start), and returns that generation.
 fn boot(w: &mut World, host: usize) -> Checked<u64> {
     w.forget_logs();
     w.bring_up(host)?;
@@ -58,8 +60,9 @@ fn alternates(w: &World, host: usize) -> Checked {
     Ok(())
 }
 
-/// Checks that the agent's generation rises with each start, whatever happens to one state file.
-/// The host is isolated, so that no other member can correct it.
+/// Checks that the agent's generation, the counter by which gossip tells its runs apart, rises with
+/// each start, whatever happens to one of the two state files. The host is isolated, so that it
+/// cannot learn its last generation from another member.
 fn use_generations(w: &mut World, host: usize) -> Checked {
     let old = [w.data_file(host, SLOTS[0])?, w.data_file(host, SLOTS[1])?];
     let mut last = generation(w, host)?;
@@ -75,8 +78,8 @@ fn use_generations(w: &mut World, host: usize) -> Checked {
             Fault::Damaged(n) => lock(&w.machines[host].disk).damage(&data_path(SLOTS[n]), false),
             Fault::FullDisk => lock(&w.machines[host].disk).is_full = true,
         }
-        // The damaged file may have held a higher generation than the intact one, so the agent must
-        // skip a number.
+        // The damaged file may have held a higher generation (start counter) than the intact one,
+        // so the agent must skip a number.
         let margin = u64::from(matches!(fault, Fault::Damaged(_)));
         let next = boot(w, host)?;
         ensure!(next > last + margin, "{fault:?}: the generation {next} follows {last}");
@@ -171,8 +174,8 @@ pub(super) fn keep_identity(w: &mut World, _: usize) -> Checked {
     use_generations(w, host)?;
     w.pass(2000)?;
     w.power_off(host);
-    // Keep a copy of the disk. Going back to it is safe, because the host is isolated during the
-    // following starts.
+    // Keep a copy of the disk, to undo the following tests. That is safe because the host is
+    // isolated meanwhile, so no other member sees its changed identity.
     let disk = lock(&w.machines[host].disk).clone();
     w.set_isolated(host, true);
     if !w.scenario.has("invite") {

@@ -1,4 +1,5 @@
-//! What drills do to agents, their files and their logs. All times are in milliseconds.
+//! Helpers with which drills (scripted tests) control agents and inspect their files and logs. All
+//! times are in milliseconds.
 
 use std::{
     net::SocketAddr,
@@ -52,7 +53,7 @@ impl World {
         Ok(self.wait(Duration::from_millis(time)).ok_or(FAILED)?)
     }
 
-    /// Waits until a check passes, for at most this long.
+    /// Repeats `check` until it passes. Fails with its last error after `time` milliseconds.
     pub(super) fn within(&mut self, time: u64, check: impl Fn(&mut Self) -> Checked) -> Checked {
         let end = self.ms() + time;
         while let Err(why) = check(self) {
@@ -111,7 +112,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that `doctor` reports the finding `id` if `is_due`, and does not report it otherwise.
+    /// Checks that `doctor` reports the problem with this `id` if `is_due`, and does not report it
+    /// otherwise.
     pub(super) fn finds(&mut self, host: usize, id: &str, is_due: bool) -> Checked {
         let findings = self.get(host, "quorate/doctor")?["Findings"].to_string();
         ensure_eq!(findings.contains(&format!("{id:?}")), is_due, "{id} is among {findings}");
@@ -123,7 +125,7 @@ impl World {
         (host + 1) % self.scenario.primary()
     }
 
-    /// The number of the agent's log lines that contain `text`, since the drill began or
+    /// The number of the agent's log lines that contain `text`, since the current test began or
     /// `forget_logs` was called.
     pub(super) fn logged(&self, host: usize, text: &str) -> usize {
         let checks = lock(&self.checks);

@@ -1,4 +1,4 @@
-//! Tokens, policies, services, intentions and CAs.
+//! The simulated operator's procedures for tokens, policies, services, intentions and CAs.
 
 use std::{path::Path, time::Duration};
 
@@ -17,7 +17,7 @@ pub(super) const REACTION_TIME: Duration = Duration::from_secs(3);
 const SERVICE_FILE: &str = "/etc/quorate.d/cache.hcl";
 const DELETED: &str = "it was deleted";
 
-/// Requests that need more than a host's token. `NODE` is another host.
+/// Requests that a host's own ACL token must not permit. `NODE` stands for another host's name.
 const FORBIDDEN: [(&str, &str); 11] = [
     ("PUT /v1/kv/data/0", "x"),
     ("GET /v1/snapshot", ""),
@@ -57,7 +57,7 @@ fn new_ca(name: &str) -> (String, String) {
     (ca.self_signed(&key).expect("a certificate").pem(), key.serialize_pem())
 }
 
-/// Replaces the text between `key = <<END_OF_PEM` and its end.
+/// Returns the HCL text `settings` with `pem` as the new value of the heredoc setting `key`.
 fn with_pem(settings: &str, key: &str, pem: &str) -> String {
     let begin = format!("{key} = <<END_OF_PEM\n");
     let (before, rest) = settings.split_once(&begin).expect("a server has the agent CA");
@@ -117,7 +117,8 @@ impl Operator {
         self.world.wait(REACTION_TIME)
     }
 
-    /// Edits the policy of a host, so that it may register all services or only the allowed ones.
+    /// Edits the ACL policy of a host, so that it may register only `ALLOWED_SERVICES` if
+    /// `is_limited`, and any service otherwise.
     pub(super) fn limit(&mut self, machine: usize, is_limited: bool) -> Option<()> {
         let Some(host) = self.working_host(machine) else { return Some(()) };
         let id = self.read_token(&host.token)?["Policies"][0]["ID"].as_str()?.to_owned();

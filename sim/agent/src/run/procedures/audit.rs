@@ -1,4 +1,5 @@
-//! Compares what users see at each agent with the model.
+//! The audit: compares the answers of each agent with the reference model, which holds the expected
+//! state of the cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,13 +34,15 @@ const ELECTION_TIME: Duration = Duration::from_secs(20);
 const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The tolerance for the expiry time of an invitation, which the model knows only roughly.
 pub(super) const EXPIRY_MARGIN: Duration = Duration::from_secs(5);
-/// Each audit tries this many of the latest revoked secrets, and as many older ones.
+/// Each comparison with the model checks that this many of the latest revoked tokens are refused,
+/// and as many older ones.
 const REVOKED_SAMPLE: usize = 4;
 /// Autopilot removes a dead server only if this many voters are left.
 const MIN_QUORUM: usize = 3;
 const RAFT_CONFIGURATION: &str = "GET /v1/operator/raft/configuration";
 
-/// What a mismatch is about, and so which part of the model to correct if it is a known failure.
+/// What a difference between the cluster and the model is about. If it is a known bug, this says
+/// which part of the model to adjust, so that the run can continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     Secret(String),
@@ -56,7 +59,8 @@ struct Mismatch {
 
 type Verdict<T = ()> = Result<T, Mismatch>;
 
-/// A copy of the state that the concurrent requests of one audit need.
+/// One comparison of the cluster with the model. It owns a copy of the state that its concurrent
+/// requests need.
 struct Audit {
     model: Model,
     clients: Vec<Client>,
@@ -297,7 +301,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Checks that a host that is locked out gets no connection through the mesh.
+    /// Checks that a removed host gets no connection through the mesh once the gossip key has been
+    /// rotated.
     async fn check_strays(&self) -> Verdict {
         let is_out = |host: &HostModel| {
             host.status == Status::LockedOut
@@ -315,8 +320,9 @@ impl Audit {
         Ok(())
     }
 
-    /// Checks that each running server votes and no removed one does. A dead server may lose its
-    /// vote only as `may_go` describes.
+    /// Checks that each running server is a voter and no removed one is, and returns the voters'
+    /// names. A dead server may lose its vote only if three voters remain, it was down for three
+    /// days, or it has lost its Raft log.
     async fn check_voters(&self, server: &Client) -> Verdict<BTreeSet<String>> {
         let listed = get(server, RAFT_CONFIGURATION, MANAGEMENT).await;
         let (model, listed) = (&self.model, listed.map_err(of_cluster("voters"))?);
@@ -460,8 +466,8 @@ impl Operator {
         Some(())
     }
 
-    /// Checks that a removed server leaves the Raft configuration. After a known failure, removes
-    /// it with `raft remove-peer`.
+    /// Checks that a removed server leaves the Raft configuration. If a known bug keeps it there,
+    /// removes it with `raft remove-peer`, so that the run can continue.
     pub(super) fn expect_no_vote(&mut self, name: &str) -> Option<()> {
         let (end, ids) = (self.world.now() + REMOVAL_TIME, self.node_ids());
         let enrolled = self.model.machines(HostModel::is_enrolled);
@@ -507,8 +513,8 @@ impl Operator {
         Some(verdict)
     }
 
-    /// Waits until the cluster agrees with the model. If a known failure prevents that, returns the
-    /// part of the model that it affects.
+    /// Waits until the cluster agrees with the reference model, and returns `Some(None)`. If a bug
+    /// in `tests/known-failures.txt` prevents that, returns the part of the model that it affects.
     pub(super) fn audit(&mut self) -> Option<Option<Subject>> {
         let began = self.world.now();
         loop {

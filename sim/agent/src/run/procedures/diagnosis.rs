@@ -15,13 +15,13 @@ use super::{
 };
 use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
-/// The ID of the `doctor` finding that an evicted host still knows the gossip key.
+/// The ID under which `doctor` reports that an evicted host still knows the gossip key.
 const KEY_EXPOSED: &str = "gossip-key-exposed";
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// How long `doctor` keeps reporting a refused join or a failed mesh connection.
 const NOTICE_TIME: Duration = Duration::from_secs(100);
-/// The limit on repairs of one host in a row. A clone needs the most: of its node ID, its name and
-/// its token.
+/// The maximum number of repairs of one host in a row. A host with a copied disk needs the most:
+/// one each for its node ID, its name and its token.
 const MAX_REPAIRS_OF_A_HOST: usize = 4;
 
 #[derive(Clone, Debug)]
@@ -45,22 +45,22 @@ impl Finding {
         }
     }
 
-    /// Whether this finding accounts for `defect` on the host `name`. It must have the severity of
-    /// a fault, unless gossip has forgotten the host.
+    /// Whether this entry of `doctor`'s report accounts for `defect` on the host `name`. It must
+    /// have the severity `fault`, unless gossip has forgotten the host.
     fn explains(&self, name: &str, defect: Defect) -> bool {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
         let is_symptom = ["check-failing", "mesh-failing", KEY_EXPOSED].contains(&self.id.as_str());
-        // A conflict of node IDs is still reported for a while after its end, so it explains only a
-        // clone.
+        // `doctor` reports a duplicate node ID for a while after the conflict has ended, so accept
+        // that report only for a host that is cloned now.
         let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
-            // This finding is about an old VM with the same name, and not about the missing token.
+            // `address-reused` is about an old VM with the same name, not about a missing token.
             || self.id == "address-reused" && defect == Defect::NoToken;
         let is_forgotten = self.id == "host-missing" && defect == Defect::Down;
         (self.is_fault || is_forgotten) && (is_named && !is_symptom && !is_past || is_about_others)
     }
 
-    /// The first `quorate` command in the finding's fix that begins with `word`.
+    /// The first `quorate` command that begins with `word` in the repair that `doctor` advises.
     fn command(&self, word: &str) -> Option<&str> {
         let mut quoted =
             self.fix.split("'quorate ").skip(1).filter_map(|rest| rest.split('\'').next());
@@ -81,8 +81,8 @@ impl Operator {
             found["Findings"].as_array().into_iter().flatten().map(Finding::of).collect();
         let why = || format!("its exit code does not fit its output: {}", output.text);
         self.check("doctor-answer", output.is_success == all.is_empty(), why)?;
-        // Ignore the correct finding about a host that no longer announces `api` because its policy
-        // was restricted after the registration.
+        // `doctor` rightly reports a host that keeps `api` out of the catalog because its ACL
+        // policy was restricted after the registration. Ignore that report.
         let withholds = |name: &String| {
             let mut named = self.model.hosts.values().filter(|host| host.name == *name);
             named.any(|host| host.services.contains("api") && !self.model.allows(host, "api"))
@@ -92,8 +92,9 @@ impl Operator {
         Some(all)
     }
 
-    /// Repeats `doctor` until a finding matches. `what` describes the fault for the failure
-    /// message. Returns `Some(None)` after a known failure.
+    /// Repeats `doctor` until it reports a problem that satisfies `matches`. `what` describes the
+    /// fault for the failure message. Returns `Some(None)` if a known bug keeps `doctor` from
+    /// reporting it.
     fn await_finding(
         &mut self,
         (server, flags): (usize, &str),
@@ -103,7 +104,7 @@ impl Operator {
         let began = self.world.now();
         loop {
             let all = self.findings(server, flags)?;
-            // Of several findings about a host, the operator begins with one that names a command.
+            // If `doctor` reports several matching problems, prefer one whose advice has a command.
             let named = all.iter().filter(|finding| matches(finding));
             if let Some(found) = named.min_by_key(|finding| finding.command("").is_none()) {
                 return self.check("missed-cause", true, String::new).map(|_| Some(found.clone()));
@@ -118,8 +119,8 @@ impl Operator {
         }
     }
 
-    /// Runs `doctor`, and repairs until nothing is broken. `are_gone`: hosts that are down cannot
-    /// be started again.
+    /// Runs `doctor` and follows its advice until nothing is broken. With `are_gone`, hosts that
+    /// are down are removed instead of started again.
     pub(super) fn consult_doctor(&mut self, machine: usize, are_gone: bool) -> Option<()> {
         self.interruption = None;
         if !self.model.has_quorum() {
@@ -207,7 +208,7 @@ impl Operator {
         })
     }
 
-    /// Lets `doctor` name one defect, and repairs it.
+    /// Checks that `doctor` reports `defect` of a host, where it can, and then repairs the host.
     fn treat(
         &mut self,
         machine: usize,
@@ -288,7 +289,8 @@ impl Operator {
         Some(has_token)
     }
 
-    /// Does what a finding says. Returns false if it says nothing that applies to this host.
+    /// Carries out the repair that `doctor` advises in `finding`. Returns false if none of the
+    /// advice applies to this host.
     fn follow(&mut self, machine: usize, finding: &Finding, is_gone: bool) -> Option<bool> {
         let (host, fix) = (self.host(machine).clone(), &finding.fix);
         let is_down = self.model.defect(&host) == Some(Defect::Down);
@@ -334,7 +336,8 @@ impl Operator {
         self.model.machines(|host| host.is_enrolled() && host.is_up()).iter().any(is_listed)
     }
 
-    /// Starts a clone that has a node ID of its own now.
+    /// Records in the model that a host with a copied disk now has its own node ID and is called
+    /// `name`, and starts the host.
     fn rename_copy(&mut self, machine: usize, name: String) -> Option<()> {
         let host = self.host(machine);
         (host.name, host.status) = (name, Status::Copy);
@@ -360,8 +363,8 @@ impl Operator {
             names.insert(self.host(machine).name.clone());
             self.wipe(machine);
         }
-        // Also take the names of records and of removed hosts that came back, because `model.hosts`
-        // lacks those whose machines were reused.
+        // Also consider the hosts that the cluster has on record, and the removed hosts that were
+        // started again, because `model.hosts` lacks those whose machines were reused.
         names.extend(self.model.state.records.keys().chain(&self.model.returned).cloned());
         for name in names {
             if self.model.holder(&name).is_none() {

@@ -46,7 +46,8 @@ impl Operator {
         if self.model.holder(&name).is_none() { self.prune(&name) } else { Some(()) }
     }
 
-    /// Gets rid of a host after a known failure. Ends the run if the quorum needs it.
+    /// Removes a host that a known bug has broken, so that the run can continue. Ends the run if
+    /// the quorum needs that host.
     pub(super) fn discard(&mut self, machine: usize) -> Option<()> {
         let Some(host) = self.model.hosts.get(&machine).cloned() else { return Some(()) };
         if !host.is_enrolled() {
@@ -58,7 +59,7 @@ impl Operator {
         self.prune(&host.name)
     }
 
-    /// `join` with a new invitation, on a host that has been set up.
+    /// Repeats `quorate join` with a new invitation, on a host that is already set up.
     pub(super) fn rejoin(&mut self, machine: usize) -> Option<()> {
         if self.model.hosts.get(&machine).is_none_or(|host| !host.is_connected) {
             return Some(());
@@ -80,8 +81,8 @@ impl Operator {
         }
     }
 
-    /// Removes a host: it leaves (0), it is no longer trusted (1), or it is dead (2). With 3, the
-    /// operator forgets to stop it.
+    /// Removes a host with `force-leave -prune`. `how` says whether the host has left (0), is no
+    /// longer trusted (1), or is dead (2). With 3, it still runs, and the command must say so.
     pub(super) fn remove(&mut self, machine: usize, how: i64) -> Option<()> {
         let working = self.working_host(machine);
         let can_leave = self.model.live_voters().len() == self.model.voters.len()
@@ -131,14 +132,15 @@ impl Operator {
         self.run_rotation((server, &line), false)
     }
 
-    /// Rotates the gossip key, to complete what earlier steps have left undone. Returns whether the
-    /// next rotation must succeed.
+    /// Rotates the gossip key once, in case an earlier step has left a rotation unfinished. Returns
+    /// whether the cluster is so healthy that the next rotation must succeed.
     fn prepare_rotation(&mut self) -> Option<bool> {
         let is_calm = self.model.hosts.values().all(|host| !host.is_up() || self.model.works(host));
         self.rotate_key().map(|()| is_calm && !self.has_dead_voter())
     }
 
-    /// A script that replaces the gossip key at some server, after a delay.
+    /// Returns a future that waits for `delay_ms`, and then asks a random server to rotate the
+    /// gossip key.
     fn rotation(&mut self, delay_ms: i64) -> impl Future<Output = Result<(), String>> + use<> {
         let server = self.world.random.pick(&self.model.live_voters());
         let client = self.client(server);
@@ -148,7 +150,8 @@ impl Operator {
         }
     }
 
-    /// A client is evicted while a script replaces the gossip key. Both succeed.
+    /// Evicts a client `delay_ms` after a rotation of the gossip key has begun, and checks that
+    /// both operations succeed.
     pub(super) fn evict_in_rotation(&mut self, machine: usize, delay_ms: i64) -> Option<()> {
         let is_client = self.working_host(machine).is_some_and(|host| !host.terms.is_server);
         if !is_client || !self.prepare_rotation()? {
@@ -163,7 +166,8 @@ impl Operator {
         self.check("procedure", result == Ok(Ok(())), why).map(drop)
     }
 
-    /// Two scripts replace the gossip key at once. Both succeed, and one key is left.
+    /// Runs two concurrent rotations of the gossip key, and checks that both succeed and one key is
+    /// left.
     pub(super) fn rotate_twice(&mut self, delay_ms: i64) -> Option<()> {
         if !self.prepare_rotation()? {
             return Some(());
@@ -226,8 +230,8 @@ impl Operator {
         self.evict(machine, "force-leave -evict NODE")
     }
 
-    /// Evicts a host that is off, and boots it `root_ms` squared milliseconds into the command. The
-    /// first attempt must succeed.
+    /// Switches a host off and evicts it. The host boots again `root_ms * root_ms` milliseconds
+    /// after `force-leave -evict` has begun, and that command must succeed without a retry.
     pub(super) fn evict_at_boot(&mut self, machine: usize, root_ms: i64) -> Option<()> {
         if self.spare_host(machine).and(self.working_host(machine)).is_none() {
             return Some(());
@@ -346,7 +350,8 @@ impl Operator {
         }
         self.power_off(machine);
         self.erase_data(machine);
-        // The host gets a new node ID, so its clones now share only its token.
+        // The host gets a new node ID, so machines with copies of its disk now share only its
+        // token.
         let token = self.host(machine).token.clone();
         let copies = self.model.hosts.values_mut().filter(|h| h.is_copy() && h.token == token);
         copies.for_each(|copy| copy.status = Status::Copy);
@@ -360,8 +365,8 @@ impl Operator {
         if self.repeat_join(machine)? { Some(()) } else { self.discard(machine) }
     }
 
-    /// Gives a machine the disk of another one. With a VPN, it has two addresses that its agent has
-    /// never had, so the operator chooses one, as the agent's error asks.
+    /// Gives a machine the disk of another one. If that disk sets up a VPN, the agent finds two new
+    /// addresses and cannot choose between them, so the operator sets `bind_addr`.
     fn attach_disk(&mut self, machine: usize, disk: Disk) {
         self.swap_disk(machine, disk);
         if self.read(machine, VPN_FILE).is_some() {
@@ -414,7 +419,8 @@ impl Operator {
         self.world.wait(BOOT_TIME)
     }
 
-    /// A client moves to another cluster. The operator first tries `join` alone.
+    /// Moves a client to another cluster. Checks that `join` refuses that until the disk is wiped,
+    /// and that the two clusters stay apart.
     pub(super) fn move_out(&mut self, machine: usize) -> Option<()> {
         let host = self.spare_host(machine).filter(|host| !host.terms.is_server);
         let is_reachable = |host: &HostModel| self.model.defect(host) != Some(Defect::Down);
@@ -434,7 +440,7 @@ impl Operator {
         self.start(machine);
         self.insist(machine, "services register -name=web -port=1")?;
         // The old cluster still has the host as a failed member with its former services, so the
-        // model keeps them for the audit.
+        // model must keep them for the comparison below.
         self.host(machine).services.clone_from(&host.services);
         self.world.wait(BOOT_TIME)?;
         let members = self.insist(foreign, "members")?;

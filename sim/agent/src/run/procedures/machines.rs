@@ -151,7 +151,7 @@ impl Operator {
         }
     }
 
-    /// Switches a machine on, and starts what does not run.
+    /// Switches a machine on, and starts its agent and its proxy unless they already run.
     pub(super) fn start(&mut self, machine: usize) {
         self.launch(machine, "agent -config-dir=/etc/quorate.d");
         let Some(host) = self.model.hosts.get_mut(&machine) else { return };
@@ -280,8 +280,9 @@ impl Operator {
         let verdict =
             if is_cut { "power failure" } else { ["fails", "ok"][usize::from(is_success)] };
         let mut checks = lock(&self.world.checks);
-        // Hash only the subcommand and its result. Arguments and output may contain an invitation,
-        // which differs between runs because it has the fingerprint of a random key.
+        // Add only the subcommand and its result to the hash that shows whether two runs were
+        // identical. Arguments and output may contain an invitation, which differs between runs
+        // because it has the fingerprint of a random key.
         checks.see("shell", format!("n{}$ quorate {word}: {verdict}", machine + 1));
         checks.log("shell", format!("{line:.80}: {:.600}", text.replace('\n', " | ")));
         drop(checks);

@@ -9,9 +9,10 @@ use std::{
 
 /// Gossip forgets a member that has been failed for this many hours.
 pub(super) const REAP_HOURS: i64 = 72;
-/// The value of `Revoked::history` for the token of an ephemeral host that has expired.
+/// The reason in `Revoked::history` for a token that has expired because gossip has reaped its
+/// host.
 pub(super) const REAPED: &str = "its host has been failed for three days";
-/// The services that a limited host may register.
+/// The only services that a host may register if its invitation or policy restricts them.
 pub(super) const ALLOWED_SERVICES: [&str; 2] = ["web", "db"];
 
 /// What an invitation allows.
@@ -38,7 +39,7 @@ pub(super) struct Grant {
 pub(super) struct State {
     /// The valid tokens of hosts, by secret.
     pub(super) grants: BTreeMap<String, Grant>,
-    /// For each enrolled host's name, the secret of the token in its host record.
+    /// The cluster's records of its enrolled hosts: the secret of each host's token, by host name.
     pub(super) records: BTreeMap<String, String>,
     /// The names of removed or replaced hosts, by the secret of their token. A restore does not
     /// bring their records back.
@@ -126,7 +127,8 @@ pub(super) struct HostModel {
     /// Whether the host's network works.
     pub(super) is_connected: bool,
     pub(super) hours_down: i64,
-    /// The machines that were servers when this host last passed an audit.
+    /// The machines that were servers when this host was last seen to work. The host can find the
+    /// cluster through their addresses.
     pub(super) known_servers: BTreeSet<usize>,
     /// Whether the host cannot find the cluster without `join`, as when none of `known_servers` is
     /// left.
@@ -138,10 +140,10 @@ pub(super) struct HostModel {
     pub(super) has_run_alone: bool,
     /// Whether the server has lost its Raft log, and has not been seen to vote again.
     pub(super) awaits_vote: bool,
-    /// Whether the host has passed an audit since it last needed the servers, as after a restart.
-    /// If so, it must keep working without a quorum.
+    /// Whether the host was seen to work since it last needed the servers, as it does after a
+    /// restart. If so, it must keep working without a quorum.
     pub(super) is_confirmed: bool,
-    /// The value of `Model::agent_ca` when the host was set up.
+    /// How many times the agent CA had been rotated when the host was set up.
     pub(super) agent_ca: u32,
     /// The repair that the host has just had, for failure messages.
     pub(super) repair: Option<String>,
@@ -162,8 +164,8 @@ impl HostModel {
         self.is_up() && !matches!(self.status, Status::LockedOut | Status::Elsewhere)
     }
 
-    /// Whether gossip may list the host as failed while it is silent, because nobody has removed
-    /// it.
+    /// Whether gossip may list the host as failed while it does not answer, because nobody has
+    /// removed it.
     pub(super) const fn may_be_failed(&self) -> bool {
         matches!(self.status, Status::Enrolled | Status::Lost | Status::Elsewhere)
     }
@@ -217,16 +219,18 @@ pub(super) struct Model {
     /// The installations, by machine. An empty machine has no entry.
     pub(super) hosts: BTreeMap<usize, HostModel>,
     pub(super) state: State,
-    /// What restores and expiries have dropped, by token secret: the tokens, and the names of the
-    /// host records. They are kept so that a later removal of the host can still revoke them.
+    /// The tokens, and the names of the enrolled hosts, that the cluster has dropped in a snapshot
+    /// restore or by expiry. Both are keyed by token secret. They are kept so that a later removal
+    /// of the host can still revoke them.
     remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
-    /// The host tokens that only a lost Raft log has known. Nothing can revoke their certificates.
+    /// The host tokens that the cluster has forgotten by losing its Raft log. It cannot revoke the
+    /// certificates that were issued for them.
     pub(super) lost: BTreeSet<String>,
     /// The revoked secrets, oldest first.
     pub(super) revoked: Vec<Revoked>,
     pub(super) invitations: Vec<Invitation>,
-    /// The names of the voters. The model cannot predict when autopilot removes a dead one, so each
-    /// successful audit copies them from the cluster.
+    /// The names of the voters. The model cannot predict when autopilot removes a dead one, so they
+    /// are copied from the cluster whenever it agrees with the model.
     pub(super) voters: BTreeSet<String>,
     /// The names of removed hosts that were started again, and so have become members.
     pub(super) returned: BTreeSet<String>,
@@ -234,13 +238,14 @@ pub(super) struct Model {
     pub(super) has_exposed_key: bool,
     /// Counts the rotations of the agent CA.
     pub(super) agent_ca: u32,
-    /// The highest fencing token, and whether all servers were lost since.
+    /// The last `LockIndex` that the operator has got for its KV lock. `was_rebuilt` says whether
+    /// the Raft log was lost since.
     pub(super) lock_index: u64,
     pub(super) was_rebuilt: bool,
 }
 
 impl Model {
-    /// The machines whose hosts have a property.
+    /// The indexes of the machines whose hosts satisfy `has`.
     pub(super) fn machines(&self, has: impl Fn(&HostModel) -> bool) -> Vec<usize> {
         self.hosts.iter().filter(|(_, host)| has(host)).map(|(machine, _)| *machine).collect()
     }
@@ -275,9 +280,9 @@ impl Model {
         host.is_enrolled() && self.defect(host).is_none()
     }
 
-    /// Whether the servers may have neither a record nor a gossip member for a host after a
-    /// restore. One cause is that the leader prunes a failed member with the name of a removed
-    /// host.
+    /// Whether, after a snapshot restore, the servers may know `host` neither as an enrolled host
+    /// nor as a gossip member. One cause is that the leader prunes a failed member that has the
+    /// name of a removed host.
     pub(super) fn may_be_forgotten(&self, host: &HostModel) -> bool {
         let may_be_pruned = self.state.ended.values().any(|name| *name == host.name);
         !self.state.records.contains_key(&host.name)
@@ -285,8 +290,8 @@ impl Model {
             && (may_be_pruned || host.hours_down >= REAP_HOURS || host.is_unseen)
     }
 
-    /// Whether `host` is an ephemeral host whose record has expired after three days down, and that
-    /// nobody has removed or replaced since.
+    /// Whether the cluster has dropped `host` after three days of downtime, as it does with hosts
+    /// from an invitation for unlimited uses, and nobody has removed or replaced the host since.
     pub(super) fn has_expired(&self, host: &HostModel) -> bool {
         let is_reaped = |one: &Revoked| one.secret == host.token && one.history == REAPED;
         self.remembered.1.contains_key(&host.token)
@@ -324,15 +329,16 @@ impl Model {
         2 * self.able_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
     }
 
-    /// Whether the agent on a machine has no quorum of servers, or hears nobody at all.
+    /// Whether the agent on `machine` may suspect that it is cut off from the cluster, because the
+    /// servers have no quorum or no other member is up.
     pub(super) fn may_be_in_doubt(&self, machine: usize) -> bool {
         let mut others = self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
         !self.has_quorum() || !others.any(HostModel::may_be_member)
     }
 
-    /// Lets a clone take the place of its original if that is down, because the cluster sees only a
-    /// host with a new address. `is_member` says that the servers list the clone, which counts only
-    /// if the original has been down before.
+    /// Makes the clone on `machine` (a host with a copied disk) the enrolled host if its original
+    /// is down, because the cluster then sees only a change of address. It does so too if the
+    /// servers list the clone (`is_member`), and the clone has run while the original was down.
     pub(super) fn promote_clone(&mut self, machine: usize, is_member: bool) {
         let clone = self.hosts[&machine].clone();
         let has_yielded = |h: &HostModel| !h.is_up() || is_member && clone.has_run_alone;
@@ -343,8 +349,8 @@ impl Model {
         }
     }
 
-    /// Updates the state of clones and copies after a step that may have removed or stopped their
-    /// originals.
+    /// Updates the state of hosts with copied disks, after a step that may have removed or stopped
+    /// their originals.
     pub(super) fn note_strays(&mut self) {
         let all: Vec<HostModel> = self.hosts.values().cloned().collect();
         for host in self.hosts.values_mut() {
@@ -359,7 +365,8 @@ impl Model {
         }
     }
 
-    /// Stores the record of a host under its name, and ends any record with another token there.
+    /// Records `host` as enrolled under its name. An earlier host with that name and another token
+    /// is marked as replaced.
     pub(super) fn record(&mut self, host: &HostModel) {
         self.lost.remove(&host.token);
         let old = self.state.records.insert(host.name.clone(), host.token.clone());
@@ -436,7 +443,8 @@ impl Model {
         hosts.filter(|h| h.is_enrolled()).for_each(|host| host.status = Status::Removed);
     }
 
-    /// Gives a host another name. Its next `join` ends the record under the old one.
+    /// Renames a host, and revokes the tokens and the enrollment of its old name, as its next
+    /// `join` does.
     pub(super) fn rename(&mut self, old: &str, new: &str) {
         self.revoke(|_, grant| grant.node == old, "its host has joined under another name");
         self.state.ended.extend(self.state.records.remove(old).zip(Some(old.into())));
@@ -447,8 +455,8 @@ impl Model {
         hosts.for_each(|host| host.name = new.into());
     }
 
-    /// Makes a revoked secret valid again in the model, after a known failure has shown that the
-    /// cluster accepts it.
+    /// Makes a revoked secret valid again in the model, so that the run can continue after a known
+    /// bug has made the cluster accept it.
     pub(super) fn reinstate(&mut self, secret: &str) {
         for revoked in self.revoked.extract_if(.., |revoked| revoked.secret == secret) {
             self.state.grants.entry(revoked.secret).or_insert(revoked.grant);

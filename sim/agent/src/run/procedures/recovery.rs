@@ -21,8 +21,8 @@ use crate::cluster::{DATA_DIR, MANAGEMENT, SNAPSHOT_DIR, SNAPSHOT_FILE};
 const MAX_BACKUPS: usize = 3;
 /// The default interval of scheduled snapshots.
 const INTERVAL: Duration = Duration::from_secs(3600);
-/// The request body for a session without a lock delay, so that the next step can take the lock at
-/// once.
+/// The request body for a session without a lock delay, so that the next step can take the lock
+/// without waiting.
 const SESSION: &str = r#"{"LockDelay": "0s", "TTL": "10s", "NodeChecks": []}"#;
 
 /// The part `DATACENTER-NODE-CLUSTER` of the name of a scheduled snapshot.
@@ -148,8 +148,8 @@ impl Operator {
         self.restore(&snapshot, state, &token)
     }
 
-    /// Checks that `acl bootstrap` is refused. After a known failure, returns the secret that it
-    /// has given out.
+    /// Checks that `acl bootstrap` is refused. If a known bug lets it succeed, returns the secret
+    /// of the new token.
     fn check_bootstrap(&mut self, after: &str) -> Option<Option<String>> {
         let (server, _) = self.console("")?;
         let response = self.request((server, ""), "PUT /v1/acl/bootstrap", "")?;
@@ -180,7 +180,8 @@ impl Operator {
         Some(())
     }
 
-    /// All other servers are lost for good, and this one continues with its data.
+    /// Destroys the other servers, and runs `operator raft recover` so that the server on `machine`
+    /// continues with its data.
     pub(super) fn recover(&mut self, machine: usize) -> Option<()> {
         if !self.model.able_voters().contains(&machine) {
             return Some(());
@@ -191,8 +192,8 @@ impl Operator {
             self.expect_refusal(machine, &line, "nothing to recover")?;
         }
         let mut lost = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
-        // If the quorum is already lost, all voters that still run survive. Otherwise only this one
-        // does.
+        // If the quorum is already lost, keep all voters that still run. Otherwise keep only
+        // `machine`, so that the quorum is lost.
         let survivors =
             if self.model.has_quorum() { vec![machine] } else { self.model.able_voters() };
         lost.retain(|server| !survivors.contains(server));
@@ -218,8 +219,8 @@ impl Operator {
         names.iter().try_for_each(|name| self.prune(name))
     }
 
-    /// All servers are lost, and `init -restore` on the machine of one continues the cluster. The
-    /// operator removes the others, unless they are to be replaced later.
+    /// Loses all servers, and rebuilds the cluster from a snapshot with `init -restore` on
+    /// `machine`. With `removes_others`, also removes the other former servers from the cluster.
     pub(super) fn rebuild(&mut self, machine: usize, removes_others: bool) -> Option<()> {
         let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
         if !servers.contains(&machine) {

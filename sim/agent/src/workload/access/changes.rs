@@ -23,7 +23,7 @@ use crate::{
 const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
 const MANAGEMENT_POLICY: &str = "/v1/acl/policy/00000000-0000-0000-0000-000000000001";
 
-/// A change of one record.
+/// The creation, update or deletion of one ACL policy, role or token.
 struct Change {
     number: usize,
     /// The new content of the record. `None` deletes it.
@@ -98,8 +98,8 @@ impl Round<'_> {
         let query =
             json!({"Name": QUERY, "Token": secret, "Service": {"Service": GUARDED_SERVICE}});
         self.insist(Request::new("POST /v1/query", &query), random).await;
-        // A restore may have brought back the query of an earlier round, so look up its ID and
-        // overwrite it.
+        // A snapshot restore may have brought back an older prepared query with this name, so look
+        // up its ID and overwrite it.
         let explain = Request::new(format!("GET /v1/query/{QUERY}/explain"), &"");
         let id = self.insist(explain, random).await["Query"]["ID"].take();
         let id = id.as_str().unwrap_or_default();
@@ -115,13 +115,14 @@ impl Round<'_> {
         state.fixtures.token = (accessor, secret);
         let id = ANONYMOUS_ID.into();
         let secret = "anonymous".into();
-        // With `invite`, DNS depends on the anonymous token, so the administrator must not change
-        // it.
+        // In a cluster from `quorate init` (the feature `invite`), DNS depends on the anonymous
+        // token, so the workload must not change that token.
         let is_pinned = self.user.scenario.has("invite");
         state.objects.push(Object { kind: "token", id, secret, is_pinned, ..Object::default() });
     }
 
-    /// The records of a kind that exist.
+    /// The indexes in `State::objects` of the existing policies, roles or tokens, as `kind`
+    /// selects.
     fn numbers(&self, kind: &str) -> Vec<usize> {
         let state = self.state.borrow();
         state.versions.last().keys().copied().filter(|n| state.objects[*n].kind == kind).collect()
@@ -150,8 +151,8 @@ impl Round<'_> {
         }
     }
 
-    /// The request body for a record. Half of its links to policies and roles use IDs, and half use
-    /// names.
+    /// The request body that writes a policy, role or token. Half of its references to policies and
+    /// roles use IDs, and half use names.
     fn body(&self, number: usize, record: &Record) -> Value {
         let grants = match record {
             Record::Policy(Policy { rules, datacenter }) => {
@@ -263,7 +264,8 @@ impl Round<'_> {
         Change { number, record: Some(Record::Token(grants)), request, what: "a creation" }
     }
 
-    /// Applies an ACL change, and at once sends a request that shows whether the agent has it.
+    /// Applies an ACL change through a random agent. Right behind it on the same connection, sends
+    /// a request whose response shows whether that agent already enforces the change.
     async fn apply(&self, change: Change, random: &mut Random) {
         let Change { number, record, request, what } = change;
         let mut acls = self.state.borrow().versions.last().clone();
@@ -383,8 +385,8 @@ impl Round<'_> {
         let host = self.user.pick_agent(random);
         let began = self.unix_time();
         if let Some(response) = self.user.exchange(host, request.clone()).await {
-            // Excuse a success after a clock jump, which can make the time claims of a wrong login
-            // valid.
+            // Accept a success if the clock has jumped meanwhile, because a JWT that was not valid
+            // yet may have become valid.
             let holds = response.status != 200 || self.unix_time() > began + 60;
             self.check("acl-change", holds, || {
                 format!("n{} accepts {} with {what}", host + 1, request.line)

@@ -44,8 +44,9 @@ impl Issuer {
         [first, node].into_iter().chain(["service", "policy", "role"].map(by_kind)).collect()
     }
 
-    /// Claims for which the binding rules give a service identity, a policy or a role, and perhaps
-    /// a node identity. They are valid on all clocks. `now`: in seconds since 1970.
+    /// Builds JWT claims that the binding rules map to the service identity, policy or role
+    /// (`kind`) called `name`, and with `is_host` also to a node identity. They are valid for three
+    /// hours around the Unix time `now`, which covers any simulated clock skew.
     pub(crate) fn claims(kind: &str, name: &str, is_host: bool, now: u64) -> Value {
         json!({
             "iss": "issuer", "aud": "quorate", "nbf": now - 3 * HOUR, "exp": now + 3 * HOUR,

@@ -138,7 +138,7 @@ pub(super) enum Record {
     Token(Grants),
 }
 
-/// All records of one version, by their numbers.
+/// All policies, roles and tokens at one point in time, by their index in `State::objects`.
 pub(super) type Acls = BTreeMap<usize, Rc<Record>>;
 
 /// A permission that a request needs.
@@ -195,7 +195,7 @@ impl Rights {
         }
     }
 
-    /// The level of each name and prefix that has a rule.
+    /// The access level that the rules for `resource` give, by `(is_prefix, name)`.
     fn levels(&self, resource: &str) -> BTreeMap<(bool, String), Level> {
         let mut levels = BTreeMap::new();
         for rule in &self.rules {

@@ -20,7 +20,7 @@ use crate::{
 pub(super) const STORED_KEYS: &[&str] = KEYS.split_at(3).0;
 pub(super) const QUERY: &str = "acl-q";
 
-/// What an agent has decided.
+/// The outcome of the ACL check for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Allowed,
@@ -28,7 +28,7 @@ pub(super) enum Verdict {
     UnknownToken,
 }
 
-/// Whose copy of the ACLs decides.
+/// Who checks a request's permissions: the agent with its ACL replica, the leader, or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Decider {
     Agent,
@@ -60,13 +60,15 @@ pub(super) struct Probe {
     sign: Sign,
 }
 
-/// The objects that the administrator has created for generated requests to refer to.
+/// The session, prepared query and token that the ACL workload creates first, so that generated
+/// requests can refer to them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fixtures {
     /// A session on the first node.
     pub(super) session: String,
     pub(super) query: String,
-    /// The accessor and the secret of a token that no request uses.
+    /// The accessor ID and the secret of a token without rules, which generated requests try to
+    /// read.
     pub(super) token: (String, String),
     pub(super) has_host_proxy: bool,
 }
@@ -121,12 +123,13 @@ impl Probe {
         self.decider == Decider::Agent && self.needs.iter().all(is_open)
     }
 
-    /// Describes the request and its verdict for a failure message.
+    /// Describes the request and the agent's decision `got`, for a failure message.
     pub(super) fn text(&self, host: usize, got: Verdict) -> String {
         format!("n{} says {got:?} to {} {}", host + 1, self.line, self.body).trim().into()
     }
 
-    /// The verdict that a response shows. `None` if it says nothing about permissions.
+    /// Reads from `response` whether the ACLs have allowed the request. `None` if it says nothing
+    /// about permissions.
     pub(super) fn verdict(&self, response: &Response) -> Option<Verdict> {
         let body = String::from_utf8_lossy(&response.body);
         Some(match (response.status, &self.sign) {
@@ -150,7 +153,7 @@ pub(super) struct Generator<'a> {
 }
 
 impl Generator<'_> {
-    /// A request that needs no server.
+    /// Generates a request whose permissions the agent checks without asking a server.
     pub(super) fn local(&mut self) -> Probe {
         match self.random.between(0, 9) {
             0..=1 => self.lookup(),
@@ -236,8 +239,8 @@ impl Generator<'_> {
         }
     }
 
-    /// Adds a field to a registration that claims something of another service or of the node.
-    /// Returns the extra permissions that this needs.
+    /// May give the registration `service` an ID, tag or proxy destination that belongs to another
+    /// service or to the node. Returns the extra permissions that this needs.
     fn claim(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
         let guarded = need("service", GUARDED_SERVICE, Write);
         let node = self.node();
@@ -314,8 +317,9 @@ impl Generator<'_> {
         probe("PUT /v1/agent/service/register", needs).body(&service)
     }
 
-    /// Adds a sidecar, and perhaps claims the port of `web` or a virtual IP. Returns the extra
-    /// permissions. Such a claim needs one only if the agent has a host proxy.
+    /// Adds a sidecar to the registration `service`, and may make it use the port of `web` or a
+    /// virtual IP. Returns the extra permissions. The port or IP needs one only if the agent has a
+    /// host proxy (one mesh proxy for all its services).
     fn claim_port(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
         let port = WEB_PORT + self.host as u16;
         let web = need("service", "web", Write);
@@ -395,7 +399,7 @@ impl Generator<'_> {
         probe("PUT /v1/txn", needs).body(&json!([op, {"KV": {"Verb": "none", "Key": "acl/b"}}]))
     }
 
-    /// Requests about an instance or a check of the agent.
+    /// Generates a request that reads or changes one of the agent's own services or health checks.
     fn instance(&mut self) -> Probe {
         let [read, write] = [Read, Write].map(|level| need("service", GUARDED_SERVICE, level));
         let name = self.random.pick(&SERVICES);
