@@ -1,4 +1,5 @@
-//! End-to-end tests with real `quorate` processes, and checks of the code's form ([`tidy`]).
+//! End-to-end tests with real `quorate` processes, and checks of the repository's conventions
+//! ([`tidy`]).
 //!
 //! All of them are one program, because each program takes long to link.
 #![forbid(unsafe_code)]

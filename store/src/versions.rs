@@ -8,11 +8,12 @@
 pub const RELEASED: u8 = 2;
 /// The version that adds the cluster's internal records, such as ACLs and CAs.
 pub(crate) const OWN: u8 = 3;
-/// The version that adds write IDs, intentions, and keys with a TTL.
+/// The version that adds intentions, keys with a TTL, and write IDs, by which the servers recognize
+/// a retried write.
 pub const NAMES: u8 = 4;
 /// The version that adds imports from Consul, templated policies and `builtin/global-read-only`.
 pub(crate) const IMPORTS: u8 = 5;
-/// The version in which servers forward requests to the leader, store external nodes in the log,
-/// and support restores that keep the ACLs.
+/// The version in which servers forward requests to the leader, store external nodes (those without
+/// an agent) in the Raft log, and can restore a snapshot while keeping the current ACLs.
 #[doc(hidden)]
 pub const FORWARDING: u8 = 6;

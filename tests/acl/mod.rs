@@ -1,4 +1,4 @@
-//! ACLs: what each token may do, on every route and without servers.
+//! Tests of ACLs: what each token may do on every HTTP route, also while all servers are down.
 
 mod permissions;
 pub(crate) mod routes;

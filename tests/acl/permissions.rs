@@ -1,4 +1,5 @@
-//! What a token for another service, a deleted token, a read-only client and a web page cannot do.
+//! Tests that the agent refuses requests from a token for another service, from a deleted token,
+//! from a client outside `allow_write_http_from`, and from a web page of another origin.
 
 mod imported;
 
@@ -46,7 +47,8 @@ fn lacks(agent: &Agent, token: &str, path: &str, body: &Value, (permission, name
     assert_eq!(status, if path == "/v1/txn" { 409 } else { 403 });
 }
 
-/// An agent with `db` and others, and a token for all but `db`.
+/// Starts a server and registers several services, among them `db`. Returns the server and the
+/// secret of a token with the rules `ALL_BUT_DB`.
 fn with_db(lab: &Lab) -> (Agent, String) {
     let agent = server(lab, "one", "deny").start();
     let (secret, _) = token(&agent, "others", ALL_BUT_DB);
@@ -129,8 +131,8 @@ fn the_port_of_a_service_and_its_listener_belong_to_it() {
     let (web, _) = token(&agent, "others", ALL_BUT_DB);
     done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "db", "Port": 5432 }));
     let at = |name: &str, address: &str| json!({ "Name": name, "Port": 5432, "Address": address });
-    // Ports are protected only once the host's proxy is registered. A service that had the port
-    // before then can still register again.
+    // ACLs protect the port of `db` only once `quorate-proxy`, the mesh proxy for all services of
+    // the host, is registered. `early` takes the port before then, so it can still register again.
     done(&agent, &web, REGISTER, &at("early", ""));
     done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "quorate-proxy", "Port": 20_999 }));
     done(&agent, &web, REGISTER, &at("early", ""));
@@ -147,7 +149,8 @@ fn the_port_of_a_service_and_its_listener_belong_to_it() {
     done(&agent, &web, REGISTER, &with_user(uid + 1));
 }
 
-/// An agent with the registration of a host's proxy, and a token for all but `db`.
+/// Starts a server and registers `quorate-proxy`, the mesh proxy for all services of a host.
+/// Returns the server and the secret of a token with the rules `ALL_BUT_DB`.
 fn with_host_proxy(lab: &Lab) -> (Agent, String) {
     let agent = server(lab, "one", "deny").start();
     let (secret, _) = token(&agent, "others", ALL_BUT_DB);
@@ -331,8 +334,9 @@ fn the_initial_management_token_stays_deleted() {
     assert_eq!(ask(&agent, &other, "DELETE", &path, "").0, 200);
     let file = lab.path("all.snap").display().to_string();
     assert_eq!(agent.run(&["snapshot", "save", &format!("-token={other}"), &file]).code, Some(0));
-    // The leader would recreate the token in the same write as the default policy. Once the policy
-    // "allow" is in effect, the test can therefore check that the token is still gone.
+    // If the leader wrongly recreated the deleted token at a restart, it would do so in the Raft
+    // write that stores the default policy. So restart with the policy "allow", wait until that
+    // policy is in effect, and then check that the token is still gone.
     let stays_deleted = |agent: &mut Agent, name: &str| {
         agent.kill();
         *agent = server(&lab, name, "allow").start();
@@ -452,7 +456,8 @@ fn no_route_gives_a_read_only_client_a_secret() {
         serde_json::from_str(&ask(&agent, MANAGEMENT, "POST", "/v1/query", &query.to_string()).1)
             .unwrap();
     agent.kill();
-    // The client has no token of its own, but the agent lends it all permissions.
+    // Requests without a token get all permissions through the agent's default token. Only
+    // `-allow-write-http-from`, which excludes the test's address, still restricts them.
     let lent = format!("-hcl=acl {{ tokens {{ default = \"{MANAGEMENT}\" }} }}");
     let agent = spec.arg(lent).arg("-allow-write-http-from=10.0.0.0/8").start();
     eventually("there is a leader", SOON, || agent.get("/v1/acl/token/self").status == 200);
@@ -487,7 +492,8 @@ fn no_route_gives_a_read_only_client_a_secret() {
     assert_eq!(agent.request("POST", "/acme/account").status, 403);
 }
 
-/// The statuses of a write, of a read of a private key, and of another read.
+/// Sends three requests with `headers`, and returns their HTTP statuses: a KV write, a read of a
+/// leaf certificate with its private key, and a KV read.
 fn statuses(agent: &Agent, headers: &str) -> [u16; 3] {
     ["PUT /v1/kv/a", "GET /v1/agent/connect/ca/leaf/web", "GET /v1/kv/?keys"]
         .map(|request| http::read_reply(send(agent, request, headers)).unwrap().status)
@@ -556,7 +562,8 @@ fn under_any_host_name_the_web_ui_can_ask_for_a_token() {
 #[test]
 fn validate_and_the_log_warn_about_script_checks_on_the_network() {
     let Some(lab) = lab!() else { return };
-    // `validate` also warns on a host that does not have the addresses of the agent.
+    // `validate` must warn about script checks even if it cannot resolve `bind_addr`, as happens
+    // when the file is meant for another host.
     let open = r#"addresses { http = "0.0.0.0" } enable_script_checks = true"#;
     let elsewhere = r#"data_dir = "/tmp" bind_addr = "{{ GetInterfaceIP \"none0\" }}""#;
     let file = lab.write("a.hcl", &format!("{open} {elsewhere}"));

@@ -1,5 +1,5 @@
-//! Every HTTP route with default-deny ACLs: without a token, with each lesser permission, and with
-//! exactly those that `routes.txt` names.
+//! Calls every HTTP route under default-deny ACLs: without a token, with too few permissions, and
+//! with exactly the permissions that `routes.txt` lists for the route.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,8 +18,8 @@ use crate::{
 
 const SOON: Duration = Duration::from_secs(60);
 const LEVELS: [&str; 3] = ["deny", "read", "write"];
-/// The placeholders in `routes.txt`, each with the request and body that create such a record.
-/// `NAME` is replaced by an unused name.
+/// Placeholders in `routes.txt` for the ID of an object, such as a session. Each comes with the
+/// request and body that create the object. `NAME` in a body is replaced by an unused name.
 const RECORDS: [(&str, &str, &str); 8] = [
     ("$session", "PUT /v1/session/create", ""),
     ("$query", "POST /v1/query", r#"{"Name": "NAME", "Service": {"Service": "web"}}"#),
@@ -75,7 +75,8 @@ fn begins(answer: &str, pattern: &str) -> bool {
     answer.starts_with(start) && answer.contains(later)
 }
 
-/// Creates a record, and returns its ID.
+/// Sends `request` with the management token until it succeeds. Returns the ID of the created
+/// object, or an empty string if the response has none.
 fn create(agent: &Agent, request: &str, body: &str) -> String {
     let (method, path) = request.split_once(' ').unwrap();
     let (made, _) = until(path, SOON, || match ask(agent, MANAGEMENT, method, path, body) {
@@ -85,7 +86,8 @@ fn create(agent: &Agent, request: &str, body: &str) -> String {
     made["AccessorID"].as_str().or(made["ID"].as_str()).unwrap_or_default().to_owned()
 }
 
-/// Creates the records that the requests read and change. `config` configures the auth method.
+/// Creates the service, intention, ACL objects and other data that the requests in `routes.txt`
+/// read and change. `config` configures the auth method.
 fn fill(agent: &Agent, config: &Value) {
     let web = json!({ "Name": "web", "Port": 80, "Connect": { "Native": true },
         "Check": { "TTL": "1h", "Status": "passing" } });
@@ -171,7 +173,8 @@ fn reads_block(agent: &Agent) {
         let Some(first) = index(path) else { return false };
         let began = Instant::now();
         let second = index(&format!("{path}&index={first}&wait={WAIT:?}"));
-        // A lower bound is safe, because a busy machine only makes the query take longer.
+        // The query must return a new index, or have waited. This cannot fail by chance, because a
+        // busy machine only makes the query take longer.
         second.is_some_and(|second| second != first || began.elapsed() >= WAIT / 2)
     };
     let wrong = thread::scope(|scope| {

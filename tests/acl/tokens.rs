@@ -8,7 +8,8 @@ use serde_json::Value;
 use crate::support::{Agent, Lab, Spec, eventually, http, lab, quorate, until};
 
 const SOON: Duration = Duration::from_secs(60);
-/// The management token. It is no UUID, so agents have to ask a server about it.
+/// The secret of the management token. Client agents can check only UUID secrets against their
+/// local ACL replica, so they have to ask a server about this secret.
 pub(crate) const MANAGEMENT: &str = "a-secret-that-somebody-has-chosen";
 
 fn server(lab: &Lab, n: usize, acl: &str) -> Spec {
@@ -25,7 +26,8 @@ fn client(lab: &Lab, n: usize) -> Spec {
     spec.arg("-retry-join=127.0.0.11").arg("-retry-interval=300ms")
 }
 
-/// The status and the body of a request with a token.
+/// Sends an HTTP request with `token`, and returns the status and the body of the response. An I/O
+/// error is returned as status 0 with the error message.
 pub(crate) fn ask(
     agent: &Agent,
     token: &str,
@@ -94,7 +96,7 @@ fn tokens_work_while_all_servers_are_down() {
     let (old, accessor) = token(&agent, "old", rules);
     let myself = "/v1/agent/self";
     for (n, agent) in [&agent, &other, &servers[0]].into_iter().enumerate() {
-        // A new token works at once.
+        // A new token must work immediately, also on an agent other than the one that created it.
         let new = token(agent, &format!("new-{n}"), rules).0;
         for agent in [agent, &other] {
             let seen = ["", &new, &reader, &old].map(|token| status(agent, token, myself));
@@ -109,7 +111,8 @@ fn tokens_work_while_all_servers_are_down() {
     let body = r#"{"ID": "by-hand", "Rules": "node \"\" { policy = \"read\" }"}"#;
     assert_eq!(ask(&agent, MANAGEMENT, "PUT", "/v1/acl/create", body).0, 200);
     assert!(ask(&other, "by-hand", "GET", "/v1/catalog/nodes", "").1.contains("n15"));
-    // A deleted token is refused everywhere, and the others go on.
+    // Delete the token `old` through one client. The other client must then refuse it, and save an
+    // ACL replica that lacks it but still has the policy `reader`.
     let path = format!("/v1/acl/token/{accessor}");
     assert_eq!(ask(&other, MANAGEMENT, "DELETE", &path, "").0, 200);
     eventually("a deleted token is refused", SOON, || status(&agent, &old, myself) == 403);
@@ -126,12 +129,13 @@ fn tokens_work_while_all_servers_are_down() {
         eventually("the others are known", SOON, || nodes(&agent, &reader).1.contains("n15"));
         assert_eq!((status(&agent, &old, myself), nodes(&agent, &old).0), (403, 403));
         assert_eq!(nodes(&agent, "").1, "[]");
-        // The next round expects the same answers after a restart, from the ACL replica on disk.
+        // Restart the client. The second iteration expects the same responses, now from the ACL
+        // replica that the client has saved on disk.
         agent.kill();
         agent = spec.start();
     }
 
-    // Only the servers keep secrets, and no log has one.
+    // Token secrets must appear neither in a client's data directory nor in any agent's log.
     for secret in [MANAGEMENT, &reader, &old] {
         for data in [spec.data(), other_spec.data()] {
             assert_eq!(containing(data, secret), [""; 0]);
@@ -156,7 +160,8 @@ fn with_suggested_policy(lab: &Lab, agent: &Agent, secret: &str) -> String {
     let accessor = made["AccessorID"].as_str().unwrap();
     assert_eq!(ask(agent, shop, "PUT", "/v1/kv/shop/a", "1").0, 200);
     assert_eq!(ask(agent, shop, "GET", "/v1/kv/open", "").0, 404);
-    // The read must count for this token even if another token got the same answer before.
+    // Read anonymously first. `acl suggest` must count the second read as one of the `shop` token,
+    // although the agent has just produced the same response.
     for token in ["", shop] {
         assert_eq!(ask(agent, token, "GET", "/v1/catalog/nodes", "").0, 200);
     }
@@ -292,7 +297,8 @@ fn programs_log_in_at_any_agent_with_a_token_of_another_system() {
     });
     assert_eq!(ask(&agent, MANAGEMENT, "PUT", "/v1/acl/binding-rule", rule).0, 200);
     let wanted = serde_json::json!({ "AuthMethod": "shop", "BearerToken": WEB }).to_string();
-    // An old token in the environment does not matter.
+    // Login must ignore an invalid ACL token ("old"), which a program may still have in its
+    // environment.
     let (status, body) = ask(&agent, "old", "POST", "/v1/acl/login", &wanted);
     assert_eq!(status, 200, "{body}");
     let made: Value = serde_json::from_str(&body).unwrap();
@@ -306,7 +312,7 @@ fn programs_log_in_at_any_agent_with_a_token_of_another_system() {
     let wrong = wanted.replace(&WEB[WEB.len() - 6..], "AAAAAA");
     assert_eq!(ask(&agent, "", "POST", "/v1/acl/login", &wrong).0, 500);
 
-    // The server uses this token for requests without one, also after a restart.
+    // Make the login token the server's default token, which must survive a restart.
     let token = format!(r#"{{"Token": "{secret}"}}"#);
     let path = "/v1/agent/token/default";
     assert_eq!(ask(&server, MANAGEMENT, "PUT", path, &token).0, 200);
@@ -502,7 +508,7 @@ fn a_token_that_gets_another_policy_keeps_its_roles() {
     for name in ["- first\n", "- second\n", "- team\n"] {
         assert!(shown.contains(name), "{name:?} is missing: {shown}");
     }
-    // A flag that is not given changes nothing.
+    // Updating only the description must keep the token's policies and roles.
     let shown = run(&[&update[..], &["-description=shop"]].concat());
     for name in [" shop\n", "- first\n", "- second\n", "- team\n"] {
         assert!(shown.contains(name), "{name:?} is missing: {shown}");
@@ -516,8 +522,9 @@ fn a_token_that_gets_another_policy_keeps_its_roles() {
     assert!(shown.contains("- second\n") && shown.contains("night"), "{shown}");
 }
 
-/// The saved ACL replica has the time of its last change. Unless the agent confirms it with a
-/// server right after a restart, `acl_copy_age` looks like a replication failure.
+/// A client's saved copy of the ACLs carries the time of its last change, which may be long ago.
+/// Right after a restart, the client must ask a server whether the copy is current. Otherwise
+/// `acl_copy_age` in `quorate info` would be high, as if replication had failed.
 #[test]
 fn a_restart_confirms_the_copy_of_tokens_at_once() {
     let Some(lab) = lab!() else { return };
@@ -535,7 +542,8 @@ fn a_restart_confirms_the_copy_of_tokens_at_once() {
     saved["confirmed"] = 1.into();
     std::fs::write(&file, saved.to_string()).unwrap();
     let agent = spec.start();
-    // The timeout is below the 30 s that a blocking query for changes would take.
+    // Wait less than 30 s, because after that time the agent's regular blocking query for ACL
+    // changes would return and reset `acl_copy_age` anyway.
     eventually("the copy is confirmed", Duration::from_secs(20), || {
         let info = agent.run(&["info", &format!("-token={MANAGEMENT}")]).stdout;
         let age = info.lines().find_map(|line| line.trim().strip_prefix("acl_copy_age = "));
@@ -549,7 +557,8 @@ fn only_an_explicit_setting_opens_a_cluster_again() {
     let spec = lab.agent("n11", "127.0.0.11").server();
     let with = |acl: &str| spec.clone().arg(format!("-hcl=acl {{ {acl} }}"));
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
-    // The status of a write and of the list of tokens, without a token.
+    // Restart the server with each configuration in turn. `want` has the expected HTTP statuses of
+    // an anonymous KV write and of an anonymous request to list tokens.
     for (spec, want) in [
         (with(&format!("enabled = true default_policy = \"deny\" {tokens}")), [403, 403]),
         (spec.clone(), [403, 403]),

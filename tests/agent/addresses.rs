@@ -32,7 +32,8 @@ fn shown(http_at: &str) -> Vec<String> {
     rows.filter_map(|r| r.split_whitespace().nth(1).map(String::from)).collect()
 }
 
-/// The certificate must also cover an address that the host gets while the agent runs.
+/// The HTTPS certificate from `auto_encrypt` must also cover an IP address that the host gets while
+/// the agent runs.
 #[test]
 #[ignore = "needs namespaces"]
 fn certificates_of_the_cluster_are_for_all_addresses_of_a_host() {
@@ -123,7 +124,7 @@ fn moves(lab: &Lab, end: impl FnOnce(&mut Agent)) {
     let mut two = lab.agent("agent-two", "127.0.0.11").arg("-join=127.0.0.10").start();
     one.sees(&[("agent-one", "alive"), ("agent-two", "alive")], SOON);
     end(&mut two);
-    // With the same data directory, it is the same node.
+    // Restart agent-two at a new address. It keeps its data directory, and with it its node ID.
     let moved = lab.agent("agent-two", "127.0.0.12").arg("-join=127.0.0.10").start();
     until("agent-one has the new address", SOON, || match addr_of(&one, "agent-two") {
         now if now == "\"127.0.0.12\" 1" => Ok(()),
@@ -186,7 +187,7 @@ fn the_advertised_address_is_chosen_as_in_consul() {
     assert!((out.stdout + &out.stderr).contains(both), "both addresses are named");
 }
 
-/// Addresses change like this on a laptop, or with a new DHCP lease.
+/// A host's IP address changes when a laptop switches networks, or with a new DHCP lease.
 #[test]
 #[ignore = "needs namespaces"]
 fn the_address_of_the_host_changes_while_the_agent_runs() {

@@ -1,5 +1,6 @@
 //! Tests of the data directory: `kill -9` at any moment leaves it readable and never lowers the
-//! stored generation, and a full or read-only disk gives a clear error.
+//! stored generation, a number that must rise with each start of the agent. A full or read-only
+//! disk gives a clear error.
 
 use std::{
     fs,
@@ -20,8 +21,8 @@ use quorate_core::Durable;
 const SOON: Duration = Duration::from_secs(20);
 const KILLS: u32 = 200;
 
-/// What the directory holds, read from a copy so that looking does not change it. `None`: the
-/// agent had not got far enough to make it.
+/// Reads the agent's saved state from a copy of the data directory `dir`, because opening a data
+/// directory may change it. Returns `None` if the agent has not saved any state yet.
 fn stored(lab: &Lab, dir: &Path) -> Option<Durable> {
     if !dir.exists() {
         return None;
@@ -43,7 +44,8 @@ fn stored(lab: &Lab, dir: &Path) -> Option<Durable> {
     (slots + id > 0).then_some(state)
 }
 
-/// How long a start takes here, from the process to the banner.
+/// Measures how long an agent takes on this machine from being spawned to printing "agent
+/// running!".
 fn start_time(lab: &Lab, spec: &Spec) -> Duration {
     let start = Instant::now();
     let agent = spec.spawn();
@@ -148,7 +150,8 @@ fn refused(mut agent: Agent) -> String {
     said[0].text.clone()
 }
 
-/// Mounts a small file system at `path`. The test must have `lab!(private)`.
+/// Mounts a tmpfs at `path`. The test must use `lab!(private)`, which gives it its own mount
+/// namespace.
 pub(crate) fn mount_tmpfs(path: &Path, options: &str) {
     fs::create_dir(path).expect("a folder");
     let mut mount = Command::new("mount");
@@ -269,7 +272,8 @@ fn a_file_of_another_user_stops_the_start_and_is_kept() {
     agent.terminate();
     assert!(agent.process.wait(SOON).is_some());
     let [data, etc] = ["data", "etc"].map(|name| s1.dir.join(name));
-    // Without these capabilities, root is a user like any other.
+    // Start the agent through `setpriv`, without the capabilities that let root ignore file
+    // permissions.
     let start = format!(
         "--inh-caps=-all --bounding-set=-dac_override,-dac_read_search {} agent -config-dir={}",
         binary::path().display(),
@@ -338,8 +342,8 @@ fn a_directory_of_a_newer_version_is_refused_and_left_as_it_is() {
     let Some(lab) = lab!() else { return };
     let spec = lab.agent("agent-one", "127.0.0.10");
     drop(spec.start());
-    // Fake a state file of a future version. All versions begin with a name, the version number,
-    // and that number with all bits inverted.
+    // Fake a state file of the future format version 99. In every version, the file begins with the
+    // magic bytes, the version number, and that number with all bits inverted.
     let file = spec.data().join("state.0");
     let version = 99_u32.to_le_bytes();
     let inverted = (!99_u32).to_le_bytes();

@@ -16,7 +16,7 @@ const SOON: Duration = Duration::from_secs(30);
 const GROWTH_KIB: u64 = 32 << 10;
 const BOTH: [(&str, &str); 2] = [("agent-one", "alive"), ("agent-two", "alive")];
 
-/// Two joined agents, with their memory before the test.
+/// Two agents of one cluster, and the resident memory that each used before the test.
 struct Pair {
     one: Agent,
     two: Agent,
@@ -63,8 +63,8 @@ fn attacker() -> UdpSocket {
     UdpSocket::bind("127.0.0.66:0").expect("a socket")
 }
 
-/// Connects to an agent. If it has reached its limit, it resets the connection at once, which can
-/// make `connect` itself fail. Try again then.
+/// Connects to an agent, and retries after a reset. An agent at its connection limit resets new
+/// connections so quickly that `connect` itself can fail.
 fn connect(to: SocketAddr) -> TcpStream {
     let taken = (0..20).find_map(|_| match TcpStream::connect_timeout(&to, SOON) {
         Err(e) if e.kind() == ErrorKind::ConnectionReset => None,
@@ -99,7 +99,8 @@ fn random_datagrams_on_the_gossip_port() {
     pair.assert_healthy();
 }
 
-/// Records real datagrams of the two agents, sent to a third agent that was killed.
+/// Captures real gossip datagrams of the pair, by killing a third member and listening on its
+/// gossip port.
 fn record(lab: &Lab, pair: &Pair) -> Vec<Vec<u8>> {
     let mut three = lab.agent("agent-three", "127.0.0.12").arg("-join=127.0.0.10").start();
     let all = [BOTH[0], BOTH[1], ("agent-three", "alive")];
@@ -189,7 +190,7 @@ fn random_bytes_and_half_open_streams_on_the_gossip_port() {
     }
     pair.assert_healthy();
 
-    // The agent closes all of them. Then it accepts new streams again.
+    // The agent must close all the idle streams, and then accept a join again.
     for stream in &mut open {
         let ended = match stream.read(&mut [0; 16]) {
             Ok(0) => true,
@@ -220,7 +221,7 @@ fn endless_http_bodies() {
     }
     assert!(sent < (64 << 20), "the agent has read {sent} bytes of a body");
 
-    // The agent does not wait for an announced body that is too large.
+    // If `Content-Length` is too large, the agent must answer 413 without waiting for the body.
     let silent: Vec<TcpStream> = (0..50)
         .map(|_| {
             let mut stream = connect(pair.one.http());

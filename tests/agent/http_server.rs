@@ -11,7 +11,8 @@ use std::{
 use crate::support::{binary, eventually, lab, process::resident_kib, until};
 
 const SOON: Duration = Duration::from_secs(30);
-/// Blocking queries that wait at the same time. More than the usual limit of open files.
+/// The number of concurrent blocking queries in the test. It is above the usual limit of 1024 open
+/// files, so the agent has to raise that limit.
 const WAITING: usize = 3000;
 /// The most memory that one waiting query may use in a debug build.
 const QUERY_KIB: u64 = 32;
@@ -20,7 +21,8 @@ const QUERY_KIB: u64 = 32;
 fn waiting_queries_do_not_keep_others_out() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("agent-one", "127.0.0.10").start();
-    // Raise the limit only after the start, so that the agent has to raise its own.
+    // Raise the test's limit of open files only now, so that the agent does not inherit the higher
+    // limit and has to raise its own.
     quorate_host::process::raise_file_limit();
     let index = one.get("/v1/catalog/nodes").index();
     let before = resident_kib(one.process.pid());
@@ -73,7 +75,8 @@ fn http_on_a_unix_socket() {
     let out = members();
     assert!(String::from_utf8_lossy(&out.stdout).contains("agent-one"), "{out:?}");
 
-    // A second agent does not take the socket away.
+    // A second agent with the same socket path must fail to start, and leave the first agent's
+    // socket working.
     let config = lab.write("only.json", &format!(r#"{{"addresses": {{"http": "{addr}"}}}}"#));
     let two =
         lab.agent("agent-two", "127.0.0.11").arg(format!("-config-file={}", config.display()));

@@ -38,7 +38,7 @@ fn lines_go_to_syslog_and_to_files_that_are_rotated() {
     let mut agent = agent.start();
     agent.line("syslog is not available", SOON);
 
-    // The daemon starts later than the agent.
+    // Play a syslog daemon that starts after the agent. The agent must still connect to it.
     let daemon = UnixDatagram::bind("/dev/log").unwrap();
     daemon.set_read_timeout(Some(SOON)).unwrap();
     assert_eq!(agent.run(&["reload"]).code, Some(0));
@@ -47,7 +47,8 @@ fn lines_go_to_syslog_and_to_files_that_are_rotated() {
     loop {
         let n = daemon.recv(&mut buffer).expect("a line for syslog");
         let line = String::from_utf8_lossy(&buffer[..n]);
-        // Facility 21, severity 5 (notice) or 4 (warning)
+        // The syslog priority is 8 times the facility (21 for LOCAL5), plus the severity (5 for
+        // notice, 4 for warning).
         assert!(line.starts_with("<173>") || line.starts_with("<172>"), "{line}");
         assert!(line.contains(&tag), "{line}");
         if line.ends_with("Configuration reload triggered") {
@@ -69,7 +70,8 @@ fn lines_go_to_syslog_and_to_files_that_are_rotated() {
 #[test]
 fn the_agent_works_while_nobody_reads_its_output() {
     let Some(_lab) = lab!() else { return };
-    // Each reload writes a warning of a kilobyte. A pipe holds 64 of them.
+    // The invalid provider makes each reload log a warning of 1 KiB. The stdout pipe holds 64 KiB,
+    // so 100 reloads fill it.
     let warning = format!("-retry-join=provider={}", "x".repeat(1024));
     let mut agent = Command::new(binary::path())
         .args(["agent", "-dev", "-until-stdin-ends", &warning])

@@ -26,7 +26,8 @@ enum Kind {
     Terminate,
 }
 
-/// Sends a signal to an agent. Returns its status on the other agent, and its exit code.
+/// Starts two agents, and sends `signal` to the second. Returns the member status that the first
+/// agent then shows for it ("left" or "failed"), and its exit code.
 fn after(
     lab: &Lab,
     configure: impl FnOnce(Spec) -> Spec,
@@ -150,7 +151,8 @@ fn every_change_of_a_member_is_logged_once() {
 
     let mut three = lab.agent("agent-three", "127.0.0.12").arg("-join=127.0.0.10").start();
     one.line("[INFO]  agent: member alive: agent-three 127.0.0.12:8301", SOON);
-    // A paused process is suspected first, because its kernel still accepts connections.
+    // Pause the agent before killing it, to get a "suspected" line. A killed agent's port refuses
+    // connections, so it could be marked as failed without being suspected first.
     three.process.signal(rustix::process::Signal::STOP);
     let suspected = one.line("[INFO]  agent: member suspected: agent-three", SOON);
     three.kill();

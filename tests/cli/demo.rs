@@ -53,8 +53,8 @@ fn the_suggested_commands_work_and_ctrl_c_stops_the_demo() {
         "{}",
         demo.tail()
     );
-    // Through proxies, requests reach both instances, then none while an intention denies them,
-    // then the surviving one.
+    // The demo sends three batches of requests through the mesh. Both instances answer the first,
+    // an intention denies the second, and only the surviving instance answers the third.
     let answered = text.iter().filter_map(|l| l.trim().split_once(" requests are answered"));
     let answered: Vec<_> =
         answered.map(|(count, by)| (count, by.matches("Hello").count())).collect();

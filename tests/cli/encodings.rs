@@ -8,7 +8,8 @@ use crate::support::{Agent, Output, eventually, http, lab, quorate};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// A text as Linux, Windows and PowerShell save it.
+/// Encodes `text` in four ways: as plain UTF-8, and as Windows programs save it, with CRLF and a
+/// byte order mark, in UTF-8, UTF-16LE and UTF-16BE.
 fn saved(text: &str) -> [Vec<u8>; 4] {
     let marked = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let units = || marked.encode_utf16();
@@ -119,7 +120,8 @@ fn metadata_can_be_larger_than_a_datagram() {
         let found = agent.get(&format!("/v1/catalog/nodes?node-meta={label}:{}", "x".repeat(500)));
         found.json()[0]["Meta"].as_object().map_or(0, serde_json::Map::len)
     };
-    // Every agent also has `consul-network-segment` and `consul-version`.
+    // Expect the 64 labels plus `consul-network-segment` and `consul-version`, which every agent
+    // adds to its node metadata.
     assert_eq!(count(&two, "label-63"), 66);
     eventually("the other agent has all labels", SOON, || count(&one, "label-63") == 66);
     write(2);

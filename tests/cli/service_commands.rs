@@ -1,4 +1,4 @@
-//! Tests of the commands for services, maintenance, changes and the log.
+//! Tests of the commands `services`, `maint`, `watch`, `monitor` and `why`.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -62,7 +62,7 @@ fn watch_runs_a_program_once_for_each_change() {
     let Some(lab) = lab!() else { return };
     let a = lab.agent("agent-one", "127.0.0.11").server().arg("-log-level=debug").start();
     let out = lab.path("out");
-    // Each run adds one line: the state in compact JSON.
+    // Each run of the handler appends one line to `out`: the new events in compact JSON.
     let handler = format!("cat >> {}", out.display());
     let _watch = start(&a, &["watch", "-type=event", "-name=deploy", "-shell=true", &handler]);
     let reaches = |count: usize| {

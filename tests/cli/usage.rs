@@ -17,7 +17,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("UTF-8")
 }
 
-/// Exit code, standard output, standard error.
+/// Runs `quorate`, and returns its exit code, standard output and standard error.
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
     let out = quorate(args);
     (out.status.code(), text(&out.stdout), text(&out.stderr))
@@ -81,7 +81,7 @@ fn help_and_version_exit_with_0() {
     assert!(json.contains(concat!("\"Version\": \"", env!("CARGO_PKG_VERSION"), "\"")), "{json}");
 }
 
-/// Follows the completions from the top to every command, as somebody does who explores the CLI.
+/// Finds every command by walking the tree of shell completions, and checks its `-help` output.
 #[test]
 fn every_group_and_command_has_help_with_an_example() {
     let mut groups = vec![Vec::<String>::new()];
@@ -96,7 +96,8 @@ fn every_group_and_command_has_help_with_an_example() {
             commands += 1;
             continue;
         }
-        // A terminal has 24 lines. "Unknown command" takes two, and the prompt one.
+        // The help of a command group must fit a terminal of 24 lines, together with the two lines
+        // of an "Unknown command" error and the prompt.
         assert!(help.lines().count() <= 21, "{help}");
         for line in run(&[&["completion", "next"], &words[..], &[""]].concat()).1.lines() {
             let (word, summary) = line.split_once('\t').expect("a word and its summary");

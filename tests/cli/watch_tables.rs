@@ -1,4 +1,5 @@
-//! `-watch`: tables that follow the cluster, on a terminal and in a pipe.
+//! Tests of the `-watch` flag, with which a command updates its table whenever the cluster changes.
+//! The output goes to a terminal or to a pipe.
 
 use std::{
     fs::File,
@@ -18,7 +19,7 @@ use crate::support::{Agent, Process, binary, eventually, lab, until};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// A command at a terminal of its own.
+/// A running `quorate` command that writes to its own pseudo-terminal.
 struct Terminal {
     child: Child,
     terminal: File,
@@ -117,7 +118,7 @@ fn a_terminal_shows_what_has_changed() {
     members.signal(Signal::WINCH);
     members.shows(4, &["  two", "... and 2 more"]);
 
-    // The table stays while the agent restarts.
+    // While the agent is down, the command keeps showing the last table, with a warning.
     one.kill();
     services.shows(4, &["NO ANSWER SINCE", "connection refused", "0 (was 1)"]);
     let one = spec.start();

@@ -1,4 +1,5 @@
-//! What the clients of Consul 1.14 and later depend on. `tests/clients` runs the real ones.
+//! Tests of API behavior that client libraries for Consul 1.14 and later depend on. `tests/clients`
+//! runs the libraries themselves.
 
 use std::{thread, time::Duration};
 
@@ -24,7 +25,8 @@ fn put(agent: &Agent, path: &str, body: &Value) {
     assert_eq!(status, 200, "{path}: {answer}");
 }
 
-/// Sends a blocking query that would wait for longer than the test does, and then makes a change.
+/// Sends the blocking query `path`, asserts that it blocks, and calls `change`, which must wake it.
+/// Returns the query's response.
 fn wait_during(agent: &Agent, path: &str, change: impl FnOnce()) -> http::Reply {
     let addr = agent.http();
     thread::scope(|scope| {

@@ -53,7 +53,8 @@ fn without_indexes(v: &mut Value) {
     }
 }
 
-/// The JSON of a path, with indentation and the original order of keys.
+/// Fetches `path` and pretty-prints the JSON in its original key order, with placeholders for the
+/// indexes and the version.
 fn json(agent: &Agent, path: &str) -> String {
     let reply = agent.get(path);
     assert_eq!(reply.status, 200, "{path}: {}", reply.body);
@@ -328,7 +329,7 @@ fn leaders_hosts_and_metrics() {
     let text = one.get("/v1/agent/metrics?format=prometheus").body;
     assert!(text.lines().any(|l| l == "quorate_members{status=\"alive\"} 2"), "{text}");
 
-    // A single client has no leader, but answers reads.
+    // A client that has joined no cluster knows no leader, but still answers catalog reads.
     let alone = lab.agent("agent-three", "127.0.0.12").start();
     assert_eq!(alone.get("/v1/status/leader").body, "\"\"");
     assert_eq!(alone.get("/v1/status/peers").body, "[]");

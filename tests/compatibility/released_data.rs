@@ -12,10 +12,10 @@ use serde_json::Value;
 
 use crate::support::{Agent, eventually, lab, until};
 
-/// Longer than the 30 s for which an agent that restarts alone answers with an error in place of an
-/// empty list.
+/// Timeout for the waits in these tests. It must exceed 30 s, because for that long a restarted
+/// agent that reaches no other member returns errors in place of empty catalog results.
 const SOON: Duration = Duration::from_secs(60);
-/// The management token of the servers in the examples.
+/// The management token of the servers whose data is saved in `tests/releases`.
 const TOKEN: &str = "11111111-2222-3333-4444-555555555555";
 
 /// The directories with the example data that each release has written.
@@ -27,7 +27,8 @@ fn releases() -> Vec<PathBuf> {
     all
 }
 
-/// Copies an example, and unpacks its Raft database.
+/// Recursively copies a directory that a release has written, and unpacks the gzipped Raft database
+/// in it.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("the example") {

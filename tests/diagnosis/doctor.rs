@@ -1,4 +1,5 @@
-//! `quorate doctor`, and its findings in `why`. The simulator tests faults of the network.
+//! Tests of the problems that `quorate doctor` reports, and that `quorate why` shows too. Network
+//! faults are mostly tested in the simulator.
 
 pub(crate) mod large;
 mod reports;
@@ -28,7 +29,7 @@ fn prints(agent: &Agent, words: &[&str], text: &str) -> String {
     found.0
 }
 
-/// Waits until exactly these faults are found.
+/// Waits until the IDs that `doctor` reports with the severity "fault" are exactly `want`.
 fn has_faults(agent: &Agent, want: &[&str]) {
     until(&format!("doctor finds {want:?}"), SOON, || {
         let out = agent.run(&["doctor", "-format=json"]);

@@ -21,7 +21,7 @@ fn put(agent: &Agent, path: &str, body: &str) {
     assert_eq!(reply.status, 200, "{path}: {}", reply.body);
 }
 
-/// The changes with their times.
+/// Fetches the agent's history of cluster changes, as pairs of time and description.
 fn history(agent: &Agent) -> Vec<(String, String)> {
     let all = agent.get("/v1/quorate/history").json();
     let text = |change: &Value, field: &str| change[field].as_str().unwrap().to_owned();

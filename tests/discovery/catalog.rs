@@ -1,4 +1,5 @@
-//! What all agents know of services, while the agents that have them stop, fail or are cut off.
+//! Tests of what the catalog says about a service while the agent that registered it stops, fails
+//! or is cut off.
 
 use std::{
     io::{Read as _, Write as _},

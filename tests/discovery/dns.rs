@@ -194,8 +194,8 @@ fn a_node_name_that_is_not_a_host_name_gives_a_warning() {
     assert!(plain.process.lines_with("[WARN]").is_empty(), "{}", plain.tail());
 }
 
-/// `packaging/names` sends a DNS query as soon as the agent is ready, which can be before the agent
-/// has fetched the ACLs.
+/// The script `packaging/names`, which points the host's resolver at the agent, sends a DNS query
+/// as soon as the agent is ready. The agent may not have fetched the ACLs by then.
 #[test]
 fn names_without_secrets_are_answered_before_the_tokens_are_known() {
     let Some(lab) = lab!() else { return };

@@ -1,5 +1,6 @@
 //! Tests of HTTP responses that are too large to build on the event loop, from a catalog whose
-//! records are packed to save memory. The HTTP server runs in this process, with a fixed view.
+//! records are packed (kept encoded, to save memory). The HTTP server runs in this process, and
+//! serves a fixed `View`, which is a snapshot of the members and the catalog.
 
 use std::{collections::BTreeMap, io::Read as _, sync::Arc, time::Duration};
 
@@ -28,7 +29,8 @@ use crate::support::http::{Reply, read_reply};
 const SOON: Duration = Duration::from_secs(60);
 const INDEX: u64 = 1 << 42;
 const SERVICES: [&str; 3] = ["api", "Cache", "web"];
-/// A size of check notes, in bytes, at which the list of the checks of 80 nodes is streamed.
+/// A length of each check's `Notes`, in bytes, that makes the response with the checks of 80 nodes
+/// so large that the agent streams it.
 const LONG_NOTES: usize = 12_000;
 const ALL_CHECKS: &str = "/v1/health/state/any";
 
@@ -39,7 +41,8 @@ fn member(n: u16) -> Member {
     Member::new(Arc::new(record), if n % 10 == 5 { Status::Failed } else { Status::Alive })
 }
 
-/// Nine instances with a check each, of which some fail. Every third node has a check of its own.
+/// Builds the catalog records of node `n`: nine service instances with one check each, some of them
+/// critical. Every third node also has a node check. Each check has `notes` bytes of notes.
 fn records(n: u16, notes: usize) -> BTreeMap<RecordKey, Body> {
     let mut all = BTreeMap::new();
     let check = |service_id: &str, status| {
@@ -62,7 +65,8 @@ fn records(n: u16, notes: usize) -> BTreeMap<RecordKey, Body> {
     all
 }
 
-/// Builds a view of `nodes` nodes. `is_packed(n)` says whether node n's records are packed.
+/// Builds a snapshot of a catalog with `nodes` nodes. `is_packed(n)` says whether the records of
+/// node `n` stay encoded, as they do in large catalogs to save memory.
 fn view(nodes: u16, notes: usize, is_packed: fn(u16) -> bool) -> View {
     let members = Vec::from_iter((1..=nodes).map(member));
     let mut view = View::new(INDEX, members[0].record.id, "dc1".parse().unwrap(), members);
@@ -109,7 +113,8 @@ impl Server {
         reply
     }
 
-    /// The elements of several lists that are not streamed, as one list.
+    /// Fetches a JSON list from each path, and concatenates the lists into one. Asserts that each
+    /// response is small enough not to be streamed.
     async fn joined(&self, paths: impl Iterator<Item = String>) -> String {
         let mut all = Vec::new();
         for path in paths {
@@ -120,7 +125,8 @@ impl Server {
         format!("[{}]", all.join(","))
     }
 
-    /// The number of references to the view, apart from those of the agent and of this function.
+    /// Counts the responses in progress that hold the catalog snapshot. The two other references
+    /// are those of the agent handle and of this function.
     fn readers(&self) -> usize {
         Arc::strong_count(&self.handle.view()) - 2
     }
@@ -161,8 +167,8 @@ async fn a_packed_catalog_gives_the_same_responses_and_stays_packed() {
         let wanted = plain.get(path).await.body;
         assert!(got == wanted && got.len() > 50, "{path}: {got:.300}");
     }
-    // The reads must have left nothing unpacked. `release_idle` needs two calls to show that: the
-    // first clears the marks of recent use, and the second would release the records.
+    // The reads must not have left decoded records in memory, so `release_idle` must find nothing
+    // to free. It is called twice, because the first call only clears the marks of recent use.
     let mut services = packed.handle.view().services.clone();
     assert_eq!([services.release_idle(), services.release_idle()], [false; 2]);
     let each = SERVICES.into_iter().map(|name| format!("/v1/prometheus/sd?service={name}"));
@@ -206,7 +212,7 @@ async fn a_stream_has_the_bytes_and_headers_of_a_whole_response() {
     assert!(is_streamed(&all) && all.body == wanted && all.index() == INDEX);
     assert_eq!(all.header("x-quorate-total"), Some(&*(80 * 10 + 26).to_string()));
     assert_eq!(all.header("vary"), Some("Accept-Encoding"));
-    // HTTP/1.0 has no chunks.
+    // Streaming must also work with gzip over HTTP/1.0, which has no chunked encoding.
     let path = format!("{ALL_CHECKS}?pretty&filter=Node!=n2");
     let bytes = rest(server.send(&path, "HTTP/1.0\r\nAccept-Encoding: gzip").await).await;
     let (head, body) = bytes.split_at(bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap() + 4);
@@ -232,7 +238,8 @@ async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
     let listeners = vec![Listener::Tcp(listener, None)];
     let http = HttpServer::start(server.handle.clone(), listeners, HttpConfig::default());
     server.http = http.streams();
-    // This TCP connection counts as one client, and the in-memory ones below as another.
+    // The agent limits streamed responses per client. This TCP connection counts as one client, and
+    // the in-memory connections below as another.
     socket.set_recv_buffer_size(64 << 10).unwrap();
     let mut old = socket.connect(addr).await.unwrap();
     let request = format!("GET {ALL_CHECKS} HTTP/1.0\r\nConnection: keep-alive\r\n\r\n");
@@ -256,7 +263,8 @@ async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    // Each stream holds the view, and the waiting request does not.
+    // Each of the four stalled responses holds the catalog snapshot. The request `waiting`, whose
+    // response has not begun, must not hold it.
     assert!(timeout(SOON, readers(4)).await.is_ok());
     let all_cut = async {
         waiting.read_exact(&mut [0; 15]).await.unwrap();

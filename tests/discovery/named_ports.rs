@@ -1,4 +1,4 @@
-//! Services with several named ports, and names with several tags.
+//! Tests of services with several named ports, and of DNS names that filter by several tags.
 
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ fn named_ports_reach_all_agents_and_survive_a_crash() {
         has_ports(&one, name, want);
     }
 
-    // The content hash also changes with a port other than the default one.
+    // The service's `ContentHash` must also change when a port other than the default port changes.
     let hash = || two.get("/v1/agent/service/api").json()["ContentHash"].clone();
     let before = hash();
     let changed = lab.write("changed.hcl", &API.replace("9090", "9091"));
@@ -166,7 +166,8 @@ fn a_name_can_have_several_tags() {
     has_ports(&one, "a.b.web.service", None);
     has_ports(&one, "b.a.web.service", Some(&[1, 2]));
 
-    // `_tcp` omits instances with only the tag `udp`, unless all have that tag.
+    // A `_tcp` lookup omits instances that are tagged `udp` but not `tcp`, unless all instances are
+    // tagged `udp`.
     add("log", 7, &["udp"]);
     add("log", 8, &["udp", "tcp"]);
     has_ports(&one, "_log._tcp.service", Some(&[7, 8]));

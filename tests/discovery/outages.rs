@@ -1,4 +1,5 @@
-//! What agents answer, and what they tell an operator, while they cannot see their cluster.
+//! Tests of the DNS and HTTP responses, and of the diagnostics, of an agent that is cut off from
+//! its cluster.
 
 use std::{process::Command, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Prepared queries. What they find is compared with Consul in `tests/consul/queries.txt`.
+//! Tests of prepared queries. The comparison of their results with Consul's is not here, but in
+//! `tests/consul/queries.txt`.
 
 use std::{thread, time::Duration};
 

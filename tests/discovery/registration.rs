@@ -1,5 +1,5 @@
-//! Services of containers and of Nomad, with mocks of both. `scripts/try-registration` tries the
-//! real programs.
+//! Tests that the agent registers the services of Docker containers and Nomad allocations, with
+//! mocks of Docker and Nomad. `scripts/try-registration` tests with the real programs.
 
 mod docker;
 mod isolation;
@@ -12,10 +12,12 @@ use hickory_proto::rr::RecordType;
 
 use crate::support::{Agent, Lab, Spec, until};
 
-/// Shorter than the interval of full resyncs, so that a resync cannot hide a lost event.
+/// Timeout for the waits in these tests. It is shorter than the interval at which the agent lists
+/// all containers again, so that such a resync cannot hide a missed event.
 const SOON: Duration = Duration::from_secs(25);
 
-/// An agent with these settings. It keeps its services when it stops.
+/// Prepares a server agent with `settings` as its configuration file. Unlike a client, a server
+/// does not leave the cluster when it stops, so its services stay in the catalog.
 fn agent(lab: &Lab, settings: &str) -> Spec {
     let file = lab.write("one.hcl", settings);
     lab.agent("one", "127.0.0.10").server().arg(format!("-config-file={}", file.display()))

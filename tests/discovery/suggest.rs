@@ -1,4 +1,5 @@
-//! `services suggest`, with programs and a container engine that are mocks.
+//! Tests of `services suggest`, which proposes service definitions for a host's listening ports.
+//! The listening programs and the container engine are mocks.
 
 use std::{
     fs,
@@ -38,7 +39,8 @@ struct Server {
     got: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
-/// Listens, and gives each client this answer. `speaks_first`: without waiting for a request.
+/// Listens on `address`, and sends `answer` to each client. If `speaks_first` is set, it does so
+/// without waiting for a request, as MySQL and SSH servers do.
 fn serve(address: &str, speaks_first: bool, answer: &'static [u8]) -> Server {
     let socket = TcpListener::bind(address).unwrap();
     let accepting = socket.try_clone().unwrap();
@@ -72,7 +74,8 @@ impl Host {
         Self { lab, programs: Vec::new() }
     }
 
-    /// Starts a process with this name that has these sockets.
+    /// Starts an idle process called `name` that inherits `sockets`, so that `services suggest`
+    /// sees it as their owner.
     fn program(&mut self, name: &str, sockets: &[BorrowedFd<'_>]) {
         let path = self.lab.path(&format!("program-{}", self.programs.len())).join(name);
         fs::create_dir(path.parent().unwrap()).unwrap();
@@ -94,7 +97,7 @@ impl Host {
         server
     }
 
-    /// Answers like a container engine.
+    /// Starts a mock of the Docker API that lists `containers`.
     fn engine(&self, containers: &Value) {
         let socket = UnixListener::bind(self.lab.path("engine"));
         let body = containers.to_string();
@@ -129,7 +132,7 @@ impl Host {
         out
     }
 
-    /// Starts an agent with this file.
+    /// Starts an agent with the HCL text `file` as its configuration.
     fn agent(&self, file: &str) -> Agent {
         let file = format!("-config-file={}", self.lab.write("agent.hcl", file).display());
         self.lab.agent("one", "10.0.0.7").arg(file).start()

@@ -1,4 +1,5 @@
-//! Tests of `lock`: which of several processes run their programs, and when they stop.
+//! Tests of `quorate lock`, which runs a child program while it holds a lock, and of the sessions
+//! behind locks.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -11,7 +12,7 @@ use crate::support::{
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Starts a command that takes the lock `job`, and runs a program of the shell.
+/// Starts `quorate lock` on the KV prefix `job`, with the shell command `program` as its child.
 fn lock(a: &Agent, flags: &[&str], program: &str) -> Process {
     let address = format!("-http-addr={}", a.http());
     let words = [&["lock", &address, "-verbose"], flags, &["job", program]].concat();
@@ -67,7 +68,8 @@ fn a_program_stops_with_its_lock() {
     let Some(lab) = lab!() else { return };
     let a = lab.agent("agent-one", "127.0.0.11").server().start();
     let pid = lab.path("pid");
-    // The shell waits for a process of its own, which has to stop as well.
+    // The child shell starts `sleep` in the background. `quorate lock` must stop that grandchild
+    // too.
     let program = format!("sleep 100 & echo $! > {}; wait; echo never", pid.display());
     let started = || {
         let read = || text(&pid).trim().parse::<u32>().map_err(|e| e.to_string());
@@ -101,7 +103,8 @@ fn a_program_stops_with_its_lock() {
     eventually("the program has ended", SOON, || !exists(child));
 }
 
-/// A firewall forgets the client's connections to its server, and lets new ones through.
+/// Simulates a firewall that has lost its state: it drops the packets of the client agent's
+/// existing connections to the server, but lets new connections through.
 #[test]
 #[ignore = "needs namespaces, nft and ss"]
 fn a_session_is_renewed_on_a_new_connection_before_the_dead_one_ends() {

@@ -1,4 +1,4 @@
-//! `kv revert`, and `kv get` from a snapshot.
+//! Tests of `kv revert`, which restores keys from snapshot files, and of `kv get` on such files.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -28,7 +28,8 @@ fn fails(agent: &Agent, line: &str, why: &str) {
     assert!(out.code == Some(1) && out.stderr.contains(why), "{line}: {out:?}");
 }
 
-/// Saves a snapshot with the file name of a scheduled one from `hour` o'clock on 2020-01-01.
+/// Saves a snapshot in `dir`, named as if the server had taken it on schedule at `hour` o'clock on
+/// 2020-01-01. Returns its path.
 fn save(agent: &Agent, dir: &Path, hour: u8) -> String {
     let file = dir.join(format!("dc1-s1-0000000a-20200101T{hour:02}0000Z-{hour}.snap"));
     let file = file.display().to_string();

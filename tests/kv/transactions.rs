@@ -16,7 +16,7 @@ fn put(agent: &Agent, path: &str, body: &Value) -> (u16, Value) {
     (reply.status, serde_json::from_str(&reply.body).unwrap_or_else(text))
 }
 
-/// An operation as Go's client writes it.
+/// Builds one KV operation of a transaction, in the JSON form that Consul's Go client sends.
 fn key(verb: &str, key: &str, value: &str, session: &str) -> Value {
     let value = (!value.is_empty()).then(|| STANDARD.encode(value));
     let kv = json!({
@@ -137,7 +137,8 @@ fn consul_esm_updates_checks() {
     assert_eq!((status, places(&answer)), (409, vec![1]), "{answer}");
     assert_eq!(states(), ["critical", "warning"]);
 
-    // A node with everything on it can appear and disappear in one transaction.
+    // One transaction can create a node with a service and a check. Deleting the node in another
+    // transaction also deletes its service.
     let all = json!([
         { "Node": { "Verb": "set", "Node": { "Node": "new", "Address": "10.1.1.2" } } },
         { "Service": { "Verb": "set", "Node": "new", "Service": { "ID": "a", "Service": "db" } } },

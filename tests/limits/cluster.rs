@@ -1,5 +1,5 @@
 //! Tests the size limits of the member list and the catalog, and a catalog whose records are packed
-//! to save memory.
+//! (kept encoded, to save memory).
 
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::{SOON, accepted, put, refused, text};
 use crate::support::{Agent, Lab, eventually, lab};
 
-/// A catalog limit so low that an agent starts to pack its records at 1 KiB.
+/// A catalog size limit so low that the agent saves memory, by keeping records encoded, as soon as
+/// the catalog has 1 KiB.
 const SMALL_CATALOG: &str = "catalog_max_size = 65536";
 
 fn client(lab: &Lab, n: u8, limits: &str, join: &Agent) -> Agent {
@@ -68,7 +69,9 @@ fn a_full_leader_keeps_the_sessions_of_nodes_that_it_lacks() {
     let server = spec().arg("-hcl=limits { max_members = 2 }").start();
     server.line("raise limits.max_members)", SOON);
     eventually("it leads", SOON, || server.get("/v1/session/list").status == 200);
-    // Use a session as a timer: its TTL is longer than the leader's grace period for missing nodes.
+    // The leader's member list has no room for one client, whose session must survive anyway. To
+    // wait past the grace period for sessions of unknown nodes, let a session with a longer TTL
+    // expire.
     accepted(&server, "session", &put("session/create", &json!({"Name": "timer", "TTL": "12s"})));
     let sessions = || server.get("/v1/session/list").json();
     eventually("its end", 3 * SOON, || !sessions().to_string().contains("timer"));

@@ -75,7 +75,8 @@ fn capped_agent(lab: &Lab) -> Agent {
     capped(lab.agent("one", "127.0.0.10"))
 }
 
-/// A server with ACLs, on which every request may do everything.
+/// Starts a server whose memory is capped on Linux. ACLs are enabled, but the default token is the
+/// management token, so requests need no token.
 fn capped(spec: Spec) -> Agent {
     let acl = r#"-hcl=acl { enabled = true tokens { initial_management = "m" default = "m" } }"#;
     let agent = spec.server().arg(acl).start();
@@ -171,8 +172,9 @@ fn the_time_of_a_filter_is_limited() {
         filter.replace(' ', "+")
     };
     let why = "the filter is too slow";
-    // A filter's cost is the size of its regular expressions times the length of the text. These
-    // 512 expressions count as 1,152 KiB.
+    // A filter's cost is the size of its regular expressions in KiB, times the bytes of the
+    // searched text. The 512 expressions below count as 1,152 KiB, so `longest` is the longest text
+    // within the cost limit of `16 << 20`.
     let longest = (16 << 20) / 1152;
     for (bytes, is_refused) in [(longest, false), (longest + 1, true)] {
         let tag = format!("ab{}", text(bytes - 2));
@@ -449,7 +451,8 @@ fn transactions() {
     let Some(lab) = lab!() else { return };
     let agent = capped_agent(&lab);
     try_all(&agent, TRANSACTIONS);
-    // Each KV entry uses 256 bytes of the quota besides its key and value.
+    // Writes an entry that counts as `counted` bytes toward the size limit of a transaction's
+    // response: its key, its value, and 256 bytes of overhead.
     let write = |key: &str, counted: usize| {
         let request = (format!("PUT /v1/kv/{key}"), text(counted - 256 - key.len()));
         accepted(&agent, "value", &request);
@@ -464,7 +467,8 @@ fn transactions() {
     assert_eq!(agent.get("/v1/kv/new").status, 404);
 }
 
-/// Commands with `FILE` in place of a file, and the limit of that file.
+/// Command lines that read a file, each with the largest file size that it accepts, in bytes.
+/// `FILE` stands for the file's path.
 const COMMANDS: &[(&str, usize)] = &[
     ("validate -config-format=hcl FILE", 4 * MIB),
     ("kv put a @FILE", 32 * MIB),

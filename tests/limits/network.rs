@@ -32,8 +32,8 @@ fn head(bytes: usize) -> Vec<u8> {
     format!("{start}{}\r\n\r\n", text(bytes - start.len() - 4)).into_bytes()
 }
 
-/// Waits until the agent serves exactly `limit` connections at once. It retries, because the agent
-/// may close idle ones during the count.
+/// Waits until the agent serves `limit` concurrent connections and refuses one more. The count is
+/// retried, because the agent may close idle connections during it.
 fn takes_connections(to: SocketAddr, request: &[u8], start: &str, limit: usize) {
     until(&format!("{to} takes {limit} connections"), SOON, || {
         let open: Vec<_> = (0..=limit).map_while(|_| answered(to, request, start)).collect();

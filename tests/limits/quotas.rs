@@ -44,7 +44,7 @@ fn only_growth_is_refused() {
     let file = lab.path("snapshot").display().to_string();
     assert_eq!(agent.run(&["snapshot", "save", &file]).code, Some(0));
 
-    // From here on, the store is larger than its quotas.
+    // Restart with lower quotas, which the stored keys and sessions already exceed.
     agent.kill();
     let agent = server(&lab, 1000, 1);
     refused(&agent, "key after a restart", &write("c", 257), KV);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::{Agent, Lab, dns, lab, process::Output, quorate, until};
 use hickory_proto::{op::ResponseCode, rr::RecordType};
 
-/// Timeout for a join. Like the next one, it is generous for busy machines.
+/// Timeout for a join. It is generous, so that the tests also pass on a busy machine.
 const JOINED: Duration = Duration::from_secs(20);
 /// Timeout for noticing a failure.
 const NOTICED: Duration = Duration::from_secs(20);
@@ -38,7 +38,7 @@ fn one(lab: &Lab) -> Agent {
     agent
 }
 
-/// The second agent.
+/// Starts the tutorial's second agent, a client, without joining it to the first.
 fn two(lab: &Lab) -> Agent {
     let spec = lab.agent("agent-two", TWO);
     let mut agent = spec.spawn_words(&[
@@ -217,7 +217,7 @@ fn a_client_leaves_on_ctrl_c_and_does_not_rejoin_by_itself() {
     assert_eq!(gone.code(), ResponseCode::NXDomain);
     assert!(one.process.lines_with("member failed").is_empty(), "{}", one.tail());
 
-    // After a leave, an agent rejoins only on request.
+    // An agent that has left stays alone after a restart, until somebody runs `join`.
     let two = self::two(&lab);
     assert_eq!(two.members(), [("agent-two".to_owned(), "alive".to_owned())]);
     assert_eq!(two.run(&["join", ONE]).code, Some(0));
@@ -261,7 +261,7 @@ fn clients_and_servers_leave_by_command() {
     one.sees(&[("agent-one", "alive"), ("agent-two", "left")], JOINED);
     assert_eq!(one.run(&["leave"]), ok("Graceful leave complete\n"));
     assert_eq!(one.process.wait(NOTICED), Some(0), "{}", one.tail());
-    // Nobody listens any more.
+    // The agent has exited, so `members` must fail to connect.
     assert_eq!(quorate(&["members", "-http-addr=127.0.0.10:8500"]).code, Some(1));
 }
 

@@ -1,7 +1,7 @@
 //! Compares the reference pages with the tables and constants in the code, and rewrites them.
 //!
-//! The code owns names, flags, permissions, types, defaults and numbers. A page owns its
-//! explanations, and the order and grouping of its rows.
+//! Names, flags, permissions, types, defaults and numbers are taken from the code. The
+//! explanations, and the order and grouping of table rows, are written by hand and are kept.
 
 mod findings;
 mod limits;
@@ -17,7 +17,8 @@ use crate::{
 };
 
 const REWRITE: &str = "QUORATE_REWRITE_DOCS";
-/// The pages with tables between markers.
+/// The pages in `docs/reference` that have generated tables, each marked by
+/// `<!-- generated: NAME -->`.
 const PAGES: [&str; 5] = ["commands", "compatibility", "findings", "http-api", "settings"];
 
 /// The product's source files without comments and tests, each with its path.
@@ -59,7 +60,8 @@ fn update(path: &str, old: &str, new: &str) -> Option<String> {
     ))
 }
 
-/// The routes by path, with the permissions that `routes.rs` proves against an agent.
+/// Builds the table rows for all HTTP routes, sorted by path. Each has the required ACL
+/// permissions, which `tests/acl/routes.rs` verifies against a running agent.
 fn endpoints() -> Vec<Row> {
     let shown = |needs: &String| match needs.as_str() {
         "" => "none".to_owned(),

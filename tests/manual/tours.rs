@@ -7,7 +7,8 @@ use crate::support::{Process, binary, lab, require};
 /// Timeout for all steps on all hosts. It is generous for busy machines.
 const DONE: Duration = Duration::from_secs(120);
 
-/// Repeats a command until it succeeds and prints what is expected, or anything if that is empty.
+/// Defines the shell function `check COMMAND EXPECTED`, which retries the command until it succeeds
+/// and prints `EXPECTED`. If `EXPECTED` is empty, any nonempty output passes.
 const CHECK: &str = r#"
 check() {
     for _ in $(seq 300); do
@@ -23,7 +24,8 @@ check() {
 }
 "#;
 
-/// Starts an agent on each host of two datacenters. `$wan` is for the servers of the first one.
+/// A shell script that starts an agent on each host of two datacenters. The variable `$wan` holds
+/// extra configuration for the servers of dc1.
 const TWO_DATACENTERS: &str = r#"
 ln -sf quorate /mnt/bin/consul
 mkdir /etc/consul.d
@@ -42,7 +44,8 @@ esac
 consul agent -config-dir=/etc/consul.d/ > agent.log &
 "#;
 
-/// Joins the two datacenters with `join -wan`. Before that, servers know only their own.
+/// A shell script that checks that the WAN pool has only the servers of dc1, and then federates dc1
+/// with dc2 through `join -wan`.
 const JOIN: &str = r#"
 if [ $NODE = dc1-server-1 ]; then
     check 'consul members -wan | grep -o "dc.-server-..dc." | xargs' \
@@ -108,7 +111,8 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.trim_end().replace('\'', r"'\''"))
 }
 
-/// Runs `scripts/two-hosts`.
+/// Runs `scripts/two-hosts`, which runs shell scripts on hosts simulated with Linux namespaces, and
+/// asserts that it succeeds.
 fn run(arguments: impl IntoIterator<Item = String>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut words = vec![format!("QUORATE_BIN={}", binary::path().display())];
@@ -196,7 +200,8 @@ fn consuls_tutorial_on_datacenters() {
     run(["--datacenters".to_owned(), script]);
 }
 
-/// The other way to join in Consul's tutorial on datacenters: `retry_join_wan`.
+/// Federates with `retry_join_wan`, which Consul's tutorial offers as an alternative to
+/// `join -wan`.
 #[test]
 #[ignore = "needs namespaces, dig and curl"]
 fn datacenters_join_when_they_start() {

@@ -102,7 +102,8 @@ fn twenty_agents_know_a_name_and_a_token() {
 
     let mut agents: Vec<Agent> = (0..10).map(start).collect();
     agents.iter_mut().for_each(Agent::ready);
-    // Restart the rendezvous point, so that it forgets the first ten agents.
+    // Restart the `-rendezvous` agent, through which the others find each other, so that it forgets
+    // the first ten. All twenty must still form one cluster.
     point.kill();
     agents.extend((10..20).map(start));
     let point = meeting.start();

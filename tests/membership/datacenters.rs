@@ -10,7 +10,8 @@ use crate::support::{Agent, Lab, Spec, eventually, http, lab};
 const SOON: Duration = Duration::from_secs(60);
 const KEY: &str = "6mJxhf0Ovmkn9Bbhyu+Hp4BsOlTfGVqZfnWmZ4BKNvM=";
 
-/// An agent that joins the first one of its datacenter.
+/// Prepares an agent at 127.0.0.`n`. If `n` ends in 1, it is the datacenter's first server. Other
+/// agents join that server: 12 joins 11, for example.
 fn spec(lab: &Lab, datacenter: &str, n: usize) -> Spec {
     let spec = lab.agent(&format!("n{n}"), &format!("127.0.0.{n}"));
     let spec = spec.arg(format!("-datacenter={datacenter}")).arg(format!("-encrypt={KEY}"));
@@ -83,7 +84,7 @@ fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     other.process.signal(Signal::CONT);
     eventually("it is back", SOON, || ask(&client, "GET", far, "").0 == 200);
 
-    // After a restart of everything, they find each other again.
+    // After both servers restart, the datacenters must reconnect without another `join -wan`.
     one.kill();
     other.kill();
     let _one = here.start();
@@ -224,7 +225,8 @@ fn follows_the_primary([one, two]: [&Agent; 2], [first, global, local]: [&str; 3
         let own: serde_json::Value = serde_json::from_str(&own).unwrap();
         own["AccessorID"].as_str().unwrap().to_owned()
     };
-    // The secondary also lists records that nobody uses, but not the primary's local tokens.
+    // The secondary datacenter must also list roles and global tokens that no request has used
+    // there, but not the primary's local tokens.
     acl(two, "PUT", "role", r#"{"Name": "unused"}"#);
     acl(two, "PUT", "token", r#"{"Description": "unused"}"#);
     acl(one, "PUT", "token", r#"{"Description": "elsewhere", "Local": true}"#);
@@ -309,7 +311,8 @@ fn the_next_datacenter_helps_if_the_first_one_is_gone() {
         })
     };
     eventually("the first one answers", SOON, || come_from(2));
-    // Register in dc3 only now: DNS prefers the nearer datacenter, which on one machine is either.
+    // Register in dc3 only now. DNS prefers the datacenter with the lower round-trip time, which on
+    // one machine could be dc3, so the check above would have been flaky.
     register(&three, 3);
     let (_, found) = ask(&one, "GET", "/v1/query/any/execute", "");
     assert!(found.contains(r#""Failovers":1"#), "{found}");

@@ -85,7 +85,8 @@ fn events_are_listed_on_all_matching_agents() {
     let one = all[1].get("/v1/event/list?name=restart");
     assert_eq!(one.json().as_array().map(Vec::len), Some(1));
 
-    // A new agent lists only later events. The delay lets the earlier ones expire from gossip.
+    // An agent must not list events that were fired before it joined. Wait first, until the earlier
+    // events are no longer gossiped.
     thread::sleep(Duration::from_secs(3));
     let four = lab.agent("agent-four", "127.0.0.14").arg("-retry-join=127.0.0.12").start();
     until("four members", SOON, || {
@@ -137,6 +138,6 @@ fn invalid_events_are_refused() {
                 without service filter)\n";
     assert_eq!((out.code, out.stderr.as_str()), (Some(1), told));
     assert_eq!(one.get("/v1/event/list").body, "[]");
-    // The largest possible payload for this name.
+    // This payload and the event's name just fit into the size limit of 512 bytes.
     assert_eq!(fire(&one, "deploy", &[b'x'; 500]).status, 200);
 }

@@ -9,7 +9,8 @@ const SOON: Duration = Duration::from_secs(30);
 const LOWER: &str = "-node-id=00000000-0000-4000-8000-000000000001";
 const HIGHER: &str = "-node-id=00000000-0000-4000-8000-000000000002";
 
-/// Waits until an agent finds the first holder of the name over DNS and HTTP.
+/// Waits until `agent` resolves the duplicate node name `twin`, over DNS and HTTP, to the agent
+/// with the lower node ID, at 127.0.0.12.
 fn finds_the_first(agent: &Agent) {
     let path = "/v1/catalog/node/twin";
     crate::support::until("the first holder is found", SOON, || {
@@ -25,7 +26,8 @@ fn two_agents_with_the_same_name_keep_running_and_the_first_one_is_found() {
     let Some(lab) = lab!() else { return };
     let east = lab.agent("east", "127.0.0.10").start();
     let west = lab.agent("west", "127.0.0.11").start();
-    // Both take the name in separate clusters, so after the merge the lower node ID keeps it.
+    // Two agents named `twin` join separate clusters. After the clusters merge, the name must
+    // resolve to the agent with the lower node ID.
     let first = lab.agent("twin", "127.0.0.12").arg(LOWER).start();
     let second = lab.agent("later", "127.0.0.13").arg("-node=twin").arg(HIGHER).start();
     assert_eq!(east.run(&["join", "127.0.0.12"]).code, Some(0));
@@ -44,7 +46,7 @@ fn two_agents_with_the_same_name_keep_running_and_the_first_one_is_found() {
         assert_eq!(agent.process.ended(), None, "{}", agent.tail());
     }
 
-    // The name is still taken for agents that join.
+    // A third agent named `twin` must be refused when it tries to join.
     let third = lab.agent("third", "127.0.0.14").arg("-node=twin").start();
     let refused = third.run(&["join", "127.0.0.10"]);
     assert_eq!(refused.code, Some(1));

@@ -1,5 +1,5 @@
-//! Who an agent is: copied data directories, containers without a volume, names in other letter
-//! case. In all of these cases, no running agent stops because of another one.
+//! Tests of conflicting node IDs and names: copied data directories, containers that restart
+//! without their data, and names that differ only in case. No conflict may stop a running agent.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -8,7 +8,7 @@ use hickory_proto::rr::RecordType;
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Copies a data directory, except for the lock.
+/// Copies a data directory recursively. A running agent's lock does not apply to the copy.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("the data directory") {
@@ -47,7 +47,7 @@ fn a_copied_host_is_refused_and_both_sides_say_why() {
     let said = one.line("join refused: copy 127.0.0.12:8301: node ID in use", SOON);
     assert!(said.text.contains("holder=127.0.0.11:8301"), "{}", said.text);
 
-    // An agent that is told to keep trying keeps running.
+    // With `-retry-join`, the refused agent keeps running and tries again.
     let copy = spec.clone().arg("-retry-join=127.0.0.10").arg("-retry-interval=200ms").start();
     copy.line("taken by a live member at 127.0.0.11:8301", SOON);
     one.sees(&both, SOON);

@@ -1,4 +1,5 @@
-//! Two clusters in one network stay apart, and one cluster stays together.
+//! Tests that cluster IDs keep two clusters in one network from merging by accident, and that
+//! clients still follow a server that replaces their old one.
 
 use std::time::Duration;
 

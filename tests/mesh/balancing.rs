@@ -1,4 +1,5 @@
-//! Which instance gets a connection through the proxies, and how long it waits for a dead host.
+//! Tests how mesh proxies spread connections over the instances of a service, and what happens to
+//! open connections when an agent or a host dies.
 
 use std::{
     collections::BTreeMap,
@@ -45,8 +46,9 @@ fn instance(agent: &Agent, id: &'static str, mut fields: Value) {
     register(agent, &fields);
 }
 
-/// Starts the proxy of `web`. Port 5000 leads to `db`, and the following ports each to one of these
-/// prepared queries.
+/// Registers `web` and starts its sidecar proxy. The upstream on port 5000 is the service `db`.
+/// Each of `queries` becomes a prepared query for `db`, with an upstream on port 5001, 5002 and so
+/// on.
 fn client(agent: &Agent, queries: &[Value]) -> Process {
     let mut upstreams = vec![json!({ "DestinationName": "db", "LocalBindPort": 5000 })];
     for (port, mut query) in (5001..).zip(queries.iter().cloned()) {
@@ -116,7 +118,7 @@ fn weights_and_queries_count_for_each_instance() {
     instance(&one, "b", json!({ "Tags": ["primary"] }));
     shares(5001, &[("b", 4)]);
 
-    // A deleted query has no results.
+    // Once its prepared query is deleted, the upstream on port 5001 must reach no instance.
     let found: Value = serde_json::from_str(&one.get("/v1/query/query-5001/explain").body).unwrap();
     let path = format!("/v1/query/{}", found["Query"]["ID"].as_str().unwrap());
     send(&one, "DELETE", &path, &Value::Null);
@@ -149,7 +151,8 @@ fn a_query_prefers_another_datacenter_to_a_failed_node() {
     shares(5000, &[("near", 2)]);
 }
 
-/// The programs use Unix sockets, so only the proxies need the network.
+/// The test simulates a dead host by taking the loopback interface down. Both applications talk to
+/// their proxies over Unix sockets, so only the connection between the proxies breaks.
 #[test]
 #[ignore = "needs namespaces"]
 fn connections_outlive_a_failed_agent_but_not_a_dead_host() {

@@ -72,7 +72,8 @@ fn what_a_client_writes_comes_back() {
     let read = get(&agent, "/v1/config/service-intentions/db").1;
     assert_eq!(names(&read), ["web", "api", "cron", "added", "*"]);
 
-    // A change of one intention leaves the Meta of its entry alone.
+    // Changing one intention must keep the `Meta` of the `service-intentions` entry that contains
+    // it.
     let meta = json!({"owner": "shop"});
     let entry = json!({"Meta": meta, "Sources": [{"Name": "*", "Action": "allow"}]});
     assert_eq!(write(&agent, "service-intentions", "pay", entry).0, 200);

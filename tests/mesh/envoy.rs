@@ -1,4 +1,5 @@
-//! The gRPC ports, with a client that speaks their protocol. `scripts/try-envoy` has a real Envoy.
+//! Tests of the agent's gRPC ports, with a fake Envoy that speaks xDS. `scripts/try-envoy` tests
+//! with a real Envoy.
 
 use std::{
     collections::BTreeMap,
@@ -103,7 +104,7 @@ impl Envoy {
         Response::decode(&bytes[5..]).unwrap()
     }
 
-    /// The resources in the next answer, which must have this type.
+    /// Reads the next xDS response, asserts that its resources have the type `T`, and returns them.
     fn next<T: Typed + Default>(&mut self) -> Vec<T> {
         let answer = self.answer();
         assert_eq!((&*answer.type_url, &answer.removed_resources[..]), (T::URL, &[][..]));
@@ -228,7 +229,8 @@ fn a_stream_waits_for_its_token() {
     assert_eq!(put(&agent, &format!("/v1/acl/token{as_root}"), &token).status, 200);
     assert_eq!(envoy.next::<Secret>().len(), 1);
 
-    // `connect envoy` must work with the service's token, although that may not read `agent/self`.
+    // `connect envoy` must work with the service's token, which lacks the permission to read
+    // `/v1/agent/self`.
     let words = ["connect", "envoy", "-bootstrap", "-sidecar-for=web", "-token", own];
     let file = agent.run(&words).stdout;
     assert!([PROXY, own, "127.0.0.11", "8502"].iter().all(|part| file.contains(part)), "{file}");

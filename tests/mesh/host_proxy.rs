@@ -1,4 +1,5 @@
-//! Tests of the per-host proxy with other Unix users, other networks and a revoked token.
+//! Tests of the host proxy, which is one mesh proxy for all services of a host: how it tells Unix
+//! users apart, coexists with other network setups, and reacts to a revoked token.
 
 use std::{
     io::{Read, Write},
@@ -20,7 +21,8 @@ use crate::support::{
 };
 
 const SOON: Duration = Duration::from_secs(30);
-/// The virtual address of `db`.
+/// The virtual IP of `db` (the address of `db.virtual.consul`), at which the host's proxy
+/// intercepts connections.
 const DB: &str = "240.149.0.124:80";
 const SERVICES: &str = r#"services = [
     { name = "db", port = 7000 }, { name = "shop", connect { user = "7001" } },
@@ -35,7 +37,8 @@ fn sh(command: &str) -> Option<String> {
     out.status.success().then(|| String::from_utf8_lossy(&out.stdout).into_owned())
 }
 
-/// Fails the test unless it can have virtual addresses and several users.
+/// Fails the test unless it runs as real root, so that it can switch Unix users, and
+/// `connect prepare` can set up the routing of virtual IPs.
 fn require_virtual_addresses() {
     require(&["nft", "tc"]);
     assert!(sh("grep -q 4294967295 /proc/self/uid_map").is_some(), "this test needs root");
@@ -78,7 +81,8 @@ fn ask(user: u32, to: &str) -> String {
     String::from_utf8_lossy(&greeting[..length]).into_owned()
 }
 
-/// Greets each client with its name and the client's address, and reports what the client sends.
+/// A TCP server that sends each client the server's name and the client's IP address. What a client
+/// sends arrives at the `Receiver`.
 struct Server(Socket, Receiver<String>);
 
 impl Server {
@@ -359,7 +363,8 @@ fn a_sidecar_checks_the_owner_and_keeps_no_old_intentions_when_it_is_deregistere
     sidecar.line("uid=7003 listens there, but the definition names somebody else", SOON);
     drop(stranger);
     let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
-    // Register the sidecar's port a second time, so that clients still find it.
+    // Register the sidecar's port under a second name, so that clients still find the sidecar after
+    // `db` is deregistered below.
     let body = json!({
         "Name": "again", "Kind": "connect-proxy", "Port": 21_000,
         "Proxy": { "DestinationServiceName": "db" },

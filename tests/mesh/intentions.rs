@@ -20,7 +20,8 @@ pub(crate) fn cluster(lab: &Lab, settings: &str) -> (Agent, Agent) {
     (server.start(), client.start())
 }
 
-/// Status and JSON, or the text of an error.
+/// Sends a request, and returns the status and the parsed body. A body that is not JSON becomes a
+/// JSON string. An I/O error is returned as status 0 with the error message.
 pub(crate) fn ask(agent: &Agent, method: &str, path: &str, body: &Value) -> (u16, Value) {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     match http::request_with(agent.http(), method, path, body.as_bytes()) {
@@ -85,8 +86,8 @@ fn many_rules_and_services_take_little_memory() {
             ask(&server, "PUT", "/v1/config", &entry).0 == 200
         });
     }
-    // Measures the memory of a client that joins late, and so gets all services and intentions at
-    // once.
+    // Starts a client, waits until it has fetched the services and intentions from `server`, and
+    // returns its resident memory in KiB.
     let memory = |name: &str, address: &str, server: &str, count: usize| {
         let client = lab.agent(name, address).arg(format!("-retry-join={server}")).start();
         eventually("it knows the services", SOON, || {
@@ -117,7 +118,8 @@ fn a_new_ca_ends_no_connection() {
     let old_roots = roots();
     let key = new_key().unwrap();
     let mut own = for_authority("Shop CA", Duration::from_secs(1_000_000)).unwrap();
-    // Use an arbitrary key identifier, because tools such as openssl derive theirs differently.
+    // Give the imported CA an arbitrary subject key identifier. quorate must not assume that it can
+    // compute the identifier from the key, because tools such as openssl compute it differently.
     own.key_identifier_method = KeyIdMethod::PreSpecified(vec![7; 20]);
     let certificate = own.self_signed(&key).unwrap().pem();
     let key = key.serialize_pem();
@@ -241,7 +243,8 @@ fn managed(path: &str) -> String {
     format!("/v1/{path}{sign}token={MANAGEMENT}")
 }
 
-/// With ACLs and a replication token, the secondary datacenter takes the CA of the primary.
+/// Starts two datacenters with ACLs and a replication token, and waits until the secondary has
+/// adopted the primary's root CA.
 fn datacenters_with_one_ca(lab: &Lab) -> (Agent, Agent) {
     let acl = |token: &str| {
         let tokens = format!(r#"tokens {{ {token} = "{MANAGEMENT}" }}"#);
@@ -445,7 +448,8 @@ fn tokens_decide_who_reports_and_who_sees_connections() {
     let token = json!({ "Policies": [{ "Name": "web" }] });
     let (_, token) = ask(&agent, "PUT", &with("acl/token?", MANAGEMENT), &token);
     let web = token["SecretID"].as_str().unwrap();
-    // web's token cannot report for `db` or another host, and `*` is not a valid source.
+    // web's token may report connections from `web` and from its own host, `one.node`. The agent
+    // must ignore its reports for `two.node` and `db`, and for the invalid source `*`.
     let sources = ["web", "web", "one.node", "two.node", "db", "*"];
     report(&agent, web, &sources.map(|source| (source, "db", "connections")));
     report(&agent, "", &[("web", "db", "connections")]);

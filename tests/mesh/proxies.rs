@@ -36,7 +36,7 @@ fn echo(at: &str) {
     });
 }
 
-/// What comes back through a proxy, or why nothing does.
+/// Sends `text` to the proxy listener at `at`, and returns the whole reply or the I/O error.
 fn ask(at: &str, text: &str) -> Result<String, String> {
     let talk = || {
         let mut stream = TcpStream::connect(at)?;
@@ -99,7 +99,8 @@ fn is_open(stream: &mut TcpStream) -> bool {
     stream.write_all(b"a").and_then(|()| stream.read_exact(&mut [0])).is_ok()
 }
 
-/// A proxy that its predecessor has started during a handover. It is stopped on drop.
+/// A proxy process that an older proxy has spawned to take over its listeners. It is stopped on
+/// drop.
 struct Heir(Pid);
 
 impl Drop for Heir {

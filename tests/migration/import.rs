@@ -1,5 +1,6 @@
-//! What comes from Consul: a snapshot, a data directory, and the requests of newer tools.
-//! `scripts/try-import` compares whole clusters, and has saved the snapshot.
+//! Tests that quorate accepts a Consul snapshot, a Consul data directory, and the requests of tools
+//! for newer Consul versions. The snapshot was saved by `scripts/try-import`, which compares whole
+//! clusters.
 
 use std::{
     fs,
@@ -25,7 +26,7 @@ fn server(lab: &Lab) -> Spec {
     lab.agent("one", "127.0.0.11").server().arg(acl)
 }
 
-/// Waits until the request succeeds.
+/// Repeats a request with the management token until it gets a 200, and returns the JSON body.
 fn send(agent: &Agent, method: &str, path: &str, body: &str) -> Value {
     let mut reply = (0, String::new());
     eventually(path, SOON, || {
@@ -225,7 +226,8 @@ fn an_abandoned_migration_is_named_and_aborted() {
     assert_eq!(get(&agent, "kv/app/binary")[0]["Value"], "AP+A");
 }
 
-/// An agent with the data directory of a Consul that has this service, and does not run.
+/// Writes a fake Consul data directory in which `service` is registered, and prepares a server that
+/// imports it through `-consul-data-dir`. No Consul runs.
 fn beside_consul(lab: &Lab, service: &str) -> Spec {
     for dir in ["consul/serf", "consul/services"] {
         fs::create_dir_all(lab.path(dir)).unwrap();
@@ -261,7 +263,8 @@ fn only_a_leave_that_is_meant_for_quorate_stops_it_during_a_migration() {
 #[test]
 fn an_interrupted_finish_says_that_the_handover_goes_on() {
     let Some(lab) = lab!() else { return };
-    // Without consul_addr, this leader never ends the handover.
+    // Without `-consul-addr`, the server cannot make the final copy of Consul's data, so
+    // `migrate finish` waits until the test interrupts it.
     let spec = lab.agent("one", "127.0.0.11").server();
     let agent = spec.start();
     let ask = |method, path: &str| agent.request(method, &format!("/v1/quorate/migration{path}"));

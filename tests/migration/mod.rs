@@ -1,4 +1,4 @@
-//! Moving a cluster from Consul, by snapshot or while it runs.
+//! Tests of migrating from Consul: by restoring a snapshot, or live, while Consul keeps running.
 
 mod import;
 mod preflight;

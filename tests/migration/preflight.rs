@@ -58,7 +58,8 @@ fn pack(value: &Value) -> Vec<u8> {
     }
 }
 
-/// A snapshot of Consul with these records, by their types.
+/// Builds a snapshot archive in Consul's format. Each record comes with Consul's message type
+/// number, such as 22 for a config entry.
 fn snapshot(records: &[(u8, Value)]) -> Vec<u8> {
     let mut state = b"\x81\xa9LastIndex\x63".to_vec();
     for (kind, record) in records {
@@ -80,7 +81,8 @@ fn snapshot(records: &[(u8, Value)]) -> Vec<u8> {
     packed.stdout
 }
 
-/// The records of the built-in CA, with a root from 2001.
+/// The snapshot records of Consul's built-in Connect CA: its root (dated 2001), its provider state
+/// and its configuration.
 fn ca(root: &str, key: &str) -> [(u8, Value); 3] {
     [
         (13, json!({ "RootCert": root, "Active": true, "NotBefore": 1_000_000_000_000_u64 })),
@@ -89,7 +91,7 @@ fn ca(root: &str, key: &str) -> [(u8, Value); 3] {
     ]
 }
 
-/// A record of the resource API, in protobuf.
+/// A snapshot record of Consul's v2 resource API, which is encoded in protobuf.
 fn resource(group: &str, kind: &str) -> (u8, Value) {
     let field = |tag: char, text: &str| {
         format!("{tag}{}{text}", char::from(u8::try_from(text.len()).unwrap()))
@@ -152,9 +154,10 @@ struct State {
     checks: Vec<Value>,
     other_members: Vec<Value>,
     has_failed_server: bool,
-    /// The paths of all writes so far.
+    /// The paths of all `PUT` requests that the mock of Consul has received.
     writes: Vec<String>,
-    /// The ACL tokens. Their count serves as the index of the list. Without any, ACLs are off.
+    /// The mock's ACL tokens. Each one raises the `X-Consul-Index` of the token list by one.
+    /// Without any, the mock answers as if ACLs were disabled.
     tokens: Vec<Value>,
     /// Stalls a snapshot. The test sets `Some(false)`, the mock changes it to `Some(true)` when a
     /// snapshot is requested, and the snapshot goes on once the test sets `None`.
@@ -246,7 +249,7 @@ impl Consul {
         state.index += 1;
     }
 
-    /// Writes a service to the data directory and to the catalog.
+    /// Registers a service in the mock of Consul, both in its data directory and in its catalog.
     fn register(&self, service: Value) {
         let file = self.1.join("services").join(service["ID"].as_str().unwrap());
         fs::write(file.with_extension("tmp"), json!({ "Service": service }).to_string()).unwrap();
@@ -292,7 +295,7 @@ impl Consul {
     }
 }
 
-/// Runs `migrate`, and finds programs only in `programs`.
+/// Runs `quorate migrate` with the arguments in `line`, and with `PATH` set to `programs`.
 fn migrate_with(agent: &Agent, programs: &Path, line: &str) -> Output {
     let path = programs.display();
     let program = binary::path().display();
@@ -469,8 +472,9 @@ fn no_copy_undoes_a_newer_change() {
     consul.register(db("replica"));
     has_service(&agent, "db");
     succeeds(&agent, "start");
-    // A database failover changes the tag only in Consul's catalog, if it comes through a host that
-    // still uses Consul.
+    // Change the tag only in Consul's catalog, as a database failover tool does on a host that
+    // still uses Consul. quorate must copy the tag, and not revert to the one in Consul's service
+    // file.
     consul.change(|state| state.services = vec![db("primary")]);
     eventually("the tag is copied", SOON, || tag() == "primary");
     consul.register(json!({ "ID": "other", "Service": "other" }));

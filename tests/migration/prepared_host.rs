@@ -1,6 +1,6 @@
-//! What `migrate` refuses on a host that `prepare` has set up. Its `/etc` and `/var/lib` are
-//! directories of the test, and its `systemctl` and `nft` only record their arguments.
-//! `scripts/try-migrate-systemd` has the real ones.
+//! Tests what `migrate` refuses on a host that `migrate prepare` has set up. Temporary directories
+//! replace `/etc` and `/var/lib`, and stubs of `systemctl` and `nft` only record their arguments.
+//! `scripts/try-migrate-systemd` tests with the real programs.
 
 use std::{
     fs,
@@ -42,7 +42,7 @@ fn prepare(lab: &Lab) {
     }
 }
 
-/// An agent that gives this answer to every request.
+/// Starts a fake agent at `addr` that answers every HTTP request with `status` and `body`.
 fn answer(addr: &str, status: u16, body: &'static str) {
     let listener = TcpListener::bind(addr).unwrap();
     thread::spawn(move || {
@@ -82,8 +82,8 @@ fn is_refused(lab: &Lab, line: &str, why: &str) {
 fn abort_removes_only_the_data_of_the_migration() {
     let Some(lab) = lab!(private) else { return };
     prepare(&lab);
-    // An empty marker means that the operator has migrated by snapshot, so `abort` must keep the
-    // data.
+    // An empty `consul-adopted` file means that the operator has migrated by snapshot and not live.
+    // quorate may then have data that Consul lacks, so `abort` must not delete it.
     lab.write(ADOPTED, "");
     is_refused(&lab, "abort -force", "may have data that Consul lacks");
     lab.write(ADOPTED, "live");
@@ -196,7 +196,9 @@ fn cleanup_follows_templates_and_links_and_refuses_before_any_change() {
         );
         lab.write("bin/systemctl", &script);
     };
-    // With two Consul instances, `consul@%i` may also mean the other one, so cleanup refuses.
+    // `app@.service` requires `consul@%i.service`. With the two instances `consul@a` and
+    // `consul@b`, that may also mean `b`, which is not migrated, so `cleanup` must refuse to
+    // rewrite the unit.
     systemctl("a b");
     for line in ["cleanup -dry-run", "cleanup"] {
         is_refused(&lab, line, "would stop with it: app@a.service");

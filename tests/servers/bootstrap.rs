@@ -1,4 +1,5 @@
-//! Tests of the bootstrap quorum: start order, crashes, restarts, conflicts and status output.
+//! Tests of how servers with `-bootstrap-expect` agree on the initial Raft voters (the "quorum"):
+//! start order, crashes, restarts, conflicts and status output.
 
 use std::{ops::Range, thread, time::Duration};
 
@@ -9,9 +10,9 @@ const SOON: Duration = Duration::from_secs(20);
 /// Number of clusters in the test with random crashes. They run at the same time, as they mostly
 /// wait.
 const CLUSTERS: usize = 5;
-/// Number of rounds of random crashes in each cluster.
+/// How often each cluster is bootstrapped from empty data directories, with random crashes.
 const ROUNDS: u64 = 20;
-/// Number of rounds of random crashes that a plain `cargo test` runs.
+/// How many of those bootstraps a plain `cargo test` runs. An ignored test runs the rest.
 const QUICK_ROUNDS: u64 = 2;
 
 /// Server number `n`. It tries to join all others.
@@ -19,7 +20,8 @@ fn server(lab: &Lab, n: usize, expect: u8) -> Spec {
     server_in(lab, 0, n, expect)
 }
 
-/// Server number `n` of a cluster that has addresses of its own.
+/// Prepares server `n` of the cluster in `127.0.CLUSTER.0/24`, with `expect` as its
+/// `-bootstrap-expect`. It tries to join servers 1 to 3 of that cluster.
 fn server_in(lab: &Lab, cluster: usize, n: usize, expect: u8) -> Spec {
     let ip = |n: usize| format!("127.0.{cluster}.{}", 10 + n);
     let mut spec = lab
@@ -37,7 +39,8 @@ fn bootstrap(agent: &Agent) -> Value {
     agent.get("/v1/operator/bootstrap").json()
 }
 
-/// Waits until the agent knows a quorum. Returns its ID and voters.
+/// Waits until the agent knows the result of the bootstrap. Returns the cluster ID and the
+/// addresses of the initial voters.
 fn quorum(agent: &Agent) -> (String, Vec<String>) {
     let look = || {
         let b = bootstrap(agent);
@@ -52,7 +55,7 @@ fn quorum(agent: &Agent) -> (String, Vec<String>) {
     until(&format!("{} has a quorum", agent.name), SOON, look).0
 }
 
-/// Checks that all agents know the same quorum, and returns it.
+/// Asserts that all agents report the same cluster ID and initial voters, and returns both.
 fn one_quorum(agents: &[Agent]) -> (String, Vec<String>) {
     let first = quorum(&agents[0]);
     for a in &agents[1..] {
@@ -93,7 +96,8 @@ fn three_servers_form_a_quorum() {
         assert!(info.contains(&format!("\tcluster_id = {cluster}\n")), "{info}");
     }
 
-    // A fourth server and a client learn about the quorum, but are not in it.
+    // A server and a client that join later learn the cluster ID, but are not among the initial
+    // voters.
     let four = server(&lab, 4, 3).start();
     let client = lab.agent("agent-5", "127.0.0.15").arg("-join=127.0.0.11").start();
     assert_eq!(quorum(&four).0, cluster);

@@ -81,7 +81,7 @@ fn nothing_is_lost_with_the_leader() {
     eventually("it has caught up", SOON, || {
         servers[lost].get("/v1/kv/after?stale&raw").body == "2"
     });
-    // All stop and start again.
+    // The data must also survive a crash and restart of all servers.
     servers.iter_mut().for_each(Agent::kill);
     let servers: Vec<Agent> = specs.iter().map(Spec::start).collect();
     write(&servers[0], "again", "3");
@@ -146,7 +146,7 @@ fn servers_join_and_leave() {
     servers.push(server(&lab, 14).start());
     eventually("the new server votes", SOON, || voters(&servers[0]) == 4);
     assert_eq!(servers[3].get("/v1/kv/a?stale&raw").body, "1");
-    // Leaders leave, and others take over. A client that goes on writing does not notice.
+    // Make the leader leave, twice. No write of a client that keeps writing meanwhile may fail.
     let client = lab.agent("client", "127.0.0.15").arg("-retry-join=127.0.0.14").start();
     write(&client, "b", "2");
     let is_over = AtomicBool::new(false);
@@ -201,12 +201,13 @@ fn without_a_majority_writes_fail_at_once_and_one_command_helps() {
     });
     write(one, "b", "2");
     assert_eq!((read(one, "a"), voters(one)), ("1".into(), 1));
-    // A lost server that comes back takes the data of the others.
+    // A server that was down during the recovery must rejoin, and get the recovered server's data.
     let two = server(&lab, 12).start();
     eventually("it has joined again", SOON, || two.get("/v1/kv/b?stale&raw").body == "2");
 }
 
-/// Two of four servers are left, and one of them has missed the last write.
+/// Two of four servers survive, and one of them has missed the last write. `raft recover` must be
+/// refused on that server, and work on the other.
 #[test]
 fn only_the_newest_data_that_is_left_can_be_continued() {
     let Some(lab) = lab!() else { return };
@@ -256,7 +257,7 @@ fn a_server_that_is_down_is_not_healthy() {
     eventually("one is not", SOON, || health(&servers[2]) == some);
 }
 
-/// The two servers restart with empty data directories, so they have new node IDs.
+/// Two of three servers restart with empty data directories, so they have new node IDs.
 #[test]
 fn after_the_loss_of_two_data_directories_errors_name_the_server_that_has_the_data() {
     let Some(lab) = lab!() else { return };
@@ -298,7 +299,8 @@ fn after_the_loss_of_two_data_directories_errors_name_the_server_that_has_the_da
         (500, why) if why.contains(hint) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    // If the remaining server has led, it needs an election timeout to step down.
+    // Wait, because if n13, which kept its data, was the leader, it needs an election timeout to
+    // step down.
     eventually("no leader", SOON, || metric(&servers[0], "quorate.store_has_leader") == Some(0));
     servers[2].line(hint, SOON);
     assert!(servers[0].run(&["info"]).stdout.contains(hint));
@@ -360,8 +362,8 @@ fn after_the_loss_of_two_disks_the_third_server_brings_the_data_back() {
     eventually("all vote again", SOON, || voters(&one) == 3);
 }
 
-/// One of the original servers was replaced, so the server with the empty disk must not wait for
-/// it.
+/// A server that has lost its Raft database must rejoin without waiting for all of the initial
+/// voters, because one of them has been replaced and will never return.
 #[test]
 fn a_lost_disk_is_filled_again_after_another_server_was_replaced() {
     let Some(lab) = lab!() else { return };

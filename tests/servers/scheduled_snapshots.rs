@@ -227,8 +227,8 @@ fn a_snapshot_leaves_free_space_and_is_retried() {
     assert!(line.contains("MiB free") && files(&dir).is_empty(), "{line}");
     fs::remove_file(filler).unwrap();
     server.line("snapshot saved and verified", SOON);
-    // The free space needed grows by three times the store's size, here 2.75 MiB: from 64 MiB to
-    // just over 72 MiB, which is more than the disk has.
+    // A snapshot needs 64 MiB of free space plus three times the store's size. Writing 2.75 MiB
+    // raises that to just over 72 MiB, which is more than the 70 MiB disk has.
     let value = format!("@{}", lab.write("value", &"x".repeat(256 << 10)).display());
     let addr = format!("-http-addr={}", server.http());
     for key in 0..11 {
@@ -253,7 +253,8 @@ fn a_command_that_hangs_is_killed_after_ten_minutes() {
     let began = std::time::Instant::now();
     let mut server = Process::start(Path::new("faketime"), &words);
     let line = server.line("scheduled snapshot failed: snapshots.command", 2 * SOON).text;
-    // A lower bound is safe, because a busy machine only delays the kill.
+    // The command must have run for at least ten minutes of the agent's time. This cannot fail by
+    // chance, because a busy machine only delays the kill.
     assert!(began.elapsed() * SPEED >= Duration::from_secs(600) && line.contains("600s"), "{line}");
     server.close_stdin();
     server.wait(SOON);

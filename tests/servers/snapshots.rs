@@ -18,7 +18,7 @@ fn write(agent: &Agent, key: &str, value: &[u8]) {
     eventually(&format!("{key} is written"), SOON, || put(agent, &path, value).0 == 200);
 }
 
-/// The values of two keys: a short one and the size of a long one.
+/// Reads the value of the key `color`, and the length of the value of the key `large`.
 fn read(agent: &Agent) -> (String, usize) {
     let value = |key: &str| agent.get(&format!("/v1/kv/{key}?raw&consistent")).body;
     (value("color"), value("large").len())
@@ -29,7 +29,8 @@ fn done(out: &Output, says: &str) {
     assert!(out.stdout.starts_with(says), "{}", out.stdout);
 }
 
-/// An agent of a datacenter. The first one is a server.
+/// Prepares an agent at 127.0.0.`n`. If `n` ends in 1, it is the server that bootstraps the
+/// datacenter. If `n` ends in 2, it is a second server, and otherwise a client.
 fn agent(lab: &Lab, datacenter: &str, n: usize) -> Spec {
     let spec = lab.agent(&format!("n{n}"), &format!("127.0.0.{n}"));
     let spec = spec.arg(format!("-datacenter={datacenter}"));
@@ -190,7 +191,8 @@ fn a_snapshot_restores_everything_onto_a_new_server() {
     assert_eq!(check["Name"], "up");
 }
 
-/// The server creates a new CA, as it also does after a restore from a snapshot without one.
+/// A server that has lost its data creates a new agent CA, as it also does after restoring a
+/// snapshot without one. The running client must come to trust that CA.
 #[test]
 fn a_client_gets_the_ca_of_a_server_that_has_lost_its_disk() {
     let Some(lab) = lab!() else { return };

@@ -23,17 +23,19 @@ pub(crate) const READY: Duration = Duration::from_secs(30);
 /// Timeout for a command.
 pub(crate) const COMMAND: Duration = Duration::from_secs(90);
 
-/// The environment of one test.
+/// The environment of one test: exclusive use of the addresses 127.0.0.x, and a temporary
+/// directory.
 #[derive(Debug)]
 pub(crate) struct Lab {
-    /// The network that the test uses.
+    /// Keeps other tests off this test's addresses, through a network namespace or a lock file.
     _place: Place,
     dir: TempDir,
 }
 
-/// Creates the environment of the calling test. `None` means that the test has to return: it has
-/// already run in its own namespaces. `lab!(private)` is for tests that change the network or mount
-/// file systems: it fails if the system does not allow namespaces.
+/// Creates the `Lab` of the calling test. If the system allows it, this reruns the test in a child
+/// process with its own network and mount namespaces. The parent then gets `None`, and has to
+/// return. `lab!(private)` is for tests that change the network or mount file systems: it fails if
+/// the system does not allow namespaces.
 macro_rules! lab {
     () => {{
         fn here() {}
@@ -47,7 +49,8 @@ macro_rules! lab {
 pub(crate) use lab;
 
 impl Lab {
-    /// See [`lab!`].
+    /// Implements [`lab!`]. `marker` is the full path of a function defined inside the test, from
+    /// which the test's name is derived.
     ///
     /// # Panics
     /// If the test failed in its namespaces, or no temporary directory can be created.
@@ -71,8 +74,8 @@ impl Lab {
         path
     }
 
-    /// A client agent. Its data directory depends on the name only, so that an agent can be
-    /// restarted.
+    /// Prepares a client agent without starting it. Its data directory depends only on `name`, so
+    /// another agent with that name continues with the same data.
     pub(crate) fn agent(&self, name: &str, ip: &str) -> Spec {
         let ip = ip.parse().expect("an IP");
         let data = self.path(&format!("data-{name}"));
@@ -91,7 +94,7 @@ pub(crate) struct Spec {
 }
 
 impl Spec {
-    /// The agent finds the programs in this directory before others.
+    /// Puts `dir` at the front of the agent's `PATH`.
     pub(crate) fn with_programs(mut self, dir: &Path) -> Self {
         self.programs = Some(dir.to_owned());
         self
@@ -255,8 +258,9 @@ impl Agent {
         members_of(&self.get("/v1/agent/members").json())
     }
 
-    /// Waits until the agent's list contains exactly these members. If others are alive, the agent
-    /// also knows their services then. Returns the time it took.
+    /// Waits until the agent's member list is exactly `wanted`, as pairs of name and status. If
+    /// other members are alive, it also waits until the agent has their services. Returns the time
+    /// it took.
     ///
     /// # Panics
     /// If the member list still differs after `within`.

@@ -186,14 +186,15 @@ impl Browser {
         self.send("Fetch.fulfillRequest", answer);
     }
 
-    /// Chooses a file in the element that a JavaScript expression returns.
+    /// Selects `file` in the `<input type="file">` that the JavaScript expression `element`
+    /// returns.
     pub(crate) fn choose(&mut self, element: &str, file: &Path) {
         let found = self.call("Runtime.evaluate", json!({"expression": element}));
         let id = &found["result"]["objectId"];
         self.call("DOM.setFileInputFiles", json!({"files": [file], "objectId": id}));
     }
 
-    /// Opens an address.
+    /// Navigates to `url`.
     pub(crate) fn open(&mut self, url: &str) {
         self.call("Page.navigate", json!({"url": url}));
     }

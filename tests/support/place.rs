@@ -17,7 +17,8 @@ use std::{
 const INSIDE: &str = "QUORATE_TESTS_NAMESPACE";
 /// Brings up the loopback interface and runs the test.
 const SCRIPT: &str = r#"ip link set lo up && exec "$0" "$@""#;
-/// Arguments of `unshare`. The first ones that work are used.
+/// Alternative arguments for `unshare`: for root, and for unprivileged users. The first list that
+/// works is used.
 const WAYS: [&[&str]; 2] =
     [&["--net", "--mount"], &["--user", "--map-root-user", "--net", "--mount"]];
 
@@ -36,7 +37,7 @@ pub(crate) fn require(programs: &[&str]) {
     }
 }
 
-/// The network that a test uses.
+/// How a test is kept from using the same addresses as other tests.
 #[derive(Debug)]
 pub(crate) enum Place {
     /// The test has its own namespaces.
@@ -48,9 +49,10 @@ pub(crate) enum Place {
     },
 }
 
-/// Isolates a test. `marker` is the name of a function inside it.
+/// Isolates a test, if possible by rerunning it in a child process with its own namespaces.
+/// `marker` is the full path of a function defined inside the test, and yields the test's name.
 ///
-/// Returns `None` if the test has already passed in its own namespaces.
+/// Returns `None` in the parent process, once the test has passed in the child.
 ///
 /// # Panics
 /// If the test has failed in its own namespaces, or needs them and the system does not allow them.
@@ -103,7 +105,8 @@ fn run_inside(way: &[&str], name: &str) {
         .expect("unshare runs");
     let stdout = String::from_utf8_lossy(&out.stdout);
     let stderr = String::from_utf8_lossy(&out.stderr);
-    // The test runner captures only the output of these macros.
+    // Pass on the child's output with `print!` and `eprint!`, because the test runner captures only
+    // what the printing macros write.
     print!("{stdout}");
     eprint!("{stderr}");
     // If the name were wrong, no test would run and the exit code would still be 0.

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::wait::until;
 
-/// The stream of a line.
+/// The output stream to which a child process wrote a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     /// Standard output.
@@ -48,7 +48,7 @@ pub(crate) struct Output {
 #[derive(Debug, Default)]
 struct Log {
     lines: Vec<Line>,
-    /// Number of streams that are still open.
+    /// How many of the child's output streams (stdout and stderr) are still open.
     open: usize,
 }
 

@@ -1,10 +1,12 @@
-//! Checks that no test skips itself, and that no injected bug or script is left out of CI.
+//! Checks that no test skips itself, that the patches which inject bugs (in `sim/bugs` and
+//! `fuzz/bugs`) still apply, and that CI runs every script except the benchmarks.
 
 use std::fs;
 
 use super::{Findings, Source, functions, root, sources};
 
-/// The only way in which a test may return early: it has run in its own namespaces.
+/// The only early returns that a test may have. `lab!` returns `None` only after it has rerun the
+/// test in a child process, so these skip nothing.
 const LABS: [&str; 2] = [" = lab!() else { return };", " = lab!(private) else { return };"];
 
 /// Finds tests that can pass without running, or are ignored without saying what they need.
@@ -21,7 +23,8 @@ fn skips(s: &Source, findings: &mut Findings) {
         }
         for (i, line) in s.lines.iter().enumerate().skip(first).take(length - 1) {
             let line = line.trim();
-            // Some unit tests return from a retry loop when they have succeeded.
+            // A bare `return;` is reported only in `tests/`, because some unit tests use it to
+            // leave a retry loop after a success.
             let returns = line.ends_with("{ return };") || s.is_in("tests/") && line == "return;";
             if returns && !LABS.iter().any(|lab| line.ends_with(lab)) {
                 findings.add(s, i + 1, "the test returns early; let it fail, and `ignore` it");
@@ -147,7 +150,8 @@ const HELPERS: [(&str, &str); 9] = [
     ("two-hosts", "tests/manual/tours.rs"),
 ];
 
-/// Adds the scripts that a shell script names outside its comments, and those that they name.
+/// Adds to `started` each of `scripts` that the Bash script at `path` mentions outside comments,
+/// and, recursively, the scripts that those mention.
 fn started_by(path: &str, scripts: &[String], started: &mut Vec<String>) {
     let text = read(path);
     if !text.starts_with("#!/usr/bin/env bash") {

@@ -1,10 +1,11 @@
-//! Checks that each guarantee in docs/internals/guarantees.md names a check that exists.
+//! Checks that each guarantee in docs/internals/guarantees.md names an existing test, script or
+//! simulator invariant that verifies it.
 
 use std::fs;
 
 use super::{Source, root, sources};
 
-/// The pages of the manual whose guarantees the table lists.
+/// The pages of the manual that must each have rows in the table of `guarantees.md`.
 const PAGES: [&str; 32] = [
     "../concepts/architecture.md",
     "../concepts/consistency.md",
@@ -40,7 +41,7 @@ const PAGES: [&str; 32] = [
     "../reference/web-ui.md",
 ];
 
-/// The files of the repository in which the checks named by the table must exist.
+/// The files in which to look up the tests and simulator invariants that `guarantees.md` names.
 struct Repository {
     sources: Vec<Source>,
     /// The text of docs/internals/simulator.md.
@@ -77,7 +78,8 @@ impl Repository {
         }
     }
 
-    /// What is wrong with a table that should have rows for these pages.
+    /// Returns an error message for each row of the guarantees table that names no check or an
+    /// unknown one, and for each of `pages` that has no rows.
     fn findings(&self, table: &str, pages: &[&str]) -> Vec<String> {
         let mut findings = Vec::new();
         let mut missing = pages.to_vec();
@@ -110,7 +112,7 @@ fn cells(line: &str) -> Vec<&str> {
     inner.into_iter().flat_map(|inner| inner.split('|')).map(str::trim).collect()
 }
 
-/// What stands in backticks.
+/// The Markdown code spans in `text`, without their backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
@@ -127,13 +129,15 @@ fn missing_checks_are_found() {
     for (checks, count) in [
         ("`lost-write`, `scripts/try-proxy`, `tests/tidy/mod.rs::no_leftovers`", 0),
         ("`lost-write`, `lost-nothing`", 1),
-        // `heal` is a keyword of scenarios: it is in the docs and the sources, but is no invariant.
+        // `heal` appears in the simulator's docs and sources, but as a keyword of its scenario
+        // files and not as an invariant.
         ("`heal`", 1),
         ("`scripts/try-nothing`", 1),
         ("`tests/tidy/mod.rs::nothing`, `tests/nothing.rs::no_leftovers`", 2),
         // `root` exists, but is a helper function and not a test.
         ("`tests/tidy/mod.rs::root`", 1),
-        // Two findings: the row names no check, which also leaves its page without a valid row.
+        // Two errors: the row names no test in backticks, which also leaves `a.md` without a valid
+        // row.
         ("by hand", 2),
     ] {
         let table = format!("| G | B | C |\n|-|-|-|\n| **[A](a.md)** | | |\n| a | | {checks} |\n");

@@ -7,8 +7,9 @@ use std::{
 
 use super::{root, sources};
 
-/// The files in `docs` that released messages, alerts and systemd units name, each with the anchor
-/// of a section that their readers look for. These files are signposts: they only hold links.
+/// Old pages in `docs` that must stay, because messages, alerts and systemd units of released
+/// versions refer to them. They now contain only links. Each is listed with the anchor of a section
+/// to which it must link.
 const SIGNPOSTS: [(&str, &str); 13] = [
     ("access.md", "enable-and-bootstrap-acls"),
     ("from-consul.md", "set-up-a-host-by-hand"),
@@ -57,7 +58,7 @@ fn anchor(heading: &str) -> String {
     kept.map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
-/// The lines of a document without its examples.
+/// The lines of a Markdown document outside fenced code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut is_example = false;
     text.lines().filter(move |line| {

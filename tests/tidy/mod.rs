@@ -1,5 +1,5 @@
-//! Checks the project's code rules: sizes, module documentation, leftovers, and the dependencies of
-//! the deterministic crates.
+//! Checks the project's code rules: line length, module documentation, leftover debugging macros,
+//! the layering of modules, and the determinism of `core` and the simulator.
 
 mod ci;
 mod features;
@@ -70,7 +70,7 @@ impl Source {
     }
 }
 
-/// Collects findings in the form `path:line: message`.
+/// Collects violations of the code rules, one per line, as `path:line: message`.
 #[derive(Default)]
 struct Findings(String);
 
@@ -343,7 +343,8 @@ fn imported(code: &str, module: &str) -> Vec<String> {
     found
 }
 
-/// The layers of modules that a file lists, from top to bottom.
+/// Parses the list of submodules in a file's module documentation. Each line of the list is a
+/// layer, whose modules may use only those of later lines.
 fn layers(file: &Source) -> Vec<Vec<String>> {
     let listed = file.lines.iter().skip_while(|l| !l.ends_with("below it in this list:"));
     let names = |line: &String| -> Vec<String> {
@@ -353,14 +354,15 @@ fn layers(file: &Source) -> Vec<Vec<String>> {
     listed.take_while(|l| l.starts_with("//!")).filter(|l| l.contains('`')).map(names).collect()
 }
 
-/// The module of a file, such as `dns::reply`. It is empty for a whole package.
+/// The module path of a file below `src`, such as `dns/reply`. It is empty for `lib.rs` and
+/// `main.rs`.
 fn module<'a>(file: &'a Source, src: &str) -> &'a str {
     let path = file.path[src.len()..].trim_end_matches(".rs");
     let path = path.strip_suffix("/mod").unwrap_or(path);
     if matches!(path, "lib" | "main") { "" } else { path }
 }
 
-/// The `src` directories of the crates whose modules form layers.
+/// The `src` directories of the crates that must list their modules in dependency order.
 fn layered_crates(all: &[Source]) -> BTreeSet<String> {
     let dirs = ["bin/src/", "store/src/", "sim/agent/src/", "net-tokio/"];
     let files = all.iter().filter(|s| dirs.iter().any(|dir| s.is_in(dir)));
@@ -368,8 +370,8 @@ fn layered_crates(all: &[Source]) -> BTreeSet<String> {
     crates.map(|(dir, _)| format!("{dir}/src/")).collect()
 }
 
-/// The modules of a crate form layers, and so do the submodules of most modules. So one can be
-/// understood without those above it.
+/// The documentation of a crate, and of most modules, lists the submodules in layers. A module may
+/// import only from lower layers, so that it can be understood without the higher ones.
 #[test]
 fn modules_use_only_those_below_them() {
     let all = sources();
@@ -385,8 +387,8 @@ fn modules_use_only_those_below_them() {
     assert!(lists > 20 && arrows > 500, "{lists} lists with {arrows} uses");
 }
 
-/// Checks one crate against the layer lists in its module docs. Returns the number of lists, and of
-/// imports between their modules.
+/// Checks that each module of the crate in `src` imports only siblings that their parent's
+/// documentation lists below it. Returns the number of such lists, and of checked imports.
 fn layers_of(src: &str, all: &[Source], findings: &mut Findings) -> (usize, usize) {
     let mut lists = 0;
     let mut arrows = 0;

@@ -1,4 +1,4 @@
-//! Checks that only one directory knows the operating system.
+//! Checks that platform-specific code stays in `net-tokio/host/src/sys`.
 
 use super::{Findings, Source, sources};
 

@@ -1,4 +1,4 @@
-//! Certificates over ACME, as programs such as Caddy get them. Sections are those of RFC 8555.
+//! Tests of the agent's ACME server (RFC 8555), from which programs such as Caddy get certificates.
 
 mod client;
 
@@ -47,7 +47,8 @@ fn token(agent: &Agent, services: &[&str]) -> [String; 2] {
     ["SecretID", "AccessorID"].map(|name| token[name].as_str().unwrap().to_owned())
 }
 
-/// The error must be `accountDoesNotExist`, because Caddy then creates a new account by itself.
+/// After the ACL token behind an ACME account is deleted, requests must fail with
+/// `accountDoesNotExist`, because that error makes Caddy create a new account by itself.
 #[test]
 #[ignore = "needs openssl"]
 fn without_its_token_an_account_counts_as_gone() {
@@ -129,7 +130,7 @@ fn a_host_gets_all_names_that_dns_has_for_it() {
     }
 }
 
-/// Tests the checks of requests in RFC 8555, section 6.
+/// Tests that the agent validates each request's signature, nonce and URL (RFC 8555, section 6).
 #[test]
 fn requests_are_checked() {
     let Some(lab) = lab!() else { return };

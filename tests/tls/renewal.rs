@@ -1,5 +1,5 @@
-//! A cluster that issues its own certificates: a change from unencrypted connections to required
-//! certificates, new certificates, and new CAs, while clients write and look up names.
+//! Tests of a cluster that issues its own agent certificates (`auto_encrypt`). KV writes and DNS
+//! lookups must keep working while TLS is turned on, and while certificates and CAs are rotated.
 
 use std::{
     collections::BTreeSet,
@@ -159,7 +159,8 @@ fn certificates_and_cas_change_without_an_outage() {
     });
     let old: Vec<_> = first.split_inclusive("-----END CERTIFICATE-----\n").collect();
     assert!(old.iter().all(|old| !cas.contains(old)), "{first}{cas}");
-    // New connections work as well: to a new leader, and to HTTPS.
+    // After the CA rotation, new TLS handshakes must work too: with a newly elected leader, and
+    // with the HTTPS API.
     let leader = agents[3].get("/v1/status/leader").body;
     let leader = NODES.iter().position(|(_, ip)| leader.contains(ip)).unwrap();
     agents[leader].kill();
@@ -196,7 +197,8 @@ fn servers_elect_a_leader_after_their_certificates_have_expired() {
     start();
 }
 
-/// Each datacenter has CAs of its own, and replaces them.
+/// Each datacenter has its own agent CA, which is rotated during the test. Requests between the
+/// datacenters must work before and after the rotation.
 #[test]
 fn datacenters_accept_the_certificates_of_each_other() {
     let Some(lab) = lab!() else { return };

@@ -31,7 +31,8 @@ fn read(lab: &Lab, name: &str) -> String {
     fs::read_to_string(lab.path(name)).unwrap()
 }
 
-/// Writes `NAME.crt` and `NAME.key`, and returns both.
+/// Creates a CA with `openssl req` in the files `NAME.crt` and `NAME.key`. Returns the certificate
+/// and the key as PEM.
 fn make_ca(lab: &Lab, name: &str, options: &str) -> [String; 2] {
     lab.write("empty.cnf", "[req]\ndistinguished_name = none\n[none]\n");
     let files = format!("-keyout {name}.key -out {name}.crt");
@@ -213,7 +214,8 @@ fn a_ca_that_clients_would_refuse_is_refused() {
     assert_eq!(get(&agent, "/v1/connect/ca/roots"), before);
 }
 
-/// The chain that Java sends with the key in `web.p12`.
+/// The certificate chain that Java's `keytool` reads from `web.p12`, which is what a Java server
+/// would present.
 fn java_chain(lab: &Lab) -> String {
     let mut list = Command::new("keytool");
     list.args(["-list", "-rfc", "-alias", "web", "-storepass", "changeit", "-keystore"]);

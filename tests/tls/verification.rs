@@ -23,7 +23,8 @@ fn make(dir: &Path, words: &str) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// An agent with a certificate, that wants one from everybody else.
+/// Prepares an agent that requires mutual TLS. It uses `CERTIFICATE.pem`, its key and the CA from
+/// `dir`.
 pub(crate) fn strict(lab: &Lab, name: &str, ip: &str, certificate: &str, dir: &Path) -> Spec {
     let file = |name: &str| dir.join(name).display().to_string();
     let settings = format!(

@@ -19,7 +19,7 @@ const SOON: Duration = Duration::from_secs(60);
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 /// Like [`MARKUP`], but without spaces, which node names cannot contain.
 const NODE: &str = "<img/src/onerror=alert(1)>";
-/// Accepted number of elements in the page, however large the cluster is.
+/// Upper limit on the number of DOM elements in the page, however large the cluster is.
 const ELEMENTS: u64 = 3000;
 
 fn send(agent: &Agent, path: &str, body: &str) {
@@ -27,14 +27,14 @@ fn send(agent: &Agent, path: &str, body: &str) {
     assert_eq!(reply.status, 200, "{path}: {}", reply.body);
 }
 
-/// Registers an instance with a passing check of the same name.
+/// Registers the instance `id` of `service`, with a passing TTL check whose ID is also `id`.
 fn register(agent: &Agent, service: &str, id: &str) {
     let check = json!({"CheckID": id, "Name": "HTTP", "TTL": "1h", "Status": "passing"});
     let service = json!({"Name": service, "ID": id, "Port": 80, "Check": check});
     send(agent, "/v1/agent/service/register", &service.to_string());
 }
 
-/// Opens a view of the page.
+/// Opens the agent's web UI at the route `view`, such as `services/web`.
 fn open(browser: &mut Browser, agent: &Agent, view: &str) {
     browser.open(&format!("http://{}/ui/#/{view}", agent.http()));
 }
@@ -307,7 +307,7 @@ fn the_page_works_without_servers() {
     register(&two, "web", "web-1");
     open(&mut browser, &two, "services");
     browser.shows(&["web", "1 passing"]);
-    // The agent that the page comes from can restart, too.
+    // The page must also survive a restart of the agent that serves it.
     two.kill();
     browser.shows(&["No answer since", "1 passing"]);
     let two = spec.start();
@@ -330,7 +330,8 @@ fn the_page_shows_other_datacenters() {
     open(&mut browser, &one, "services");
     browser.shows(&["from one", "dc1", "dc2"]);
     assert!(!browser.text().contains("far"));
-    // Choosing a datacenter reloads the page, so delay it until the browser has answered this call.
+    // Choosing a datacenter reloads the page. `setTimeout` delays the reload until `browser.value`
+    // has got its result.
     let choose = "const all = document.getElementById('datacenter'); all.value = 'dc2'; \
                   setTimeout(() => all.dispatchEvent(new Event('change')), 50) && 0";
     browser.value(choose);
@@ -470,7 +471,8 @@ fn the_page_takes_a_token() {
         if found.contains("node") { Ok(()) } else { Err(found) }
     });
     assert!(!one.get(&path).body.contains("unused"));
-    // Logging in reloads the page, so delay it until the browser has answered this call.
+    // Logging in reloads the page. `setTimeout` delays the reload until `browser.value` has got its
+    // result.
     let enter = format!(
         "document.getElementById('token').value = '{SECRET}'; \
          setTimeout(() => document.getElementById('access').requestSubmit(), 50) && 0"
@@ -512,7 +514,8 @@ fn a_token_for_nodes_and_services_is_enough_for_the_page() {
     is_clean(&browser, &one);
 }
 
-/// The page has to work without its summary route, because agents of version 0.5 lack it.
+/// The web UI has to work without the summaries from `/v1/internal/ui/catalog`, because agents of
+/// version 0.5 lack that endpoint.
 #[test]
 #[ignore = "needs Chromium"]
 fn without_its_route_the_page_counts_a_thousand_nodes_itself() {

@@ -16,7 +16,7 @@ const NODES: [(&str, u8); 7] = [
     ("web-3", 23),
     ("db-1", 31),
 ];
-/// Node, service, port and tags.
+/// The service instances in the picture: index into `NODES`, service name, port and tags.
 const INSTANCES: [(usize, &str, u16, &[&str]); 11] = [
     (3, "payments", 9000, &[]),
     (4, "payments", 9000, &[]),

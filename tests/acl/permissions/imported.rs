@@ -12,7 +12,8 @@ const SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/consul/1.1
 const RECORDED: &str = include_str!("consul-1.14.11.txt");
 const CONSUL_MANAGEMENT: &str = "00000000-aaaa-4000-8000-000000000001";
 
-/// The description and the secret of each token with recorded answers.
+/// Lists the description and the secret of each imported token for which `RECORDED` has Consul's
+/// responses.
 fn tokens(agent: &Agent) -> Vec<(String, String)> {
     let (_, list) = ask(agent, CONSUL_MANAGEMENT, "GET", "/v1/acl/tokens", "");
     let mut all = Vec::new();
@@ -41,8 +42,8 @@ fn length(body: &str) -> usize {
     }
 }
 
-/// Whether a response matches the one recorded from Consul. A list may be shorter, because it lacks
-/// Consul's second agent and expired records.
+/// Whether a response matches the one recorded from Consul. A list may be shorter than Consul's,
+/// because the recorded cluster had a second agent, and records that have expired since.
 fn agrees(recorded: &str, status: u16, body: &str) -> bool {
     let count = recorded.split(' ').find_map(|word| word.strip_prefix("n=")?.parse::<usize>().ok());
     recorded.starts_with(&status.to_string())

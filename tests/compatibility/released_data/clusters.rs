@@ -1,8 +1,8 @@
-//! Clusters from `init` and `join`, and migrations from Consul, as releases have left them.
-//! `tests/releases/make_clusters.py` has written them.
+//! Tests that start agents on the files of earlier releases: of clusters set up with `init` and
+//! `join`, and of migrations from Consul. `tests/releases/make_clusters.py` wrote these files.
 //!
-//! The certificates of the agents have expired since. The agent CA lasts 30 years, and the open
-//! invitation 25.
+//! The agent certificates in the files have expired since. The agent CA is valid for 30 years, and
+//! the saved invitation (the secret with which a new host joins) for 25.
 
 use std::{
     fs,
@@ -20,8 +20,8 @@ use crate::{
 
 /// A token with the templated policy `builtin/service` for `web`.
 const TEMPLATED: &str = "44444444-2222-3333-4444-555555555555";
-/// A token with the policy `builtin/global-read-only`. In the examples of migrations, this secret
-/// is a management token from Consul.
+/// A token with the policy `builtin/global-read-only`. The saved data of the migrations from Consul
+/// uses the same secret for a management token.
 const READER: &str = "55555555-2222-3333-4444-555555555555";
 /// A management token that was deleted just before the client `c1` crashed.
 const DELETED: &str = "66666666-2222-3333-4444-555555555555";
@@ -40,7 +40,8 @@ fn text(path: &Path) -> String {
     fs::read_to_string(path).expect("a text file").trim().to_owned()
 }
 
-/// Copies the files of a host, and replaces the package's paths in its settings.
+/// Copies a host's saved files from `example` to `dir`, and rewrites `/etc/quorate.d` and
+/// `/var/lib/quorate` in its settings to directories below `dir`.
 fn install(example: &Path, dir: &Path) {
     let _ = fs::remove_dir_all(dir);
     copy(example, dir);
@@ -53,13 +54,14 @@ fn install(example: &Path, dir: &Path) {
     }
 }
 
-/// Two servers, a client that may register only `db`, and one that has enrolled by itself.
+/// Installs the saved files of four hosts: the servers `s1` and `s2`, the client `c1`, which may
+/// register only `db`, and the client `c2`, whose agent enrolled without the `join` command.
 fn hosts<'a>(lab: &'a Lab, example: &Path) -> [Host<'a>; 4] {
     [("s1", 11), ("s2", 12), ("c1", 13), ("c2", 14)]
         .map(|(name, number)| installed(lab, example, name, number))
 }
 
-/// One host of an example, with its files.
+/// Creates the test host `name` from the files that a release has saved for it in `example`.
 fn installed<'a>(lab: &'a Lab, example: &Path, name: &'a str, number: u8) -> Host<'a> {
     let host = Host::new(lab, name, number);
     install(&example.join(name), &host.dir);
@@ -119,8 +121,8 @@ fn an_enrolled_cluster_keeps_its_hosts_invitations_and_external_nodes() {
         c1.fails("services register -name=web", "403");
         assert!(s1.ok("init").contains("has created its cluster already"));
 
-        // A host that joins with the old invitation gets the rotated gossip key, and the
-        // invitation's restrictions.
+        // The invitation (the secret for `quorate join`) that the release issued must still work.
+        // The new host gets the current gossip key, and may register `web` but not `db`.
         let new = fresh(&lab, "new", 15);
         let invitation = text(&example.join("invitation"));
         let agent = new.set_up(&format!("join {invitation}"));
@@ -131,7 +133,8 @@ fn an_enrolled_cluster_keeps_its_hosts_invitations_and_external_nodes() {
             s1.sees(name, "alive");
         }
 
-        // Removing a host must delete its token, which only the stored host record links to it.
+        // Removing a host must delete its ACL token. That works only if the servers can still read
+        // the release's record of the host, which says which token it has.
         let [_first, _second, client, container] = agents;
         drop((client, container));
         for name in ["c1", "c2"] {
@@ -188,8 +191,9 @@ fn a_restored_cluster_keeps_its_transactions_and_its_floor_of_lock_indexes() {
         let held = read("lock");
         let session = held[0]["Session"].as_str().expect("a session");
         gets(&agent, &token, ("PUT", &format!("kv/new?acquire={session}"), ""), 200);
-        // Both keys were acquired once, so their `LockIndex` is equal if its stored starting value
-        // has been kept.
+        // A snapshot restore raises the value at which the `LockIndex` of new keys starts. The
+        // release acquired `lock` once, and this test `new`, so both indexes are equal if that
+        // value was loaded.
         assert_eq!(read("new")[0]["LockIndex"], held[0]["LockIndex"]);
     }
 }
@@ -200,7 +204,8 @@ fn no_snapshot_brings_back_the_token_of_an_evicted_host() {
     for example in examples("restored") {
         let server = installed(&lab, &example, "server", 31);
         let agent = server.start();
-        // A restore has dropped the record of this host, so the server only remembers its token.
+        // The host `late` joined after a snapshot that was then restored. The server has thus lost
+        // its record of the host, but must still know which token to revoke.
         server.ok("force-leave -evict late");
         for (snapshot, token) in [
             ("before-eviction.snap", "evicted/etc/cluster/host-token"),

@@ -1,5 +1,5 @@
-//! Tests of `doctor` without agent processes: a survey of a thousand hosts, and findings from
-//! reports that are hard to provoke in a real cluster.
+//! Tests of `doctor` without agent processes. They collect the status reports of a thousand
+//! in-process hosts, and diagnose made-up reports of faults that are hard to cause for real.
 
 use std::{
     collections::BTreeSet,
@@ -38,7 +38,7 @@ fn view(members: &[Member]) -> View {
     View::new(1, members[0].record.id, "dc1".parse().unwrap(), members.to_vec())
 }
 
-/// What the agent of a member says about itself.
+/// Builds the `AgentInfo` (name, role and addresses) of an agent whose gossip record is `record`.
 pub(crate) fn info(record: &Record) -> AgentInfo {
     let Record { id, name, addr, role, .. } = record.clone();
     AgentInfo {
@@ -103,8 +103,8 @@ fn a_thousand_hosts_of_which_some_are_down_or_hang() {
     });
 }
 
-/// The findings for three servers, where the first has reached the third, and the second sends the
-/// report `second`.
+/// Diagnoses a made-up cluster of three servers. n1 reports that it reaches the gossip port of n3,
+/// and n2 sends the report `second`. Returns the ID of each problem, followed by its nodes.
 fn findings(second: &Value) -> String {
     let role = Role::Server { port: 8300, expect: 3, bootstrap: false };
     let all = [1, 2, 3].map(|n| member(n, role, Status::Alive));
@@ -138,8 +138,8 @@ fn a_wrong_clock_is_the_repair_of_connections_that_no_proxy_takes() {
     }
 }
 
-/// The fixes that `doctor` suggests for `host-token`, in a cluster with one member for each list of
-/// `notices`.
+/// Returns the fixes that `doctor` suggests for the fault `host-token` (a host's ACL token is
+/// refused). Each element of `notices` lists the problems that one member reports about itself.
 fn token_repairs(role: Role, notices: &[Value]) -> Vec<String> {
     let reports = notices.iter().map(|notices| json!({"is_enrolled": true, "notices": notices}));
     repairs_of("host-token", role, &Vec::from_iter(reports))
@@ -160,7 +160,8 @@ fn repairs_of(id: &str, role: Role, reports: &[Value]) -> Vec<String> {
 fn a_restore_comes_before_join() {
     let refused = json!({"kind": "ProxyToken", "subject": "host-token", "detail": ""});
     let starting = json!({"kind": "Unknown", "subject": "starting", "detail": ""});
-    // The new server has refused the token of another client, but not yet that of this one.
+    // After `init -restore`, the rebuilt server has refused the token of the second client, but not
+    // yet that of the first, on which `doctor` runs.
     let repairs = token_repairs(Role::Client, &[json!([]), json!([refused])]);
     assert!(repairs[0].starts_with("after 'init -restore'"), "{repairs:?}");
     // No client has contacted the new server yet, so the only symptom is a failed join.
@@ -191,7 +192,7 @@ fn reports_and_their_findings() {
         report["notices"] = json!([{"kind": "Unknown", "subject": subject, "detail": ""}]);
         report
     };
-    // The second server reaches the first, so the rejection is the fault of the third.
+    // n3 rejects the handshake of n2, but n1 accepts it, so `doctor` must blame n3.
     let mut one_refuses = tested("Server", "Rejected");
     let mut works = tested("Server", "Works")["tests"][0].take();
     works["to"] = json!(NodeId::from_bytes(1_u128.to_be_bytes()));

@@ -1,4 +1,5 @@
-//! Faults of one host whose agent runs: its files, users, certificate and backups.
+//! Tests that `doctor` finds mistakes in a host's setup: in its files, Unix users, certificate and
+//! backups.
 
 use std::{
     fs,

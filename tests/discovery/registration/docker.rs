@@ -133,7 +133,8 @@ fn restarts_change_nothing_for_containers_that_still_run() {
     assert_eq!((ports(&one, "web"), ports(&one, "db")), (vec![8001], vec![]));
     assert!(one.process.lines_with("one:a:80").is_empty(), "{}", one.tail());
 
-    // A changed boot ID means that none of the saved containers is still running.
+    // Simulate a reboot by changing the saved kernel boot ID. No container survives a reboot, so
+    // the agent must not restore the saved services.
     one.kill();
     mock.set_down(true);
     let mut saved: Value =
@@ -181,8 +182,8 @@ fn an_event_does_not_wait_for_a_slow_round() {
     event(&mock, "start", "z", "");
     has(&one, "web", &[8001]);
     assert_eq!(asked("c199"), 0);
-    // The next resync is due before the fifth batch of containers is inspected. It must not restart
-    // the running resync.
+    // Each inspection hangs until its timeout, so the next periodic resync is due before the agent
+    // reaches `c135`. The agent must continue with its list of containers, and not start over.
     eventually("the round goes on", 4 * SOON, || asked("c135") == 1);
     assert_eq!((asked("c100"), asked("/containers/json")), (1, 1));
 }

@@ -1,4 +1,5 @@
-//! What a container cannot do to other services and to the agent.
+//! Tests that a container's `SERVICE_*` settings cannot take over the ID, port or checks of another
+//! service, or direct the agent's health checks to another port.
 
 use std::{
     io::{Read as _, Write as _},

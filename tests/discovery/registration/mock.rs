@@ -14,10 +14,10 @@ use serde_json::Value;
 /// The mock's prepared answers, and the requests and connections that it has received.
 #[derive(Default)]
 pub(super) struct State {
-    /// The status and the body by path, without the query. Other paths do not exist. With the
-    /// status 0, the server never answers.
+    /// The HTTP status and body to send for each path (without its query string). Other paths get a
+    /// 404. With status 0, the mock keeps the connection open and never responds.
     pub(super) answers: BTreeMap<String, (u16, String)>,
-    /// The token that requests need.
+    /// If set, requests without this `X-Nomad-Token` get a 403.
     pub(super) token: Option<String>,
     /// The paths of all requests so far, with their queries.
     pub(super) asked: Vec<String>,
@@ -29,7 +29,7 @@ pub(super) struct State {
     hanging: Vec<UnixStream>,
 }
 
-/// The server. It runs until the test ends.
+/// A handle to the mock HTTP server, whose thread runs until the test ends.
 pub(super) struct Mock(Arc<Mutex<State>>);
 
 impl Mock {

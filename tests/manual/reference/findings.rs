@@ -1,4 +1,5 @@
-//! Collects the IDs of `doctor` from the calls of `Finding::fault` and `Finding::advice`.
+//! Collects the IDs of all problems that `quorate doctor` can report, by searching the source code
+//! for calls of `Finding::fault` and `Finding::advice`.
 
 use std::collections::BTreeSet;
 

@@ -6,7 +6,8 @@ use regex::{Captures, Regex};
 
 use super::Code;
 
-/// The file that names the constant of each number. Its first lines describe the format.
+/// The file that maps each number in `limits.md` to the Rust constant that defines it. The file's
+/// first lines describe its format.
 pub(super) const OWNERS: &str = "tests/manual/reference/limits.txt";
 
 /// Each unit with its size in bytes or seconds, the largest first.
@@ -22,11 +23,12 @@ const NUMBER: &str = concat!(
     r"|(\d+(?:,\d{3})*)(?: ([KMG]iB|bytes|hours|h|minutes|s)(?-u:\b))?",
 );
 
-/// Reads an integer expression at the beginning of a text. A duration counts in seconds.
+/// A parser that evaluates the Rust integer expression at the start of `rest`. A `Duration`
+/// evaluates to its seconds.
 struct Expression<'a> {
     rest: &'a str,
     code: &'a Code,
-    /// The source file whose names it uses.
+    /// The text of the source file in which the expression's constants are looked up first.
     file: &'a str,
 }
 
@@ -84,7 +86,8 @@ impl Expression<'_> {
         word.replace('_', "").parse().ok().or_else(|| self.constant(word))
     }
 
-    /// A constant of this file, or else the only one with this name.
+    /// Evaluates the constant `name` as defined in `self.file`, or else in the only other source
+    /// file that defines it.
     fn constant(&self, name: &str) -> Option<u64> {
         let head = format!("const {name}: ");
         let all = || self.code.iter().map(|(_, text)| text.as_str());
@@ -110,7 +113,9 @@ fn only<T>(mut all: impl Iterator<Item = T>) -> Option<T> {
     Some(first)
 }
 
-/// The values of a line such as `FILE: A; B`. `None`: the number is written by hand.
+/// Evaluates a line of `limits.txt` such as `FILE: A; B`, where `A` and `B` are expressions over
+/// the constants of `FILE`. A line `by hand: ...` yields `None`, which leaves the page's number
+/// unchanged.
 fn values(line: &str, code: &Code) -> Result<Vec<Option<u64>>, String> {
     let (path, list) = line.split_once(": ").ok_or(format!("{OWNERS}: no colon in '{line}'"))?;
     if path == "by hand" {
@@ -128,7 +133,8 @@ fn values(line: &str, code: &Code) -> Result<Vec<Option<u64>>, String> {
     list.split("; ").map(value).collect()
 }
 
-/// Formats a value for the page. If it equals the old number, the old unit is kept.
+/// Formats `value` as the replacement for `old`, a number with its unit in `limits.md`. If both are
+/// equal, the old text is kept. Otherwise the largest unit that divides `value` is used.
 fn shown(old: &Captures<'_>, value: u64) -> String {
     let unit = old.get(2).map_or("", |unit| unit.as_str());
     let units = UNITS.iter().find(|all| all.iter().any(|(name, _)| *name == unit)).unwrap();

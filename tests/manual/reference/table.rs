@@ -1,7 +1,7 @@
 //! Updates the Markdown tables between `<!-- generated: NAME -->` and `<!-- end -->`.
 //!
-//! The first cell of a row has one or more names. The cells of the code follow, and then those that
-//! are written by hand. A table can be spread over several sections of a page.
+//! The first cell of a row names one or more items, such as settings. Cells generated from the
+//! source code follow, and then handwritten cells. A table can span several sections of a page.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ fn marker(line: &str) -> Option<&str> {
     line.strip_prefix("<!-- generated: ")?.strip_suffix(" -->")
 }
 
-/// The tables of a page.
+/// The names of the generated tables in a Markdown page.
 pub(super) fn names(page: &str) -> BTreeSet<&str> {
     page.lines().filter_map(marker).collect()
 }
@@ -27,12 +27,13 @@ pub(super) fn cells(row: &str) -> Vec<String> {
     inner.split('|').map(|cell| cell.trim().replace('\0', "|")).collect()
 }
 
-/// What stands between backticks.
+/// The Markdown code spans in a table cell, without their backticks.
 pub(super) fn code(cell: &str) -> impl Iterator<Item = &str> {
     cell.split('`').skip(1).step_by(2)
 }
 
-/// A line of a page. Between markers, it has the name and the column headings of its table.
+/// A line of a Markdown page. If the line is part of a generated table, the table's name and column
+/// headings come with it.
 type Line<'a> = (&'a str, Option<(&'a str, Vec<String>)>);
 
 fn lines(page: &str) -> Vec<Line<'_>> {
@@ -66,8 +67,9 @@ fn format(same: &[&Row], by_hand: &[String]) -> String {
     format!("|{}", cells.map(cell).collect::<String>())
 }
 
-/// The page with these rows in its table. It keeps what is written by hand, unless the code no
-/// longer has the name. A new name follows the one before it in `rows`.
+/// Returns `page` with the generated cells of `table` replaced by `rows`. Handwritten cells are
+/// kept. Items that are not in `rows` are removed, and a new item is inserted after its predecessor
+/// in `rows`.
 pub(super) fn render(page: &str, table: &str, rows: &[Row]) -> String {
     let facts = rows.first().map_or(0, |(_, facts)| facts.len());
     // Each output line, with the generated rows that it shows.
@@ -105,7 +107,7 @@ pub(super) fn render(page: &str, table: &str, rows: &[Row]) -> String {
     out.into_iter().map(|(line, _)| line + "\n").collect()
 }
 
-/// The rows that lack a meaning or a status.
+/// The rows of the page's generated tables whose handwritten "Meaning" or "Status" cell is empty.
 pub(super) fn unexplained(page: &str) -> Vec<&str> {
     let lacks = |line: &str, headings: &[String]| {
         let mut cells = headings.iter().zip(cells(line));

@@ -37,8 +37,9 @@ fn a_registration_replaces_a_file_and_each_field_is_compared() {
         consul.state().services = vec![other];
         assert!(differences().contains(field), "{field}: {}", differences());
     }
-    // A reload of quorate keeps the registration. The configuration file applies again once Consul
-    // has dropped the registration, as its own reload does.
+    // The registration copied from Consul (port 81) must survive a reload of quorate. The
+    // definition in the configuration (port 80) applies again once Consul deletes its saved
+    // registration, as a reload of Consul does.
     assert_eq!(agent.run(&["reload"]).code, Some(0));
     has_port(81);
     fs::remove_file(consul.1.join("services/web")).unwrap();
@@ -68,7 +69,8 @@ fn a_repaired_loss_no_longer_counts() {
     let gateway = (22, json!({ "Kind": "ingress-gateway", "Name": "edge" }));
     consul.state().records = vec![gateway, super::resource("mesh", "TCPRoute")];
     assert!(succeeds(&agent, "start").contains("Losses: gateways, other\n"));
-    // Remove a record without changing any index that the leader watches, as deleting a key does.
+    // Remove an unsupported record from Consul without raising any index that quorate's leader
+    // watches, as happens when a KV key is deleted. `migrate status` must still stop listing it.
     consul.state().records.pop();
     let status = succeeds(&agent, "status");
     assert!(status.contains("Losses: gateways\n") && status.contains("left: one\n"), "{status}");

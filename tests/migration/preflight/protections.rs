@@ -22,7 +22,7 @@ fn sidecar(mut proxy: Value) -> Value {
     json!({ "ID": "p", "Service": "p", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy })
 }
 
-/// The records of a host with an agent and a sidecar.
+/// The Consul snapshot records of the node `name`, with an agent and a sidecar proxy.
 fn host(name: &str, proxy: Value) -> Vec<(u8, Value)> {
     let check = json!({ "CheckID": "serfHealth", "Name": "Serf Health Status" });
     vec![
@@ -98,8 +98,8 @@ fn both_routes_name_the_same_losses() {
     ] {
         let records = match place {
             "sidecar" => host("one", settings),
-            // A config entry must count even without a sidecar, because jobs may be stopped for the
-            // migration.
+            // An unsupported setting in a config entry must be reported even if no sidecar is
+            // registered, because the workloads may only be stopped for the migration.
             kind => vec![entry(kind, settings)],
         };
         let saved = inspect(&save(&lab, &records));
@@ -213,7 +213,8 @@ fn a_registration_fails_only_if_consul_does_not_have_it() {
         assert_eq!(register(kind, body), 400);
     }
     assert_eq!(consul.state().writes, [""; 0]);
-    // Consul has this service, and the agent has not copied it yet.
+    // A check for a service that quorate does not know must still be forwarded, because Consul may
+    // have a service that quorate has not copied yet.
     assert_eq!(register("check", json!({ "Name": "c", "TTL": "1h", "ServiceID": "new" })), 200);
     assert_eq!(consul.state().writes, ["agent/check/register"]);
 }
@@ -289,7 +290,8 @@ fn validate_says_what_changes_on_a_host_of_consul() {
     for word in ["not adopted: service \"p\"", HEADER, "does not persist tokens"] {
         assert!(got.contains(word), "{word}: {got}");
     }
-    // With a node ID and without Serf's file, the directory is quorate's own.
+    // A data directory with `node-id` but without `serf/local.snapshot` is quorate's and not
+    // Consul's, so `validate` must not warn about a migration.
     fs::rename(lab.path("consul/serf/local.snapshot"), lab.path("consul/node-id")).unwrap();
     assert!(
         !warnings("auto_encrypt { tls = true } ports { https = 8501 }").contains("after a move")

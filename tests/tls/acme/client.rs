@@ -19,7 +19,7 @@ pub(super) fn encode(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// The status, and the type of the error if it is one.
+/// The HTTP status of a reply, followed by the ACME error type if there is one: `400 badNonce`.
 pub(super) fn outcome(reply: &http::Reply) -> String {
     let kind = (reply.status >= 400).then(|| reply.json()["type"].as_str().unwrap().to_owned());
     let kind = kind.unwrap_or_default().replace("urn:ietf:params:acme:error:", " ");
@@ -63,12 +63,13 @@ impl<'a> Client<'a> {
         json!({ "kty": "OKP", "crv": "Ed25519", "x": encode(self.key.der_bytes()) })
     }
 
-    /// The URL at this agent for a path below `/acme/`, or for a URL of any agent.
+    /// Builds an ACME URL on this client's agent. `path` is relative to `/acme/`, or is a full ACME
+    /// URL, whose host is then replaced.
     pub(super) fn url(&self, path: &str) -> String {
         format!("http://{}/acme/{}", self.agent.http(), path.rsplit("/acme/").next().unwrap())
     }
 
-    /// The protected header of a request.
+    /// Builds the JWS protected header for a request to `path`, with a fresh nonce.
     pub(super) fn head(&self, path: &str) -> Value {
         let nonce = self.agent.get("/acme/nonce");
         let mut head = json!({
@@ -111,7 +112,7 @@ impl<'a> Client<'a> {
         self.send(path, &self.sign(&self.head(path), payload))
     }
 
-    /// Sends a request to a URL in an answer.
+    /// Posts `payload` to `url`, a JSON string taken from an earlier ACME response.
     pub(super) fn follow(&self, url: &Value, payload: &Value) -> http::Reply {
         self.post(url.as_str().unwrap(), payload)
     }
@@ -141,7 +142,8 @@ impl<'a> Client<'a> {
         self.follow(&order["finalize"], &json!({ "csr": encode(csr) }))
     }
 
-    /// The certificate for a name and a key, or the answer that refuses it.
+    /// Orders a certificate for `name` and `key`. Returns the response with the certificate, or the
+    /// first error response.
     pub(super) fn get_for(&self, name: &str, key: &KeyPair) -> http::Reply {
         let order = self.post("order", &identifiers(&[name]));
         if order.status != 201 {
