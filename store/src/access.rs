@@ -6,7 +6,7 @@
 //! - `acl_state` knows who has which rights.
 //! - `initial` remembers which initial management tokens were created.
 //! - `revocations` has the revoked tokens of hosts.
-//! - `seen` remembers what is allowed only by default.
+//! - `seen` records the accesses that only the default ACL policy allows.
 //! - `translate` reads rules of Consul before version 1.4.
 //! - `records` are the tokens, policies and roles in the log.
 //! - `rules` parses and evaluates the rules of policies.

@@ -54,12 +54,13 @@ impl Addresses {
         self.by_name.get(name).copied()
     }
 
-    /// The service with an address.
+    /// The name of the service that has this virtual IP.
     pub fn name(&self, address: Ipv4Addr) -> Option<&str> {
         self.names.get(&address).map(String::as_str)
     }
 
-    /// The services that do not have their [`usual`] address.
+    /// The services that did not get the [`usual`] address, which is derived from the name, because
+    /// another service already had it.
     pub const fn moved(&self) -> &BTreeMap<String, Ipv4Addr> {
         &self.moved
     }
@@ -68,7 +69,7 @@ impl Addresses {
         &self.by_name
     }
 
-    /// The first address for a name that no other service has.
+    /// Picks a virtual IP for the service `name`: its first candidate address that is unassigned.
     pub(crate) fn free(&self, name: &str) -> Option<Ipv4Addr> {
         candidates(name).find(|address| !self.names.contains_key(address))
     }

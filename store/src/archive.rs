@@ -39,20 +39,21 @@ const SUMS: &str = "SHA256SUMS";
 const BLOCK: usize = 512;
 /// Size of the parts in which the state is written and read.
 pub(crate) const PART_BYTES: usize = 256 << 10;
-/// Longest content of [`SUMS`].
+/// Maximum size of the checksum file [`SUMS`] in an archive that is read.
 const MAX_SUMS_BYTES: u64 = 1 << 20;
 /// Maximum total size of all copies of [`META`]. It leaves room for the largest catalog that an
 /// agent can hold, in Base64.
 const MAX_META_BYTES: u64 = 384 << 20;
-/// Size of the part of [`Extras`] in one copy of [`META`], before base64.
+/// Maximum number of bytes of [`Extras`] in one `meta.json`, before Base64. Larger extras continue
+/// in further archive members of the same name.
 const EXTRAS_PART_BYTES: usize = 512 << 10;
 
 /// How many bytes from the start of an archive are enough to read its first `meta.json`.
 #[doc(hidden)]
 pub const FIRST_META_BYTES: u64 = 2 * EXTRAS_PART_BYTES as u64;
 
-/// What a restore needs besides the state. Versions up to 0.4.0 neither write nor read it. It is
-/// encoded in postcard, and grows with fields at its end.
+/// The data in a snapshot archive besides the store's state. Versions up to 0.4.0 neither write nor
+/// read it. It is encoded with postcard, so new fields must be added at the end.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extras {
     /// The CAs of agents with their private keys in PEM, each with the key of its record in the
@@ -91,7 +92,7 @@ fn broken(e: io::Error) -> ArchiveError {
     ArchiveError::Broken(e.to_string())
 }
 
-/// A line of [`SUMS`].
+/// Formats the line for the file `name` in the checksum file [`SUMS`].
 fn line(hash: Sha256, name: &str) -> String {
     format!("{}  {name}\n", hex(&hash.finalize()))
 }
@@ -184,9 +185,9 @@ fn is_converted(bytes: &[u8]) -> bool {
     matches!(text, [0x1f, next, ..] if *next != 0x8b || text.len() < bytes.len())
 }
 
-/// Reads a snapshot. `take` gets the parts of the state in order, and whether it is the last one.
-/// It gets the last one only if the whole archive is intact, and returns `false` to stop. Returns
-/// the index of the snapshot.
+/// Reads a snapshot archive, and returns its Raft index. `take` gets each chunk of the encoded
+/// state in order, with a flag that marks the last chunk, and returns `false` to stop. The last
+/// chunk is passed only if the whole archive is intact.
 ///
 /// # Errors
 /// Fails if the archive is damaged, incomplete or in an unknown format. It also fails if `take`
@@ -211,10 +212,10 @@ pub fn unpack_with(
     unpack_converting(input, take, take_extras, &mut |_, _| Ok(None))
 }
 
-/// Receives each part of a restore except the last one.
+/// Receives each chunk of the encoded state that is being restored, except the last chunk.
 pub(crate) type PartSink<'a> = dyn FnMut(Bytes) -> io::Result<()> + 'a;
-/// Converts Consul's `state.bin` into the parts of a restore. It passes all parts to the sink
-/// except the last, which it returns.
+/// Converts Consul's `state.bin` into chunks of quorate's encoded state. It passes all chunks to
+/// the sink except the last, which it returns.
 type Converter<'a> = dyn FnMut(&mut dyn Read, &mut PartSink<'_>) -> io::Result<Option<Bytes>> + 'a;
 
 /// Like [`unpack_with`], but passes the state through `convert` if the snapshot is from Consul.
@@ -276,8 +277,8 @@ pub(crate) fn unpack_converting(
     Ok(index.unwrap_or(0))
 }
 
-/// The first copy of `meta.json`, with which the snapshots of both quorate and Consul begin.
-/// Only [`unpack`] verifies it.
+/// Parses the `meta.json` at the start of a snapshot archive of quorate or Consul. Unlike
+/// [`unpack`], this does not verify the file's checksum.
 #[doc(hidden)]
 pub fn read_meta(start: &[u8]) -> Option<serde_json::Value> {
     let mut archive = Archive::new(GzDecoder::new(start));
@@ -285,7 +286,8 @@ pub fn read_meta(start: &[u8]) -> Option<serde_json::Value> {
     serde_json::from_reader(io::BufReader::new(file.take(FIRST_META_BYTES))).ok()
 }
 
-/// The extras in all copies of [`META`]. `None`: there are none.
+/// Joins and decodes the `Extras` fields in `meta`, the concatenated content of all archive members
+/// named [`META`]. `None` if no member has that field.
 fn read_extras(meta: &[u8]) -> Result<Option<Extras>, ArchiveError> {
     #[derive(Deserialize)]
     struct Meta {

@@ -1,8 +1,9 @@
 //! The CAs that sign certificates for services. They are separate from the CAs for agents, so a
 //! service's certificate cannot authenticate to an agent's ports.
 //!
-//! Making keys and signatures needs random numbers and a clock, so the driver of the leader does
-//! it: it gets an [`Order`], and sends the request again with what it has [`Made`].
+//! Making keys and signatures needs random numbers and a clock, which the store does not have. So
+//! the leader hands an [`Order`] to its driver, the code that does its IO. The driver carries out
+//! the order, and submits the original request again together with the result, a [`Made`].
 
 use std::{collections::BTreeMap, fmt};
 
@@ -70,18 +71,18 @@ pub struct Leaf {
     pub names: Vec<String>,
 }
 
-/// The cryptographic work that the leader asks of its driver: a new CA, a leaf certificate, or
-/// both.
+/// The cryptographic work that the leader asks of its driver (the code that does its IO): to create
+/// a new CA, to sign a leaf certificate, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// The datacenter.
+    /// The name of the datacenter in which the certificates are issued.
     pub datacenter: String,
     /// The CA that signs now. `None`: there is none yet.
     pub current: Option<Root>,
     /// Whether to create a new CA, which replaces `current`.
     pub replaces: bool,
-    /// The operator's certificate and private key for the new CA, in PEM. If they are empty, the
-    /// driver generates both.
+    /// The operator's certificate and private key for the new CA, in PEM. If they are empty, both
+    /// are generated.
     pub given: (String, String),
     /// The ID of the new CA. The ID of the first CA also names the trust domain.
     pub id: String,
@@ -91,7 +92,7 @@ pub struct Order {
     pub leaf: Option<Leaf>,
 }
 
-/// The result of an [`Order`].
+/// The CA and the leaf certificate that were created for the leader, as an [`Order`] asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Made {
     /// The order that was carried out, so that the leader can check that it is still current.
@@ -106,7 +107,8 @@ pub struct Made {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Account {
-    /// The public key (JWK). See also [`Account::deactivated`] and [`Account::revocation`].
+    /// The account's public key (JWK). This JSON also holds the markers that
+    /// [`Account::deactivated`] and [`Account::revocation`] set.
     pub key: Value,
     /// The accessor of the token whose permissions the account has. Empty if ACLs are disabled.
     pub accessor: String,
@@ -203,7 +205,7 @@ impl From<AccountKey> for Value {
 pub struct AcmeLeaf {
     /// The public key, as in a certificate (DER).
     pub key: Vec<u8>,
-    /// The names of the certificate.
+    /// The DNS names and IP addresses for which the certificate is valid.
     pub names: Vec<String>,
     /// The services to which `names` belong. The account's token must be allowed to write them.
     pub services: Vec<String>,

@@ -1,5 +1,5 @@
-//! The client of the store, without IO. Its driver supplies the time, the leader and the
-//! connections. The agent and the simulator both drive it.
+//! The client of the store, without IO. The code that drives it, in the agent or in the simulator,
+//! tells it the time and the current Raft leader, and sends its requests.
 //!
 //! A module uses only those below it in this list:
 //!

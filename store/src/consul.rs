@@ -1,4 +1,5 @@
-//! Reads Consul's snapshots, and turns them into the parts of `Command::Restore`.
+//! Reads Consul's snapshots, and converts them into the chunks of data that `Command::Restore`
+//! writes to the Raft log.
 //!
 //! KV keys and sessions pass through one by one, with their IDs and indexes. The other records
 //! refer to each other, so they stay in memory until the end.
@@ -14,7 +15,7 @@
 //! - `proxies` finds the settings of proxies that stop working.
 //! - `output` collects the parts and the report.
 //! - `caveats` has the warnings that are about no single record.
-//! - `msgpack` decodes a record.
+//! - `output` collects the converted data and the report for the operator.
 
 mod acl;
 mod ca;
@@ -51,7 +52,8 @@ pub use records::convert;
 /// Which program has written a snapshot, and what reading it yields besides the state.
 #[derive(Debug)]
 pub enum Origin {
-    /// The snapshot is from a version of quorate after 0.4.0, and has these extras.
+    /// The snapshot is from a version of quorate after 0.4.0. Besides the state, it has these CAs
+    /// of agents and external nodes.
     Quorate(Extras),
     /// The snapshot is from Consul. The report says what the import leaves out or changes.
     Consul(Report),
@@ -70,7 +72,8 @@ pub fn unpack(
     unpack_fenced(input, None, take, take_origin)
 }
 
-/// Like [`unpack`]. During a live migration, `fence` ties the import to that migration.
+/// Like [`unpack`]. `fence` identifies the live migration from Consul that the import belongs to,
+/// if any. Servers refuse the import if that migration has moved on or ended meanwhile.
 ///
 /// # Errors
 /// Fails if the archive is damaged, incomplete or in an unknown format.

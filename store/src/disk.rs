@@ -33,9 +33,9 @@ pub use self::{
 const FORMAT: u32 = 1;
 /// Size of the database's page cache. It can be small, because the log is read only at startup.
 const CACHE_BYTES: usize = 1 << 20;
-/// Size of one part of a snapshot. Pages of the database have sizes that are powers of two, so a
-/// part leaves 64 bytes for the page header. Other writes may have to wait while one part is
-/// written.
+/// Size of the chunks in which a snapshot is stored. Pages of the database have sizes that are
+/// powers of two, so a chunk leaves 64 bytes for the page header. Chunks are small because Raft log
+/// writes have to wait while one is written.
 const PART_BYTES: usize = (256 << 10) - 64;
 
 const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
@@ -119,8 +119,8 @@ type Open = Box<dyn FnMut() -> Result<Box<dyn Blocks>, DiskError> + Send>;
 struct OpenFile {
     blocks: Arc<dyn Blocks>,
     db: Database,
-    /// `None` until the first write has started a new journal. Nothing may be appended to the old
-    /// one, because a crash may have left half a record at its end.
+    /// The write position in the write-ahead journal. `None` until the first write has emptied the
+    /// journal: appending to it earlier is unsafe, because a crash may have left half a record.
     journal: Option<Journal>,
 }
 
@@ -148,8 +148,8 @@ pub struct Disk {
     parts: Option<OpenFile>,
     /// The snapshot that is being written step by step, between other writes.
     copy: Option<Unfinished>,
-    /// The server that owns the file, from the identity that it writes at each start. The ID gives
-    /// each server a different journal limit, see `Journal::new`.
+    /// The node ID of the server that owns the file. It varies the size at which the journal counts
+    /// as full, so that the servers do not all pause to empty their journals at the same moment.
     server: Option<NodeId>,
 }
 
@@ -241,8 +241,8 @@ impl Disk {
         Ok(Some(image))
     }
 
-    /// Carries out all writes or none. They are safe when this returns. After an error, call it
-    /// again with the same writes.
+    /// Carries out all writes or none. They are synced to disk when this returns. After an error,
+    /// call it again with the same writes.
     ///
     /// # Errors
     /// Fails if the file cannot be written, for example because the disk is full.

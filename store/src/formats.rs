@@ -31,7 +31,7 @@ const KINDS: [(&str, u8); 6] = [
     (include_str!("formats/0.6.0.txt"), 6),
     (include_str!("formats/next.txt"), 7),
 ];
-/// Prefixes of the recorded lines whose types are outside this crate.
+/// Prefixes of the lines in `formats/*.txt` that record encodings of types outside this crate.
 /// `net-tokio/agent/src/rpc/message/tests.rs` checks those.
 const ELSEWHERE: [&str; 11] = [
     "Message",
@@ -48,13 +48,14 @@ const ELSEWHERE: [&str; 11] = [
 ];
 const FILE: &[u8] = include_bytes!("formats/0.2.0.redb.gz");
 
-/// The recorded lines about the store's types, each with its protocol version.
+/// The lines in `formats/*.txt` that record encodings of this crate's types, each with the protocol
+/// version that has introduced it.
 fn kept() -> impl Iterator<Item = (&'static str, u8)> {
     let all = KINDS.iter().flat_map(|(lines, since)| lines.lines().map(|line| (line, *since)));
     all.filter(|(line, _)| !ELSEWHERE.iter().any(|start| line.starts_with(start)))
 }
 
-/// The type and name of a value, and its encoding.
+/// Formats a value as a line of `formats/*.txt`: its type, its variant, and its encoding in hex.
 fn line<T: Serialize + Debug>(kind: &str, value: &T) -> String {
     let text = format!("{value:?}");
     let name: String = text.chars().take_while(|c| c.is_alphanumeric()).collect();
@@ -138,8 +139,9 @@ fn a_new_kind_says_since_when_members_know_it() {
     check_since("Query", &values::queries(), Query::since);
     check_since("Request", &values::requests(), Request::since);
     check_since("Verb", &values::verbs(), Verb::since);
-    // These two types have no `since` method, because all releases know all their variants. A new
-    // variant needs one, which must be checked before it is written or sent.
+    // These two types have no `since` method, which names the first protocol version that knows a
+    // variant, because all releases know all their variants. Whoever adds a variant must add the
+    // method, and check it before the variant is written or sent.
     check_since("ServerChange", &values::changes(), |_| RELEASED);
     check_since("Body", &values::bodies(), |_| RELEASED);
 }
@@ -159,7 +161,7 @@ fn commands_and_snapshots_begin_with_the_version_of_their_format() {
     assert_eq!(bytes, [&[1][..], &encode(&state)].concat());
     assert_eq!(State::from_bytes(&[&bytes[..], &[0]].concat()), None);
     assert_eq!(State::from_bytes(&bytes).as_ref(), Some(&state));
-    // A state with internal records is written in format 2.
+    // A state that has internal records, such as ACL tokens, is written in format version 2.
     let mut full = state.clone();
     let op = Op { key: "a".into(), verb: Verb::Set("secret".into(), 0) };
     full.apply(100, Command::Own(vec![op]));
@@ -194,8 +196,8 @@ fn kept_bytes(kind: &str) -> impl Iterator<Item = Vec<u8>> {
 
 #[test]
 fn an_import_and_a_snapshot_of_version_0_5_0_are_read() {
-    // Leave out the `Fence` records, because an import with one is refused outside a live
-    // migration.
+    // Leave out the `Fence` records. They tie an import to a live migration from Consul, so the
+    // import would be refused here, where no migration is running.
     let records = kept_bytes("Record").filter(|r| !matches!(decode(r), Some(Record::Fence(_))));
     let part = [128].into_iter().chain(records.flatten()).collect();
     let mut imported = State::default();

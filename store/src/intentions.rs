@@ -21,7 +21,7 @@ use crate::{
     names,
 };
 
-/// Stands for all services.
+/// The wildcard that matches all services as the source or destination of an intention.
 pub const ALL: &str = "*";
 
 /// The service in an argument or a query parameter. As in Consul, the namespace and the partition
@@ -59,8 +59,8 @@ pub struct Intention {
     /// `DefaultPort`. As in Consul, it is stored for clients and has no effect.
     #[serde(skip_serializing_if = "is_zero")]
     pub port: u64,
-    /// The position among the sources of its config entry, from 1. 0 if it was written as a single
-    /// intention, or has its own `meta`.
+    /// The intention's position in `Sources` of its `service-intentions` config entry, from 1. It
+    /// is 0 if the intention was written through the intentions API, or has its own `meta`.
     #[serde(skip_serializing_if = "is_zero")]
     pub position: u64,
     /// When it was created, in milliseconds since 1970.
@@ -204,7 +204,7 @@ macro_rules! compares {
 compares!(ById ByNames);
 
 impl Intentions {
-    /// Adds, replaces or removes the rule with this ID.
+    /// Adds or replaces the intention with this ID, or removes it if `rule` is `None`.
     pub(crate) fn set(&mut self, id: &str, rule: Option<Intention>) {
         if let Some(ById(old)) = self.by_id.take(id) {
             // Keep the entry in `by_names` if another intention has taken these names meanwhile.
@@ -219,7 +219,7 @@ impl Intentions {
         }
     }
 
-    /// The rule with an ID.
+    /// The intention with this ID.
     pub fn get(&self, id: &str) -> Option<&Intention> {
         self.by_id.get(id).map(|rule| &*rule.0)
     }
@@ -242,7 +242,7 @@ impl Intentions {
         to(destination).or_else(|| to(ALL))
     }
 
-    /// The rules with exactly this destination.
+    /// The intentions with exactly this destination. Wildcards are not expanded.
     pub fn to<'a>(&'a self, destination: &'a str) -> impl Iterator<Item = &'a Intention> {
         let first = Intention { destination: destination.to_owned(), ..Intention::default() };
         let later = self.by_names.range(ByNames(Arc::new(first))..).map(|rule| &*rule.0);

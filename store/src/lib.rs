@@ -22,7 +22,7 @@
 //! - [`authority`] signs certificates for services.
 //! - [`intentions`] say which service may connect to which.
 //! - [`mesh`] has the settings of config entries and upstreams.
-//! - `shape` has the types of what records keep as JSON.
+//! - `shape` describes the field types of data that is stored as JSON, such as config entries.
 //! - [`addresses`] has the virtual addresses of services.
 //! - [`pairs`] are the services that were seen to connect to each other.
 //! - [`login`] has the auth methods.
@@ -30,7 +30,7 @@
 //! - [`names`] says when two names of services or nodes are the same.
 //! - [`limits`] has the limits that several kinds of input share.
 //! - `encoding` encodes what is stored or sent.
-//! - `debug` leaves out what is secret or long.
+//! - `debug` keeps secret or long fields out of `Debug` output.
 //! - [`versions`] has the protocol versions in which features were added.
 //!
 //! Nothing here has sockets, clocks or threads, so the simulator can run it. No type of `raft` or

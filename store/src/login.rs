@@ -1,8 +1,8 @@
-//! Login: programs get a token with the token of another system, such as Nomad or Kubernetes.
+//! Login: programs exchange a bearer token, such as one of Nomad or Kubernetes, for an ACL token.
 //!
-//! A [`Method`] says which bearer tokens are accepted. Verifying one may need network IO, so the
-//! leader's driver does it: it gets a [`Question`], and sends the request again with a [`Proof`].
-//! Binding rules say what the new ACL token may do.
+//! A [`Method`] says which bearer tokens are accepted. Verifying one may need network IO, which the
+//! store does not do. So the leader hands a [`Question`] to the agent that it runs in, which sends
+//! the request again with a [`Proof`]. Binding rules say what the new ACL token may do.
 
 mod config;
 
@@ -45,12 +45,13 @@ pub struct Method {
 // `Debug` omits the configuration, which can contain a secret.
 shows!(Method { name });
 
-/// A bearer token that the leader's driver has to verify with an auth method.
+/// A bearer token that the agent on the leader has to verify with an auth method. The store cannot
+/// do that itself, because it may need network IO.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Question {
-    /// The login method.
+    /// The auth method with which to verify the token.
     pub method: Method,
-    /// The bearer token to verify, such as a JWT. With `None`, the driver only checks that the auth
+    /// The bearer token to verify, such as a JWT. With `None`, the agent only checks that the auth
     /// method works.
     pub bearer: Option<String>,
 }
@@ -58,7 +59,7 @@ pub struct Question {
 // `Debug` omits the bearer token.
 shows!(Question { method });
 
-/// The driver's confirmation that a bearer token is valid.
+/// Confirms to the store that the agent on the leader has verified a bearer token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     /// The auth method with which the token was verified. If the method changes, the proof is void.
@@ -110,8 +111,8 @@ impl Method {
         if self.kind == "jwt" { JWT } else { KUBERNETES }
     }
 
-    /// A placeholder identity with a value for every claim that this method maps. Names and
-    /// selectors are validated against it.
+    /// A placeholder identity with a value for every claim that this auth method maps. It serves to
+    /// check that the `BindName` and `Selector` of a binding rule use only known claims.
     pub(crate) fn anybody(&self) -> Identity {
         match self.parse_config() {
             Ok(Config::Jwt(jwt)) => jwt.anybody(),

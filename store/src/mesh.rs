@@ -77,12 +77,12 @@ enum Shape {
     Opaque,
     /// One of these words.
     Choice(&'static [&'static str]),
-    /// A choice of two words. The first is accepted, and the second is refused because it needs the
-    /// missing feature.
+    /// A choice of two words. The first is accepted. The second is refused, because it needs the
+    /// feature in the third field, which quorate lacks.
     Either(&'static str, &'static str, Unsupported),
     /// A namespace or a partition.
     Namespace,
-    /// A setting of a missing feature. Only an empty value is accepted.
+    /// A setting of a Consul feature that quorate lacks. Only an empty value is accepted.
     Needs(Unsupported),
     Object(Settings),
     List(Settings),

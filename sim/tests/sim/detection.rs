@@ -32,7 +32,8 @@ fn a_host_that_has_lost_packets_gets_more_time() {
     }
 }
 
-/// The end of each run checks that every member has three observers, if three can reach it.
+/// Observers are the members that watch another member for failure. At the end of each run, the
+/// simulator checks that every member has three of them, if three members can reach it.
 #[test]
 fn other_members_observe_in_place_of_those_behind_a_deaf_link() {
     let links = [&[(2, 1)][..], &[(1, 2)], &[(4, 2)], &[(2, 1), (4, 1)], &[(1, 2), (5, 4)]];

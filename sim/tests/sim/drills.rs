@@ -30,7 +30,8 @@ fn gossip_passes_its_drills() {
     passes(Subject::Gossip, 16);
 }
 
-/// Tries a sample of the link faults. `.ci/run release` tries all of them.
+/// Runs a sample of the scenarios that block the traffic between two agents. `.ci/run release`
+/// runs all of them.
 #[cfg(feature = "turmoil")]
 #[test]
 #[ignore = "needs much CPU time"]

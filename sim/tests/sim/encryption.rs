@@ -13,7 +13,7 @@ use sim::{
     world::{Injected, Options, Outcome},
 };
 
-/// Joins, a crash, a leave and restarts.
+/// The scenario whose packets the tests record and replay: joins, crashes, a leave and restarts.
 const STORY: &str = "cluster 7 seed 4711
 net latency 1ms..5ms
 at 0s join n2..n5 via n1
@@ -26,7 +26,8 @@ at 22s restart n5 join n1
 at 60s heal
 within 30s converged
 ";
-/// Longer than any latency.
+/// Minimum delay of a replayed packet. It exceeds the network latency, so that the original packet
+/// arrives first.
 const LATE_NS: u64 = 20_000_000;
 const RESTARTED: [u32; 3] = [5, 6, 7];
 
@@ -71,7 +72,8 @@ fn copies(recorded: &[Injected]) -> Vec<Injected> {
     out
 }
 
-/// The same messages under a key that the cluster does not have, and unencrypted.
+/// Two copies of each recorded packet: one encrypted with a gossip key that the cluster does not
+/// have, and one unencrypted.
 fn with_other_keys(recorded: &[Injected]) -> Vec<Injected> {
     let ring = Keyring::new(Key::new(&[1; 32]).unwrap());
     let label = || Label::new("dc1").unwrap();
@@ -94,8 +96,8 @@ fn with_other_keys(recorded: &[Injected]) -> Vec<Injected> {
     out
 }
 
-/// Leaves out packets to processes that restart, because the new process has not seen the original.
-/// The step `replay` tests that case.
+/// Leaves out replayed packets to nodes that restart, because the new process has not seen the
+/// original packet and cannot recognize the copy. Scenarios with a `replay` step test that case.
 fn without_restarts(all: Vec<Injected>) -> Vec<Injected> {
     all.into_iter().filter(|p| !RESTARTED.contains(&p.to)).collect()
 }

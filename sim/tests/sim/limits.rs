@@ -9,8 +9,9 @@ use sim::{
     world::Options,
 };
 
-/// Every limit is low enough to be reached by runs of 3 to 24 nodes. With encryption, the number of
-/// members also limits the replay windows, and S9 needs one for each process.
+/// Limits that are low enough to be reached by runs of 3 to 24 nodes. With encryption, `members`
+/// keeps its default, because it also limits the number of replay windows. A node needs one window
+/// for each sending process in order to reject all replayed packets.
 fn limits(encrypted: bool) -> Limits {
     Limits {
         members: if encrypted { Limits::default().members } else { 6 },
@@ -27,7 +28,7 @@ fn limits(encrypted: bool) -> Limits {
     }
 }
 
-/// The counter of each limit.
+/// The counters that a node increments when it reaches one of the limits above.
 const COUNTED: &[Counter] = &[
     Counter::DropFull,
     Counter::TombstonesDropped,
@@ -45,7 +46,8 @@ fn long_simulation_of_nodes_with_low_limits() {
     let mut turned_away = std::collections::BTreeSet::new();
     for (seed, encrypted) in (0..60).flat_map(|s| [(s, false), (s, true)]) {
         let mut scenario = Aim::Everything.draw(seed);
-        // Nodes that cannot list all members need not agree.
+        // Drop the scenario's expectations, such as convergence, because a node at its member limit
+        // cannot know all members.
         scenario.lines.retain(|l| !matches!(l, Line::Expect(_)));
         let program = Program { encrypted, unbounded: true, ..Program::default() };
         let options = Options { program, limits: limits(encrypted), ..Options::default() };

@@ -23,7 +23,7 @@ mod store;
 const FAILS: &str = "cluster 3 seed 4\nat 0s join all via n1\nat 5s heal\n\
     within 3s n3 failed everywhere\n";
 
-/// Runs the program in `folder`.
+/// Runs the `sim` binary with `folder` as its working directory.
 fn sim(folder: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sim"));
     command.args(args).current_dir(folder).output().expect("the program runs")

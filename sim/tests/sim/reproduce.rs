@@ -16,7 +16,8 @@ fn said(out: &Output) -> String {
     String::from_utf8(out.stdout.clone()).expect("UTF-8")
 }
 
-/// The arguments of the printed command after `key`, as a shell splits them.
+/// Finds the `sim` command that the output `text` suggests after the label `key`, such as `trace:`.
+/// Returns its arguments, as a shell splits them.
 fn told(text: &str, key: &str) -> Vec<String> {
     let line = text.lines().find_map(|l| l.trim_start().strip_prefix(key)).expect(key);
     let line = line.trim_start().strip_prefix("cargo run --release -p sim -- ").expect(line);
@@ -25,7 +26,8 @@ fn told(text: &str, key: &str) -> Vec<String> {
     said(&out).lines().map(str::to_owned).collect()
 }
 
-/// Runs the printed command after `key`. Returns its output and the file that it wrote.
+/// Runs the `sim` command that the output `text` suggests after the label `key`. Returns the
+/// command's output and the content of the file that it wrote.
 fn follow(folder: &Path, text: &str, key: &str) -> (String, String) {
     let words = told(text, key);
     let args: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -39,7 +41,8 @@ fn events(lines: &str) -> Vec<Event> {
     lines.lines().map(|l| serde_json::from_str(l).expect("an event")).collect()
 }
 
-/// The printed failure must be the first one in the trace and appear on the page.
+/// Runs the commands that a failed run has printed in `text` for its trace and its HTML page, and
+/// asserts that both show the violation of `check`. Returns the events of the trace.
 fn shows(folder: &Path, text: &str, check: &str) -> Vec<Event> {
     let (_, trace) = follow(folder, text, "trace:");
     let events = events(&trace);
@@ -66,7 +69,7 @@ fn a_scenario_that_fails_names_its_trace_and_its_page() {
     let other = shows(folder, &text, "within-failed");
     assert_ne!(plain, other, "the flags made no difference");
     assert!(text.contains(&format!(", {} events,", other.len())), "{text}");
-    // Each single flag is passed on, too.
+    // The printed commands must also reproduce a run that had only one of the flags.
     for flags in [&flags[..2], &flags[2..3], &flags[3..], &["--profile", "memberlist"]] {
         let text = said(&sim(folder, &[&["run", "not so.scn"], flags].concat()));
         let other = shows(folder, &text, "within-failed");
@@ -101,7 +104,7 @@ fn a_seed_that_fails_in_a_sweep_names_its_trace_and_its_page() {
     let list = told(&text, "scenario:");
     let list = said(&sim(folder, &list.iter().map(String::as_str).collect::<Vec<_>>()));
     assert_eq!(list, sim::aim::Aim::Everything.draw(1).to_string());
-    // The shrunk scenario names its trace, too.
+    // `sim shrink` also prints a command that writes the trace of the shrunk scenario.
     let args: Vec<&str> = shrink.iter().map(String::as_str).collect();
     let out = sim(folder, &[&args[..], &["--keep", "kept", "--budget", "60"]].concat());
     let text = said(&out).replace(&format!("{check} at "), &format!("{check} at"));
@@ -118,7 +121,7 @@ fn the_aim_is_part_of_the_command() {
     shows(folder.path(), &text, check.split(' ').next().expect("a check"));
 }
 
-/// `render` and `run` run a scenario in the same way.
+/// `sim render` prints the same events as `sim run --events`, given the same scenario and flags.
 #[test]
 fn a_scenario_is_shown_as_it_is_run() {
     let here = Path::new(".");
@@ -153,7 +156,7 @@ fn flags_that_change_a_run_do_not_apply_to_a_trace() {
             format!("cannot apply {} to a trace; use a scenario file\n", flags.join(" "));
         assert!(why.ends_with(&expected), "{why}");
     }
-    // Either a file or a seed is required.
+    // `sim render` needs either a scenario file or flags that generate a scenario, but not both.
     assert_eq!(sim(folder.path(), &["render"]).status.code(), Some(2));
     let both = ["render", LEAVE, "--aim", "keys"];
     assert_eq!(sim(folder.path(), &both).status.code(), Some(2));

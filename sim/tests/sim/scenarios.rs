@@ -31,7 +31,8 @@ fn run(s: &Scenario, sink: Sink) -> Outcome {
     runner::run(s.clone(), Options { sink, ..Options::default() }).unwrap()
 }
 
-/// Runs the scenarios that take longest, or all others.
+/// Asserts that scenario files pass: with `are_large`, the slow ones whose path begins with
+/// `large`, and otherwise all others.
 fn all_pass(are_large: bool) {
     let mut failed = Vec::new();
     let chosen = scenarios().into_iter().filter(|(name, _)| name.starts_with("large") == are_large);

@@ -1,4 +1,5 @@
-//! The replicated store: clients whose histories are checked, while servers fail.
+//! Simulates clients of the replicated store while servers fail, and checks that the results
+//! which the clients see are linearizable.
 
 use std::{collections::BTreeSet, path::Path};
 

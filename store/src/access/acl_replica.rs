@@ -36,7 +36,8 @@ impl AclReplica {
         (self.index ^ index) >> INDEX_BITS == 0 && self.index >= index
     }
 
-    /// The keys of the tokens that [`AclReplica::update`] would remove.
+    /// The store keys of the tokens that [`AclReplica::update`] would remove, given `records` from
+    /// the leader. `is_whole` means that `records` is a full copy instead of a list of changes.
     pub fn deleted_tokens(&self, is_whole: bool, records: &[(Key, Bytes)]) -> Vec<String> {
         let prefix = key("token", "");
         let accessors = |is_deleted: bool| -> BTreeSet<&str> {

@@ -110,7 +110,7 @@ shows!(Who { accessor });
 #[doc(hidden)]
 pub const PERMISSION_DENIED: &str = "Permission denied: ";
 
-/// Why somebody may not do something.
+/// An ACL denial: which token lacks which permission, and the rule that would grant it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{PERMISSION_DENIED}{who} lacks {right}; {instead}this rule gives it: {rule}")]
 pub struct Denied {
@@ -213,8 +213,8 @@ impl AclState {
         }
         if let Some(token) = token {
             let hash = hashed(&token);
-            // On agents, the hash is empty if the secret is not a UUID, because it could be guessed
-            // from its hash.
+            // An empty hash cannot be looked up. Servers send agents no hash of a secret that is
+            // not a UUID, because such a secret could be guessed from its hash.
             if !hash.is_empty() {
                 self.secrets.insert(hash, accessor.to_owned());
             }
@@ -262,8 +262,8 @@ impl AclState {
         Who::guest(description, rules, self.switch)
     }
 
-    /// Whether a secret belongs to a token that exists in this datacenter only. `None`: it is
-    /// unknown.
+    /// Whether a secret belongs to a token that exists in this datacenter only. `None` if no token
+    /// has this secret.
     pub fn is_local(&self, secret: &str) -> Option<bool> {
         Some(self.tokens.get(self.secrets.get(&hash(secret))?)?.is_local)
     }
@@ -290,7 +290,8 @@ impl AclState {
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));
         all.extend(self.accounts.iter().map(|(id, account)| entry("acme", id, account)));
-        // Intentions and pairs can be very many, so they are serialized lazily to save memory.
+        // There can be very many intentions and pairs (services that were seen to connect), so
+        // both are serialized lazily to save memory.
         let rules = self.intentions.shared().map(|rule| entry("intention", &rule.id, &*rule));
         let pairs = self.pairs.stored().map(|(id, times)| entry("pair", &id, &times));
         all.into_iter().chain(rules).chain(pairs)
@@ -402,7 +403,8 @@ fn replace<T>(all: &mut BTreeMap<String, T>, id: &str, new: Option<T>) {
     }
 }
 
-/// The rules of a stored policy. They were checked when it was written.
+/// Parses the rules of a stored policy. Syntax errors are not reported here, because the text was
+/// validated when the policy was written.
 fn rules_of(policy: &Policy) -> Rules {
     let mut rules = Rules::stored(&policy.rules, Rules::parse);
     // The stored text of `global-management` has no `mesh` rule. Add one, or `mesh = "read"` in
@@ -504,8 +506,8 @@ impl Who {
         self.rights.switch.is_some()
     }
 
-    /// Whether the caller may read the metrics of all agents. Every agent gets to see the caller's
-    /// secret, so the token must have `builtin/metrics` and no other grant.
+    /// Whether the caller may read the metrics of all agents. A scraper sends its token to every
+    /// agent, so the token must have the templated policy `builtin/metrics` and no other grant.
     pub fn may_scrape(&self) -> bool {
         self.rights.is_scraper && self.accessor != ANONYMOUS
     }

@@ -20,7 +20,7 @@ use crate::{
     text::SyntaxError,
 };
 
-/// The policy that allows everything. It always exists.
+/// The ID of the built-in policy `global-management`, which allows everything.
 pub(crate) const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 /// What Consul before version 1.4 called a token that may do everything.
 pub(crate) const OLD_MANAGEMENT: &str = "management";
@@ -146,7 +146,7 @@ pub(crate) struct Policy {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) description: String,
-    /// The rules that are enforced, in a form that agents of all versions parse alike.
+    /// The rules that are enforced, written so that agents of all versions parse them identically.
     pub(crate) rules: String,
     /// The rules as the client wrote them, if they differ from `rules`. Reads return this text.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -173,7 +173,8 @@ impl Policy {
         self.written.as_ref().unwrap_or(&self.rules)
     }
 
-    /// Sets the rules to a text that a client has written.
+    /// Sets the rules to a text that a client has written. If the parser for stored policies would
+    /// read the text differently, `rules` gets a normalized form and `written` keeps the original.
     pub(crate) fn set_text(&mut self, text: &str) -> Result<(), SyntaxError> {
         let meant = Rules::parse_written(text)?;
         if Rules::parse(text).is_ok_and(|stored| stored == meant) {

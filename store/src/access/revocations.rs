@@ -24,8 +24,8 @@ pub(crate) const MAX_REVOCATIONS: usize = 4096;
 pub enum Reason {
     /// The token's host was removed or replaced. An agent with this token leaves the cluster.
     Removed,
-    /// The token belonged to a server that has got new secrets. The server stays, because the
-    /// quorum may need it.
+    /// The token belonged to a server that was issued new credentials. The server stays in the
+    /// cluster, because the Raft quorum may need it.
     Renewed,
     /// An operator has deleted the token. Its host stays enrolled.
     #[default]
@@ -37,8 +37,8 @@ pub enum Reason {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Revocation {
-    /// The hash of the token's secret. Empty if it is unknown, because version 0.5.0 has deleted
-    /// the token.
+    /// The hash of the token's secret. Empty if the secret is unknown, because a server of version
+    /// 0.5.0 deleted the token before the revocation was recorded.
     pub(crate) hash: String,
     pub(crate) node: String,
     /// The host's node ID, if the host is a server.
@@ -120,7 +120,8 @@ impl Revocations {
         self.by_accessor.values().filter(has_one).map(|one| one.node.clone()).collect()
     }
 
-    /// The [`host_tag`] of each revoked token.
+    /// For each revoked token, the number that identifies its host in the certificates of services.
+    /// See [`host_tag`].
     pub fn tags(&self) -> impl Iterator<Item = u64> {
         self.by_hash.keys().filter_map(|hash| tag(hash))
     }

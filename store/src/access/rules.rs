@@ -214,7 +214,7 @@ impl Rules {
         Self::from_entries(entries)
     }
 
-    /// A text from which [`Rules::parse`] reads these rules.
+    /// Formats the rules as HCL, from which [`Rules::parse`] reads the same rules back.
     pub(super) fn text(&self) -> String {
         let unnamed =
             self.unnamed().map(|(what, access)| format!("{what} = {:?}\n", access.name()));
@@ -337,7 +337,7 @@ impl Rules {
         if self.within(kind, start).any(|access| access.allows(needed)) { Some(true) } else { base }
     }
 
-    /// The rules whose names begin with `start`.
+    /// The access levels of all exact and prefix rules whose names begin with `start`.
     fn within(&self, kind: Kind, start: &str) -> impl Iterator<Item = Access> {
         let rules = self.of_kind(kind).flat_map(move |names| {
             let from = (Bound::Included(start), Bound::Unbounded);
@@ -351,8 +351,8 @@ impl Rules {
         self.of_kind(kind).flat_map(BTreeMap::values).any(|access| access.allows(needed))
     }
 
-    /// The names that may be written. A prefix ends with `*`, and an exception to one begins
-    /// with `!`.
+    /// The names of the resources of this kind that the rules allow to write. A prefix is listed
+    /// as `web*`, and a name that matches it but is not writable as `!web-admin`.
     pub(crate) fn writable(&self, kind: Kind) -> Vec<String> {
         let of = |is_prefix: bool| self.items.get(&(kind, is_prefix)).into_iter().flatten();
         let prefixes = Vec::from_iter(of(true).filter(|(_, access)| **access == Access::Write));

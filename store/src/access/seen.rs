@@ -62,7 +62,7 @@ impl Seen {
         }
     }
 
-    /// Whether the limit is reached, so that further accesses are not recorded.
+    /// Whether the maximum number of distinct accesses is recorded, so that new ones are dropped.
     pub fn is_full(&self) -> bool {
         self.known.read().unwrap_or_else(PoisonError::into_inner).len() >= MAX_OBSERVATIONS
     }

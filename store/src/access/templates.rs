@@ -27,8 +27,8 @@ const WRITE_SERVICE: &str = r#"service "{{.Name}}" { policy = "write" }"#;
 const WRITE_SERVICES: &str = r#"service_prefix "" { policy = "write" }"#;
 const WRITE_SIDECAR: &str = r#"service "{{.Name}}-sidecar-proxy" { policy = "write" }"#;
 
-/// The text of `builtin/metrics`. It is only a comment, because older versions would drop a whole
-/// policy that has an unknown rule.
+/// The rule text of the templated policy `builtin/metrics`. It is an HCL comment instead of a new
+/// kind of rule, because older versions would drop a whole policy that has an unknown rule.
 pub(super) const READ_METRICS: &str = "# Reads the metrics of all agents. It must be alone.";
 
 pub(crate) static TEMPLATES: [Template; 7] = [

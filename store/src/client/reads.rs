@@ -39,8 +39,8 @@ impl ReadOptions {
     }
 }
 
-/// The query whose answer updates a replica of the ACLs. `is_confirmed`: the leader has answered
-/// one since the agent started.
+/// The query whose answer updates an agent's replica of the ACLs. `is_confirmed` says whether the
+/// leader has answered such a query since the agent started.
 pub fn next_acl_query(replica: &AclReplica, is_confirmed: bool) -> (Query, ReadOptions) {
     // The first query after a start must not block, because its answer confirms that the replica
     // saved by an earlier run is current.

@@ -30,11 +30,12 @@ const WRITE_RETRY_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(LEADER_TIME
 /// because a firewall may have dropped the idle connection, and clients renew only 5 s before the
 /// shortest TTL ends.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// A write fails as in doubt after one leader has answered `Unknown` this many times in a row. A
-/// single answer is not enough, because a leader that is shutting down gives it briefly.
+/// How many times in a row one leader may answer that it does not know whether a write was applied,
+/// before the write fails with `RetryError::InDoubt`. A single such answer is not enough, because a
+/// leader that is shutting down gives it briefly.
 const MAX_UNKNOWN_RESPONSES: u32 = 50;
 
-/// The leader, as far as the driver knows. That may be outdated.
+/// The Raft leader, as far as the local agent knows. The information may be outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownLeader {
     /// Its node ID.
@@ -46,7 +47,7 @@ pub struct KnownLeader {
     pub knows_write_ids: bool,
 }
 
-/// What the driver knows about the chance that a leader appears.
+/// What the local agent knows about whether waiting for a Raft leader is worthwhile.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterStatus {
     /// No leader can be elected, for example without a quorum.
@@ -55,7 +56,7 @@ pub struct ClusterStatus {
     pub is_loading: bool,
 }
 
-/// An attempt that the driver has to send.
+/// One attempt at a request, which the caller has to send to the Raft leader.
 #[derive(Debug)]
 pub struct Transmit {
     /// The node ID of the leader to which the attempt goes.
@@ -64,11 +65,11 @@ pub struct Transmit {
     pub call: Call,
     /// Time after which the attempt is [`Delivery::Lost`].
     pub timeout: Duration,
-    /// Whether the driver has to open a new connection if the attempt is lost.
+    /// Whether the sender has to open a new connection to the leader if no answer arrives.
     pub reconnects_if_lost: bool,
 }
 
-/// What became of one attempt.
+/// The outcome of one attempt to send a request to the Raft leader.
 #[derive(Debug)]
 pub enum Delivery<R = Response> {
     /// The server has answered.
@@ -93,10 +94,11 @@ pub enum RetryError {
     InDoubt,
 }
 
-/// A request to the leader, with all its attempts. `elapsed` is the time since its creation.
+/// The retry state of one request to the leader. The methods' parameter `elapsed` is the time since
+/// this value was created.
 ///
-/// The driver calls [`Self::next_attempt`], [`Self::on_delivery`] and [`Self::check_retry`] in this
-/// order. Until one has a result, it waits for [`LEADER_POLL_INTERVAL`] and begins again.
+/// Call [`Self::next_attempt`], [`Self::on_delivery`] and [`Self::check_retry`] in this order. If
+/// they yield neither a response nor an error, wait for [`LEADER_POLL_INTERVAL`] and repeat.
 #[derive(Debug)]
 pub struct LeaderRequest {
     ids: Arc<WriteIds>,
@@ -111,7 +113,7 @@ pub struct LeaderRequest {
     /// The leader to which the latest attempt was sent.
     leader: Option<KnownLeader>,
     unreachable: Option<NodeId>,
-    /// Number of attempts that may have had an effect.
+    /// Number of attempts that ended without telling whether the write was applied.
     doubts: u32,
     is_in_doubt: bool,
     is_repeated_read: bool,
@@ -173,8 +175,8 @@ impl LeaderRequest {
         matches!(self.request, Request::Query { after: Some(_), .. })
     }
 
-    /// The next attempt to send. `None` without a suitable leader, which the driver reports as
-    /// [`Delivery::NotSent`].
+    /// The next attempt to send. `None` if no leader is known at which the request is safe to try.
+    /// The caller then passes [`Delivery::NotSent`] to `on_delivery`.
     pub fn next_attempt(
         &mut self,
         elapsed: Duration,
@@ -209,8 +211,8 @@ impl LeaderRequest {
         let has_timed_out = elapsed.saturating_sub(self.attempted) >= self.attempt_timeout;
         self.unreachable = None;
         match delivery {
-            // A leader without write IDs also answers `NotLeader` when it stops, even if the write
-            // may still be applied.
+            // An old leader, which ignores write IDs, also answers `NotLeader` when it stops. The
+            // write may still be applied then, so count the attempt as one with an unknown outcome.
             Delivery::Answered(Response::NotLeader) => self.doubts += u32::from(is_old),
             Delivery::NotSent => self.unreachable = self.leader.map(|leader| leader.id),
             Delivery::Lost if is_read && !self.is_repeated_read && !has_timed_out => {
@@ -226,8 +228,8 @@ impl LeaderRequest {
                     matches!(delivery, Delivery::Answered(_)) && self.unknown_from == lead;
                 self.unknown_from = lead;
                 self.unknown_count = if is_same { self.unknown_count + 1 } else { 1 };
-                // For a management write, it is the leader that puts the write ID into the log. An
-                // old leader does not, so a retry could not tell whether the write was applied.
+                // For a management write (ACLs, intentions and so on), the leader puts the write ID
+                // into the log. An old leader does not, so a retry could apply the write twice.
                 let has_no_id = is_old && matches!(self.request, Request::Manage(_));
                 if has_no_id || self.unknown_count >= MAX_UNKNOWN_RESPONSES {
                     return Err(RetryError::InDoubt);

@@ -1,4 +1,4 @@
-//! The IDs of an agent's writes. By them, servers know which ones they have applied.
+//! The IDs of an agent's writes. Servers use them to apply a retried write only once.
 
 use std::{
     collections::BTreeSet,
@@ -59,7 +59,8 @@ impl WriteIds {
         OpenWrite { all: Arc::clone(self), name, known: self.known.load(Ordering::Relaxed) }
     }
 
-    /// Updates the known index from a response of the leader.
+    /// Remembers the Raft index in a response of the leader, as a lower bound for the indexes of
+    /// later writes.
     pub(super) fn learn(&self, response: &Response) {
         match response {
             // Index 0 marks a response from another datacenter, which says nothing about the local

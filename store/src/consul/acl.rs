@@ -1,7 +1,7 @@
-//! Tokens, policies, roles, auth methods and binding rules.
+//! Imports Consul's tokens, policies, roles, auth methods and binding rules.
 //!
-//! A policy that cannot be read may deny what another one allows. So a token or role that has it
-//! loses all its grants, and gets a policy that denies everything.
+//! A policy that cannot be parsed might deny what another policy allows. So a token or role with
+//! such a policy loses all its grants, and gets a policy that denies everything.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +43,7 @@ pub(super) struct Acls {
     /// The IDs and lower-case names of the policies, roles and legacy tokens whose rules cannot be
     /// imported.
     unusable: BTreeSet<String>,
-    /// See [`Dialect::ignores_mesh`].
+    /// Whether the Consul that wrote the snapshot is too old to know the ACL rule `mesh`.
     ignores_mesh: bool,
 }
 
@@ -71,10 +71,10 @@ fn convert_rules(
     Some(rules)
 }
 
-/// The grants of a token and its roles, merged as Consul does it. `None` unless that makes a grant
-/// valid in fewer datacenters than it would be in quorate.
+/// Merges the grants of a token and its roles as Consul does. Returns `None` unless the result is
+/// valid in fewer datacenters than the unmerged grants would be in quorate.
 ///
-/// quorate grants what any of them grants. Consul keeps only the first of two equal templated
+/// quorate uses the union of all grants. Consul keeps only the first of two equal templated
 /// policies, and joins the datacenter lists of two identities for one service. An empty list, which
 /// means all datacenters, then adds nothing.
 fn narrowed<'a>(all: impl Iterator<Item = &'a Grants>) -> Option<Grants> {
@@ -237,8 +237,8 @@ impl Acls {
         self.bindings.entry(text(&record, "AuthMethod").into()).or_default().push(record);
     }
 
-    /// Why these grants cannot be imported, if they cannot. `others` has further IDs that must not
-    /// be in `unusable`: a token's roles and its own accessor.
+    /// Why the grants of a token or role cannot be imported, or `None` if they can. For a token,
+    /// `others` has the IDs of its roles and its accessor ID, whose rules must be importable too.
     fn obstacle(&self, grants: &Grants, others: &[String]) -> Option<String> {
         let services = grants.services.iter().map(|s| &s.service_name);
         let mut names = services.chain(grants.nodes.iter().map(|n| &n.node_name));

@@ -1,7 +1,7 @@
 //! Warnings for a migration from Consul about changes in behavior, as opposed to lost records.
 //!
-//! A live migration finds these by asking Consul's agent. A move by snapshot finds them in the
-//! snapshot and in the configuration files. Both take the texts and the versions from here.
+//! A live migration asks Consul's agent to find out which warnings apply. A migration by snapshot
+//! looks at the snapshot and the configuration files. Both take the texts and versions from here.
 
 use std::fmt;
 

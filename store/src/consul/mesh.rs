@@ -69,8 +69,8 @@ impl Mesh {
     fn add(&mut self, mut stored: Stored, is_for_all_namespaces: bool, out: &mut Output<'_>) {
         let rule = &mut stored.rule;
         let title = title(rule);
-        // In Consul, an allow for all namespaces loses against a deny from `*` in the default
-        // namespace. Without namespaces it would win, so leave it out.
+        // Leave out an intention that allows one source to reach all namespaces. In Consul, it
+        // loses against a deny from `*` to the default namespace, but in quorate it would win.
         if is_for_all_namespaces && rule.allows && rule.source != ALL {
             return out.note(
                 NoteTopic::Intention,
@@ -124,8 +124,8 @@ impl Mesh {
                 updated: field(source, "LegacyUpdateTime")?,
                 ..Intention::default()
             };
-            // A sameness group may include this cluster, so keep a deny for one, and drop only an
-            // allow.
+            // A source in a sameness group may be a service of this cluster. So an intention that
+            // denies such a source is kept, and only one that allows it is dropped.
             let is_foreign = !is_empty(&source["Peer"])
                 || rule.allows && !is_empty(&source["SamenessGroup"])
                 || [source, entry].iter().any(|of| is_elsewhere(of, &["Namespace", "Partition"]));
@@ -203,8 +203,8 @@ impl Mesh {
     }
 }
 
-/// Adds a note for each security setting that is lost with the `mesh` config entry. The note that
-/// the entry is left out would not reveal them.
+/// Adds a note to the import's report for each security setting in the `mesh` config entry. quorate
+/// drops that entry, and the general note about that would not tell which protections are lost.
 fn note_mesh_protections(entry: &Value, out: &mut Output<'_>) {
     for (name, effect) in [
         ("TLS", "Envoy accepts TLS 1.2 and later, with its default cipher suites"),
@@ -218,8 +218,8 @@ fn note_mesh_protections(entry: &Value, out: &mut Output<'_>) {
     }
 }
 
-/// The topic of the note for a config entry whose kind quorate lacks. The empty settings of `entry`
-/// must have been removed.
+/// The topic under which the import's report lists a config entry whose kind quorate lacks. The
+/// empty settings of `entry` must have been removed.
 fn topic_of_missing(kind: &str, entry: &Value) -> NoteTopic {
     let mut names = entry.as_object().into_iter().flat_map(Map::keys);
     let is_blank = names.all(|name| matches!(name.as_str(), "Kind" | "Name" | "Meta"));

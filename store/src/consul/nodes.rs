@@ -60,8 +60,8 @@ impl Nodes {
         self.registrations.push(body);
     }
 
-    /// Adds a note if the service is a proxy that quorate would not configure, or whose settings it
-    /// would partly ignore.
+    /// Adds a note to the import's report if the service is a proxy that quorate would not
+    /// configure, or whose settings it would partly ignore.
     fn check_proxy(&mut self, service: &Value, out: &mut Output<'_>) {
         let kind = text(service, "Kind");
         let proxy = &service["Proxy"];

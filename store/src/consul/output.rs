@@ -22,13 +22,13 @@ use crate::{
     },
 };
 
-/// Maximum number of different notes. Further ones are only counted.
+/// Maximum number of different notes in the import's report. Further ones are only counted.
 const MAX_NOTES: usize = 10_000;
 const AGENTS_PER_NOTE: usize = 10;
 const MAX_NOTE_CHARS: usize = 400;
 
-/// The topic of a note in the import's report. An operator accepts what a migration loses topic by
-/// topic.
+/// The topic of a note in the import's report. Each note names something that the migration from
+/// Consul drops or changes, and the operator accepts these losses one topic at a time.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoteTopic {
@@ -60,7 +60,8 @@ pub enum NoteTopic {
 }
 
 impl NoteTopic {
-    /// The topic's name in [`LOSSES`](crate::state::migration::LOSSES). `None` for a harmless one.
+    /// The name by which an operator accepts the losses of this topic, from
+    /// [`LOSSES`](crate::state::migration::LOSSES). `None` if there is nothing to accept.
     pub const fn loss(self) -> Option<&'static str> {
         Some(match self {
             Self::Acl => "acls",
@@ -133,7 +134,8 @@ impl Report {
         self.notes_with_topics().map(|(_, note)| note).chain(agents)
     }
 
-    /// The notes and the caveats, as `snapshot inspect` and a restore show them.
+    /// The lines that `snapshot inspect` and a restore print: what the import leaves out or
+    /// changes, and then warnings about behavior that differs from Consul.
     #[doc(hidden)]
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.notes().chain(self.caveats().into_iter().map(|caveat| format!("Warning: {caveat}")))
@@ -158,8 +160,8 @@ impl Report {
         found
     }
 
-    /// The names of the losses that the notes describe. An operator accepts a loss by giving its
-    /// name.
+    /// The topics, such as `gateways`, in which the import drops or changes something. An operator
+    /// accepts such a loss by giving the topic's name.
     #[doc(hidden)]
     pub fn losses(&self) -> BTreeSet<&'static str> {
         self.notes.keys().filter_map(|(_, topic)| topic.loss()).collect()
@@ -171,8 +173,8 @@ impl Report {
         &self.proxied
     }
 
-    /// Each note with its topic. Unlike `notes`, this omits the lines that list the nodes with an
-    /// agent.
+    /// Each note on what the import leaves out or changes, with its topic. Unlike `notes`, this
+    /// omits the lines that list the nodes with an agent.
     #[doc(hidden)]
     pub fn notes_with_topics(&self) -> impl Iterator<Item = (NoteTopic, String)> {
         self.notes.iter().map(|((note, topic), count)| match count {
@@ -200,8 +202,8 @@ impl<'a> Output<'a> {
         self.report.note_about(topic, note.as_ref());
     }
 
-    /// Appends a record, and passes full parts to the sink. At least one byte is always held back,
-    /// so that an import cannot be complete without its last part.
+    /// Encodes a record, and passes each full chunk of the output to the sink. At least one byte is
+    /// always held back, so that an import is incomplete without the chunk that `finish` returns.
     pub(super) fn write(&mut self, record: &Record) -> io::Result<()> {
         let is_copy = self.fence.is_some_and(|fence| !fence.is_handover);
         if is_copy && matches!(record, Record::Key(..) | Record::Session(_)) {
@@ -220,7 +222,8 @@ impl<'a> Output<'a> {
         self.write(&Record::Own(key(kind, id), serde_json::to_vec(value)?.into()))
     }
 
-    /// Ends the import. Returns its last part, which the sink has not got, and the report.
+    /// Ends the import. Returns the last chunk of encoded data, which was not passed to the sink,
+    /// and the report for the operator.
     pub(super) fn finish(mut self, last_index: u64) -> io::Result<(Bytes, Report)> {
         if let Some(fence) = self.fence {
             self.write(&Record::Fence(fence))?;

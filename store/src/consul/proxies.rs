@@ -52,11 +52,11 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
     Some(Unsupported::EnvoyOverride(ENVOY_OVERRIDES.into_iter().find(is_set)?).to_string())
 }
 
-/// If the import makes `X-Forwarded-Client-Cert` forgeable, writes a config entry which says that
-/// no operator has accepted this yet.
+/// Records in a config entry that an operator still has to accept a risk, if the snapshot has it:
+/// quorate proxies HTTP as TCP, so callers can forge the header `X-Forwarded-Client-Cert`.
 ///
 /// A restore into new servers harms no application yet, so it is not refused. But Consul's hosts
-/// may join these servers later, and then [`why_held`] stops their sidecars.
+/// may join these servers later, and then [`why_held`] withholds their sidecars' configuration.
 pub(super) fn hold_sidecars(out: &mut Output<'_>) -> io::Result<()> {
     if !out.report.notes_with_topics().any(|(topic, _)| topic == NoteTopic::CallerIdentity) {
         return Ok(());

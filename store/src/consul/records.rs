@@ -56,9 +56,9 @@ const FEDERATION_STATE: u8 = 30;
 const VIRTUAL_IP: u8 = 32;
 const PEERING: u8 = 35;
 const RESOURCE: u8 = 42;
-/// Consul's bookkeeping: tombstones, coordinates, the old ACL bootstrap, unfinished writes,
-/// system metadata, free virtual IPs, the names of services by kind, the CAs
-/// and secrets of peerings, the census for licenses, and feature gates.
+/// The record types that are skipped silently, because they are Consul's own bookkeeping:
+/// tombstones, coordinates, the old ACL bootstrap, unfinished writes, system metadata, free virtual
+/// IPs, service names by kind, the CAs and secrets of peerings, the license census, feature gates.
 const INTERNAL: [u8; 11] = [5, 6, 11, 29, 31, 33, 34, 38, 40, 44, 45];
 /// Consul sets this bit in a record's type if servers that do not know the type may skip the
 /// record.
@@ -94,8 +94,9 @@ struct Conversion {
     nodes: Nodes,
 }
 
-/// Converts the file `state.bin` of a snapshot. `sink` gets all parts but the last, which is
-/// returned. Only the archive has checksums, so restore with [`unpack`](super::unpack).
+/// Converts the file `state.bin` of a Consul snapshot into chunks of data for a restore. `sink`
+/// gets all chunks but the last, which is returned. `state.bin` has no checksum of its own, so use
+/// [`unpack`](super::unpack), which verifies the archive, to restore a snapshot.
 ///
 /// # Errors
 /// Fails if a record is malformed or exceeds a limit, or if `state` or `sink` fails.
@@ -142,7 +143,8 @@ pub(super) fn convert_with(
 /// What an import writes besides Consul's records.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ImportOptions {
-    /// Ties the import to a live migration.
+    /// Identifies the live migration that the import belongs to, so that servers can refuse an
+    /// import that arrives late. `None` for an ordinary restore.
     pub fence: Option<Fence>,
     /// Whether sidecars with an HTTP protocol get no configuration until an operator accepts that
     /// `X-Forwarded-Client-Cert` can be forged.
@@ -229,7 +231,8 @@ impl Conversion {
         Ok(())
     }
 
-    /// Reads an index field, and tracks the highest index, above which the cluster has to continue.
+    /// Reads the Raft index in the field `name`. Also tracks the highest index in the snapshot,
+    /// because writes after the import must get higher ones.
     fn index(&mut self, record: &Value, name: &str) -> io::Result<u64> {
         let index = field(record, name)?;
         self.last_index = self.last_index.max(index);
@@ -255,8 +258,8 @@ impl Conversion {
             let note = format!("KV key below \"{start}//\": kept, and read only with both slashes");
             out.note(NoteTopic::Harmless, note);
         }
-        // A snapshot has its sessions before its keys, so a holder that is unknown by now does not
-        // exist.
+        // A snapshot has its sessions before its keys. So if the session that holds this key's
+        // lock has not been read by now, it does not exist.
         let holder: String = field(&record, "Session")?;
         let session = holder.parse().ok().filter(|id| self.sessions.contains(id));
         if session.is_none() && !holder.is_empty() {
@@ -350,8 +353,8 @@ fn resource(message: &[u8]) -> (NoteTopic, String) {
     let [group, kind] =
         [1, 3].map(|number| String::from_utf8_lossy(member(of_type, number).unwrap_or_default()));
     let topic = match &*group {
-        // Consul creates resources of these groups by itself. The contents of other namespaces get
-        // their own notes.
+        // Dropping resources of these groups is harmless, because Consul creates them by itself.
+        // What a dropped namespace contains is reported separately.
         "hcp" | "internal" | "tenancy" => NoteTopic::Harmless,
         _ if kind.starts_with("Computed") => NoteTopic::Harmless,
         "multicluster" => NoteTopic::Peering,
@@ -368,7 +371,7 @@ fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
         Some(tenant) => Err(format!("its service has {tenant}").into()),
         None => query::imported(record.to_string().as_bytes()),
     };
-    // The note names the query by its name, because its ID acts as a secret.
+    // The import's report refers to the query by name, because a query's ID acts as a secret.
     let name = text(&record, "Name");
     match query {
         Ok(query) => out.own("query", &query.id, &query)?,

@@ -51,8 +51,8 @@ pub(super) fn rewrite(text: &str, dialect: Dialect) -> Option<(String, Changes)>
     lines.extend(unnamed.iter().map(|(key, access)| format!("{key} = {access:?}")));
     let rewritten = lines.join("\n");
     let rules = Rules::parse(&rewritten).ok()?;
-    // Parse the original as it would be read once stored: legacy rules do not go through
-    // `parse_written`. If it means the same, it is kept.
+    // Keep the original text if quorate reads the same rules from it as from the rewritten one.
+    // Use the parser that will read the text later, which for legacy rules is `Rules::parse`.
     let original =
         if dialect.is_legacy { Rules::parse(&text) } else { Rules::parse_written(&text) };
     let is_same = original.is_ok_and(|original| original == rules);
@@ -82,8 +82,8 @@ impl Rewriter {
         self.changes.insert((NoteTopic::Acl, change.into()));
     }
 
-    /// Rewrites a block of rules. With `denies`, each becomes a deny, which is the safe choice
-    /// where it is unknown whether Consul applied it.
+    /// Rewrites a block of ACL rules. If `denies` is set, every rule in it becomes a `deny` rule,
+    /// which is the safe choice where it is unknown whether Consul applied the rule.
     fn block(&mut self, tree: &Tree, denies: bool) -> Option<()> {
         for entry in entries(tree)? {
             let key = entry.key.to_ascii_lowercase();

@@ -1,5 +1,5 @@
-//! Records in the shape of newer versions and of Consul Enterprise. `tests/migration/import.rs`
-//! restores a real snapshot.
+//! Tests of the import from Consul, with handmade records in the shape that newer Consul versions
+//! and Consul Enterprise write. `tests/migration/import.rs` restores a real snapshot.
 
 use serde_json::{Value, json};
 
@@ -48,7 +48,8 @@ fn state_bin(records: &[(u8, Value)]) -> Vec<u8> {
     state
 }
 
-/// Restores a file as an agent does. Returns the notes.
+/// Restores a Consul snapshot into `state`, as an agent does. Returns the notes on what the import
+/// has left out or changed.
 fn restore(state: &mut State, file: &[u8]) -> Result<String, ArchiveError> {
     let mut offset = 0;
     let mut notes = String::new();
@@ -409,8 +410,8 @@ fn during_a_migration_only_the_current_fence_imports() {
         (Some((6, true)), false, 0),
         (Some((7, false)), true, 0),
         (Some((7, true)), true, 1),
-        // A live migration's import that a deposed leader sends after the final handover is
-        // refused, or it would delete all keys.
+        // The previous import had the KV keys, and ended the live migration. An import without
+        // keys that a former leader sends afterwards must be refused, or it would delete them all.
         (Some((7, false)), false, 1),
     ] {
         let fence = fence.map(|(index, is_handover)| Fence { index, is_handover });

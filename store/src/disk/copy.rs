@@ -1,14 +1,14 @@
 //! Writes a snapshot to disk in small steps, so that log writes can go on in between.
 //!
-//! A large state takes seconds, and the entries of the log cannot wait that long. So each step is a
-//! short transaction, and other writes may come between two steps:
+//! Writing a large state takes seconds, and new Raft log entries cannot wait that long. So each
+//! step is a short transaction, and other writes may come between two steps. The stages are:
 //!
-//! 1. The parts of the snapshot go to a table of their own. Nobody reads it yet.
-//! 2. This table takes the place of the last snapshot.
-//! 3. The entries that it replaces are removed from the log, the oldest ones first.
+//! 1. The chunks of the new snapshot go to a table of their own. Nobody reads it yet.
+//! 2. This table replaces the previous snapshot.
+//! 3. The log entries that the new snapshot makes unnecessary are removed, oldest first.
 //!
-//! The file can be read after each step. If the process ends before the second one, the last
-//! snapshot and the log still have everything.
+//! The file can be read after each step. If the process ends before stage 2, the previous snapshot
+//! and the log still have everything.
 
 use redb::{ReadableTable, TableDefinition};
 
@@ -21,10 +21,10 @@ use crate::{
 
 /// The table that collects the parts of a new snapshot until it is complete.
 const NEXT: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("next snapshot");
-/// Number of log entries that one step removes, which takes about a millisecond. To outpace new
-/// writes, a step also removes two more for each entry that was written since the previous step.
+/// Number of Raft log entries that one step of log compaction removes, in about a millisecond. To
+/// outpace new writes, a step removes two more for each entry written since the previous step.
 const REMOVED_ENTRIES: usize = 128;
-/// Bytes of entries that one step removes at most.
+/// A step of log compaction ends once it has removed this many bytes of Raft log entries.
 const REMOVED_BYTES: usize = 2 << 20;
 
 /// The encoded parts of a snapshot, in order. `true` marks the last one.
@@ -38,7 +38,7 @@ pub(super) struct Unfinished {
     /// Number of parts that are in the file.
     written: u32,
     stage: Stage,
-    /// Number of entries that were written since the last step.
+    /// Number of Raft log entries that were appended since the last call of `Disk::step`.
     pub(super) new_entries: usize,
 }
 
@@ -59,8 +59,9 @@ impl Snapshot {
 }
 
 impl Disk {
-    /// Begins to write a snapshot, see [`Disk::step`]. It takes the place of one that is not
-    /// finished. `parts` come from [`Snapshot::encode`].
+    /// Starts to write the snapshot at log position `at`, and abandons any unfinished snapshot.
+    /// Calls of [`Disk::step`] then write `parts`, which come from [`Snapshot::encode`], and remove
+    /// the log entries up to `base`.
     pub fn begin(&mut self, at: Position, base: Position, parts: Parts) {
         let stage = Stage::Parts;
         self.copy = Some(Unfinished { at, base, parts, written: 0, stage, new_entries: 0 });

@@ -1,13 +1,13 @@
 //! A write-ahead journal for recent writes, at the start of the server's file.
 //!
-//! A transaction of the database writes many pages, even for a single entry. Small writes are
-//! appended here instead. When the journal is full, one transaction takes over everything in it,
-//! and the journal begins again in the same place. All writes wait for that transaction, so only
-//! the beginning of the journal is used. Versions up to 0.3 have used all of it.
+//! A transaction of the database writes many pages, even for a single log entry. Small writes are
+//! appended here instead. When the journal is full, one transaction moves its content into the
+//! database, and the journal starts over. All writes wait for that transaction, so to keep it short
+//! only the beginning of the journal's space is used. Versions up to 0.3 have used all of it.
 //!
 //! A record consists of the length of its content (4 bytes), a checksum (4 bytes) and the content:
-//! the number of the journal, and writes. The database knows the current number, so that older
-//! records are ignored. The last record may be incomplete: then it was never acknowledged.
+//! a number that rises whenever the journal starts over, and writes. The database has the current
+//! number, so that older records are ignored. An incomplete last record was never acknowledged.
 
 use std::io;
 
@@ -28,7 +28,8 @@ const HEAD_BYTES: usize = 8;
 /// The write position in the current journal.
 #[derive(Debug)]
 pub(super) struct Journal {
-    /// The journal's generation, which rises each time the journal is emptied into the database.
+    /// Rises each time the journal is emptied into the database. Each record carries this number,
+    /// so that leftover records from before can be ignored.
     pub(super) number: u64,
     /// Where the next record begins.
     pub(super) end: u64,
@@ -65,14 +66,16 @@ impl Journal {
     }
 }
 
-/// Reads the journal up to the write position of `open`, or all of its space without one.
+/// Reads the journal's bytes up to the write position of `open`. If `open` is `None`, reads all the
+/// space that is reserved for the journal.
 pub(super) fn read(blocks: &dyn Blocks, open: Option<&Journal>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; open.map_or(BYTES, |journal| journal.end) as usize];
     blocks.read(0, &mut bytes)?;
     Ok(bytes)
 }
 
-/// The records of the journal with this number, in order.
+/// Iterates over the journal records in `rest`. It stops at a record that is damaged, or that has
+/// another `number` because it is left over from before the journal was last emptied.
 #[derive(Clone, Copy)]
 pub(super) struct Records<'a> {
     pub(super) number: u64,
@@ -119,8 +122,8 @@ impl Records<'_> {
     }
 }
 
-/// Whether `next` can be merged into `last`: it has only a hard state, and log entries that follow
-/// those of `last`.
+/// Whether the write `next` can be merged into `last`. That requires that `next` has nothing but
+/// Raft's hard state (term, vote, commit index) and log entries that follow those of `last`.
 fn continues(last: &Write, next: &Write) -> bool {
     let ends = last.entries.last().zip(next.entries.first());
     let Write { wipes, clears_log, identity, seen, snapshot, base, token: _, hard: _, entries: _ } =

@@ -11,7 +11,7 @@ use crate::{
     state::tests::set,
 };
 
-/// A new file. The directory is removed when it is dropped.
+/// Creates an empty `Disk` in a temporary directory, which lasts as long as the returned `TempDir`.
 fn new_disk() -> (tempfile::TempDir, std::path::PathBuf, Disk) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store.redb");
@@ -99,7 +99,7 @@ fn parts(snapshot: &Snapshot) -> SnapshotParts {
     Box::new(parts.into_iter())
 }
 
-/// A snapshot of several parts, at index 90.
+/// A snapshot at log index 90 that is large enough to be written in several chunks.
 fn large_snapshot() -> Snapshot {
     let mut state = State::default();
     for n in 1..=90 {
@@ -222,7 +222,7 @@ proptest! {
     }
 }
 
-/// The steps must be small, because all other writes wait while one runs.
+/// Log compaction must proceed in small steps, because all other writes wait while a step runs.
 #[test]
 fn the_log_is_shortened_in_small_steps_and_faster_than_it_grows() {
     let (_dir, _, mut disk) = new_disk();

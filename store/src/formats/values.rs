@@ -245,7 +245,8 @@ fn identity() -> Identity {
     Identity { node: node(1), id: 2, log_id, start: START }
 }
 
-/// A state in which every part contains something.
+/// An example state with servers, a session, a lock, a lock delay, a deleted key and an unfinished
+/// restore, so that the encoding of each is covered.
 pub(super) fn state() -> State {
     let mut state = State::new(Servers::new(&[node(1), node(2), node(3)]));
     let set = |key: &str, verb| Command::Keys(vec![Op { key: key.into(), verb }]);
@@ -338,7 +339,7 @@ fn extras() -> Extras {
     }
 }
 
-/// What a write to the journal can contain.
+/// Examples of the writes that a server stores in the write-ahead journal of its file.
 pub(super) fn writes() -> Vec<Write> {
     let full = Write {
         token: 9,
@@ -364,7 +365,7 @@ pub(super) fn image() -> Image {
     image
 }
 
-/// Compares the encoding of every example value with the recorded one.
+/// Compares the encoding of every example value with the one recorded in `formats/*.txt`.
 pub(super) fn all(check: &mut Check) {
     check.see("Verb", verbs());
     check.see("Command", commands());

@@ -15,7 +15,7 @@ use super::Identity;
 const LEEWAY: i64 = 150;
 /// The default allowance for clock skew when a JWT's times are checked, in seconds, as in Consul.
 const SKEW: i64 = 60;
-/// The algorithms that a configuration may name.
+/// The JWT signature algorithms that `JWTSupportedAlgs` may list.
 const ALGORITHMS: [&str; 10] =
     ["RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "EdDSA"];
 
@@ -35,7 +35,7 @@ pub struct KeySource {
     pub given: Vec<String>,
     /// The address of a key set (`JWKSURL`).
     pub set: String,
-    /// The address of a provider that says where its key set is (`OIDCDiscoveryURL`).
+    /// The URL of an OIDC provider, whose discovery document names its JWKS (`OIDCDiscoveryURL`).
     pub provider: String,
     /// The CAs for HTTPS requests to `set` or `provider`, in PEM. Empty: the system's trusted CAs.
     pub authorities: String,

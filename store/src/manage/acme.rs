@@ -18,8 +18,8 @@ const KIND: &str = "acme";
 const MAX_ACCOUNTS: usize = 10_000;
 /// Maximum number of revoked certificates that have not expired yet.
 const MAX_REVOCATIONS: usize = 10_000;
-/// A token with at most this many accounts, or revocations, never loses one to make room for
-/// another token.
+/// When one of the limits above is reached, old records are evicted. An ACL token with at most this
+/// many ACME accounts, or revocations, never loses a valid one to make room for another token's.
 const RESERVED_PER_TOKEN: usize = 100;
 
 /// Writes an ACME account. Without `signer`, this creates the account or binds it to another ACL

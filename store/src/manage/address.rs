@@ -18,9 +18,9 @@ pub(super) fn give(cx: &PlanContext<'_>, service: &str) -> Handled<bool> {
         return commit(Vec::new());
     }
     let address = known.free(&name).ok_or_else(|| Managed::failed("no address is free"))?;
-    // Two assignments that are planned from the same state could pick the same address. So each one
-    // does a check-and-set on the guard for the address's last byte, and the loser is planned
-    // again. The value names the service, because an unchanged value would keep the guard's index.
+    // Two concurrent requests could pick the same address. So each does a check-and-set on a guard
+    // record, of which there is one for each last byte of an address, and the loser picks again.
+    // The guard's value is the service name, because an unchanged value would keep its index.
     let guard = cx.put("address", &format!("{ADDRESS_GUARD}{}", address.octets()[3]), &[&name]);
     let mut ops = vec![put(key("address", &name), &address, None), guard];
     if known.all().len() >= MAX_ADDRESSES {

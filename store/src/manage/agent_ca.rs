@@ -1,4 +1,4 @@
-//! Brings back the CAs of agents from a snapshot.
+//! Restores from a snapshot the CAs that sign the TLS certificates of agents.
 
 use super::{
     operation::{Handled, commit},

@@ -46,7 +46,8 @@ pub(crate) struct Binding {
     /// with the auth method.
     selector: String,
     kind: String,
-    /// The name of the service, node, role or policy. It can have variables.
+    /// `BindName`: the service, node, role or policy to grant. It can refer to the claims of the
+    /// login, as in `${value.name}`.
     name: String,
     /// `BindVars`: the variables of a templated policy. Their values may refer to the claims of the
     /// login.
@@ -206,8 +207,8 @@ fn check_negations(method: &Method, selector: &str) -> Result<(), BindingError> 
     name.map_or(Ok(()), |name| Err(BindingError::Unmapped(name)))
 }
 
-/// The first name in a negated comparison that `known` lacks. `is_inverted`: the filter is inside
-/// a `not`.
+/// Finds the first claim that a selector uses in a negated comparison and that is not among the
+/// `known` claims. `is_inverted` says whether `filter` is inside a `not`.
 fn negated_unknown(filter: &Filter, known: &Value, is_inverted: bool) -> Option<String> {
     match filter {
         Filter::Or(all) | Filter::And(all) => {

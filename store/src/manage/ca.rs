@@ -141,8 +141,8 @@ pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, BodyError> {
     let mut settings = Settings { config };
     let given = settings.given();
     if given.certificate.is_empty() || given.key.is_empty() {
-        // quorate needs both settings or neither. Consul has generated the missing one, and the
-        // imported CA record has both.
+        // quorate needs both `RootCert` and `PrivateKey`, or neither, so drop a single one. Nothing
+        // is lost, because the CA itself is imported separately, with its certificate and key.
         settings.config.retain(|name, _| !is_given(name));
     }
     settings.lifetimes().map(|_| json!(settings))
@@ -171,8 +171,8 @@ fn has_copies(cx: &PlanContext<'_>) -> bool {
     cx.primary_for(CA).is_some() || cx.state.is_migrating()
 }
 
-/// The work for the driver: whether to create a new CA under the settings `wanted`, and which leaf
-/// certificate to sign.
+/// Describes the cryptographic work for a request: whether the settings `wanted` require a new CA,
+/// and which leaf certificate to sign. The agent on the leader does that work, outside the store.
 fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option<Leaf>) -> Order {
     let current = roots(cx).pop();
     let lifetimes = wanted.lifetimes().unwrap_or(Lifetimes::DEFAULT);
@@ -196,8 +196,8 @@ fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option
     }
 }
 
-/// The certificates that the driver has attached to the request, if they were made for exactly this
-/// order. The state may have changed since the driver was asked.
+/// The certificates that the agent on the leader has created and attached to the request. `None`
+/// unless they match `order`, because the CA or its settings may have changed in the meantime.
 fn made<'a>(request: &'a Manage, order: &Order) -> Option<&'a Made> {
     let Some(Proof::Made(made)) = &request.proof else { return None };
     (made.order == *order).then_some(made)
@@ -279,8 +279,8 @@ pub(super) fn sign_names(
 /// Signs `leaf`, and creates or rotates the CA if necessary. Without a leaf, it does only the
 /// latter.
 ///
-/// Planning does no cryptography, so this runs twice. The first run asks the driver to carry out an
-/// [`Order`], and the second one stores and returns the result.
+/// The store does no cryptography, so this runs twice. The first run asks the agent on the leader
+/// to carry out an [`Order`], and the second one stores and returns the result.
 pub(super) fn signed(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -295,20 +295,20 @@ pub(super) fn signed(
     };
     let ops = match &made.root {
         Some(root) => {
-            // Every new CA changes this entry, so that only one of several concurrent requests
-            // creates a CA.
+            // Every new CA is written with a check-and-set on the record `ca/latest`, so that only
+            // one of several concurrent requests creates a CA.
             let only = cx.put("ca", "latest", &root.id);
             [vec![only], add(cx, root, order.lifetimes.1)].concat()
         }
         None if has_copies(cx) => Vec::new(),
-        // Wait at least the default lifetime, because `LeafCertTTL` may have been longer when the
-        // old CA signed.
+        // Delete former CAs whose leaf certificates have expired. Assume at least the default
+        // lifetime for those, because `LeafCertTTL` may have been longer when they were signed.
         None => retire(cx, order.lifetimes.1.max(3 * DAY)),
     };
     Ok(Step::Done(ops, Certificate { pem: made.certificate.clone() }))
 }
 
-/// The plan that creates or rotates the CA. `None` if the current CA can stay.
+/// What the leader has to do next to create or rotate the CA. `None` if the current CA can stay.
 pub(super) fn prepare(cx: &PlanContext<'_>, request: &Manage) -> Result<Option<Plan>, Managed> {
     Ok(match signed(cx, request, None)?.into_plan() {
         Plan::Answer(_) => None,

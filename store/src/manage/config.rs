@@ -186,7 +186,8 @@ fn find(cx: &PlanContext<'_>, kind: &str, name: &str) -> Option<Value> {
     }
 }
 
-/// `KIND` lists the entries of a kind, and `KIND/NAME` shows one.
+/// Answers `GET /v1/config/ITEM`. If `item` is `KIND`, it lists the config entries of that kind,
+/// and if it is `KIND/NAME`, it returns one entry.
 pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
     let (kind, name) = item.split_once('/').unwrap_or((item, ""));
     check_kind(kind)?;

@@ -1,6 +1,6 @@
-//! Writes and lists external nodes. The leader checks no ACLs here: the agent has checked them
-//! against the copies of the records that it sends along. Trusting the agent adds no risk, because
-//! any member could also write these records by gossip.
+//! Writes and lists external nodes, which are catalog nodes without an agent. The leader checks no
+//! ACLs here, because the requesting agent has checked them against its copies of the catalog
+//! records. Trusting the agent adds no risk: any member could also write these records by gossip.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::catalog::{RecordKey, SharedRecord};

@@ -48,8 +48,8 @@ pub(super) fn add<T: PartialEq>(all: &mut Vec<T>, new: T) {
     }
 }
 
-/// Resolves links to the IDs of their policies or roles. `what` names the kind in the error for a
-/// missing one.
+/// Resolves references to policies or roles, given by ID or by name, to their IDs. `what` is
+/// `policy` or `role`, for the error if one does not exist.
 pub(super) fn resolve(
     what: &str,
     links: Vec<Link>,

@@ -38,15 +38,15 @@ const MAX_COPIED_META_BYTES: usize = 1 << 20;
 pub(crate) struct Stored {
     #[serde(flatten)]
     pub(crate) rule: Intention,
-    /// Incremented when another source is removed from the config entry. That raises the entry's
-    /// index, which is the highest index of its sources.
+    /// Incremented when another intention with the same destination is removed. The write raises
+    /// the index of their `service-intentions` entry, which is the highest index of its intentions.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
     /// The `Meta` of the config entry, if the intention has a `Meta` of its own.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     entry_meta: BTreeMap<String, String>,
-    /// The intention's rank among the entry's sources. Used instead of `position` if the intention
-    /// has its own `Meta`.
+    /// The intention's position in the config entry's `Sources`. Used instead of `rule.position` if
+    /// the intention has its own `Meta`.
     #[serde(skip_serializing_if = "Option::is_none")]
     place: Option<u64>,
 }
@@ -87,8 +87,9 @@ pub(super) fn entry_meta(cx: &PlanContext<'_>, rule: &Intention) -> BTreeMap<Str
     if rule.position > 0 { rule.meta.clone() } else { stored(cx, rule).entry_meta }
 }
 
-/// Rewrites another source of the config entry that `rule` leaves, so that the entry's index rises
-/// and its `Meta` survives. `None` if `rule` is the last source.
+/// The operation that updates a `service-intentions` entry when the intention `rule` leaves it. It
+/// rewrites another intention with the same destination, so that the entry's index rises and its
+/// `Meta` survives. `None` if there is no other intention.
 fn leave_entry(cx: &PlanContext<'_>, rule: &Intention) -> Option<Op> {
     let other = cx.acls.intentions().to(&rule.destination).find(|other| other.id != rule.id)?;
     let mut heir = stored(cx, other);
@@ -218,7 +219,7 @@ pub(super) fn pair(rule: &Intention) -> String {
 /// entry.
 fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
     // An intention from a config entry keeps its position there, unless the update gives it a
-    // different `Meta`. It then counts as a single intention.
+    // different `Meta`. It is then treated as if it had been created through the intentions API.
     if let Some(old) = old
         && old.position > 0
         && rule.position == 0
@@ -244,8 +245,8 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
     ops
 }
 
-/// The operations that store the intention `new` in place of `old`, and reserve its source and
-/// destination.
+/// The operations that store the intention `new` in place of `old`. They also reserve its pair of
+/// source and destination, so that a concurrent write cannot create a duplicate.
 fn store(cx: &PlanContext<'_>, old: Option<&Intention>, mut new: Stored) -> Vec<Op> {
     new.rule.created = old.map_or(cx.now, |old| old.created);
     // Make sure that `updated` changes, because writing an identical value would not raise the

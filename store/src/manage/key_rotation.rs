@@ -9,7 +9,8 @@ use super::{
 };
 use crate::access::{Access, Whole};
 
-/// The key of the lease. It is outside `acl/`, so neither saved snapshots nor agents get the lease.
+/// The store key of the lease for gossip key rotations. It is outside `acl/`, so the lease is
+/// neither in saved snapshots nor replicated to agents.
 const KEY: &str = "key-rotation";
 /// A lease expires this long after its last renewal. It also counts as expired if the renewal lies
 /// this far in the future, as after a backward clock step.
@@ -24,7 +25,8 @@ struct Lease {
     renewed: u64,
 }
 
-/// Takes or renews the lease. Answers `false` if another rotation has it.
+/// Takes or renews the lease that a rotation of the gossip key needs. `holder` identifies the
+/// rotation. Answers `false` if another rotation has the lease.
 pub(super) fn hold(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
     cx.who.check_whole(Whole::Keyring, Access::Write)?;
     let entry = cx.state.own().get(KEY);

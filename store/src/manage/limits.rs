@@ -23,7 +23,8 @@ const TOKEN_NAME: FieldLimit = ("name", "Name", MAX_DESCRIPTION_BYTES);
 const NAME_FORMAT: FieldLimit = ("name_format", "TokenNameFormat", MAX_DESCRIPTION_BYTES);
 const BIND_NAME: FieldLimit = ("name", "BindName", MAX_NAME_BYTES);
 
-/// The kinds of records: the name in the Raft log and in errors, the quota in MiB, and the fields.
+/// The limits for each kind of record, as: its name in store keys, its name in error messages, the
+/// quota for all its records in MiB, and its fields of limited length.
 const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
     ("token", "tokens", 128, &[DESCRIPTION, TOKEN_NAME]),
     ("policy", "policies", 64, &[DESCRIPTION]),
@@ -83,7 +84,8 @@ fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), Managed> {
     Ok(())
 }
 
-/// Checks the fields of a record that differ from those of the `old` one.
+/// Checks the lengths of the fields in the JSON record `new`. Fields that have the same value as in
+/// the stored record `old` are exempt.
 fn check_fields(fields: &[FieldLimit], new: &[u8], old: Option<&Entry>) -> Result<(), Managed> {
     if fields.iter().all(|(.., limit)| new.len() <= *limit) {
         return Ok(());

@@ -60,15 +60,16 @@ pub(super) fn progress(cx: &PlanContext<'_>, node: &str) -> Handled<Progress> {
     let has_moved = cx.state.own().get(&host_key(node)).is_some();
     let is_stalled = current(cx).is_stalled || cx.has_old_server;
     let is_late = |m: Migration| m.begun > m.progress.copied || !m.copy_error.is_empty();
-    // An aborted migration counts as behind, because a host may still redirect its clients to
-    // quorate, whose copy is no longer updated.
+    // quorate's copy of Consul's records also counts as outdated after an aborted migration. It is
+    // no longer updated then, but a host may still redirect its clients to quorate.
     let is_behind = is_stalled
         || has_abandoned_copy(cx)
         || cx.state.own().get(RECORD).map(content).is_some_and(is_late);
     Ok(Step::Done(Vec::new(), Progress { has_moved, is_stalled, is_behind, ..current(cx) }))
 }
 
-/// The names of what the migration would lose, according to the report on Consul's latest snapshot.
+/// The topics, such as `gateways`, in which the migration would drop or change something, according
+/// to the import report for Consul's latest snapshot.
 pub(super) fn losses(cx: &PlanContext<'_>) -> Handled<Vec<String>> {
     let mut report: Value = cx.state.own().get(REPORT).map(content).unwrap_or_default();
     let names = report.get_mut("Losses").and_then(|all| serde_json::from_value(all.take()).ok());
@@ -94,8 +95,8 @@ pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
     }))
 }
 
-/// Starts a live migration with the caller's token. If one is running, this replaces its token and
-/// cancels a pending handover.
+/// Starts a live migration, which reads from Consul with the caller's token. If one is running,
+/// this replaces its token and cancels a pending handover (the final import of Consul's data).
 pub(super) fn start(cx: &PlanContext<'_>) -> Planned {
     done(begin(cx, cx.secret, current(cx).is_stalled)?)
 }
@@ -174,24 +175,25 @@ pub(super) fn host(cx: &PlanContext<'_>, node: &str, has_moved: bool) -> Handled
     commit(vec![unchanged(entry), change])
 }
 
-/// Marks a host as not moved, because its agent has found that clients reach Consul directly again.
-/// Changing the migration record restarts a pending handover, which then notices the host.
+/// Records that a host no longer uses quorate, because its clients reach Consul directly again.
+/// Also changes the migration record, so that a pending handover (the final import of Consul's
+/// data) starts over and notices the host.
 pub(super) fn lose_host(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
     let (mut migration, entry) = running(cx)?;
     migration.begun += 1;
     commit(vec![put(RECORD.into(), &migration, Some(entry)), delete(host_key(node))])
 }
 
-/// Invalidates the snapshot of a pending handover, because an agent has forwarded a write that the
-/// snapshot may lack.
+/// Makes a pending handover (the final import of Consul's data) start over, because an agent has
+/// forwarded a write to Consul that the snapshot for that import may lack.
 pub(super) fn delay(cx: &PlanContext<'_>) -> Handled<bool> {
     let (mut migration, entry) = running(cx)?;
     if migration.progress.phase == Phase::Forwarding {
         return commit(Vec::new());
     }
     migration.progress.phase = Phase::Draining;
-    // Change the migration record in any case. An import is applied only if the record still has
-    // the index in the import's `Fence`, so this makes the pending import fail.
+    // Change the migration record even if the phase stays the same. An import is applied only if
+    // the record has not changed since the import began, so this makes the pending import fail.
     migration.begun += 1;
     commit(vec![put(RECORD.into(), &migration, Some(entry))])
 }

@@ -30,8 +30,9 @@ pub(super) fn rename(kind: &str, old: Option<&str>, name: Option<&str>) -> Vec<O
     old.into_iter().chain(new).collect()
 }
 
-/// Lets a plan overwrite stale name reservations. A snapshot restore can remove a record and leave
-/// its reservation, and a write that wants the name would then fail and be planned again forever.
+/// Changes the writes in `plan` so that they overwrite a leftover entry that reserves a name. A
+/// snapshot restore can remove a policy, for example, and leave its name reserved. A write that
+/// wants the name would then fail and be retried forever.
 pub(super) fn reclaim(cx: &PlanContext<'_>, mut plan: Plan) -> Plan {
     let Plan::Write(ops, _) = &mut plan else { return plan };
     for op in ops.iter_mut().filter(|op| op.key.starts_with(PREFIX)) {
@@ -78,7 +79,7 @@ impl NamedKind {
         }
     }
 
-    /// Why a client cannot give this name to a record.
+    /// Why `name` is not a valid name for a policy or role. `None` if it is valid.
     pub(super) fn objection(self, name: &str) -> Option<String> {
         match self {
             Self::Role if is_name(name, 256) => None,

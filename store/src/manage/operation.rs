@@ -1,4 +1,5 @@
-//! What agents ask of the leader, as typed values. A [`Manage`] is their encoding.
+//! Typed requests from agents to the leader. Each is sent as a [`Manage`], which has the form of an
+//! HTTP request.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Serialize, de::DeserializeOwned};
@@ -27,7 +28,7 @@ pub enum Refusal {
     Invalid(String),
     /// The caller lacks a permission.
     Denied(String),
-    /// A name or a key is taken.
+    /// The operation conflicts with an existing record, for example because a name is taken.
     Conflict(String),
     /// The enrolled host that the operation is about was removed from the cluster.
     Removed(String),
@@ -81,7 +82,8 @@ impl Managed {
 pub(super) enum Step<T> {
     /// The leader writes these operations, if there are any, and then answers with the value.
     Done(Vec<Op>, T),
-    /// Any other plan, such as asking the driver to sign, or one from the handler of an HTTP route.
+    /// Any other action of the leader, such as having a certificate signed first. The answer is
+    /// then not checked to be a `T`.
     Plan(Plan),
 }
 

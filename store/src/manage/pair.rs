@@ -11,8 +11,8 @@ use crate::{
     state::{Key, Op, own::key},
 };
 
-/// Maximum number of expired service pairs that one report deletes, unless it writes more than
-/// that.
+/// Maximum number of expired (source, destination) pairs that are deleted when an agent reports
+/// connections. A report that writes more pairs than this may delete as many as it writes.
 const MAX_REMOVED_PAIRS: usize = 500;
 
 /// Stores the connections between services that an agent reports, and deletes expired pairs. The

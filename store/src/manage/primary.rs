@@ -5,7 +5,7 @@
 //! works while the WAN is down. Writes go to the primary.
 //!
 //! To find what has changed, the secondary's leader sends a digest for each group of records. The
-//! answer contains the groups that differ, whole, so neither side has to remember earlier rounds.
+//! answer has all records of the groups that differ, so neither side has to remember past requests.
 //!
 //! Without a replication token, a secondary has a *partial copy*: the tokens that were used there,
 //! whose secrets entitle it to fetch them, with their roles and policies, and the roles and
@@ -44,13 +44,13 @@ const TOKENS: [&str; 3] = ["policy", "role", "token"];
 /// The kinds of records that are replicated for the service mesh. The CA is replicated only if ACLs
 /// are enabled.
 const CONNECTIONS: [&str; 3] = ["intention", "config", CA];
-/// The name of the mark which says that intentions and config entries are replicated from the
-/// primary datacenter.
+/// The name of the marker record which says that this datacenter replicates intentions and config
+/// entries from the primary datacenter.
 pub(super) const RULES: &str = "rules";
 /// Records are grouped for comparison by this many leading characters of their IDs.
 const GROUP_PREFIX_LENGTH: usize = 2;
-/// Approximate limit on one replication response, in bytes. The remaining groups come in the next
-/// round.
+/// Approximate limit on one replication response, in bytes. The secondary datacenter gets the
+/// remaining records with its next request.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// What a secondary datacenter without a replication token asks for: the tokens that were used
@@ -111,7 +111,8 @@ impl ReadScope {
     }
 }
 
-/// The digest of each group of records, by group name, such as `token/3f`.
+/// The hash of each group of replicated records, by group name. For example, the group `token/3f`
+/// has the tokens whose accessor ID begins with `3f`.
 pub type Digests = BTreeMap<String, String>;
 /// Groups of replicated records, by group name.
 pub type Groups = BTreeMap<String, Group>;
@@ -122,7 +123,8 @@ pub type Groups = BTreeMap<String, Group>;
 pub enum Followed {
     /// The primary's response was applied. Says whether it has changed anything.
     Applied(bool),
-    /// The next request to the primary, if only the used tokens are replicated.
+    /// The next request to the primary, if this datacenter has no replication token and so
+    /// replicates only the tokens that clients have used here.
     Used(Used),
     /// The next request to the primary, if all records are replicated.
     Digests(Digests),
@@ -136,7 +138,8 @@ fn place(name: &str) -> Key {
     format!("{ACL_PREFIX}{name}").into()
 }
 
-/// The records of these `kinds` that `is_wanted` accepts, sorted into groups such as `token/3f`.
+/// The records of these `kinds` that `is_wanted` accepts, without local and expired tokens. They
+/// are grouped for comparison: `token/3f` has the tokens whose accessor ID begins with `3f`.
 fn groups(cx: &PlanContext<'_>, kinds: &[&str], is_wanted: impl Fn(&str) -> bool) -> Groups {
     let mut all = Groups::new();
     for (key, entry) in cx.state.own().tree(ACL_PREFIX) {
@@ -169,8 +172,8 @@ fn digest(group: &Group) -> String {
     hex(&hash.finalize()[..8])
 }
 
-/// In the primary datacenter: the groups of tokens, policies and roles that differ from a
-/// secondary's digests.
+/// Answers a secondary datacenter's replication request. `theirs` has its hash for each group of
+/// tokens, policies and roles. Returns the primary's records of the groups whose hashes differ.
 pub(super) fn compare(cx: &PlanContext<'_>, theirs: &Digests) -> Handled<Groups> {
     differing(groups(cx, &TOKENS, |_| true), theirs)
 }
@@ -182,8 +185,8 @@ pub(super) fn compare_connections(
     mut theirs: Digests,
 ) -> Handled<Groups> {
     if cx.acls.is_on() {
-        // The secondary needs a CA to sign with, so create one first. It gets the CA in the next
-        // round.
+        // The secondary needs a CA to sign with, so create one first if necessary. The secondary
+        // gets it with its next replication request.
         if let Some(plan) = ca::prepare(cx, request)? {
             return Ok(Step::Plan(plan));
         }
@@ -195,16 +198,16 @@ pub(super) fn compare_connections(
     differing(groups(cx, &CONNECTIONS, |name| kind(name) != CA), &theirs)
 }
 
-/// Like [`compare`], but only for the tokens whose secrets the secondary presents, and their roles
-/// and policies.
+/// Answers a secondary datacenter that has no replication token. Returns what has changed about the
+/// tokens whose secrets it presents, and about their roles and policies.
 pub(super) fn compare_used(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups> {
     let token_records = token_records(cx, &used.secrets);
     differing(groups(cx, &TOKENS, |name| token_records.contains(name)), &used.digests)
 }
 
 /// Like [`compare_used`], and also for the roles and policies that the secondary's local tokens
-/// link to. These are requested by ID, which proves nothing, so this route is not offered to
-/// clients.
+/// link to. These are requested by ID, and unlike a secret an ID proves no right to read them, so
+/// this route is not offered to HTTP clients.
 pub(super) fn compare_linked(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups> {
     let mut names = token_records(cx, &used.secrets);
     names.extend(linked(cx, used.roles.iter().cloned(), used.policies.iter().cloned()));
@@ -260,8 +263,8 @@ fn keeps_anonymous(cx: &PlanContext<'_>) -> bool {
 /// Decides how a client's read of ACLs involves the primary datacenter. `item` is the variable part
 /// of its path, which may be the accessor or the secret of a token.
 pub(super) fn read_scope(cx: &PlanContext<'_>, item: &str) -> ReadScope {
-    // Records without a replication mark are left from a time with a replication token. Nothing
-    // updates them, so reads show the local version.
+    // Replication without a replication token marks the records that it fetches. Unmarked records
+    // were here before, and replication does not update them, so reads show their local version.
     let unmarked = groups(cx, &TOKENS, |name| !is_marked(cx, name)).into_values().flatten();
     let mut kept: BTreeSet<_> =
         unmarked.filter_map(|(name, _)| Some(name.split_once('/')?.1.to_owned())).collect();
@@ -308,8 +311,8 @@ pub(super) fn follow(
             used.roles.extend(token.roles);
             used.policies.extend(token.grants.policies);
         }
-        // Do not ask for records that exist here without a replication mark. They would get one,
-        // and be deleted when no local token links to them any more.
+        // Do not ask for roles and policies that exist here but are not marked as fetched from the
+        // primary. They would be marked, and then deleted once no local token links to them.
         for (kind, ids) in [("role", &mut used.roles), ("policy", &mut used.policies)] {
             ids.retain(|id| cx.entry(kind, id).is_none() || is_marked(cx, &format!("{kind}/{id}")));
         }
@@ -340,7 +343,8 @@ pub(super) fn follow(
     Ok(Step::Done(ops, applied))
 }
 
-/// Like [`follow`], for intentions, config entries and CAs.
+/// One step of replicating intentions, config entries and CAs in a secondary datacenter. Applies
+/// the primary's response in `news`, or without one returns the digests to send to the primary.
 pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> Handled<Followed> {
     let ours = groups(cx, &CONNECTIONS, |_| true);
     let Some(News::Groups(news)) = news else {
@@ -355,8 +359,8 @@ pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> H
         old.extend(ours.iter().filter(|(name, text)| theirs.get(*name) != Some(text)));
         new.extend(theirs.iter().filter(|(name, text)| ours.get(*name) != Some(text)));
     }
-    // Release all old unique names before reserving the new ones, because a name can move from one
-    // intention to another.
+    // Each intention reserves its pair of source and destination in a separate entry. Release all
+    // old reservations before making the new ones, because a pair can move to another intention.
     let names = |all: &BTreeMap<&String, &String>| -> BTreeSet<Key> {
         let rules = all.iter().filter(|(name, _)| kind(name) == "intention");
         let rules = rules.filter_map(|(_, text)| serde_json::from_str(text).ok());

@@ -189,7 +189,7 @@ pub(super) fn explain(cx: &PlanContext<'_>, name: &str) -> Planned {
 /// Creates a query if `id` is empty, and changes the one with this ID otherwise.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, id: &str) -> Planned {
     let mut query = reader::parse::<Prepared>(&request.body).map_err(|e| match e {
-        // The message for an unknown field already begins with `UNREADABLE`.
+        // The message for an unknown field already has the prefix that the next arm adds.
         BodyError::UnknownField(_) => Managed::wrong(e),
         e => Managed::wrong(format!("{UNREADABLE}{e}")),
     })?;

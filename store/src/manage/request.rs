@@ -1,4 +1,5 @@
-//! Management requests, their responses, and the plans that the leader makes for them.
+//! The requests that only the leader answers (ACLs, intentions and so on), their responses, and the
+//! `Plan` that says what the leader has to write or answer for one.
 
 use std::{collections::BTreeMap, fmt::Display};
 
@@ -22,8 +23,8 @@ use crate::{
 
 pub(super) use crate::state::{content, delete, put};
 
-/// Work that needs IO or cryptography, and that the leader's driver must do before a request can be
-/// planned.
+/// Work that needs IO or cryptography, which the store does not do. The agent on the leader must do
+/// it before the store can handle a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
     /// Verify the bearer token of a login with the auth method's provider.
@@ -32,13 +33,13 @@ pub enum Question {
     Sign(Order),
 }
 
-/// The driver's result for a [`Question`]. It is attached to the request, which is then planned
-/// again.
+/// The result of the work that a [`Question`] asked for. The agent on the leader attaches it to the
+/// request, and submits the request to the store again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proof {
-    /// See [`Question::Login`].
+    /// The verified identity for a [`Question::Login`].
     Login(Box<login::Proof>),
-    /// See [`Question::Sign`].
+    /// The certificate or CA that was created for a [`Question::Sign`].
     Made(Box<Made>),
 }
 
@@ -57,16 +58,16 @@ pub struct Manage {
     pub body: Vec<u8>,
     /// Random bytes, for new IDs and secrets.
     pub random: [u8; 32],
-    /// The driver's result for a [`Question`] about this request. It is never serialized, so no
-    /// remote caller can forge it.
+    /// The verified login or signed certificate that the leader has asked its own agent for, with a
+    /// [`Question`]. It is never serialized, so no remote caller can forge it.
     #[serde(skip)]
     pub proof: Option<Proof>,
-    /// The primary datacenter's response in a round of replication. It is never serialized, so no
-    /// remote caller can forge it.
+    /// The primary datacenter's response to a replication request, for this datacenter to apply. It
+    /// is never serialized, so no remote caller can forge it.
     #[serde(skip)]
     pub news: Option<Box<News>>,
-    /// The write ID and the retry count. They travel outside this struct, and the server fills them
-    /// in.
+    /// The ID by which the leader recognizes a retry of this write, and the retry count. They are
+    /// sent outside this struct, and the receiving server fills them in.
     #[serde(skip)]
     pub attempt: Option<Attempt>,
 }
@@ -117,7 +118,7 @@ pub(crate) struct PlanContext<'a> {
 pub(crate) enum Plan {
     /// Send this answer, and write nothing.
     Answer(Managed),
-    /// Have the driver verify a login or sign a certificate, and then plan the request again.
+    /// Have the local agent verify a login or sign a certificate, then handle the request again.
     Ask(Box<Question>),
     /// Forward the request to the named datacenter, the primary one.
     Pass(String),
@@ -153,8 +154,8 @@ impl Manage {
         Some(value).filter(|value| !value.is_empty()).map(String::as_str)
     }
 
-    /// The identity that the driver has verified for this request, unless the auth method has
-    /// changed since.
+    /// The identity from the bearer token that was verified for this request. `None` if none was
+    /// verified yet, or if the auth method has changed since.
     pub(super) fn identity(&self, method: &login::Method) -> Option<&login::Identity> {
         let Some(Proof::Login(proof)) = &self.proof else { return None };
         (proof.method == *method).then_some(&proof.identity)
@@ -236,7 +237,7 @@ pub(crate) struct ReplicationStatus {
 }
 
 impl ReplicationStatus {
-    /// Records the success or failure of a round of replication.
+    /// Records the success or failure of a replication request to the primary datacenter.
     pub(crate) fn note(&mut self, news: &News, now: u64) {
         match news {
             News::Groups(_) => self.success = now,
@@ -253,14 +254,15 @@ pub(super) fn mark(name: &str) -> Key {
 }
 
 impl<'a> PlanContext<'a> {
-    /// The primary datacenter, if `what` (such as `authority`) is replicated from there.
+    /// The name of the primary datacenter, if this datacenter has replicated `what` from there:
+    /// `authority` for the mesh CA, or `rules` for intentions and config entries.
     pub(super) fn primary_for(&self, what: &str) -> Option<&'a str> {
         let primary = self.primary?;
         let is_replicated = self.state.own().get(&mark(what)).is_some();
         is_replicated.then_some(primary)
     }
 
-    /// The entry of a kind, such as `policy`, with an ID.
+    /// The stored entry of the record with this kind, such as `policy`, and this ID.
     pub(super) fn entry(&self, kind: &str, id: &str) -> Option<&'a Entry> {
         self.state.own().get(&key(kind, id))
     }
@@ -280,8 +282,8 @@ impl<'a> PlanContext<'a> {
     }
 }
 
-/// The plan that stores `value` with the check-and-set of [`put`], and answers with the stored
-/// record.
+/// Tells the leader to store `value` under `key`, and to answer with the stored record. The write
+/// is a check-and-set against `known`, the entry that the handler has read under that key.
 pub(super) fn save<T: Serialize>(
     key: Key,
     value: &T,
@@ -291,7 +293,7 @@ pub(super) fn save<T: Serialize>(
     Ok(Plan::Write(vec![put(key.clone(), value, known)], show(key)))
 }
 
-/// The plan that writes `ops` and answers `true`.
+/// Tells the leader to write `ops` and then answer `true`.
 pub(super) fn done(ops: Vec<Op>) -> Planned {
     Ok(Plan::Write(ops, Then::Answer(Managed::done())))
 }
@@ -300,8 +302,8 @@ pub(super) fn answer(value: &Value) -> Planned {
     Ok(Plan::Answer(Managed::json(value)))
 }
 
-/// Asks the driver to verify a bearer token with the auth method's provider. Without a token, the
-/// driver only checks that the method works.
+/// Asks the agent on the leader to verify a bearer token with the auth method's provider. Without a
+/// token, the agent only checks that the method works.
 pub(super) fn ask_provider(method: login::Method, bearer: Option<String>) -> Planned {
     Ok(Plan::Ask(Box::new(Question::Login(login::Question { method, bearer }))))
 }

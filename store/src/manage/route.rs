@@ -24,7 +24,8 @@ pub enum Right {
     Operator(Access),
 }
 
-/// What a route does. That decides what a read-only client gets.
+/// Whether a route writes or reveals secrets. That decides what an HTTP client gets that the agent
+/// limits to read-only access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The route reads, and shows no secret. A read-only client gets the whole answer.
@@ -51,7 +52,7 @@ pub enum Forwarding {
     /// quorate handles the request, which starts the migration and may carry a management token
     /// that only Consul knows.
     Start,
-    /// The request is refused, because neither cluster has all the data that it needs.
+    /// The request is refused, because neither Consul nor quorate has all the data that it needs.
     Refused,
     /// A read that goes to Consul. It is safe to retry in quorate once quorate has taken over the
     /// data.
@@ -90,8 +91,8 @@ pub enum Subject {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Owner {
     Here,
-    /// The secondary answers. If it replicates only some ACLs, its driver merges in the answer of
-    /// the primary.
+    /// The secondary answers. If it replicates only some ACLs, because it has no replication token,
+    /// it also asks the primary and merges the two answers.
     Both,
     Primary,
     PrimaryUnless(fn(&PlanContext<'_>, &Manage) -> bool),

@@ -55,7 +55,8 @@ pub use super::{
 ///
 /// A row before `@http` also defines a typed [`Operation`], as
 /// `Name { argument: Type as place } -> Output`. `place` is the function of the module `operation`
-/// that encodes the argument. The row's handler can use the decoded arguments by name.
+/// that encodes the argument. The row's handler can use the decoded arguments by name. Such a row
+/// must have exactly one line of doc comment.
 macro_rules! routes {
     (@row $method:ident $pattern:literal $right:expr, $effect:ident, $forwarding:ident,
         $subject:ident, $owner:expr => $handler:expr, $about:literal) => {
@@ -129,7 +130,9 @@ routes! {
     ReadAutopilot {} -> Value =
     GET "/v1/operator/autopilot/configuration" Operator(Read), Shows, Stays, Servers, Here =>
         |cx, _| autopilot::read(cx.state).map(Step::Plan), "how these servers replace each other";
-    /// Signs a leaf certificate for a service. `host` tags it with its host, for revocation.
+    /// Signs a leaf certificate for a service.
+    // `host` is a number that identifies the requesting host. It goes into the certificate, which
+    // can thus be revoked together with the host's token.
     SignLeaf {
         service: String as item, key: Vec<u8> as base64, host: Option<String> as parameter
     } -> Certificate =
@@ -148,7 +151,8 @@ routes! {
     POST "/v1/connect/replicate" Acl(Write), Changes, Copied, Replicated, Here =>
         |cx, r| primary::compare_connections(cx, r, digests),
         "what the copy of another datacenter lacks: rules and authorities for connections";
-    /// Applies the primary's answer to `CompareMesh`. Without `news`, returns the digests to send.
+    /// Applies `news`, the primary datacenter's answer to `CompareMesh`.
+    // Without `news`, it returns the digests of the local records, to be sent in `CompareMesh`.
     FollowMesh { news: Option<Box<News>> as unsent } -> Followed =
     POST "/v1/connect/follow" Token, Changes, Stays, Replicated, Here =>
         |cx, _| primary::follow_connections(cx, news.as_deref()), "";
@@ -170,8 +174,7 @@ routes! {
     RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool =
     PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, r| agent_ca::restore(cx, r, cas), "";
-    /// Writes external nodes, unless the agent has based the change on outdated copies of their
-    /// records.
+    /// Writes external nodes, unless the agent has based the change on outdated catalog records.
     WriteExternal { change: Change as binary } -> Binary<Verdict> =
     PUT "/v1/quorate/external" Token, Changes, Stays, Cluster, Here =>
         |cx, _| external::write(cx, &change), "";
@@ -196,12 +199,12 @@ routes! {
     CompareLinkedAcls { tokens: Used as json } -> Groups =
     POST "/v1/acl/linked" Token, Changes, Copied, Acls, Here =>
         |cx, _| primary::compare_linked(cx, &tokens), "";
-    /// In a secondary datacenter: says whether a read of ACLs also needs the primary's answer, and
-    /// how to merge the two.
+    /// Says whether and how a secondary datacenter merges the primary's answer into an ACL read.
     ScopeAclRead { item: String as item } -> ReadScope =
     GET "/v1/acl/scope" Token, Shows, Stays, Acls, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), primary::read_scope(cx, &item))), "";
-    /// Applies ACL records from the primary datacenter. Without `news`, returns what to ask for.
+    /// Applies the ACL records in `news`, a response of the primary datacenter.
+    // Without `news`, it returns the next request to send to the primary.
     FollowAcls {
         news: Option<Box<News>> as unsent, used: Option<String> as parameter
     } -> Followed =
@@ -222,7 +225,8 @@ routes! {
         |cx, r| {
             host::enroll(cx, r, host, host::Origin { former, obstacle, member, rival, renamed })
         }, "";
-    /// Finds a host by the tag in its certificates: its name and, for a server, its node ID.
+    /// Returns the name of an enrolled host and, for a server, its node ID.
+    // `tag` is the number that identifies the host in its certificates.
     FindHost { tag: u64 as json } -> Option<(String, Option<String>)> =
     POST "/v1/quorate/host" Token, Shows, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), host::find(cx, tag))), "";
@@ -239,7 +243,7 @@ routes! {
     RemoveHost { node: String as item, keys: Option<String> as parameter } -> bool =
     DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
         |cx, _| host::remove(cx, &node, &keys.unwrap_or_default()), "";
-    /// Takes or renews the lease for a rotation of the gossip key, unless another one has it.
+    /// Takes or renews the lease for a rotation of the gossip key, unless another rotation has it.
     HoldRotation { holder: u64 as json } -> bool =
     PUT "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
         |cx, _| key_rotation::hold(cx, holder), "";
@@ -263,21 +267,19 @@ routes! {
     ReadMigration { node: String as item } -> Progress =
     GET "/v1/quorate/migration/progress/{node}" Public, Shows, Stays, Cluster, Here =>
         |cx, _| migration::progress(cx, &node), "";
-    /// Reads the names of what the migration would lose.
+    /// Reads the topics, such as `gateways`, in which the migration from Consul would lose data.
     ReadLosses { node: String as item } -> Vec<String> =
     GET "/v1/quorate/migration/losses/{node}" Public, Shows, Stays, Cluster, Here =>
         |cx, _| migration::losses(cx), "";
-    /// Records that a migrated host no longer redirects its clients to quorate, so that they reach
-    /// Consul directly again.
+    /// Records that the clients on a migrated host reach Consul again instead of quorate.
     ReportLostRedirect { node: String as item } -> bool =
     PUT "/v1/quorate/migration/lost/{node}" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::lose_host(cx, &node), "";
-    /// Restarts the final handover of a migration, because its snapshot may lack a write.
+    /// Restarts a live migration's final import, whose snapshot may lack a recent write to Consul.
     DelayHandover { node: String as item } -> bool =
     PUT "/v1/quorate/migration/delay" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::delay(cx), "";
-    /// Asks the leader to copy Consul's records again during a live migration. Returns the sequence
-    /// number of that copy.
+    /// Has the leader copy Consul's records again, and returns the sequence number of that copy.
     RequestCopy { node: String as item } -> u64 =
     PUT "/v1/quorate/migration/copy" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::want_copy(cx, false), "";
@@ -434,7 +436,7 @@ impl Manage {
         ROUTES.iter().find(|route| route.is_for(self))
     }
 
-    /// Whether the request's route is about these records.
+    /// Whether the request reads or writes records of the kind `subject`, such as ACLs.
     #[doc(hidden)]
     pub fn is_about(&self, subject: Subject) -> bool {
         self.route().is_some_and(|route| route.subject == subject)
@@ -506,7 +508,8 @@ impl HostRequest {
     }
 }
 
-/// Finds the route of a request and plans it. An error becomes the answer.
+/// Runs the handler of a request's route, and returns what the leader has to write or answer. An
+/// error becomes the answer.
 pub(crate) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Plan {
     let route = request.route().ok_or_else(|| unknown(request));
     route.and_then(|route| route.plan(cx, request)).unwrap_or_else(Plan::Answer)

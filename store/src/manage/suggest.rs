@@ -84,8 +84,8 @@ fn beginning(name: &str) -> String {
     name[..end].to_owned()
 }
 
-/// A short set of rules that allows all `needs` of one kind. The flag of a need says whether its
-/// name is a prefix.
+/// A short set of ACL rules that allows all observed accesses (`needs`) to one kind of resource.
+/// The flag beside each access says whether its name is a prefix.
 fn smallest(needs: &[(&Need, bool)], is_key: bool) -> Rules {
     let mut rules = Rules::new();
     let mut groups = BTreeMap::<(String, Access), BTreeSet<&str>>::new();
@@ -121,7 +121,7 @@ fn smallest(needs: &[(&Need, bool)], is_key: bool) -> Rules {
     rules
 }
 
-/// The text of a policy that allows all `needs`.
+/// The text of an ACL policy that allows all the observed accesses in `needs`.
 fn policy(needs: &Needs) -> String {
     let mut kinds = BTreeMap::<&str, Vec<(&Need, bool)>>::new();
     for need in needs {

@@ -109,8 +109,8 @@ impl Cluster {
         let mut planned = plan(&self.plan_context(&who, secret), &request);
         if let Plan::Ask(question) = planned {
             let Question::Login(question) = *question else { panic!("{question:?}") };
-            // Stand in for the driver. In these tests, a bearer token is just its claims in JSON,
-            // unsigned.
+            // Verify the bearer token, as the agent on the leader would. In these tests, a bearer
+            // token is just its claims in JSON, unsigned.
             let Ok(Config::Jwt(jwt)) = question.method.parse_config() else { panic!("no JWT") };
             let claims = question.bearer.map(|bearer| serde_json::from_str(&bearer).unwrap());
             let identity = claims.map(|c| jwt.identity(&c, NOW as i64 / 1000).unwrap());
@@ -178,7 +178,7 @@ impl Cluster {
         }
     }
 
-    /// A field of the answer, which must have status 200.
+    /// Sends a request to `/v1/acl/PATH`, asserts status 200, and returns `field` of the answer.
     fn get(&mut self, secret: &str, method: &str, path: &str, body: &str, field: &str) -> String {
         let (status, answer) = self.ask(secret, method, path, body);
         assert_eq!(status, 200, "{method} {path}: {answer}");
@@ -420,7 +420,8 @@ fn a_proof_counts_only_for_the_method_as_it_is_now() {
     let identity = method.anybody();
     request.proof = Some(Proof::Login(Box::new(login::Proof { method, identity })));
     assert!(matches!(plan(&c.plan_context(&nobody, ""), &request), Plan::Write(..)));
-    // Changing the method's audience voids the proof, so the token has to be verified again.
+    // Changing the auth method's audience voids the earlier verification of the bearer token, so
+    // the token has to be verified again.
     let changed = SHOP.replace(r#"["quorate"]"#, r#"["billing"]"#);
     assert_eq!(c.ask(root, "PUT", "auth-method/{shop}", &changed).0, 200);
     assert!(matches!(plan(&c.plan_context(&nobody, ""), &request), Plan::Ask(_)));
@@ -457,8 +458,8 @@ fn a_wrong_binding_rule_is_refused_when_it_is_written() {
     }
 }
 
-/// The plan of a secondary datacenter for the primary's response `news`. Without one, the plan has
-/// the next request.
+/// What the secondary datacenter `to` would write for the primary's replication response `news`.
+/// Without `news`, the result is an answer with the next request to send to the primary.
 fn follow(to: &Cluster, parameter: &str, news: Option<News>) -> Plan {
     let method = "POST".into();
     let path = "/v1/acl/follow".into();
@@ -468,8 +469,8 @@ fn follow(to: &Cluster, parameter: &str, news: Option<News>) -> Plan {
     plan(&to.plan_context(&to.acls.who("", NOW).unwrap(), ""), &request)
 }
 
-/// One round of ACL replication: `to` sends its digests to the primary `from`, and applies the
-/// answer.
+/// Replicates ACLs once: `to` sends the digests of its records to the primary `from`, and applies
+/// the answer. Returns the number of record groups whose digests differed.
 fn copy(from: &mut Cluster, to: &mut Cluster, token: &str) -> usize {
     let (status, digests) = to.ask("", "POST", "follow", "");
     assert_eq!(status, 200);
@@ -549,8 +550,8 @@ fn a_query_belongs_to_those_who_may_change_its_name() {
     assert_eq!(send("POST", "", "a2").0, 200, "the name is free again");
 }
 
-/// One round of replication without a replication token: for the tokens already used in `to`, and
-/// for `secret`. Returns whether anything has changed.
+/// Replicates once from the primary `from` without a replication token: `to` fetches the tokens
+/// already used there, and the one with `secret`. Returns whether anything has changed.
 fn copy_used(from: &mut Cluster, to: &mut Cluster, secret: &str) -> bool {
     let Plan::Answer(used) = follow(to, "used", None) else { panic!("it only says what it has") };
     let mut used: Value = serde_json::from_str(&used.body).unwrap();
@@ -599,8 +600,8 @@ fn without_a_right_to_copy_a_datacenter_has_the_tokens_that_it_has_seen() {
     assert!(two.acls.policies().all(|policy| policy.name != "a"), "nobody needs it any more");
 }
 
-/// A secondary keeps its own anonymous token. That difference must not count as a change, because
-/// the secondary repeats replication at once as long as something changes.
+/// A secondary datacenter keeps its anonymous token if it has given it permissions. The difference
+/// from the primary's must not count as a change, or the secondary would replicate in a busy loop.
 #[test]
 fn what_everybody_may_do_in_a_copy_is_nothing_new() {
     let mut one = Cluster::new();

@@ -111,8 +111,8 @@ pub(super) fn find<'a>(cx: &PlanContext<'a>, accessor: &str) -> Option<(&'a Entr
 }
 
 pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    // Consul refuses any two filters. Only `servicename` is exclusive here, because version 0.6 has
-    // allowed combining the other three.
+    // Consul refuses a request that combines two filters. quorate refuses only a combination with
+    // `servicename`, because version 0.6 has allowed combining the other three.
     let is_given = |name| request.parameter(name).is_some();
     if is_given("servicename") && ["policy", "role", "authmethod"].into_iter().any(is_given) {
         return Err(Managed::failed("can only filter by one of servicename and the other filters"));
@@ -200,8 +200,8 @@ pub(super) fn first(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         ..Token::default()
     };
     let place = key("token", &token.accessor);
-    // Store the accessor in `FIRST`, so that each bootstrap changes the entry and gets a new reset
-    // index.
+    // The modify index of the entry `FIRST` is the bootstrap's reset index. Store the accessor in
+    // it, so that each bootstrap changes the entry, and a reset index works only once.
     let ops = vec![put(FIRST.into(), &token.accessor, known), put(place.clone(), &token, None)];
     Ok(Plan::Write(ops, Then::ShowFirst(place)))
 }

@@ -28,7 +28,7 @@ impl AclState {
         &self.intentions
     }
 
-    /// The CAs that sign certificates for services. The last one signs now.
+    /// The CAs for the certificates of services, oldest first. The last one is the active CA.
     pub fn roots(&self) -> Vec<&Root> {
         let mut all: Vec<&Root> = self.roots.values().collect();
         all.sort_by_key(|root| (root.created, &root.id));

@@ -13,7 +13,8 @@ impl AclState {
         &self.revoked
     }
 
-    /// The accessors of the tokens with a revoked secret.
+    /// The accessor IDs of tokens that exist although their secret was revoked, as happens after a
+    /// snapshot restore.
     pub(crate) fn revived_tokens(&self) -> impl Iterator<Item = &String> {
         self.revoked.by_accessor.values().filter_map(|one| self.secrets.get(&one.hash))
     }

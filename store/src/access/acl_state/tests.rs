@@ -12,8 +12,8 @@ fn entry(value: &[u8]) -> Entry {
     Entry { value: value.to_vec().into(), ..Entry::default() }
 }
 
-/// ACLs with the settings in the JSON `switch`, and one token with a policy for each text in
-/// `policies`.
+/// Builds an ACL state with one token, which has a policy for each rule text in `policies`.
+/// `switch` is JSON that says whether ACLs are enabled and what the default policy is.
 fn acls(switch: &str, policies: &[&str]) -> AclState {
     let mut acls = AclState::new("dc1");
     acls.set("acl/switch/", switch.as_bytes());

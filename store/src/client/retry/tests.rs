@@ -1,4 +1,5 @@
-//! The rules that the store's simulation does not reach: older leaders, and long timeouts.
+//! Tests of the retry rules that the store's simulation does not exercise: leaders of older
+//! versions, and long timeouts.
 
 use super::*;
 use crate::state::SessionId;

@@ -1,4 +1,4 @@
-//! Ends a live migration without a handover.
+//! Aborts a live migration from Consul, before quorate has taken over Consul's data.
 
 use super::{current, running, unchanged};
 use crate::{
@@ -11,9 +11,9 @@ use crate::{
 
 const MAX_HOSTS_SHOWN: usize = 10;
 
-/// Deletes the migration record with its token, so that a copy or handover in progress has no
-/// effect. The copied ACLs stay until another migration or a restore replaces them, because anybody
-/// could bootstrap a cluster without them.
+/// Deletes the migration record with its token, so that an import from Consul that is in progress
+/// has no effect. The ACLs copied from Consul stay until another migration or a restore replaces
+/// them, because without them anybody could bootstrap the ACL system.
 pub(in crate::manage) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if current(cx).phase == Phase::NotStarted {
         return answer(&true.into());
@@ -21,8 +21,8 @@ pub(in crate::manage) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Planned
     let (_, entry) = running(cx)?;
     let moved = cx.state.own().tree(MOVED).map(|(key, _)| &key[MOVED.len()..]);
     let moved = Vec::from_iter(moved.take(MAX_HOSTS_SHOWN)).join(", ");
-    // Refuse while hosts have moved, because their clients would no longer get Consul's changes of
-    // ACLs and intentions.
+    // Refuse to abort while any host directs its clients to quorate, because those clients would
+    // no longer get Consul's changes of ACLs and intentions.
     if !moved.is_empty() && request.parameter("force") != Some("true") {
         return Err(Managed::wrong(format!(
             "hosts still use quorate, such as {moved}; run 'quorate migrate abort' there, and \

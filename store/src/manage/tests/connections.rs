@@ -8,8 +8,8 @@ const DENY: &str = r#"{"SourceName": "web", "DestinationName": "db", "Action": "
 const WEB: &str = r#"{"Kind": "service-defaults", "Name": "web", "Protocol": "http"}"#;
 const RULES: &str = "/v1/connect/intentions";
 
-/// The plan of a secondary datacenter for the primary's response `news`. Without one, the plan has
-/// its digests.
+/// What the secondary datacenter `to` would write for the primary's replication response `news`.
+/// Without `news`, the result is an answer with the digests to send to the primary.
 fn follow(to: &Cluster, news: Option<News>) -> Plan {
     let method = "POST".into();
     let path = "/v1/connect/follow".into();
@@ -17,8 +17,8 @@ fn follow(to: &Cluster, news: Option<News>) -> Plan {
     plan(&to.plan_context(&Who::unrestricted(), ""), &request)
 }
 
-/// One round of replication from the primary `from`. Returns the number of groups of records that
-/// differed.
+/// Replicates the mesh's records once from the primary `from` to the secondary `to`. Returns the
+/// number of record groups whose digests differed.
 fn copy(from: &mut Cluster, to: &mut Cluster, token: &str) -> usize {
     let Plan::Answer(digests) = follow(to, None) else { panic!("it only says what it has") };
     let path = "/v1/connect/replicate";

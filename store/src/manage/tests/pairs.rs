@@ -1,4 +1,4 @@
-//! What the leader does with the pairs of services that agents have seen.
+//! Tests of how the leader stores the connections between services that agents report.
 
 use super::*;
 use crate::{

@@ -104,8 +104,8 @@ fn what_does_not_fit_into_an_answer_comes_with_the_next_one() {
     }
 }
 
-/// The grouping must not change, because datacenters of different versions compare digests by
-/// group.
+/// Replication sorts records into groups, and compares one hash per group. The grouping must not
+/// change, because the datacenters may run different versions.
 #[test]
 fn ids_are_grouped_by_their_beginning_and_config_entries_are_spread() {
     let mut c = Cluster::new();
