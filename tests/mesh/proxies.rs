@@ -271,7 +271,8 @@ fn upstreams_reach_other_datacenters() {
     eventually("the rule there counts", SOON, || !answers("127.0.0.1:5000"));
 }
 
-/// A server with default deny, on which port 5000 leads `shop` to `db`.
+/// Starts a server with default-deny ACLs, an echo service `db`, and a service `shop` that has an
+/// upstream for `db` on port 5000 and an intention that allows it.
 fn closed_host(lab: &Lab) -> Agent {
     let hcl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }
         service { name = "db" port = 7000 }
@@ -328,8 +329,9 @@ fn a_reload_reads_the_token_file_and_ends_no_connection() {
         agent.request("DELETE", &format!("/v1/acl/token/{accessor}?token=root")).status,
         200
     );
-    // Register a service that makes the proxy log a warning. By then, it would also have noticed
-    // the token's deletion.
+    // Register a service with an invalid name, and wait for the proxy's warning about it. A proxy
+    // that still used the deleted token would have noticed the deletion by then, and closed
+    // `after`.
     let body = br#"{"Name": "a/b", "ID": "later", "Port": 7001}"#;
     let path = "/v1/agent/service/register?token=root";
     assert_eq!(http::request_with(agent.http(), "PUT", path, body).unwrap().status, 200);

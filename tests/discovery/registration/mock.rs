@@ -14,8 +14,8 @@ use serde_json::Value;
 /// The mock's prepared answers, and the requests and connections that it has received.
 #[derive(Default)]
 pub(super) struct State {
-    /// The HTTP status and body to send for each path (without its query string). Other paths get a
-    /// 404. With status 0, the mock keeps the connection open and never responds.
+    /// The HTTP status and body to send for each path (without its query string). All other paths
+    /// get status 404. With status 0, the mock keeps the connection open and never responds.
     pub(super) answers: BTreeMap<String, (u16, String)>,
     /// If set, requests without this `X-Nomad-Token` get a 403.
     pub(super) token: Option<String>,
