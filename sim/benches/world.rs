@@ -1,8 +1,8 @@
 //! `cargo bench -p sim`: how much faster than real time a cluster runs.
 //!
-//! In each run all nodes join at once. The table shows the seconds that a virtual minute and a
-//! virtual hour take, the speed of the whole hour and of its quiet part, and the occurrences per
-//! second in the quiet part.
+//! In each run all nodes join simultaneously. The table shows the real seconds that a virtual
+//! minute and a virtual hour take, and the speed of the whole hour. For the quiet part after the
+//! first minute, it shows the speed and the simulator events handled per second.
 
 use sim::{
     Scenario, runner,
@@ -28,7 +28,8 @@ fn main() {
                 "cluster {nodes} seed 1\nat 0s join all via n1 n2 n3\nat {secs}s heal\n"
             ))
         };
-        // Both runs are equal up to the end of the first minute, so the rest of the hour is quiet.
+        // Both runs have the same first minute, in which the nodes join. Their difference therefore
+        // measures an idle cluster.
         let (Some((short, minute)), Some((long, hour))) = (run(60), run(3600)) else { continue };
         let virtual_s = |o: &Outcome| o.end as f64 / 1e9;
         let rest = (hour - minute).max(1e-9);

@@ -21,7 +21,7 @@ type Runs = (u32, u64, &'static [&'static str]);
 const SPREAD: &[Runs] =
     &[(128, 5, &["start-loss-10", "crash"]), (50, 10, &["partition", "leave-loss-30"])];
 
-/// Constants with their values, and the runs that show a difference.
+/// Each protocol constant with the values to try, and the runs in which its value matters.
 const MEASURED: &[(&str, &[Runs])] = &[
     ("probe_interval=600,1000,2000", &[(32, 20, &["poweroff", "rest", "loss-30"])]),
     ("probe_timeout=200,500,800", &[(32, 20, &["poweroff", "far", "loss-30"])]),

@@ -6,7 +6,8 @@
 
 use crate::scenario::{Condition, Expect, Held};
 
-/// The check that fails if no live node can confirm or refute an expectation: it tests nothing.
+/// The failure name for a scenario's expectation that tests nothing, because no running node can
+/// confirm or refute it.
 pub const NOBODY: &str = "unobserved";
 
 /// Why a condition does not hold.

@@ -9,7 +9,8 @@ const MILLION: i128 = 1_000_000;
 /// What a wall clock without an offset shows at the start of a run.
 const WALL_AT_START: u64 = 2_000_000_000_000_000_000;
 
-/// Both clocks of one host. Times are nanoseconds; `t` is virtual time of the world.
+/// The monotonic clock and the wall clock of one host. Times are nanoseconds. In all methods, `t`
+/// is the world time: the simulation's true time since the start of the run.
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// World time at which the drift or the freeze changed last.
@@ -42,8 +43,8 @@ impl Clock {
         self.shown.saturating_add(u64::try_from(scaled).unwrap_or(u64::MAX))
     }
 
-    /// The first world time at which the monotonic clock shows `shown` or more, but not before
-    /// `base`. `None` if the clock is frozen at a lower value.
+    /// The first simulation time at which the monotonic clock shows `shown` or more, but not before
+    /// the last boot or change of its rate. `None` if the clock is frozen at a lower value.
     pub fn when(&self, shown: u64) -> Option<u64> {
         let ahead = i128::from(shown.saturating_sub(self.shown));
         if ahead == 0 {
@@ -65,13 +66,14 @@ impl Clock {
         WALL_AT_START.saturating_add(t).saturating_add_signed(self.wall_offset)
     }
 
-    /// The first world time at which the wall clock shows `shown` or more, if it does not jump.
+    /// The first simulation time at which the wall clock shows `shown` or more, if it does not
+    /// jump.
     pub fn wall_when(&self, shown: u64) -> u64 {
         let offset = self.wall_offset.saturating_neg();
         shown.saturating_sub(WALL_AT_START).saturating_add_signed(offset)
     }
 
-    /// Runs at another rate from `t` on.
+    /// Makes the monotonic clock run too fast by `ppm` parts per million from time `t` on.
     pub fn set_drift(&mut self, t: u64, ppm: i32) {
         self.rebase(t);
         self.drift_ppm = ppm;
@@ -95,7 +97,7 @@ impl Clock {
         self.wall_offset = offset;
     }
 
-    /// The wall clock jumps.
+    /// Makes the wall clock jump by `by` nanoseconds.
     pub fn step(&mut self, by: i64) {
         self.wall_offset = self.wall_offset.saturating_add(by);
     }

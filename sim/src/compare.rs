@@ -31,10 +31,10 @@ pub fn profiles() -> Vec<Profile> {
     ]
 }
 
-/// Faults at 30 s in a formed cluster, or at 60 s if forming takes longer: a name, and lines of a
-/// scenario. `{last}` is the last node, `{others}` all but that one, `{eight}` the last eight,
-/// `{all}` all, `{half}` and `{rest}` are the halves of the cluster, and `{blocked}` pauses the
-/// last eight again and again.
+/// The cases that `sim compare` measures: a name, and the scenario lines that inject a fault. Most
+/// faults begin at 30 s, when the cluster has formed. In the lines, `{last}` is the last node,
+/// `{others}` all other nodes, `{eight}` the last eight, `{all}` all, `{half}` and `{rest}` are the
+/// halves of the cluster, and `{blocked}` pauses the last eight again and again.
 pub const CASES: &[(&str, &str)] = &[
     ("quiet", "at 30s heal\n"),
     (REST, ""),
@@ -75,7 +75,8 @@ const BLOCKED_RUNS: (u64, u64) = (250, 4000);
 
 /// The case that measures only what is sent from 80 s to 200 s of a quiet run.
 pub const REST: &str = "rest";
-/// The last lines of the short and the long run of `REST`, whose difference is the result.
+/// The final scenario lines of the two runs of `REST`, which end at 80 s and at 200 s. The short
+/// run's traffic is subtracted from the long run's.
 const REST_TAILS: [&str; 2] = ["for 79s n1 not left on n1\n", "for 199s n1 not left on n1\n"];
 /// The scenario lines that end a case: the cluster converges, and then runs for another minute.
 const TAIL: &str = "within 120s converged\nfor 60s n1 not left on n1\n";
@@ -89,7 +90,7 @@ pub struct Comparison {
     pub cases: Vec<String>,
     /// Sets of constants.
     pub profiles: Vec<Profile>,
-    /// Number of seeds, from 1.
+    /// Number of runs per case, size and profile. They use the seeds `1..=seeds`.
     pub seeds: u64,
     /// Number of threads.
     pub jobs: usize,
@@ -110,15 +111,16 @@ pub struct Row {
     pub false_failures: u64,
     /// Number of `false_failures` whose reporter was healthy too.
     pub at_healthy: u64,
-    /// Failures reported about processes that had not ended, for whatever reason, per run.
+    /// How often per run a member was declared failed while its process still existed, even if it
+    /// was paused or cut off.
     pub live_per_run: f64,
     /// Milliseconds until a member is reported as failed: median, 99th percentile, maximum.
     pub detection_ms: Option<[u64; 3]>,
-    /// Milliseconds until all members agree after the start, in the slowest seed. None: not in
-    /// time.
+    /// Milliseconds from the start until all member lists agree, in the slowest run. `None` if a
+    /// run missed its deadline.
     pub formed_ms: Option<u64>,
-    /// Milliseconds until all members agree after the last fault, in the slowest seed. None: not in
-    /// time.
+    /// Milliseconds from the last fault until all member lists agree, in the slowest run. `None` if
+    /// a run missed its deadline.
     pub converged_ms: Option<u64>,
     /// Bytes per node and second, datagrams and streams.
     pub bytes_per_node_s: f64,
@@ -231,8 +233,8 @@ fn blocked(first: u32, last: u32, seed: u64) -> String {
     stops.into_iter().map(line).collect()
 }
 
-/// The measures of a quiet cluster: the difference between a longer and a shorter run of each seed.
-/// Both are equal up to the end of the shorter one.
+/// Measures the traffic of an idle cluster. Runs the seed twice, and subtracts the shorter run from
+/// the longer one, which removes the traffic of the cluster's formation.
 fn rest(size: u32, seed: u64, program: &Program) -> Option<Measures> {
     let [early, late] = REST_TAILS.map(|tail| measure(&scenario(size, "", tail, seed), program));
     let early = early?;
@@ -264,7 +266,8 @@ fn row(job: &Job<'_>, all: &[Measures]) -> Row {
         let i = (detections.len() - 1) * permille / 1000;
         detections[i] / 1_000_000
     };
-    // The first expectation is about forming the cluster, the last about the time after the fault.
+    // `met_ns` says how long each expectation of the scenario took to hold. The one with index 1 is
+    // the cluster's formation, and the later one is its convergence after the fault.
     let formed = |m: &Measures| m.met_ns.iter().find(|x| x.0 == 1).map(|x| x.1 / 1_000_000);
     let after = |m: &Measures| m.met_ns.iter().find(|x| x.0 > 1).map(|x| x.1 / 1_000_000);
     let slowest = |f: &dyn Fn(&Measures) -> Option<u64>| {
@@ -412,8 +415,8 @@ mod tests {
             let stops = text.lines().filter(|l| l.contains(&format!(" n{node} "))).count();
             assert!((20..60).contains(&stops), "n{node} stops {stops} times");
         }
-        // With a suspicion timeout that is shorter than a pause there are false failures; ours is
-        // longer.
+        // A suspicion timeout of 500 ms is shorter than the pauses, so it must declare more live
+        // members failed than the default timeout does.
         let mut what = comparison(&[BLOCKED], 12);
         what.profiles = profiles().into_iter().take(1).collect();
         what.profiles.extend(constants::parse("unresponsive.min=500").unwrap());

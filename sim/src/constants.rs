@@ -62,7 +62,7 @@ fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// One row of the table; the form depends on the type of the field.
+/// Builds the `Constant` for a field of `Tuning` from its unit, its lowest value and its name.
 macro_rules! constant {
     (ms $lowest:literal $($field:ident).+) => {
         constant!(Ms $lowest $($field).+, |t| millis(t.$($field).+), Duration::from_millis)

@@ -1,8 +1,8 @@
 //! A simulated disk: two copies of the node's state, written in turn.
 //!
 //! Guarantee: after a crash the disk has all acknowledged writes, unless a fault of the scenario
-//! destroyed them. If the newest copy is unreadable, the older one is used. Its generation is
-//! raised by two, because the lost copy may have been one ahead.
+//! destroyed them. If the newest copy is unreadable, the older one is used. Its generation (the
+//! node's restart counter) is raised by two, because the lost copy may have been one ahead.
 
 use quorate_core::{Durable, PersistToken};
 
@@ -28,7 +28,8 @@ struct Pending<T> {
 pub enum Found {
     /// Nothing was ever written.
     Empty,
-    /// The newest readable copy. Its generation is raised if a newer one is unreadable.
+    /// The newest readable copy of the node's state. If a newer copy is unreadable, the generation
+    /// (the node's restart counter) is raised, so that no value is used twice.
     State(Durable),
     /// All copies are unreadable, so the agent refuses to start.
     Unreadable,
@@ -104,8 +105,9 @@ impl<T> Disk<T> {
         self.writing.is_some()
     }
 
-    /// Overwrites the older of the two copies. If the node's ID, generation or bootstrap state has
-    /// changed, overwrites both, so that one damaged copy cannot lose these.
+    /// Overwrites the older of the two copies of the state. If the node's ID, generation (restart
+    /// counter) or bootstrap state has changed, overwrites both, so that these fields survive
+    /// damage to one copy.
     fn store(&mut self, state: Durable, readable: bool) {
         let vital = |s: &Durable| (s.id, s.generation, s.bootstrap.clone());
         let other = self.slots[self.newest()].as_ref();
@@ -144,7 +146,8 @@ impl<T> Disk<T> {
         self.tear_next = false;
     }
 
-    /// A fault of the scenario. Returns true if the caller must begin a waiting write now.
+    /// Injects a disk fault. `coin` selects the copy to corrupt. Returns true if the disk is no
+    /// longer full, and the caller must now begin the write that was waiting.
     pub fn fault(&mut self, fault: DiskFault, coin: u64) -> bool {
         let newest = self.newest();
         match fault {
@@ -218,7 +221,7 @@ mod tests {
         Durable { generation, ..Durable::new(NodeId::from_bytes([1; 16])) }
     }
 
-    /// A disk on which generations 1 to `n` were written and acknowledged.
+    /// A disk after `n` acknowledged writes, of `state(1)` to `state(n)`.
     fn written(n: u64) -> Disk<u64> {
         let mut d = Disk::default();
         for g in 1..=n {

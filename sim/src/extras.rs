@@ -1,5 +1,5 @@
-//! What a sweep adds to some generated scenarios: changed metadata, an older protocol version, a
-//! name that two nodes use, one forged packet, short queues, services.
+//! Optional additions to generated scenarios: changed metadata, an older protocol version, a name
+//! that two nodes use, one forged packet, short queues, services.
 //!
 //! The additions have random numbers of their own, so the rest of a scenario does not depend on
 //! them.
@@ -12,7 +12,8 @@ use crate::{
     },
 };
 
-/// Kinds besides those of `generate::FAULTS`, each with a description.
+/// The kinds of steps and settings that scenarios get on top of the faults in `generate::FAULTS`,
+/// each with a description.
 pub const KINDS: &[(&str, &str)] = &[
     ("retag", "members change their metadata"),
     ("protocol", "some nodes speak only the first protocol version"),
@@ -40,9 +41,9 @@ struct Extras<'a> {
     lines: &'a mut Vec<Line>,
 }
 
-/// Extends a scenario of `nodes` nodes, `first` of them from its start. `calm` is the time when all
-/// faults end. `last` is the only node that certainly runs then, if its disk may be unreadable or
-/// is empty.
+/// Adds random extra steps and settings to the scenario `lines`. The scenario starts with `first`
+/// nodes and grows to `nodes`. `calm` is the time when all faults end. `last` is set if only that
+/// node is certain to run then, and its disk may be empty or unreadable.
 pub(crate) fn add(
     seed: u64,
     (first, nodes): (u32, u32),
@@ -55,7 +56,8 @@ pub(crate) fn add(
     if s.draws.percent(35) {
         s.most();
     }
-    // Each kind has random numbers of its own.
+    // Each of the following additions has its own random sequence, so that it does not change the
+    // others for a given seed.
     s.draws = Draws::new(seed, Purpose::Extra, 1);
     if s.draws.percent(20) {
         s.some(1, Extras::forge);
@@ -70,7 +72,8 @@ pub(crate) fn add(
 }
 
 impl Extras<'_> {
-    /// Adds each of the first `TOGETHER` kinds with a probability of 40%.
+    /// Adds metadata changes, older protocol versions and a duplicate node name, each with a
+    /// probability of 40%.
     fn most(&mut self) {
         let most = &KINDS[..TOGETHER];
         let chosen: Vec<bool> = most.iter().map(|_| self.draws.percent(40)).collect();
@@ -118,7 +121,7 @@ impl Extras<'_> {
         self.lines.iter().position(calm).unwrap_or(self.lines.len())
     }
 
-    /// Adds up to `most` steps to the chaos phase, each after an existing step.
+    /// Inserts 1 to `most` steps made by `action`, each after a random step before the faults end.
     fn some(&mut self, most: u64, mut action: impl FnMut(&mut Self) -> Action) {
         for _ in 0..self.draws.between(1, most) {
             let action = action(self);
@@ -144,8 +147,8 @@ impl Extras<'_> {
         self.lines.extend(unknown.map(|goal| Line::Expect(Expect::Never(goal))));
     }
 
-    /// A second node takes a name and crashes before the calm phase. The first holder is restarted,
-    /// because either of them may have lost the name.
+    /// Adds a node that starts under another node's name, and crashes when the faults end. The
+    /// original node is then restarted, because it may have lost the name conflict.
     fn twin(&mut self) {
         self.nodes += 1;
         let new = self.nodes;
@@ -161,7 +164,8 @@ impl Extras<'_> {
         let end = self.end();
         let at = self.calm;
         self.lines.insert(end, Line::At(at, Action::Crash { nodes: NodeSet::one(new) }));
-        // Insert the restart just before the first `within` line, which checks the calm phase.
+        // Insert the restart just before the first `within` line, which expects convergence after
+        // the faults have ended.
         let looked = |l: &Line| matches!(l, Line::Expect(Expect::Within(..)));
         let last = self.lines.iter().position(looked).unwrap_or(self.lines.len());
         let nodes = NodeSet::one(old);
@@ -186,7 +190,8 @@ mod tests {
         assert_eq!(words.len(), super::KINDS.len());
     }
 
-    /// Short queues must stay rare, or a sweep would waste seeds on limits that no release has.
+    /// Scenarios with shortened datagram and event queues must stay rare, because no real agent has
+    /// such limits.
     #[test]
     fn few_scenarios_have_short_queues() {
         let short = |seed: &u64| generate(*seed).to_string().contains("queues ");

@@ -20,7 +20,7 @@ pub use crate::extras::KINDS as EXTRAS;
 const CHAOS_FROM_MS: u64 = 12_000;
 /// Time within which all members must agree after the last fault.
 const CALM: Time = Time::from_secs(60);
-/// Time in the calm phase during which no live member may be declared failed.
+/// Time after the final convergence during which no live member may be declared failed.
 const QUIET: Time = Time::from_secs(30);
 /// Time within which a user event must reach all members, if it is sent after the faults end.
 const TOLD: Time = Time::from_secs(20);
@@ -144,8 +144,8 @@ const DRAWERS: &[Kind] = &[
     }),
     ("leave", |s| {
         let n = s.node();
-        // A node that came back after a leave may know only `n`. Treat such nodes as newcomers, so
-        // that they are told whom to join after `n` has left.
+        // A node that rejoined after its own leave may know no peer but `n`. Add such nodes to
+        // `newcomers`, which get an explicit `join` step when the faults end.
         let back = |m: &u32| *m != n && s.without_peers[*m as usize] && !s.down[*m as usize];
         let back: Vec<u32> = (1..=s.nodes).filter(back).collect();
         s.newcomers.extend(back);
@@ -166,7 +166,8 @@ const DRAWERS: &[Kind] = &[
         let fault = s.draws.pick(&faults).copied().unwrap_or(DiskFault::Torn);
         let n = s.node();
         s.unsure[n as usize] = true;
-        // An older copy of the disk may list no peers.
+        // After this damage, the node may fall back to an older copy of its state without any
+        // peers.
         s.without_peers[n as usize] |= fault != DiskFault::LoseUnsynced;
         s.step(Action::Disk { nodes: NodeSet::one(n), fault });
     }),
@@ -204,7 +205,7 @@ struct Sketch {
     draws: Draws,
     /// Number of nodes at the start.
     first: u32,
-    /// Number of nodes so far, and the limit.
+    /// Number of nodes so far. New nodes may join until there are `most`.
     nodes: u32,
     most: u32,
     at_ms: u64,
@@ -236,7 +237,7 @@ impl Sketch {
         NodeSet::of((1..=self.nodes).filter(|m| *m != n))
     }
 
-    /// Does the node rejoin only when it is told to?
+    /// Whether node `n` needs a join address when it restarts, because it may remember no peer.
     fn is_without_peers(&self, n: u32) -> bool {
         self.without_peers[n as usize] || self.sent_away > 1
     }
@@ -314,9 +315,10 @@ impl Sketch {
         !self.unsure[n as usize] || !self.ended[n as usize]
     }
 
-    /// If no node certainly runs, no node could observe the calm phase. Then a stopped node is
-    /// restarted, with an empty disk if its own may be unreadable. Returns the node whose disk is
-    /// empty now: another restart would interrupt its first write.
+    /// Makes sure that at least one node runs after the faults end, so that the final checks test
+    /// something. If `there` has no such node, a stopped one is restarted, with an empty disk if
+    /// its own may be unreadable. Returns that node if its disk is empty now, because another
+    /// restart would interrupt its first write.
     fn bring_back(&mut self, there: &mut Vec<u32>) -> Option<u32> {
         if there.iter().any(|n| self.is_there(*n)) {
             return None;
@@ -340,7 +342,7 @@ impl Sketch {
         Some(n)
     }
 
-    /// Ends all faults and adds the expectations of the calm phase.
+    /// Ends all faults, and adds the expectations that the cluster converges and then stays stable.
     fn calm_down(&mut self) {
         self.at_ms += LONGEST_MS + 2_000;
         let calm_from = Time::from_millis(self.at_ms);
@@ -369,8 +371,8 @@ impl Sketch {
                 self.step(Action::Restart { nodes: NodeSet::one(n), options });
             }
         }
-        // If the members that knew these nodes were replaced or moved, an operator tells them whom
-        // to join.
+        // Nodes that joined late or moved may have lost all contact, if their peers were replaced
+        // or moved too. Give them an explicit `join`, as an operator would.
         if !self.newcomers.is_empty() && (self.forgets || self.moves > 1) {
             let nodes = NodeSet::of(self.newcomers.clone());
             self.step(Action::Join { nodes, via: NodeSet::All });
@@ -397,9 +399,10 @@ impl Sketch {
         extras::add(self.seed, numbers, calm_from, last, &mut self.lines);
     }
 
-    /// Adds user events to some scenarios. In the chaos phase no event may be delivered
-    /// twice; from line `calm` on, all members must receive it. The random numbers are separate, so
-    /// the rest of the scenario stays the same.
+    /// Adds user events to some scenarios. An event sent during the faults must not be delivered
+    /// twice. One more is sent at line `calm`, after the faults, by a node in `sure`, and must
+    /// reach all members. The random numbers are separate, so the rest of the scenario stays the
+    /// same.
     fn add_user_events(&mut self, calm: usize, sure: &[u32]) {
         let mut draws = Draws::new(self.seed, Purpose::Traffic, 0);
         let [Some(deploy), Some(calm_one)] = ["deploy", "calm"].map(Topic::new) else { return };
@@ -427,7 +430,7 @@ impl Sketch {
     }
 }
 
-/// The scenario of a seed.
+/// Generates a scenario with random faults. The same `seed` always gives the same scenario.
 pub fn generate(seed: u64) -> Scenario {
     let mut draws = Draws::new(seed, Purpose::Draw, 0);
     let nodes = if draws.percent(85) { draws.between(2, 6) } else { draws.between(7, 16) } as u32;
@@ -453,8 +456,8 @@ pub fn generate(seed: u64) -> Scenario {
     };
     s.step(Action::Join { nodes: NodeSet::All, via: NodeSet::one(1) });
     s.at_ms = CHAOS_FROM_MS;
-    // Each scenario has a few kinds with weights of their own, so rare kinds dominate some
-    // scenarios.
+    // Each scenario enables only a few fault kinds, with random weights, so that every kind
+    // dominates some scenarios.
     let weights: Vec<u64> = DRAWERS
         .iter()
         .map(|_| if s.draws.percent(30) { s.draws.between(1, 10) } else { 0 })
@@ -503,7 +506,7 @@ mod tests {
     }
 
     /// These seeds used to leave no running node for the final checks: all had stopped or had
-    /// unreadable disks. With the last seed, the only remaining node was started twice at once.
+    /// unreadable disks. With seed 9769, the only remaining node was started twice in one instant.
     #[test]
     fn some_node_runs_in_every_calm_phase() {
         for seed in [126, 516, 926, 1441, 9769] {

@@ -9,7 +9,7 @@ use crate::{
     world::{Options, Span},
 };
 
-/// The smallest cluster for which the steps make sense.
+/// The smallest cluster that has enough hosts for all failures and upgrades that are measured.
 pub const SMALLEST: u32 = 10;
 /// What each expectation of the scenario measures, in their order.
 const ROWS: [&str; 7] = [
@@ -22,11 +22,11 @@ const ROWS: [&str; 7] = [
     "a rack loses power",
 ];
 
-/// The steps for a cluster of `size` hosts, which send up to 1 Gbit/s each. All times are
-/// multiplied by `patience`.
+/// The text of the measured scenario for `size` hosts, which send up to 1 Gbit/s each. All times
+/// are multiplied by `patience`.
 ///
-/// The rack has 40 hosts. The upgrade restarts 100 hosts of the previous protocol version, ten per
-/// second. In small clusters, both concern a fifth of the hosts.
+/// The rack that loses power has 40 hosts. The rolling upgrade restarts 100 hosts of the previous
+/// protocol version, ten per second. Neither affects more than a fifth of the hosts.
 pub fn scenario(size: u32, patience: u64) -> String {
     let rack = (size / 5).min(40);
     let old = (size / 5).min(100);
@@ -78,7 +78,8 @@ pub fn measure(size: u32, name: &str, program: &Program) -> Result<String, Strin
     outcome.measures.spans.sort_by_key(|span| span.line);
     let rows = ROWS.iter().zip(&outcome.measures.spans);
     let mut table: String = rows.map(|(what, span)| row(size, name, what, span)).collect();
-    // The time bounds hold only for our constants. With others, only safety invariants (S) count.
+    // The deadlines hold only for quorate's protocol constants. With others (`unbounded`), count
+    // only failures of safety invariants, whose names begin with `S`.
     let counts = |check: &str| !program.unbounded || check.starts_with('S');
     let failures: Vec<_> = outcome.failures.iter().filter(|f| counts(&f.check)).collect();
     for f in &failures {

@@ -8,7 +8,7 @@ use crate::{
     },
 };
 
-/// The situations that a sweep of these scenarios must reach at least once, by goal name.
+/// Coverage goals: each must occur in at least one run when many seeds are run (`sim sweep`).
 pub(super) const REQUIRED: &[&str] =
     &["quorum", "bootstrap-asked", "bootstrap-released", "bootstrap-conflict"];
 
@@ -37,7 +37,8 @@ impl Sketch {
         self.lines.push((ms, action));
     }
 
-    /// A random time during the formation, after the first write to disk.
+    /// Draws a time in milliseconds while the quorum is forming, after the servers' first disk
+    /// write.
     fn moment(&mut self) -> u64 {
         self.draws.between(50, CHAOS_MS)
     }
@@ -46,8 +47,8 @@ impl Sketch {
         self.draws.between(1, u64::from(self.servers)) as u32
     }
 
-    /// Counts server `n` as lost if that is still allowed. A server that came back with an empty
-    /// disk is a new one, so it cannot be lost again.
+    /// Marks server `n` as permanently lost. Returns false instead if no further server may be
+    /// lost, or if `n` was lost before: with an empty disk, it has come back as a new server.
     fn lose(&mut self, n: u32) -> bool {
         if self.losses == 0 || self.lost.contains(&n) {
             return false;
@@ -140,8 +141,8 @@ impl Sketch {
                 let wait = self.draws.between(1, 3_000);
                 self.at(t + wait, disk(DiskFault::Ok));
             }
-            // Corruption counts as a loss, because it may hit the last readable copy of the state,
-            // and then the server cannot start again.
+            // A server with a corrupt disk counts as permanently lost: the damage may hit the last
+            // readable copy of its state, and then it cannot start again.
             2 if self.lose(n) => self.at(t, disk(DiskFault::Corrupt)),
             3 if self.lose(n) => {
                 let back = self.draws.between(50, t);

@@ -6,7 +6,7 @@ use crate::{
     scenario::Scenario,
 };
 
-/// The situations that a sweep of these scenarios must reach at least once, by goal name.
+/// Coverage goals: each must occur in at least one run when many seeds are run (`sim sweep`).
 pub(super) const REQUIRED: &[&str] = &["drop-cluster", "drop-key", "join-refused", "merge"];
 
 /// A scenario that is being generated. Host 1 founds the first cluster, and host 2 the second one.
@@ -34,7 +34,7 @@ impl Sketch {
         format!("{}join n{}{}", ["", "foreign "][side], side + 1, self.keys[side])
     }
 
-    /// A host of a cluster other than its founder.
+    /// Picks a random host of cluster `side` (0 or 1), but never the cluster's first host.
     fn member(&mut self, side: usize) -> Option<u64> {
         self.draws.pick(&self.hosts[side][1..]).copied()
     }
@@ -48,8 +48,8 @@ impl Sketch {
         self.hosts[side].retain(|h| *h != n);
         self.hosts[1 - side].push(n);
         self.step(&format!("restart n{n} fresh {}", self.enters(1 - side)));
-        // Restore the links to the founders, because an agent without a cluster would otherwise
-        // join whichever cluster answers.
+        // Let the new host reach n1 and n2, the join targets of the two clusters. An agent that has
+        // no cluster yet would otherwise join whichever cluster answers.
         self.step(&format!("mend n{n} n1 n2"));
         self.at_ms += 15_000;
     }
@@ -71,7 +71,7 @@ impl Sketch {
     }
 }
 
-/// The scenario of a seed.
+/// Generates a scenario of two clusters from `seed`.
 pub(super) fn clusters(seed: u64) -> Scenario {
     let mut draws = Draws::new(seed, Purpose::Draw, 7);
     let nodes = draws.between(4, 10);

@@ -6,7 +6,7 @@ use crate::{
     scenario::Scenario,
 };
 
-/// The situations that a sweep of these scenarios must reach at least once, by goal name.
+/// Coverage goals: each must occur in at least one run when many seeds are run (`sim sweep`).
 pub(super) const REQUIRED: &[&str] = &["suspected", "failed", "merge"];
 
 /// The servers of a datacenter, as `n4..n6`.
@@ -15,7 +15,7 @@ fn group(sizes: &[u64; 3], which: usize) -> String {
     format!("n{first}..n{}", first + sizes[which] - 1)
 }
 
-/// The scenario of a seed.
+/// Generates a scenario of three datacenters from `seed`.
 pub(super) fn datacenters(seed: u64) -> Scenario {
     let mut draws = Draws::new(seed, Purpose::Draw, 3);
     let sizes = [(); 3].map(|()| draws.between(1, 5));

@@ -9,7 +9,7 @@ use crate::{
     },
 };
 
-/// The situations that a sweep of these scenarios must reach at least once, by goal name.
+/// Coverage goals: each must occur in at least one run when many seeds are run (`sim sweep`).
 pub(super) const REQUIRED: &[&str] =
     &["refutation", "drop-replay", "keyring-done", "keyring-refused", "merge"];
 
@@ -35,8 +35,9 @@ impl Sketch {
         self.lines.push((ms, action));
     }
 
-    /// An operator replaces the key. Sometimes a member is isolated while the key is installed, or
-    /// while it is put into use, but never in both steps: the member could not come back.
+    /// Adds the steps of a gossip key rotation, and returns the time of its end. Sometimes a member
+    /// is isolated during `install` or during `use`, but never during both, because the member
+    /// could then not rejoin.
     fn rotation(&mut self, begins: u64, old: u8) -> u64 {
         let new = KeyNo(old + 1);
         let on = Some(NodeSet::one(self.node()));
@@ -72,7 +73,7 @@ impl Sketch {
     }
 }
 
-/// The scenario of a seed.
+/// Generates a scenario with gossip key rotations from `seed`.
 pub(super) fn keys(seed: u64) -> Scenario {
     let mut draws = Draws::new(seed, Purpose::Draw, 2);
     let nodes = draws.between(3, 7) as u32;

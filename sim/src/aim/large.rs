@@ -1,14 +1,15 @@
-//! Scenarios of more than 500 hosts. They start at once, sometimes with faults in the first second.
-//! Then follow one or two faults, after each of which all must agree again.
+//! Scenarios of more than 500 hosts. They start simultaneously, sometimes with faults in the first
+//! second. Then follow one or two faults, after each of which all member lists must agree again.
 //!
-//! The liveness bounds are not checked at this size, so each fault brings its own expectations.
+//! The simulator's general deadlines for detection and convergence are not checked at this size, so
+//! the scenario states a deadline after each fault.
 
 use crate::{
     keyed::{Draws, Purpose},
     scenario::Scenario,
 };
 
-/// The situations that a sweep of these scenarios must reach at least once, by goal name.
+/// Coverage goals: each must occur in at least one run when many seeds are run (`sim sweep`).
 pub(super) const REQUIRED: &[&str] =
     &["suspected", "failed", "left", "merge", "rejoin", "joins-referred"];
 
@@ -26,7 +27,8 @@ impl Text {
         self.lines += &format!("at {}ms {step}\n", self.now);
     }
 
-    /// Adds an expectation, and lets its time pass.
+    /// Adds the expectation that `condition` holds within `seconds`. The next step comes after
+    /// that.
     fn within(&mut self, seconds: u64, condition: &str) {
         self.lines += &format!("within {seconds}s {condition}\n");
         self.now += seconds * 1000 + self.draws.below(1000);
@@ -63,7 +65,8 @@ impl Text {
             }
             _ => self.within(2, "converged"),
         }
-        // Wait until every node has chosen its observers and sent them a heartbeat.
+        // Wait until every node has chosen the members that watch it for failure (its observers),
+        // and has sent them a heartbeat.
         self.now += 3000;
     }
 
@@ -124,7 +127,7 @@ impl Text {
     }
 }
 
-/// The scenario of a seed.
+/// Generates a scenario of 501 to 560 initial hosts from `seed`.
 pub(super) fn large(seed: u64) -> Scenario {
     let mut draws = Draws::new(seed, Purpose::Draw, 4);
     let nodes = draws.between(501, 560);

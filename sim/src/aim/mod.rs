@@ -1,4 +1,4 @@
-//! The kinds of scenarios that a sweep can generate.
+//! The kinds of scenarios that `sim sweep` can generate, one scenario per seed.
 
 mod bootstrap;
 mod clusters;
@@ -26,8 +26,8 @@ pub enum Aim {
     Clusters,
 }
 
-/// Goals that a sweep of [`Aim::meets_all_within`] seeds must meet. A sweep that misses one tests
-/// less than it claims.
+/// Coverage goals of the default scenarios: each of these situations must occur in at least one of
+/// [`Aim::meets_all_within`] runs. Otherwise the scenarios test less than they claim.
 const REQUIRED: &[&str] = &[
     "suspected",
     "suspicion-refuted",
@@ -47,7 +47,7 @@ const REQUIRED: &[&str] = &[
 ];
 
 impl Aim {
-    /// The scenario of a seed.
+    /// Generates a scenario of this kind from `seed`.
     pub fn draw(self, seed: u64) -> Scenario {
         match self {
             Self::Everything => generate(seed),
@@ -71,8 +71,8 @@ impl Aim {
         }
     }
 
-    /// Number of seeds within which a sweep must meet all required goals. [`Aim::Bootstrap`] needs
-    /// more, because one in ten of its sweeps with 100 seeds misses a goal.
+    /// Number of seeds within which each required coverage goal must occur. [`Aim::Bootstrap`]
+    /// needs more, because one in ten of its batches of 100 seeds misses a goal.
     pub const fn meets_all_within(self) -> u64 {
         match self {
             Self::Everything | Self::Keys | Self::Datacenters | Self::Large | Self::Clusters => 100,
@@ -80,7 +80,8 @@ impl Aim {
         }
     }
 
-    /// Goals that a sweep of [`Aim::meets_all_within`] seeds must meet.
+    /// Coverage goals: situations that must occur in at least one of [`Aim::meets_all_within`]
+    /// runs.
     pub const fn required(self) -> &'static [&'static str] {
         match self {
             Self::Everything => REQUIRED,

@@ -21,7 +21,8 @@ use sim_agent::{
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
 
-/// A sweep of this many seeds must reach every step and every invariant.
+/// A sweep of at least this many seeds fails unless it has applied every kind of scenario step and
+/// evaluated every invariant.
 const COMPLETE_SWEEP: u64 = 100;
 
 /// The state of the clusters that `quorate doctor` has to diagnose.
@@ -95,7 +96,8 @@ impl AgentFlags {
         }
     }
 
-    /// Whether the sweep has only one kind of scenario, and so cannot reach every goal.
+    /// Whether the flags select only one kind of scenario. Such a sweep is not required to cover
+    /// every kind of step and every invariant.
     const fn is_specialized(&self) -> bool {
         self.doctor.is_some()
             || self.drills
@@ -119,7 +121,7 @@ fn write(path: &Path, text: &str) -> Result<(), Error> {
     fs::write(path, text).map_err(|e| format!("{}: {e}", path.display()))
 }
 
-/// Lists the steps of the language.
+/// Prints the steps that an `.agent` scenario file may contain.
 pub(super) fn words() -> Result<bool, Error> {
     print_lines(STEPS.iter().map(|(word, about)| format!("{word:11} {about}"))).map(|()| true)
 }
@@ -184,8 +186,8 @@ pub(super) fn sweep(flags: &AgentFlags) -> Result<bool, Error> {
     Ok(failures.into_inner() == 0 && !is_incomplete)
 }
 
-/// Turns a passing outcome into a failure if it met a known failure (with `is_strict`), or if the
-/// run stopped before its last step (with `needs_end`).
+/// Turns a passing outcome into a failure if it met a failure listed in tests/known-failures.txt
+/// (with `is_strict`), or if the run stopped before its last step (with `needs_end`).
 fn judge(mut outcome: Outcome, is_strict: bool, needs_end: bool) -> Outcome {
     if is_strict {
         let first = outcome.all_failures().next().cloned();
@@ -217,7 +219,7 @@ fn missed_goals(all: &[(u64, Outcome)], profile: Profile) -> Vec<&'static str> {
     goals
 }
 
-/// Prints which seeds have met each known failure.
+/// For each failure in tests/known-failures.txt, prints how many seeds met it, and the first one.
 fn print_known(all: &[(u64, Outcome)]) {
     for known in known_failures() {
         let seeds = all.iter().filter(|(_, outcome)| outcome.known.contains_key(&known));

@@ -34,7 +34,7 @@ pub(super) fn silence_panics() {
     std::panic::set_hook(Box::new(|_| {}));
 }
 
-/// Number of runs for shrinking one failure of a sweep.
+/// Maximum number of runs that `sweep --keep` spends on minimizing one failing scenario.
 const KEEP_BUDGET: usize = 5000;
 
 /// Number of threads; 0 means one per processor.
@@ -76,7 +76,8 @@ fn store_replay_arguments(seed: u64, profile: Profile) -> String {
     format!("store --profile {profile} --first {seed} --events")
 }
 
-/// Runs drills with many seeds. Returns true if nothing failed.
+/// Runs `sim drill`: for each seed, applies one fault at a time to `subject` and checks the
+/// outcome. Returns true if nothing failed.
 pub(super) fn drill(
     subject: sim::drill::Subject,
     range: &SeedFlags,
@@ -124,7 +125,8 @@ pub(super) fn store_events(seed: u64, profile: Option<Profile>) -> Result<bool, 
     Ok(true)
 }
 
-/// Runs a sweep. Returns true if nothing failed and every required goal was met.
+/// Generates and runs one scenario per seed. Returns true if nothing failed and the runs together
+/// met every required coverage goal.
 pub(super) fn sweep(
     aim: Aim,
     range: &SeedFlags,
@@ -164,7 +166,8 @@ pub(super) fn sweep(
             kept = Err(e);
         }
     }
-    // With memberlist's constants, some goals cannot be met.
+    // Require no coverage goals with memberlist's constants (`unbounded`), because some of these
+    // situations cannot occur there.
     let missed = if what.program.unbounded { Vec::new() } else { report.missed(aim) };
     if !missed.is_empty() {
         println!("goals that no run met: {}", missed.join(", "));
@@ -279,7 +282,8 @@ pub(super) fn compare(what: &compare::Comparison, csv: Option<&Path>) -> Result<
     Ok(true)
 }
 
-/// Prints the table of each size as soon as its run has ended. Returns true if all pass.
+/// Runs `sim growth`: measures each cluster size with each profile in `names`, and prints each
+/// result as soon as it is ready. Returns true if all runs pass.
 pub(super) fn growth(sizes: &[u32], names: &[String]) -> Result<bool, Error> {
     let profiles = profiles(names, &[])?;
     let smallest = growth::SMALLEST;

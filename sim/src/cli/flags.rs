@@ -78,7 +78,7 @@ impl RunFlags {
 }
 
 impl ProgramFlags {
-    /// The program that these flags describe.
+    /// Builds the configuration of the simulated nodes: protocol constants and encryption.
     pub(super) fn program(&self) -> Result<Program, Error> {
         let mut program = Program { encrypted: self.encrypted, ..self.profile.program() };
         constants::change(&mut program.tuning, &self.set)?;
@@ -102,9 +102,9 @@ impl ProgramFlags {
         format!("{REPEAT} -- {what}{}", self.flags())
     }
 
-    /// The commands that write the trace and the page of a failed run. `what` selects the run for
-    /// `render`, and `name` is the file name. If the trace exists already, only its name is
-    /// printed.
+    /// Formats the commands that write a failed run's trace and its HTML view. `what` selects the
+    /// run for `sim render`, and `name` is the stem of the output files. If `trace` names an
+    /// existing trace file, that name replaces the first command.
     pub(super) fn shown(&self, what: &str, name: &str, trace: Option<&str>) -> String {
         let render = |flag: &str, end: &str| {
             let file = quoted(&format!("{name}.{end}"));

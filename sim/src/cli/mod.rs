@@ -223,7 +223,7 @@ enum Command {
     },
 }
 
-/// Reads `2` or `n2`.
+/// Parses a node number, written as `2` or `n2`.
 fn node(word: &str) -> Result<u32, std::num::ParseIntError> {
     word.strip_prefix('n').unwrap_or(word).parse()
 }
@@ -337,7 +337,7 @@ fn exit_code(result: Result<bool, Error>) -> ExitCode {
     }
 }
 
-/// The path relative to the current folder, if it is below.
+/// Displays `path` relative to the current folder if it lies inside, and unchanged otherwise.
 fn shown(path: &Path) -> std::path::Display<'_> {
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(here).unwrap_or(path).display()

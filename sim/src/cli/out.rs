@@ -20,7 +20,6 @@ pub(super) fn put(text: &str) {
     }
 }
 
-/// Prints lines.
 pub(super) fn print_lines(mut lines: impl Iterator<Item = String>) -> Result<(), Error> {
     let mut out = BufWriter::new(io::stdout().lock());
     seen(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))

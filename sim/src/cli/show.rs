@@ -188,7 +188,8 @@ fn summary(path: &Path, o: &Outcome, wall: f64) {
     }
 }
 
-/// Prints the requested list.
+/// Runs `sim list`: prints the scenario of `seed`, the scenario keywords (`words`), the fault kinds
+/// (`faults`), or else the project's scenario files.
 pub(super) fn list(words: bool, faults: bool, aim: Aim, seed: Option<u64>) -> Result<bool, Error> {
     if let Some(seed) = seed {
         print_lines(aim.draw(seed).to_string().lines().map(str::to_owned))?;

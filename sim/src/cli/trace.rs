@@ -56,7 +56,7 @@ pub(super) fn read(file: Option<&Path>, aim: Aim, run_flags: &RunFlags) -> Resul
     run(format!("{name}, seed {seed}"), scenario.to_string(), scenario, run_flags)
 }
 
-/// A trace consists of JSON objects. No scenario begins with `{`.
+/// Whether a file that starts with `bytes` is a trace (JSON lines). No scenario begins with `{`.
 fn begins_a_trace(bytes: &[u8]) -> bool {
     bytes.trim_ascii_start().starts_with(b"{")
 }

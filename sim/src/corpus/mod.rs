@@ -27,7 +27,8 @@ use crate::{
     world::{LoadError, Options},
 };
 
-/// Fuzz targets, with the highest size of a seed and the highest number of seeds per kind.
+/// For each fuzz target: its name, the maximum bytes of a seed input, and the maximum number of
+/// seed inputs of one kind, such as one message type.
 pub const TARGETS: &[(&str, usize, usize)] = &[
     ("message", 1 << 14, 64),
     ("datagram", 1400, 24),
@@ -114,7 +115,7 @@ pub fn collect(scenarios: impl IntoIterator<Item = Scenario>) -> Result<Seeds, L
         if scenario.highest_node() > NODES {
             continue;
         }
-        // An encrypted scenario has no unencrypted form.
+        // Run each scenario with and without gossip encryption, unless it sets gossip keys itself.
         let passes: &[bool] = if scenario.is_encrypted() { &[true] } else { &[false, true] };
         for &sealed in passes {
             let recorder = Arc::new(Mutex::new(Recorder::new(RECORDED_S * 1_000_000_000, sealed)));

@@ -12,7 +12,8 @@ use quorate_core::{
 
 use super::tape::{Head, Step, Stream, Writer};
 
-/// Highest number of recorded inputs, streams and datagrams of one run.
+/// Maximum number of items kept per run, separately for process recordings, streams, datagrams and
+/// stream messages.
 const KEPT: usize = 4096;
 /// Highest number of bytes kept of one side of a stream.
 const STREAM_BYTES: usize = 8 << 10;
@@ -58,13 +59,14 @@ fn host(a: SocketAddr) -> u8 {
 }
 
 impl Recorder {
-    /// Records until virtual time `until`, in nanoseconds. In an encrypted (`sealed`) run, no node
-    /// inputs are recorded: they are stored in plaintext, so the unencrypted run covers them.
+    /// Records until virtual time `until`, in nanoseconds. In an encrypted (`sealed`) run, only the
+    /// raw datagrams and streams are kept. A node's input sequence is stored in plaintext, so the
+    /// unencrypted run of the same scenario already provides it.
     pub fn new(until: u64, sealed: bool) -> Self {
         Self { until, sealed, ..Self::default() }
     }
 
-    /// A process starts on host `h`.
+    /// Begins the recording of a process that starts on host `h`, and ends that of its predecessor.
     pub(crate) fn starts(&mut self, h: usize, config: &Config, seed: [u8; 32], now: Instant) {
         self.ends(h);
         let role = match config.role {
@@ -114,7 +116,7 @@ impl Recorder {
         Some(node)
     }
 
-    /// A datagram arrives.
+    /// Records that node `h` receives a datagram.
     pub(crate) fn datagram(
         &mut self,
         h: usize,
@@ -128,7 +130,7 @@ impl Recorder {
         let Some(node) = self.node(h, world, now) else { return };
         let from = host(from);
         match wire::peek_datagram(None, bytes) {
-            // A damaged datagram is recorded as it is.
+            // Record only the messages of a valid datagram, but all bytes of a damaged one.
             Some(body) if wire::messages(&body).all(|m| m.is_ok()) => {
                 node.tape.add(Step::Datagram { from, body: &body });
             }
@@ -136,7 +138,7 @@ impl Recorder {
         }
     }
 
-    /// A timer expires.
+    /// Records that a timer of node `h` expires.
     pub(crate) fn timeout(&mut self, h: usize, world: u64, now: Instant) {
         if world > self.until {
             return;
@@ -147,14 +149,14 @@ impl Recorder {
         }
     }
 
-    /// The writes to disk are done.
+    /// Records that the pending disk writes of node `h` have completed.
     pub(crate) fn persisted(&mut self, h: usize, world: u64, now: Instant) {
         if let Some(node) = self.node(h, world, now) {
             node.tape.add(Step::Persisted);
         }
     }
 
-    /// An operator's command.
+    /// Records an operator's join, leave or force-leave command to node `h`.
     pub(crate) fn command(&mut self, h: usize, world: u64, now: Instant, c: &Command) {
         let Some(node) = self.node(h, world, now) else { return };
         match c {
@@ -174,7 +176,7 @@ impl Recorder {
         }
     }
 
-    /// Something happens on a stream.
+    /// Records an event on a stream (TCP connection) of node `h`.
     pub(crate) fn stream(
         &mut self,
         h: usize,
@@ -217,7 +219,7 @@ impl Recorder {
         self.tapes.iter().cloned()
     }
 
-    /// The run has ended.
+    /// Completes the recordings of all nodes at the end of the run.
     pub(crate) fn finish(&mut self) {
         let all: Vec<usize> = self.nodes.keys().copied().collect();
         all.into_iter().for_each(|h| self.ends(h));

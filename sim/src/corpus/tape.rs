@@ -1,8 +1,8 @@
 //! The recorded inputs of one node as bytes: the format that the fuzz target `node` reads.
 //!
 //! A recording has a [`Head`] (the node's identity, seed and disk) and [`Step`]s. Messages are
-//! stored without encryption and checksums. The player adds both, so that a changed byte changes
-//! the message instead of making it unreadable.
+//! stored without encryption and checksums. The fuzz target adds both, so that a changed byte
+//! changes the message instead of making it unreadable.
 //!
 //! Guarantee: any bytes are a valid recording. Missing bytes count as zero.
 
@@ -11,7 +11,7 @@ use quorate_core::{Durable, NodeId};
 /// Highest size of a recording; a longer one is cut between two steps.
 pub const MAX_BYTES: usize = 6 << 10;
 
-/// Identity of the node.
+/// The header of a recording: the identity and the initial state of the recorded node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
     /// Are datagrams and streams encrypted?
@@ -26,7 +26,7 @@ pub struct Head {
     pub durable: Durable,
 }
 
-/// One input.
+/// One input to the recorded node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// This number of microseconds passes.
@@ -35,44 +35,44 @@ pub enum Step<'a> {
     Timeout,
     /// A datagram arrives. The fuzz target wraps its messages in a valid header.
     Datagram {
-        /// Number of the host.
+        /// Number of the sending host.
         from: u8,
         /// The messages, unencrypted.
         body: &'a [u8],
     },
     /// A datagram arrives exactly as recorded, so it may be invalid.
     Raw {
-        /// Number of the host.
+        /// Number of the sending host.
         from: u8,
         /// The whole datagram, including its header.
         bytes: &'a [u8],
     },
     /// A host connects.
     Accepted {
-        /// Number of the host.
+        /// Number of the connecting host.
         from: u8,
     },
     /// A stream that the node opened is connected.
     Connected(Stream),
     /// The other side sends a message.
     Said {
-        /// The stream.
+        /// The stream on which the message arrives.
         on: Stream,
-        /// The message's tag.
+        /// The byte that identifies the message's type on the wire.
         tag: u8,
         /// The message's body.
         body: &'a [u8],
     },
     /// Raw bytes arrive on a stream, without being framed as a message.
     Bytes {
-        /// The stream.
+        /// The stream on which the bytes arrive.
         on: Stream,
-        /// The bytes.
+        /// The received bytes.
         bytes: &'a [u8],
     },
     /// The other side finishes the stream.
     Finished(Stream),
-    /// The stream fails.
+    /// The stream fails. The number selects the error.
     Failed(Stream, u8),
     /// All writes to disk are done.
     Persisted,
@@ -80,14 +80,15 @@ pub enum Step<'a> {
     Join(u8),
     /// An operator makes the node leave.
     Leave,
-    /// An operator force-leaves the host with the first number. An odd second number also prunes
-    /// it.
+    /// An operator runs `force-leave`. The first field is the number of the host to remove. If the
+    /// second field is odd, the command has `-prune`.
     ForceLeave(u8, u8),
-    /// An operator installs, uses or removes a key.
+    /// An operator installs, uses or removes a gossip key.
     Key(u8, u8),
     /// A peer answers a recent request of the node. The bytes select the request and the answer.
     Answer(u8, u8),
-    /// A claim about a member: subject, sender, version and statement.
+    /// Gossip about a member arrives. The bytes select the member, the sender, the version of the
+    /// member's record, and the claimed state, such as alive or failed.
     Claim([u8; 6]),
     /// The process crashes and restarts with its disk.
     Restart(u8),
@@ -109,7 +110,7 @@ pub struct Stream {
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Begins at the first byte.
+    /// Creates a reader at the start of the recording `bytes`.
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -119,7 +120,7 @@ impl<'a> Reader<'a> {
         self.0.is_empty()
     }
 
-    /// One byte; 0 at the end.
+    /// Reads one byte. Returns 0 if no input is left.
     pub fn byte(&mut self) -> u8 {
         let (first, rest) = self.0.split_first().map_or((0, self.0), |(f, r)| (*f, r));
         self.0 = rest;
@@ -203,7 +204,7 @@ impl Writer {
         Self { bytes, full: false }
     }
 
-    /// Adds a step. Does nothing after a step did not fit.
+    /// Appends a step. Once a step has exceeded the size limit, it and all later steps are dropped.
     pub fn add(&mut self, step: Step<'_>) {
         let before = self.bytes.len();
         put_step(&mut self.bytes, step);

@@ -1,4 +1,5 @@
-//! Drills for a server's Raft storage file and for saved snapshots, against a model in memory.
+//! Randomized tests of a server's Raft storage file and of saved snapshots, which compare them with
+//! a model in memory.
 
 mod contents;
 
@@ -76,7 +77,7 @@ struct Server {
     draws: Draws,
     file: Watched,
     disk: Option<Disk>,
-    /// The expected contents of the file. The drill updates this model without `Image::apply`,
+    /// The expected contents of the file. The tests update this model without `Image::apply`,
     /// because that function is under test.
     model: Image,
     writes: u64,
@@ -125,7 +126,8 @@ impl Server {
         self.model.entries.keys().next_back().copied().unwrap_or(self.model.base.index)
     }
 
-    /// A random state. Some states are so large that their snapshot has several parts.
+    /// Builds a KV store with random values. Some are so large that their snapshot has several
+    /// parts.
     fn state(&mut self) -> State {
         let mut state = State::default();
         let size = choose(&mut self.draws, &[9, 9, 999, 150_000]);
@@ -212,8 +214,8 @@ fn write_many(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// Checks that small writes of each kind survive when a large write moves them from the journal
-/// into the database.
+/// Small writes go to a write-ahead journal, and a large write flushes that journal into the
+/// database. Checks that small writes of each kind survive this flush.
 fn move_journal(s: &mut Server) -> Checked {
     for _ in 0..s.draws.between(2, 6) {
         let append = s.entries(s.last() + 1, 7, 9);

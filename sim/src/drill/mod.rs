@@ -1,8 +1,8 @@
 //! Drills: a healthy cluster meets one fault or procedure at a time.
 //!
-//! Under the overlapping faults of a sweep, almost any delay or refusal is allowed. In a drill, the
-//! outcome, its time and its cost are known, so they are checked closely. The seed chooses the
-//! cluster, the order of the drills, and their parameters.
+//! Under the random, overlapping faults of `sim sweep`, almost any delay or refusal is allowed. In
+//! a drill, the outcome, its time and its cost are known, so they are checked closely. The seed
+//! chooses the cluster, the order of the drills, and their parameters.
 
 /// Ends the drill unless the condition holds.
 macro_rules! ensure {
@@ -14,7 +14,7 @@ macro_rules! ensure {
     };
 }
 
-/// Ends the drill unless two values are equal.
+/// Like `assert_eq!`, but returns an error from the calling test instead of panicking.
 macro_rules! ensure_eq {
     ($got:expr, $due:expr, $($what:tt)+) => {{
         let got = &$got;
@@ -32,9 +32,9 @@ use crate::{
     store::{Report, Violation},
 };
 
-/// The result of a drill or of one of its steps. The error describes the unexpected behavior.
+/// The result of a test or of one of its steps. The error describes the unexpected behavior.
 type Checked<T = ()> = Result<T, String>;
-/// The name of an invariant, and the drill that checks it.
+/// A drill: the name of an invariant, and the test function that checks it on a fixture `C`.
 type Drill<C> = (&'static str, fn(&mut C) -> Checked);
 
 /// The component that a set of drills tests.
@@ -49,7 +49,7 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// Runs the drills of a seed.
+    /// Runs the drills (tests with one fault at a time) that `seed` selects for this component.
     ///
     /// # Errors
     /// Returns the first invariant that a drill finds broken.
@@ -63,7 +63,8 @@ impl Subject {
     }
 }
 
-/// The fault in `tests/known-failures.txt` that explains a failure.
+/// Looks `violation` up in `tests/known-failures.txt`, and returns the description of the known
+/// bug.
 pub fn known_fault(violation: &Violation) -> Option<&'static str> {
     include_str!("../../../tests/known-failures.txt").lines().find_map(|line| {
         let ["sim", rule, text, fault] = line.splitn(4, " | ").collect::<Vec<_>>()[..] else {
@@ -77,7 +78,7 @@ fn choose<T: Clone>(draws: &mut Draws, from: &[T]) -> T {
     from[draws.below(from.len() as u64) as usize].clone()
 }
 
-/// Runs some drills. After each, `settle` checks that all is healthy again.
+/// Runs the tests in `drills` on `subject`. After each, `settle` checks that it is healthy again.
 fn perform<C>(
     subject: &mut C,
     drills: impl IntoIterator<Item = Drill<C>>,

@@ -1,8 +1,8 @@
 //! The liveness bounds L1 to L7: what must happen in time once all disturbances have ended.
 //!
-//! Twice a second the world takes a [`Look`] at all nodes and says how long they have been
-//! undisturbed. The checks compare the lists of nodes that are in one cluster, so no node is blamed
-//! for a member that it was never told about.
+//! Twice a second the simulator takes a snapshot of all member lists (a [`Look`]), and says how
+//! long the nodes have been free of faults. The checks compare only nodes of one cluster, so no
+//! node is blamed for a member that it was never told about.
 
 use std::collections::BTreeMap;
 
@@ -10,33 +10,38 @@ use quorate_core::{State, Version};
 
 use super::{Invariant, Violation};
 
-/// L1: time within which a new member must appear in the member lists of its cluster.
+/// Time within which a new member must appear in the member lists of its cluster (invariant L1).
 pub const JOIN_NS: u64 = 5_000_000_000;
-/// Highest packet loss at which the join bound L1 is checked, in parts per million. At 30%, one
-/// join in a few hundred clusters misses the bound.
+/// Highest packet loss at which the deadline `JOIN_NS` is checked, in parts per million. At 30%,
+/// one join in a few hundred clusters misses it.
 pub const JOIN_LOSS_PPM: u32 = 200_000;
-/// L2: time until no list has a killed process as alive, if its host is up and nothing went wrong
-/// for a minute before.
+/// Time within which all members must detect a killed process, if its host is up and nothing went
+/// wrong for a minute before (invariant L2).
 pub const KILLED_NS: u64 = 1_000_000_000;
-/// L2: time until no list has a host that lost power as alive, in an otherwise healthy cluster.
+/// Time within which all members of an otherwise healthy cluster must detect that a host has lost
+/// power (invariant L2).
 pub const SILENT_NS: u64 = 6_000_000_000;
-/// L2: time until any other failure is detected, at up to 30% packet loss. The worst case is 53 s:
-/// a node with the worst health score waits 9 s for its next probe, the probe takes 9 s, a
-/// suspicion lasts up to 34 s, and an unverified member adds 1 s.
+/// Time within which any other failure must be detected, at up to 30% packet loss (invariant L2).
+/// The worst case is 53 s: a node with the worst Lifeguard health score waits 9 s for its next
+/// probe, the probe takes 9 s, a suspicion lasts up to 34 s, and a member that the node has never
+/// heard from directly adds 1 s.
 pub const DEAD_NS: u64 = 60_000_000_000;
-/// L3: time after the last disturbance until every running node is alive in all lists that have it.
+/// Time after the last fault within which every running node must be alive again in all member
+/// lists that contain it (invariant L3).
 pub const MERGE_NS: u64 = 15_000_000_000;
-/// L4: time until a running node is alive again in another node's list, if these two are
-/// undisturbed while faults go on elsewhere.
+/// Time within which a running node must be alive again in another node's member list, if these two
+/// are undisturbed while faults go on elsewhere (invariant L4).
 pub const STAYS_NS: u64 = 60_000_000_000;
-/// L5: time after the last membership change within which all member lists must be equal.
+/// Time after the last membership change within which all member lists must be equal (invariant
+/// L5).
 pub const DIGEST_NS: u64 = 5_000_000_000;
-/// L7: time after the last change until all catalogs have the services of all live members.
+/// Time after the last change within which all catalogs must have the services of all live members
+/// (invariant L7).
 pub const CATALOG_NS: u64 = 5_000_000_000;
 /// One entry of a node's member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Index of the member, assigned by the caller.
+    /// The number by which the simulator identifies the listed member.
     pub subject: u32,
     /// The member's state in this list.
     pub state: State,
@@ -51,7 +56,7 @@ pub struct Viewer {
     pub node: u32,
     /// The index by which `Entry::subject` refers to this node.
     pub subject: u32,
-    /// The generation of the node's own member record.
+    /// The node's current generation: a counter in its member record that rises at every restart.
     pub generation: u64,
     /// The digest of the node's member list.
     pub digest: u64,
@@ -60,19 +65,19 @@ pub struct Viewer {
     pub list: usize,
 }
 
-/// All running nodes at one moment.
+/// A snapshot of the member lists of all running nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Look {
-    /// The nodes.
+    /// The running nodes.
     pub viewers: Vec<Viewer>,
     /// The member lists of the nodes, indexed by `Viewer::list`.
     pub lists: Vec<Vec<Entry>>,
 }
 
-/// The node at which a bound was broken, and the violation.
+/// A missed liveness deadline: the number of the node that missed it, and the violation.
 pub type Late = (u32, Violation);
 
-/// A bound was broken at `node`.
+/// Returns the error that says that `node` has missed the deadline of `invariant`.
 pub fn late<T>(node: u32, invariant: Invariant, message: String) -> Result<T, Late> {
     Err((node, Violation { invariant, message }))
 }
@@ -86,8 +91,9 @@ impl Look {
         self.lists[viewer.list].iter().find(|e| e.subject == subject)
     }
 
-    /// For each viewer, the first viewer of its cluster. A cluster consists of nodes that list each
-    /// other as alive, directly or through others.
+    /// Groups the nodes into clusters, and returns for each node the index of its cluster's first
+    /// node in `viewers`. Two nodes are in one cluster if one lists the other as alive and `talk`
+    /// says that they can communicate, or if a chain of such pairs connects them.
     pub fn clusters(&self, talk: &impl Fn(&Viewer, &Viewer) -> bool) -> Vec<usize> {
         fn root(of: &[usize], mut i: usize) -> usize {
             while of[i] != i {
@@ -111,8 +117,8 @@ impl Look {
         (0..of.len()).map(|i| root(&of, i)).collect()
     }
 
-    /// Whether failure detection is still under way: some list has a member as suspect, or as alive
-    /// although it has stopped or restarted. Until that is settled, member lists may differ.
+    /// Whether failure detection is still under way: some node regards a member as suspect, or as
+    /// alive although it has stopped or restarted. Until that is settled, member lists may differ.
     pub fn is_open(&self) -> bool {
         let by_subject = self.by_subject();
         let open = |e: &Entry| {
@@ -123,16 +129,17 @@ impl Look {
         self.lists.iter().flatten().any(open)
     }
 
-    /// Does `viewer` list `other` as alive in its current generation?
+    /// Whether `viewer` regards `other` as alive, and has heard of its latest restart.
     pub fn knows(&self, viewer: &Viewer, other: &Viewer) -> bool {
         let known = |e: &Entry| e.state.is_live() && e.version.generation == other.generation;
         self.entry(viewer, other.subject).is_some_and(known)
     }
 
-    /// Do all members of each cluster have the same list?
+    /// Checks that all nodes of a cluster have the same member list, by comparing the lists'
+    /// hashes.
     ///
     /// # Errors
-    /// Returns a violation of L5 if two members of one cluster have different lists.
+    /// Fails with `Invariant::L5` if two nodes of one cluster have different member lists.
     pub fn digests(&self, talk: impl Fn(&Viewer, &Viewer) -> bool) -> Result<(), Late> {
         let Some(first) = self.viewers.first() else { return Ok(()) };
         if self.viewers.iter().all(|v| v.digest == first.digest) {
@@ -153,7 +160,7 @@ impl Look {
         Ok(())
     }
 
-    /// The first member in which two lists differ.
+    /// Describes the first entry in which the member lists of `a` and `b` differ.
     fn difference(&self, a: &Viewer, b: &Viewer) -> String {
         let word = |e: Option<&Entry>| {
             e.map_or_else(|| "unknown".to_owned(), |e| format!("{} at {}", e.state, e.version))
@@ -172,7 +179,7 @@ impl Look {
     ///
     /// # Errors
     ///
-    /// Returns a violation of L1 if such a viewer does not list the member.
+    /// Fails with `Invariant::L1` if one of these nodes does not regard the new member as alive.
     pub fn joined(
         &self,
         subject: u32,
@@ -198,11 +205,11 @@ impl Look {
         Ok(())
     }
 
-    /// Is the failed member `subject` alive in no list?
+    /// Checks that all nodes have detected the failure of the member `subject`.
     ///
     /// # Errors
     ///
-    /// Returns a violation of L2 if a node still lists the member as alive.
+    /// Fails with `Invariant::L2` if a node still regards the member as alive or only suspect.
     pub fn detected(&self, subject: u32) -> Result<(), Late> {
         let live = |e: &Entry| e.subject == subject && e.state.is_live();
         let held = self.viewers.iter().find(|v| self.lists[v.list].iter().any(live));
@@ -211,8 +218,8 @@ impl Look {
         })
     }
 
-    /// Finds running nodes that another node wrongly lists as failed, left or in an old generation.
-    /// Each result has the node with the list, the misjudged node, and the wrong entry.
+    /// Finds running nodes that another node wrongly regards as failed or left, or whose restart it
+    /// has missed. Each result has the mistaken node, the running node, and the wrong entry.
     pub fn missed(&self) -> Vec<(&Viewer, &Viewer, Entry)> {
         let by_subject = self.by_subject();
         let mut missed = Vec::new();
@@ -230,11 +237,12 @@ impl Look {
     }
 }
 
-/// Checks how long `other` has been `held` as failed or left at `viewer`.
+/// Checks that `viewer` has not misjudged the running node `other` for too long. `held` is the
+/// wrong entry in its member list, such as failed or left, and has been there for `lasts_ns`.
 ///
 /// # Errors
 ///
-/// Returns a violation of `broken` (L3 or L4) if that has lasted longer than the bound allows.
+/// Fails with the invariant `broken` if `lasts_ns` has reached that invariant's deadline.
 pub fn stays(
     broken: Invariant,
     viewer: &Viewer,
@@ -260,8 +268,8 @@ mod tests {
 
     const LIVE: State = State::Alive;
 
-    /// n1, n2 and n3 in generation 1 list each other as alive, with the exceptions in `odd`:
-    /// viewer, member, state.
+    /// Builds member lists in which n1, n2 and n3 regard each other as alive. Each exception in
+    /// `odd` has a node, a member, and that member's state at the node (`None`: unknown).
     fn look(odd: &[(u32, u32, Option<State>)]) -> Look {
         let version = Version { generation: 1, incarnation: 0 };
         let mut look = Look::default();

@@ -35,11 +35,11 @@ pub enum Invariant {
     S2,
     /// No node knows a higher version of a member than that member has published itself.
     S3,
-    /// Each version of a member has one content.
+    /// A member never has two different records with the same version.
     S4,
     /// A node never says that it is suspect or failed itself.
     S5,
-    /// A refutation has a higher version than the suspicion and never wraps.
+    /// A member refutes a suspicion with a higher version of its record, which never wraps around.
     S6,
     /// Membership events come in a valid order, and replaying them gives the member list.
     S7,
@@ -53,7 +53,7 @@ pub enum Invariant {
     S11,
     /// A user event is delivered at most once, and the events' Lamport clock never goes back.
     S12,
-    /// A catalog has only services that their owners have registered.
+    /// A catalog lists a service on a member only if that member has registered it.
     S13,
     /// No node lists a member of another cluster.
     S14,
@@ -61,11 +61,11 @@ pub enum Invariant {
     L1,
     /// All members notice a failure in time.
     L2,
-    /// After a disturbance, every running node is alive in all lists in time.
+    /// After a fault ends, every running node is alive again in all member lists within a deadline.
     L3,
     /// A running and reachable node does not stay failed, whatever happens to others.
     L4,
-    /// All members have the same list in time.
+    /// All member lists become equal within a deadline.
     L5,
     /// A graceful leave is not reported as a failure.
     L6,
@@ -124,7 +124,7 @@ fn broken<T>(invariant: Invariant, message: String) -> Result<T, Violation> {
 /// What a node knows about a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Index of the member, assigned by the caller.
+    /// The number by which the simulator identifies the member.
     pub subject: u32,
     /// The version of the member's record.
     pub version: Version,
@@ -137,28 +137,29 @@ pub struct Seen {
 pub enum Told {
     /// The member is new, or alive again.
     Alive,
-    /// Published a change.
+    /// The member has changed its record, for example its metadata.
     Updated,
-    /// Suspected.
+    /// The member is suspected of having failed.
     Suspected,
     /// The suspicion was refuted.
     SuspicionRefuted,
-    /// Failed.
+    /// The member was declared failed.
     Failed,
-    /// Left.
+    /// The member has left the cluster.
     Left,
-    /// Removed from the list.
+    /// The member was removed from the member list.
     Reaped,
 }
 
-/// What a node knows about one member. There is one for each pair of nodes, so it has 16 bytes.
+/// What a node knows about one member. Kept to 16 bytes, because each pair of nodes needs one.
 #[derive(Clone, Copy, Debug, Default)]
 struct View {
     generation: u64,
     incarnation: u32,
-    /// State according to the events: alive, failed or left; none if it is no member.
+    /// The member's state according to the node's events: alive, failed or left. `None`: unknown.
     told: Option<State>,
-    /// The `Observer::round` of the last checked member list that contained this member.
+    /// The sequence number of the last check that found this member in the node's member list. An
+    /// old number reveals that the member has vanished from that list.
     listed: u8,
 }
 
@@ -232,19 +233,20 @@ impl Observer {
 /// The history of a member.
 #[derive(Clone, Debug, Default)]
 struct Subject {
-    /// The last versions that it published, oldest first.
+    /// The latest versions of the member's own record, each with a hash of it, oldest first.
     published: Vec<(Version, u64)>,
     /// An older backup was restored to its disk, so it may repeat versions.
     restored: bool,
-    /// The generation with which the member must refute a suspicion, once that is written to disk.
+    /// Set while the member's refutation of a suspicion waits for a disk write: the higher
+    /// generation (restart counter) that it must publish once that is saved.
     owed: Option<u64>,
-    /// The highest version that a forged packet has claimed for this member. Others may know it
-    /// without breaking S3.
+    /// The highest version that a forged packet has claimed for this member. Other nodes may hold
+    /// this version, although the member never published it.
     forged: Option<Version>,
 }
 
 impl Subject {
-    /// Number of versions that are kept.
+    /// Maximum length of `published`.
     const KEPT: usize = 256;
 
     fn highest(&self) -> Option<Version> {
@@ -252,14 +254,15 @@ impl Subject {
     }
 }
 
-/// The records of all processes and members.
+/// Checks the safety invariants, from a history of what each member has published about itself and
+/// what each process has reported about the others.
 #[derive(Clone, Debug, Default)]
 pub struct Checker {
     subjects: Vec<Subject>,
     observers: Vec<Observer>,
-    /// The state for checking S11, the bootstrap agreement.
+    /// Checks that servers agree on their bootstrap quorum (invariant S11).
     pub quorums: Quorums,
-    /// The state for checking S12, the delivery of user events.
+    /// Checks that user events are delivered at most once (invariant S12).
     pub events: Events,
     /// Whether member lists are checked only now and then, as in large clusters. A node may then
     /// report that a member left before the checker has seen that member in its list.
@@ -269,8 +272,9 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// A checker with memory for `room` members. If `rare_lists` is set, not every list is passed
-    /// to [`Self::lists`], and S7 allows for that.
+    /// Creates a checker with memory for `room` members. Set `rare_lists` if member lists are only
+    /// occasionally passed to [`Self::lists`]. The check of the order of events then tolerates a
+    /// leave of a member that the checker has not seen yet.
     pub fn of(room: usize, rare_lists: bool) -> Self {
         Self { rare_lists, room, ..Self::default() }
     }
@@ -286,7 +290,7 @@ impl Checker {
         self.events.starts(observer);
     }
 
-    /// The process of a member has published this record.
+    /// Checks and remembers a record that a member has published about itself.
     ///
     /// # Errors
     ///
@@ -336,13 +340,15 @@ impl Checker {
         }
     }
 
-    /// An older backup was restored to the disk of a member.
+    /// Notes that the disk of member `subject` was restored from a backup, so that the member may
+    /// repeat versions of its record.
     pub fn restored(&mut self, subject: u32, id: NodeId) {
         self.subject(subject).restored = true;
         self.quorums.restored(id);
     }
 
-    /// A forged packet contains this version of `subject`.
+    /// Notes that a forged packet has claimed `version` for member `subject`, so that other nodes
+    /// are allowed to hold a version that the member never published.
     pub fn forged(&mut self, subject: u32, version: Version) {
         let known = &mut self.subject(subject).forged;
         *known = (*known).max(Some(version));
@@ -356,7 +362,8 @@ impl Checker {
         &mut self.subjects[i]
     }
 
-    /// Has the subject itself published that version with that content?
+    /// Checks that a node's record of a member is no newer than what the member has published
+    /// itself, and has the content that was published under that version.
     fn checks_origin(&mut self, seen: Seen) -> Result<(), Violation> {
         let subject = self.subject(seen.subject);
         match subject.highest().max(subject.forged) {
@@ -378,7 +385,7 @@ impl Checker {
         }
     }
 
-    /// The process at `observer` reported an event about a member.
+    /// Checks and remembers a membership event that the process on host `observer` has emitted.
     ///
     /// # Errors
     ///
@@ -426,15 +433,16 @@ impl Checker {
         Ok(())
     }
 
-    /// The process at `observer` dropped events.
+    /// Notes that the process on host `observer` has dropped membership events, so that its events
+    /// need not match its member list until that list is next checked.
     pub fn loses_events(&mut self, observer: u32) {
         if let Some(o) = self.observers.get_mut(observer as usize) {
             o.lossy = true;
         }
     }
 
-    /// Notes that the process at `observer` has dropped tombstones to keep its limit. It may have
-    /// forgotten that reaped members had failed, so their return no longer breaks S2.
+    /// Notes that the process on host `observer` has dropped tombstones to keep its limit. It may
+    /// have forgotten that reaped members had failed, so old gossip is now allowed to revive them.
     pub fn drops_tombstones(&mut self, observer: u32) {
         if let Some(o) = self.observers.get_mut(observer as usize) {
             let listed = |m: u32| o.views.get(m as usize).is_some_and(|v| v.told.is_some());
@@ -442,8 +450,8 @@ impl Checker {
         }
     }
 
-    /// `subject` refuted a suspicion. It is at `version` now, or will be once that generation is on
-    /// disk.
+    /// Checks that member `subject` refutes a suspicion with a higher `version` of its record. If
+    /// that raises its generation (restart counter), the refutation is due only after a disk write.
     ///
     /// # Errors
     ///
@@ -463,11 +471,11 @@ impl Checker {
         }
     }
 
-    /// The newest write of `subject` is on disk.
+    /// Called when member `subject` has saved `generation`, its restart counter, to disk.
     ///
     /// # Errors
     ///
-    /// S6 if a refutation that waited for this generation was not sent.
+    /// Fails if the member has not sent a refutation that was only waiting for this write (S6).
     pub fn written(&mut self, subject: u32, generation: u64) -> Result<(), Violation> {
         match self.subject(subject).owed {
             Some(owed) if generation >= owed => broken(
@@ -509,8 +517,9 @@ impl Checker {
             let view = o.view(seen.subject);
             view.listed = round;
             let held = if state.is_live() { State::Alive } else { state };
-            // A new node learns of failed and left members without an event. The same holds for a
-            // member that had left, came back and failed.
+            // Allow two cases in which a dead member is in the list without a matching event: the
+            // node first heard of the member when it had already failed or left, or the member had
+            // left, and then restarted and failed before the node noticed.
             let later = seen.version.generation > before.generation;
             let again = view.told == Some(State::Left) && state == State::Failed && later;
             let hearsay = !state.is_live() && (view.told.is_none() || again);
@@ -550,7 +559,8 @@ impl Checker {
         Ok(())
     }
 
-    /// The generation of `subject` that `observer` knows, and whether it has failed or left there.
+    /// What the node on host `observer` knows of member `subject`: its generation (restart
+    /// counter), and whether it has failed or left. `None` if the node does not know the member.
     pub fn known(&self, observer: u32, subject: u32) -> Option<(u64, bool)> {
         let view = self.observers.get(observer as usize)?.views.get(subject as usize)?;
         let gone = matches!(view.told, Some(State::Failed | State::Left));

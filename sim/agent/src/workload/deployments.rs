@@ -26,13 +26,13 @@ struct Deployment<'a> {
     listing: Listing,
     /// The status of the instance's TTL check. Maintenance mode overrides it in listings.
     status: Health,
-    /// The port and host of an instance whose alias check follows this one.
+    /// The port and host of a second instance, whose alias check mirrors this instance's health.
     alias: Option<(u16, usize)>,
 }
 
 impl User {
-    /// Deploys one instance after the other on this host. Concurrent calls need different values of
-    /// `lane` (0 or 1), which give them separate ports.
+    /// Deploys one instance of `app` after the other on this host. Concurrent calls need different
+    /// values of `lane` (0 or 1), which give them separate ports.
     pub(super) async fn deploy(&self, lane: u16, mut random: Random) {
         let first = FIRST_PORT + self.host() as u16 * PORTS_PER_HOST;
         let mut abandoned = None;
@@ -44,10 +44,10 @@ impl User {
             let user = self;
             let random = &mut random;
             Deployment { user, random, port, listing, status: health, alias: None }.run().await;
-            // Deregister leftovers, which would fill the small catalog of a `packed` cluster. Keep
-            // only the latest one whose state is known, so that lookups still check it. An instance
-            // in an unknown state may exist: on a full disk, even a failed registration takes
-            // effect.
+            // Deregister instances that a deployment has left behind, because they would fill the
+            // small catalog of a scenario with the feature `packed`. Keep only the latest one whose
+            // state is known, so that lookups still check it. An instance in an unknown state may
+            // exist: on a full disk, even a failed registration takes effect.
             let is_listed = self.checks().instances.0.get(&port).map(|it| it.listing.is_some());
             let leftover = match is_listed {
                 Some(true) => abandoned.replace(port),
@@ -88,7 +88,8 @@ impl Deployment<'_> {
         self.deregister().await
     }
 
-    /// Waits between two changes, usually for long enough that all agents must have the first one.
+    /// Waits between two changes of the instance, often until the earlier change has reached all
+    /// agents. Returns `None` if the instance's state has become unknown meanwhile.
     async fn pause(&mut self) -> Option<()> {
         let longest = self.random.pick(&[300, 6000, 9000]);
         sleep(Duration::from_millis(self.random.between(longest / 2, longest))).await;
@@ -120,8 +121,9 @@ impl Deployment<'_> {
             let source = Some(instance.host);
             let mut alias = Instance { listing, host, source, ..instance.clone() };
             alias.is_immediate = false;
-            // Do not check the alias after a change at another agent: that takes one more hop than
-            // `Instance` can describe.
+            // Expect nothing of the alias if the change was made through another agent (`source`).
+            // The change then passes the instance's agent and the alias's agent before it reaches a
+            // reader, which is one more hop than `Instance` can describe.
             if instance.source.is_none() {
                 checks.instances.0.insert(port, alias);
             }
@@ -129,8 +131,8 @@ impl Deployment<'_> {
         checks.instances.0.insert(self.port, instance);
     }
 
-    /// Records that a new check status is not durable at once: it is saved in the background, and
-    /// perhaps never if the scenario fills a disk.
+    /// Records that a new check status is not yet on disk when it is acknowledged: the agent saves
+    /// it in the background, and perhaps never if the scenario fills a disk.
     fn save_later(&self, instance: &mut Instance) {
         let may_fail = self.user.scenario.has_step(Kind::Fill);
         let at = if may_fail { Duration::MAX } else { instance.since + STATUS_SAVE_TIME };
@@ -181,8 +183,9 @@ impl Deployment<'_> {
         self.change(&self.user.client, &line, &json!({"Status": name(self.status)})).await?;
         self.listing.health = self.status;
         self.note(Some(self.listing.clone()), |instance| self.save_later(instance));
-        // Wait until the status is on disk. The model takes the next change as durable at once, but
-        // if that request changes nothing, it would not make the agent save this status.
+        // Wait until the agent has saved the check status. After the next request, the simulator
+        // expects the whole instance to survive a crash. But a request that changes nothing does
+        // not make the agent write to disk.
         sleep(STATUS_SAVE_TIME).await;
         (!self.user.scenario.has_step(Kind::Fill)).then_some(())
     }
@@ -245,8 +248,8 @@ impl Deployment<'_> {
         Some(())
     }
 
-    /// Picks a random agent. Returns `None` unless it must already know the instance's current
-    /// state.
+    /// Picks a random agent, and returns its client if the instance's latest change has certainly
+    /// reached that agent.
     fn informed_agent(&mut self) -> Option<Client> {
         let client = self.user.some_agent(self.random);
         let checks = self.user.checks();

@@ -83,7 +83,8 @@ impl User {
         }
     }
 
-    /// Now and then, races transactions on the catalog, or sends a field of the wrong type.
+    /// Every few seconds, tests the catalog API of a random agent: either with two competing `cas`
+    /// transactions, or with a registration that has a field of the wrong JSON type.
     pub(super) async fn probe_catalog(&self, mut random: Random) {
         for round in 0.. {
             sleep(Duration::from_millis(random.between(2000, 8000))).await;

@@ -33,7 +33,8 @@ pub(super) async fn get(client: &Client, path: &str) -> Result<Version, String> 
 }
 
 impl User {
-    /// Runs a request for the leader, and checks that it succeeds exactly if there is a quorum.
+    /// Runs a request that needs the Raft leader. Checks that it soon succeeds if the agent has
+    /// reached a quorum all along, and soon fails if the agent has lacked one all along.
     pub(super) async fn expect_service<T>(
         &self,
         request: impl Future<Output = Result<T, String>>,
@@ -57,7 +58,8 @@ impl User {
         result.ok()
     }
 
-    /// Reads and writes two keys in the first datacenter, and creates others.
+    /// Keeps reading and writing the keys `a` and `b`, which all hosts share, and creating keys
+    /// below `new/`. All requests go to the first datacenter.
     pub(super) async fn write(&self, mut random: Random) {
         for number in 0.. {
             sleep(Duration::from_millis(random.between(10, 1500))).await;
@@ -74,7 +76,8 @@ impl User {
                 2..=3 => (self.set(key, &value).await, floor + 1),
                 4 => {
                     let version = self.read_stale(key).await;
-                    // After a restore, a stale read may still return a version from before it.
+                    // `epoch` changes with each snapshot restore. After a restore, skip the check,
+                    // because a stale read may still return a value from before the restore.
                     if epoch != Some(0) {
                         continue;
                     }

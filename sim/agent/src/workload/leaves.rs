@@ -16,11 +16,11 @@ use super::{
 };
 use crate::{client::Response, random::Random, scenario::Kind};
 
-/// A certificate is renewed when this much of its three days is left.
+/// A leaf certificate is valid for three days, and is renewed when this much time is left.
 const HALF_LIFE: Duration = Duration::from_secs(36 * 3600);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The certificate that an agent has given last.
+/// The leaf certificate that an agent has returned most recently.
 struct Leaf {
     pem: Pem,
     /// When the certificate expires, as Unix time.
@@ -37,7 +37,7 @@ fn parse(text: &Value) -> Option<Pem> {
     parse_x509_pem(text.as_str()?.as_bytes()).ok().map(|(_, pem)| pem)
 }
 
-/// Whether the CA that is active in a list of roots has signed a certificate.
+/// Returns `Some` if the active CA in `roots`, a response of `/v1/connect/ca/roots`, signed `leaf`.
 fn is_signed(leaf: &Pem, roots: &Value) -> Option<()> {
     let root = roots["Roots"].as_array()?.iter().find(|root| root["Active"] == true)?;
     let root = parse(&root["RootCert"])?;
@@ -45,8 +45,8 @@ fn is_signed(leaf: &Pem, roots: &Value) -> Option<()> {
 }
 
 impl User {
-    /// Keeps fetching leaf certificates from two agents, and checks them. Only the user of the
-    /// first host does this.
+    /// Keeps fetching leaf certificates from two agents, and checks them. Does nothing on any host
+    /// but the first, so that a cluster has only one such client.
     pub(super) async fn use_certificates(&self) {
         let mut random = Random::new(self.scenario.seed, "leaves");
         let hosts = [self.pick_agent(&mut random), self.scenario.primary() - 1];

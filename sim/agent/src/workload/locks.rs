@@ -9,8 +9,8 @@ use super::{SESSION_TTL, User};
 use crate::{random::Random, scenario::Kind};
 
 impl User {
-    /// Whether no step makes this host's node leave, replaces it or clones it, which could end its
-    /// sessions.
+    /// Whether this host's sessions are safe from the scenario: no step makes the host leave,
+    /// replaces it or clones it.
     pub(crate) fn keeps_sessions(&self) -> bool {
         let ends = [Kind::Leave, Kind::Replace, Kind::Clone];
         !self.scenario.steps.iter().any(|s| s.host == self.host() && ends.contains(&s.kind))
@@ -57,7 +57,8 @@ impl User {
     }
 
     /// Reads the `LockIndex` of the lock that `session` holds, and checks that it has risen.
-    /// `highest` is the previous `LockIndex`, with the epoch in which it was seen.
+    /// `highest` is the previous `LockIndex`, with the epoch (the period between two snapshot
+    /// restores) in which it was seen.
     async fn fencing_token(&self, session: &str, highest: (u64, u32)) -> Option<u64> {
         if self.scenario.has("consul") {
             return None;

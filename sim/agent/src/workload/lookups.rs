@@ -46,7 +46,7 @@ pub(super) fn listings(response: &Response) -> BTreeMap<u16, Vec<Listing>> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Due {
     Listed(Instance),
-    /// The instance must not be in DNS, because the agent of this host, which owns it, is dead.
+    /// The instance must not be in DNS, because its agent is dead. The value is that agent's host.
     NotInDns(usize),
 }
 
@@ -81,8 +81,8 @@ impl User {
         all.filter_map(|(port, instance)| Some((*port, due(instance)?))).collect()
     }
 
-    /// Runs a lookup. Returns its result, and the expectations that held both before and after it.
-    /// The others cannot be checked, because they raced with the lookup.
+    /// Runs a lookup of `service`. Returns its result, and what it must say about each instance, by
+    /// port. Instances whose expected state changed during the lookup are left out.
     async fn look_up<T>(
         &self,
         service: &str,
@@ -191,8 +191,8 @@ impl User {
         tokio::join!(biased; look, self.follow(followed, &watched));
     }
 
-    /// If `read` differs from the result that the pending blocking query waits on, checks that this
-    /// query returns soon.
+    /// `read` is a fresh listing of the service, and `watched` is a pending blocking query for it.
+    /// If the instances have changed since that query's index, checks that the query returns soon.
     async fn expect_wake_up(&self, read: &Response, watched: &RefCell<Option<Waiting>>) {
         let Some(waiting) = watched.borrow().clone() else { return };
         if waiting.since + WAKE_TIME < self.now() && waiting.result != listings(read) {
@@ -233,7 +233,7 @@ impl User {
     }
 }
 
-/// A blocking query without a response.
+/// A blocking query that is still waiting for its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Waiting {
     since: Duration,

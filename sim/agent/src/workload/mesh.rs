@@ -29,7 +29,8 @@ use crate::{
     scenario::Kind,
 };
 
-/// The time in which a change must reach a proxy. The manual calls this "at once".
+/// Deadline for a change of intentions, tokens or instances to reach a proxy. The manual promises
+/// that this happens "at once".
 const AT_ONCE: Duration = Duration::from_secs(2);
 /// How long a client waits for a new connection. The proxy may try both instances, for five seconds
 /// each.
@@ -38,9 +39,10 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a proxy stops avoiding an instance that it has failed to reach.
 const PENALTY: Duration = Duration::from_secs(6);
 const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of consecutive connections whose shares are compared with the weights.
+/// Number of consecutive connections after which each instance's share of them is compared with its
+/// load-balancing weight.
 const SAMPLE: usize = 8;
-/// Time without a packet after which a connection ends.
+/// Time within which a proxy must close a connection whose remote host sends no more packets.
 const DEAD_HOST: Duration = Duration::from_secs(20);
 const MAX_OPEN: usize = 3;
 const PROXY_ACCESSOR: &str = "00000000-0000-4000-8000-000000000007";
@@ -52,13 +54,13 @@ const GENTLE: [Kind; 5] = [Kind::Crash, Kind::Restart, Kind::Upgrade, Kind::Rota
 /// One version of the servers' state that decides whether `web` may connect to `cache`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Permissions {
-    /// For each of [`PAIRS`], whether its intention allows connections. `None` if it has no
-    /// intention.
+    /// For each source and destination in [`PAIRS`], whether the intention between them allows
+    /// connections. `None` if there is no such intention.
     intentions: [Option<bool>; 4],
     /// Whether the token of the proxies exists, and may write `cache`.
     has_token: bool,
-    /// False until the administrator has set all intentions and the token once. Until then, any
-    /// outcome is accepted.
+    /// False until the workload has set all intentions and the token once. Until then, the checks
+    /// accept both allowed and denied connections.
     is_known: bool,
 }
 
@@ -80,10 +82,10 @@ impl Instance {
     }
 }
 
-/// The numbers of the connections that an instance has open.
+/// The connections that are open at the instances of `cache`, by the number that their client sent.
 type Accepted = Rc<RefCell<BTreeSet<u32>>>;
 
-/// A connection that has worked.
+/// An open mesh connection from `web` to an instance of `cache` that has answered at least once.
 struct Connection {
     stream: TcpStream,
     number: u32,
@@ -176,7 +178,7 @@ impl Round<'_> {
         self.user.check_in(self.epoch, invariant, holds, why);
     }
 
-    /// Starts or stops an instance.
+    /// Stops the instance of `cache` on `host` if it is running, and starts it otherwise.
     fn toggle(&self, host: usize) {
         let instance = &mut self.instances.borrow_mut()[host];
         instance.changed_at = self.now();
@@ -246,7 +248,8 @@ impl Round<'_> {
         self.change(next, Request::new(line, &entry), random).await
     }
 
-    /// Gives the token of the proxies the identity of this service. `None`: deletes it.
+    /// Gives the proxies' ACL token the service identity `service`, or deletes the token for
+    /// `None`. Returns false if the request had to be repeated.
     async fn set_token(&self, is_new: bool, service: Option<&str>, random: &mut Random) -> bool {
         let next =
             Permissions { has_token: service == Some("cache"), ..*self.versions.borrow().last() };
@@ -260,8 +263,9 @@ impl Round<'_> {
         self.change(next, Request::new(line, &token), random).await
     }
 
-    /// Keeps changing the intentions, the proxies' token and the instances. After a failed attempt,
-    /// the intentions or the token are left alone, because that attempt may still take effect.
+    /// Keeps changing the intentions, the proxies' token and the instances. Once a request to
+    /// change the intentions or the token has failed, that part is not changed again, because the
+    /// failed request could still take effect and overwrite a later change.
     async fn administer(&self, mut random: Random) {
         let random = &mut random;
         let count = self.instances.borrow().len();
@@ -356,7 +360,7 @@ impl Round<'_> {
         (0..=self.source).map(floor).collect()
     }
 
-    /// Whether all versions from this one on let `web` connect.
+    /// Whether `version` of the permissions and all later versions let `web` connect to `cache`.
     fn is_open_since(&self, version: usize) -> bool {
         self.versions
             .borrow()
@@ -371,8 +375,9 @@ impl Round<'_> {
         let versions = self.versions.borrow();
         let remark = self.user.checks().conditions.remark();
         for (host, needs_token) in [(self.source, false), (instance, true)] {
-            // `floors` does not rise while a link or port is blocked. Apply the deadline here
-            // instead, so that a failure is reported during that fault, and its message names it.
+            // `floors` has the oldest version of the permissions that each proxy may enforce, but
+            // it is not updated while a network link or port is blocked. Compute the required
+            // version here too, so that an outdated proxy is reported while that fault lasts.
             let due = versions.due(&self.user.checks(), host, AT_ONCE + patience);
             let window = versions.since(floors[host].max(due));
             let allows =
@@ -405,8 +410,8 @@ impl Round<'_> {
         };
         let calm = self.user.checks().conditions.calm_since();
         let is_calm = calm.is_some_and(|since| since <= began);
-        // Once hours have passed, a stopped agent is no longer harmless: it renews no certificate,
-        // and proxies choose its instance last.
+        // An `Age` step moves the clocks hours ahead. After that, a stopped agent can disturb new
+        // connections: it renews no certificate, and proxies choose its instance last.
         let has_aged = self.user.has_had(Kind::Age);
         let all_hosts: Vec<_> = (0..=self.source).collect();
         let is_gentle = match has_aged {
@@ -427,7 +432,8 @@ impl Round<'_> {
             && self.is_open_since(floor)
     }
 
-    /// Opens new connections, and keeps some.
+    /// Keeps opening connections from `web` to `cache`, and checks each outcome. Leaves up to
+    /// `MAX_OPEN` of them open for `hold`.
     async fn connect(&self, mut random: Random) {
         let mut sample = Vec::new();
         for number in self.epoch << 16.. {
@@ -516,7 +522,8 @@ impl Round<'_> {
         }
     }
 
-    /// Uses the open connections in turn.
+    /// Keeps sending on each open connection in turn. Checks that a connection stays open while it
+    /// is permitted, and is closed at both ends once it is denied.
     async fn hold(&self) {
         loop {
             sleep(Duration::from_millis(200)).await;

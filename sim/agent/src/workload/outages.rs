@@ -1,5 +1,6 @@
-//! Clients that judge each answer, also while their agent is cut off or starting. An agent may
-//! then give an error or an old answer, but it must not hide a healthy service, or an answer's age.
+//! Clients that check every lookup and stale read, also while their agent is cut off or starting.
+//! An agent may then give an error or an old answer, but it must not hide a healthy service, or an
+//! answer's age.
 
 use std::{pin::pin, time::Duration};
 
@@ -22,7 +23,8 @@ const WAIT: Duration = Duration::from_secs(4);
 type HttpLookup<'a> = (&'a str, &'a dyn Fn(&Value) -> bool);
 
 impl User {
-    /// Judges an answer about a service whose only instance is on the host `owner`.
+    /// Checks that `lookup` has found a service's only instance (`has_instance`), if the local
+    /// agent must regard that instance's host, `owner`, as healthy.
     fn judge_answer(&self, owner: usize, has_instance: bool, lookup: &str) {
         let here = self.host();
         let may_leave = |host: usize| {
@@ -40,7 +42,8 @@ impl User {
         }
     }
 
-    /// Follows a service with blocking queries, which also see what lasts only for a moment.
+    /// Checks that the healthy instance of `service` on host `owner` never vanishes. Uses blocking
+    /// queries, because polling would miss an instance that vanishes only for a moment.
     pub(super) async fn follow_healthy_service(&self, service: &str, owner: usize) {
         let mut index = 0;
         loop {

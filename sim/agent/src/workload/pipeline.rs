@@ -1,5 +1,6 @@
-//! An HTTP client that pipelines its requests. The agent takes each one right after it has answered
-//! the one before, as it does for a local script. A round trip would take several ticks.
+//! An HTTP client that pipelines its requests, so that the agent handles them back to back, as it
+//! does for a fast local script. Waiting for each response would let several ticks of simulated
+//! time pass between two requests.
 
 use std::{fmt::Write as _, net::SocketAddr, time::Duration};
 
@@ -98,7 +99,7 @@ impl User {
         Stack { network: self.machine.stack.network.clone(), host }
     }
 
-    /// Connects to a local port, as a program on any host.
+    /// Connects to `127.0.0.1:port` on `host`, as a program that runs there would.
     pub(super) async fn connect_on(&self, host: usize, port: u16) -> Option<TcpStream> {
         let stack = self.stack_of(host);
         if lock(&stack.network).links[host].is_off {
@@ -108,7 +109,7 @@ impl User {
         timeout(Duration::from_secs(1), connecting).await.ok()?.ok().map(TcpStream::Simulated)
     }
 
-    /// The response to a single request.
+    /// Sends one request to the agent of `host`, and returns the response if it arrives in time.
     pub(super) async fn exchange(&self, host: usize, request: Request) -> Option<Response> {
         self.pipeline(host, &[request]).await?.receive(CHANGE_TIMEOUT).await.ok()
     }

@@ -12,11 +12,13 @@ use crate::{client::Client, cluster::MANAGEMENT, random::Random};
 
 /// How long a session survives while its node is failed, or while its health check is missing.
 const NODE_GRACE: Duration = Duration::from_secs(10);
-/// Time in which the leader ends a session once its agent knows of a reason.
+/// Time within which the leader must invalidate a session after it learns of a reason to, such as a
+/// critical health check.
 const REVIEW_TIME: Duration = Duration::from_secs(2);
 const LOCK_DELAY: Duration = Duration::from_secs(3);
 const CHECK_TTL: Duration = Duration::from_secs(2);
-/// How long a job waits for its session to end while faults keep any deadline from applying.
+/// Time after which the client gives up waiting for its session to end. This limit is needed during
+/// faults, when the cluster is not held to any deadline.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What ends a session.
@@ -58,8 +60,9 @@ impl Cause {
     }
 }
 
-/// One session with its lock, from creation to takeover. A method returns `None` if a fault leaves
-/// the session's state unknown, which ends the job.
+/// A client that locks a key with a session, lets the session end, and then locks the key with a
+/// second session. A method returns `None` if a fault leaves the session's state unknown, which
+/// ends the job.
 struct Job<'a> {
     user: &'a User,
     random: &'a mut Random,
@@ -69,16 +72,18 @@ struct Job<'a> {
     session: String,
     epoch: u32,
     created_at: Duration,
-    /// Monotonic times: when the last renewal has begun, and when the session has last existed.
+    /// Monotonic times at which the last successful renewal was sent (`renewed_at`), and at which
+    /// the session was last known to exist (`seen_at`).
     renewed_at: Duration,
     seen_at: Duration,
-    /// The number of disks that the host had lost when the job began. A higher count means that it
-    /// was replaced.
+    /// How often the host had lost its disk when the job began. If the count rises, the host has
+    /// been replaced since.
     disks: usize,
 }
 
 impl User {
-    /// Runs one job after the other on this host.
+    /// Runs one job after the other on this host. Each job locks a key with a session, and checks
+    /// that the session ends after a randomly chosen cause.
     pub(super) async fn run_jobs(&self, mut random: Random) {
         for round in 0.. {
             self.wait_for_agent(&mut random).await;
@@ -144,7 +149,8 @@ impl Job<'_> {
         self.take_over(delay, deletes).await
     }
 
-    /// Asks any agent whether the session exists. Returns that agent's host, too.
+    /// Asks a random agent whether the session exists, and returns the answer with that agent's
+    /// host. Returns `Some(None)` if the request fails, and `None` after a snapshot restore.
     async fn exists(&mut self) -> Option<Option<(bool, usize)>> {
         let client = self.user.some_agent(self.random);
         let began = self.user.checks().monotonic();
@@ -250,8 +256,8 @@ impl Job<'_> {
         }
         let caused_at = self.user.now();
         let host = self.user.host();
-        // A restart of the agent may undo the cause: a full disk has not saved it, and the TTL of a
-        // check may begin anew.
+        // A restart of the agent may undo the change that should end the session: a full disk may
+        // have kept the change from being saved, and the TTL of a check may begin anew.
         let is_durable = self.user.checks().conditions.linked_since(host, host).is_some()
             && self.cause != Cause::CheckLapses;
         while self.user.now() < caused_at + PATIENCE {

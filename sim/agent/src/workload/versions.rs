@@ -14,7 +14,7 @@ const NEW_CLUSTER_DELAY: Duration = Duration::from_secs(60);
 /// An agent saves its replica within this time after a change, also on a slow disk.
 pub(super) const SAVE_DELAY: Duration = Duration::from_secs(5);
 
-/// What is known of one agent's replica.
+/// What the simulator knows about one agent's local copy of the replicated state.
 #[derive(Clone, Debug, Default)]
 struct Replica {
     /// When the agent was started, and how far the clocks had jumped by then.
@@ -45,12 +45,12 @@ impl<S> Versions<S> {
         Self { states: vec![first], acknowledged_at: vec![Duration::ZERO], replicas }
     }
 
-    /// The latest version that may exist.
+    /// The number of the newest version, whose change may not be acknowledged yet.
     pub(super) const fn latest(&self) -> usize {
         self.states.len() - 1
     }
 
-    /// The states from this version on.
+    /// The state of `version` and of each later version, oldest first.
     pub(super) fn since(&self, version: usize) -> &[S] {
         &self.states[version..]
     }
@@ -89,7 +89,8 @@ impl<S> Versions<S> {
         }
     }
 
-    /// Lowers the floor of each restarted agent to the version that it has certainly saved.
+    /// Notices restarted agents. Such an agent may have lost recent changes, so the oldest version
+    /// that it may have goes back to the last one that it has certainly saved.
     pub(super) fn observe(&mut self, checks: &Checks) {
         for (host, replica) in self.replicas.iter_mut().enumerate() {
             let Some(started_at) = checks.conditions.started_at(host) else { continue };
@@ -97,8 +98,8 @@ impl<S> Versions<S> {
                 replica.floors.retain(|(at, _)| *at + SAVE_DELAY <= replica.ran_at);
                 replica.process = Some((started_at, checks.skipped));
             }
-            // Count on no more saves after a clock jump. The jump makes a disk write look slow, so
-            // the agent delays the next one for long.
+            // Stop advancing `ran_at` after a clock jump, so that no later version counts as saved.
+            // The jump makes a disk write look slow, so the agent postpones its next save for long.
             if replica.process == Some((started_at, checks.skipped)) {
                 replica.ran_at = checks.now();
             }
@@ -117,7 +118,8 @@ impl<S> Versions<S> {
 }
 
 impl User {
-    /// Waits until no restore is under way, and all agents belong to the restored cluster.
+    /// Waits until no snapshot restore is under way, and all agents belong to the restored cluster.
+    /// Returns the epoch: a number that stays the same until the next restore.
     pub(super) async fn next_epoch(&self) -> u32 {
         loop {
             let epoch = self.checks().begin();
@@ -141,8 +143,8 @@ impl User {
         }
     }
 
-    /// Checks an invariant, unless a restore has ended `epoch`. `why` runs while `Checks` is
-    /// unlocked, so it may call `self.checks()`.
+    /// Checks an invariant, unless a snapshot restore has begun since the caller obtained `epoch`.
+    /// `why` runs while `Checks` is unlocked, so it may call `self.checks()`.
     pub(super) fn check_in(
         &self,
         epoch: u32,
@@ -156,7 +158,7 @@ impl User {
         }
     }
 
-    /// Whether a step of this kind may have been applied.
+    /// Whether the run has already reached a scenario step of this kind.
     pub(super) fn has_had(&self, kind: Kind) -> bool {
         self.checks().outcome.reached.contains(kind.form().0)
     }

@@ -43,7 +43,8 @@ pub(crate) fn instrument(
 ) -> syn::Result<(String, Vec<Mutant>)> {
     let mut walk = Walk { file, code, skipped, ..Walk::default() };
     walk.visit_file(&syn::parse_file(code)?);
-    // The sort is stable, so brackets at the same place stay nested.
+    // The sort is stable, so edits at the same offset keep their order, and the brackets that they
+    // insert nest correctly.
     walk.edits.sort_by_key(|(range, _)| range.start);
     let (mut changed, mut copied) = (String::new(), 0);
     for (range, text) in &walk.edits {
@@ -67,7 +68,7 @@ struct Walk<'a> {
     file: &'a str,
     code: &'a str,
     skipped: &'a [&'a str],
-    /// The type or trait around the function, with `::`.
+    /// The prefix for the current function's name: `Type::` or `Trait::`, or empty.
     owner: String,
     function: Function,
     mutants: Vec<Mutant>,
@@ -118,8 +119,8 @@ impl Walk<'_> {
         let lines = (at.start().line, braces.close().end().line);
         let inner = Function { name, lines, unset: BTreeSet::new() };
         let outer = mem::replace(&mut self.function, inner);
-        // If the body is one droppable statement, an early return would duplicate its `drop`
-        // mutant.
+        // If the body is a single statement that another mutant leaves out, add no mutant that
+        // returns early, because both would have the same effect.
         let is_one_call = matches!(&body.stmts[..], [Stmt::Expr(e, _)] if self.is_optional(e));
         for value in values.iter().filter(|_| !(is_unit && is_one_call)) {
             let on = self.add("return", at, value);
@@ -220,8 +221,8 @@ impl Walk<'_> {
             return;
         }
         self.condition(&branch.cond);
-        // Add a `skip` mutant only without an `else`, which might use a value that the pattern has
-        // moved.
+        // A `skip` mutant makes an `if let` never match. Add it only if there is no `else`, which
+        // might use a value that the pattern has moved.
         if matches!(*branch.cond, Expr::Let(_)) && other.is_none() {
             let span = branch.cond.span();
             let on = self.add("skip", span, &self.text(span));
@@ -229,7 +230,8 @@ impl Walk<'_> {
         }
         self.block(&branch.then_branch, is_unit || other.is_none());
         match other {
-            // Only `if` or a block may follow `else`.
+            // Do not wrap the `else` branch as a whole in a mutant: only `if` or a block may follow
+            // `else`.
             Some(Expr::If(next)) => self.branch(next, is_unit),
             Some(Expr::Block(last)) => self.block(&last.block, is_unit),
             _ => {}

@@ -1,4 +1,5 @@
-//! The switch of each mutant. Only the instrumented copy of the code depends on this crate.
+//! Turns one mutant (a deliberate bug for mutation testing) on at runtime. Only the instrumented
+//! copy of the code depends on this crate.
 //!
 //! The environment variable `MUTANT` has the ID of the active mutant. If `MUTANTS_REACHED` names a
 //! file, a process appends the ID of each mutant as soon as it first reaches it, so that the list

@@ -69,7 +69,7 @@ pub(super) fn inspect(draws: &mut Draws) -> Checked {
             kinds.insert(kind.to_owned(), count);
         }
     }
-    // A key without an ID stands for the whole kind, so it must not be counted as a role.
+    // The bare prefix `acl/role/` names no role, so the snapshot's inventory must not count it.
     if draws.percent(30) {
         own.push("acl/role/".to_owned());
     }

@@ -1,4 +1,4 @@
-//! Drills for the replication of the catalog to all members of a gossip pool.
+//! Simulated tests of the replication of the catalog to all members of a gossip pool.
 
 use std::ops::Range;
 
@@ -34,7 +34,8 @@ fn records(p: &mut Pool, name: &str, numbers: Range<usize>, size: usize) -> Vec<
     numbers.filter_map(record).collect()
 }
 
-/// Applies `changes` to the model of the catalog. `owner` is `None` for shared records.
+/// Applies `changes` to the expected catalog, `p.model`. `owner` is the host that registered the
+/// records, or `None` for records that any agent may write, such as external services.
 fn note(p: &mut Pool, owner: Option<usize>, changes: Vec<Entry>) {
     for (key, body) in changes {
         let name = (owner.map_or(shared_owner(&key), |n| p.id(n)), key);
@@ -81,8 +82,8 @@ pub(super) fn register(p: &mut Pool) -> Checked {
         p.within(STEP * (members as u64 / 2 + 1), have_records)?;
         p.wait(GOSSIP);
         ensure_eq!(p.total(|c| c.streams), 0, "streams for a small change");
-        // A digest that was in flight during the change causes a catalog comparison later, so wait
-        // before counting the costs.
+        // A catalog hash that was sent before the change no longer matches when it arrives, and
+        // triggers an anti-entropy sync. Wait for that sync before counting the traffic.
         p.wait(1000);
         ensure_eq!(p.total(|c| c.changes), count * members, "reported changes");
         let datagrams = p.total(|c| c.datagrams);
@@ -205,15 +206,16 @@ pub(super) fn restart(p: &mut Pool) -> Checked {
     publish(p, other, "large", 0..60, 0)
 }
 
-/// Checks that any agent can change and remove shared records, and that an agent which missed a
-/// removal does not bring the record back.
+/// Checks that any agent can change and remove shared records (which belong to no agent, such as
+/// external services), and that an agent which missed a removal does not bring the record back.
 pub(super) fn share(p: &mut Pool) -> Checked {
     let (a, b) = p.pair();
     let count = choose(&mut p.draws, &[1, 5, 200]);
     let ids: Vec<_> =
         records(p, "external", 0..count, 0).iter().map(|r| shared_owner(&r.0)).collect();
     for n in [a, b] {
-        // Each shared record has an owner ID of its own. Its tombstone keeps that ID in `owners`.
+        // Count how many of these records agent `n` knows, even as tombstones. The catalog files
+        // each one under a synthetic owner ID, which stays in `owners()` after a removal.
         let owners = |n| {
             p.node(n)
                 .map_or(0, |node| node.catalog().owners().filter(|id| ids.contains(id)).count())

@@ -44,8 +44,8 @@ pub(super) fn form(p: &mut Pool) -> Checked {
     p.within(GOSSIP, are_alive)
 }
 
-/// Checks that hundreds of agents can join through one member at once, and that this member sends
-/// its list to only some of them.
+/// Checks that hundreds of agents can join through one member simultaneously, and that this member
+/// redirects some of them to other members instead of sending its member list to all.
 pub(super) fn crowd(p: &mut Pool) -> Checked {
     let new: Vec<_> = (0..p.draws.between(220, 240)).map(|_| p.add()).collect::<Checked<_>>()?;
     for &n in &new {
@@ -71,7 +71,8 @@ pub(super) fn rest(p: &mut Pool) -> Checked {
     p.wait(20_000);
     let datagrams = p.total(|c| c.datagrams);
     let bytes = p.total(|c| c.datagram_bytes);
-    // Each member may send a ping, an ack and a digest per second: about 60 datagrams in 20 s.
+    // Each member may send a ping, an ack and a catalog hash per second: about 60 datagrams in 20
+    // s.
     ensure!(datagrams <= 62 * p.running().len(), "{datagrams} datagrams in 20 s");
     ensure!(bytes <= 130 * datagrams, "{bytes} bytes in {datagrams} datagrams");
     ensure_eq!(p.total(|c| c.streams + c.writes + c.changes), 0, "streams, writes and changes");
@@ -118,7 +119,7 @@ pub(super) fn retag(p: &mut Pool) -> Checked {
     Ok(())
 }
 
-/// Checks that a join that cannot work fails at once, with its reason.
+/// Checks that a join that cannot work fails without retries, and reports the right reason.
 pub(super) fn refuse(p: &mut Pool) -> Checked {
     let (via, other) = p.pair();
     let n = p.add()?;
@@ -181,7 +182,8 @@ pub(super) fn take_name(p: &mut Pool) -> Checked {
     Ok(())
 }
 
-/// Checks that a leave is confirmed at once, and takes the member's services with it.
+/// Makes member `n` leave gracefully. Checks that its peers promptly acknowledge the leave, and
+/// remove its services from their catalogs.
 pub(super) fn dismiss(p: &mut Pool, n: usize) -> Checked {
     p.measure();
     let is_late = p.draws.percent(30);
@@ -201,7 +203,7 @@ pub(super) fn dismiss(p: &mut Pool, n: usize) -> Checked {
     reported(p, n, 1, |event| matches!(event, Event::Left { .. }))
 }
 
-/// Checks that an agent that has left returns only with `rejoin_after_leave`, or if it is told to.
+/// Checks that an agent that has left rejoins only with `rejoin_after_leave` or a `join` command.
 pub(super) fn leave(p: &mut Pool) -> Checked {
     let (n, via) = p.pair();
     if p.draws.percent(30) {

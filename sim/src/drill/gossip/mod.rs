@@ -1,4 +1,5 @@
-//! Drills for the gossip protocol: the results, times and costs in docs/internals/protocol.md.
+//! Drills (simulated tests with one fault at a time) for the gossip protocol. They check the
+//! results, times and costs in docs/internals/protocol.md.
 
 mod catalog;
 mod lists;
@@ -69,7 +70,7 @@ fn are_alive(p: &Pool) -> Checked {
     p.running().into_iter().try_for_each(|n| p.lists(n, Some(State::Alive)))
 }
 
-/// Checks that the catalog of each running agent has exactly the records of the model.
+/// Checks that the catalog of each running agent has exactly the expected records, `p.model`.
 fn have_records(p: &Pool) -> Checked {
     for n in p.running() {
         let index = &p.hosts[n].index;

@@ -19,17 +19,17 @@ pub(super) const STEP: u64 = 5;
 
 pub(super) type Records = BTreeMap<(NodeId, RecordKey), Body>;
 
-/// Counts of a member's traffic and disk writes, on which the drills put limits.
+/// Counts of a member's traffic and disk writes, which the tests compare with upper limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) datagrams: usize,
     pub(super) datagram_bytes: usize,
     /// Streams opened to running agents. Attempts to reach stopped agents do not count, because a
-    /// saved peer is retried until `reconnect_timeout`.
+    /// member rightly keeps redialing a former peer until `reconnect_timeout`.
     pub(super) streams: usize,
     pub(super) stream_bytes: usize,
     pub(super) writes: usize,
-    /// Number of catalog changes that the node has reported to its agent.
+    /// Number of catalog changes that the gossip state machine has emitted through `poll_record`.
     pub(super) changes: usize,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct PoolHost {
     pub(super) config: Config,
     /// The cluster identity that the node has persisted.
     cluster: ClusterIdentity,
-    /// The catalog records that the node has reported, as an agent would index them.
+    /// A copy of the catalog, built from the changes that `node` has emitted, as in a real agent.
     pub(super) index: Records,
     pub(super) events: Vec<Event>,
     pub(super) cost: Cost,
@@ -94,7 +94,7 @@ pub(super) fn client(
 }
 
 /// Applies the node's catalog changes to `index`, as an agent does. Returns the number of changes
-/// that were reported one by one, and not as a packed set.
+/// that arrived one by one, and not in a compressed ("packed") set of one member's records.
 pub(super) fn take_records(node: &mut Node, index: &mut Records, draws: &mut Draws) -> usize {
     node.poll_packed_records(|owner, _, packed| {
         let takes = draws.percent(50);
@@ -231,7 +231,8 @@ impl Pool {
         result
     }
 
-    /// Writes shared records as an agent does in a cluster without servers.
+    /// Writes catalog records that belong to no agent, such as external services, at host `n`. They
+    /// go straight into gossip, as in a cluster without servers.
     pub(super) fn share(&mut self, n: usize, entries: Vec<Entry>) -> Checked {
         let now = self.clock();
         let now_ms = self.now;
@@ -395,7 +396,7 @@ impl Pool {
         (0..time / STEP).for_each(|_| self.step());
     }
 
-    /// Waits until a check passes, for at most this long.
+    /// Advances the simulation until `check` passes. Fails after `time` milliseconds.
     pub(super) fn within(&mut self, time: u64, check: impl Fn(&Self) -> Checked) -> Checked {
         let end = self.now + time;
         while let Err(why) = check(self) {

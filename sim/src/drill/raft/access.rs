@@ -198,10 +198,11 @@ pub(super) fn replicate(c: &mut Cluster) -> Checked {
         allowed[1..].contains(&true),
         "intentions"
     );
-    // A recovery stores `lock-floor`, which needs the next higher snapshot format.
+    // A disaster recovery stores the key `lock-floor`, which keeps lock indexes rising. A state
+    // with that key is saved in the next higher snapshot format.
     let format = FORMAT_WITH_TEMPLATES + u8::from(c.state()?.own().get("lock-floor").is_some());
     ensure_eq!(c.state()?.to_bytes()[0], format, "the format of snapshots");
-    // A prepared query ends with its session, and leaves its name free at once.
+    // A prepared query is deleted with its session, and its name can be reused immediately.
     let mut session = create_session(c, 0, 0)?;
     for is_last in [false, true] {
         let query =

@@ -250,8 +250,8 @@ pub(super) fn list(draws: &mut Draws) -> Checked {
     if draws.percent(30) { limit_revocations(c) } else { Ok(()) }
 }
 
-/// Checks that the oldest revocations are dropped at the limit, and that revocations of ephemeral
-/// hosts never displace those of other hosts.
+/// Checks that the oldest token revocations are dropped at the limit, and that those marked
+/// `is_ephemeral` never displace the others.
 fn limit_revocations(c: &mut Cluster) -> Checked {
     const LIMIT: u64 = 4096;
     let count = LIMIT + 5;
@@ -290,8 +290,8 @@ fn enroll_first(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// Checks that a server's host record reflects what the server reports, and that `join` repairs the
-/// record.
+/// Checks that the leader's record of an enrolled server follows what that server reports, such as
+/// its cluster ID, and that enrolling again restores the server's deleted ACL policy.
 pub(super) fn report(draws: &mut Draws) -> Checked {
     let c = &mut with_ca(draws)?;
     let mut replica = AclReplica::default();
@@ -312,8 +312,9 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     let id = summary(c, "s")?.id;
     let token = c.manage(&format!("GET /v1/acl/token/{{}} {id}"), &Value::Null)?;
     ensure_eq!(token["Description"], "Host token of s", "its description");
-    // The initial management token that the server reports replaces its deleted one only if the
-    // secret is random, unrevoked, and not that of another host.
+    // Delete the server's management token, and let the server report various secrets as its
+    // initial management token. The leader may adopt one as the replacement only if it is random,
+    // unrevoked, and not that of another host.
     delete_token(c, &management)?;
     let heir = secret(c);
     let spare = secret(c);
@@ -332,7 +333,7 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     }
     c.operate(RemoveHost { node: "s".into(), keys: None })?;
     has_tokens(c, &host, false)?;
-    // An initial management token that the server reported later must be revoked with it, too.
+    // Removing the server must also revoke `spare`, the last initial management token it reported.
     has_tokens(c, &HostRequest { token: spare, management: None, ..host.clone() }, false)?;
     update(c, &mut replica)?;
     let tag = host_tag(&host.token);

@@ -1,4 +1,4 @@
-//! Drills for retries of a request to the leader: what an agent sends, and when it gives up.
+//! Tests of retries of a request to the leader: what an agent sends, and when it gives up.
 
 use std::{sync::Arc, time::Duration};
 
@@ -102,8 +102,8 @@ fn renew(ids: &Arc<WriteIds>) -> Checked {
     Ok(())
 }
 
-/// Checks when the outcome of a write stays unknown: if it went to a leader too old for write IDs,
-/// or if the same leader keeps answering that it does not know.
+/// Checks when the agent stops retrying a write whose outcome is unknown: if the leader runs a
+/// version that cannot deduplicate it, or if the same leader keeps answering `Unknown`.
 fn doubt(ids: &Arc<WriteIds>) -> Checked {
     let manage =
         Request::Manage(Box::new(RemoveHost { node: "n".into(), keys: None }.encode([0; 32])));
@@ -154,7 +154,8 @@ fn number(ids: &Arc<WriteIds>) -> Checked {
         (Response::Filtered(Box::new(names(30))), 30),
         (Response::Answer(99, Answer::Access { is_whole: true, records: Vec::new() }), 30),
         (Response::Managed(0, managed.clone()), 30),
-        // The agent must accept a lower index, because a recovery can shorten the log.
+        // The agent must accept a lower Raft index, because recovery from a lost quorum can shorten
+        // the log.
         (Response::Managed(25, managed), 25),
     ] {
         let result = begin(ids, get(None)).on_delivery(NOW, delivery(Some(response)));

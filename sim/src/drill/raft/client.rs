@@ -18,12 +18,13 @@ use crate::drill::{Checked, choose};
 enum Trouble {
     /// No connection works.
     Blocked,
-    /// No connection works for the first 10 s, while the agent's own server loads its file.
+    /// No connection works for the first 10 s, while the agent, a server, loads its Raft data.
     Loading,
     NoQuorum,
     /// The first connection breaks after 8 s, so the answer is lost.
     Broken,
-    /// The first connection breaks, and the next leader is too old to know write IDs.
+    /// The first connection breaks, and the next leader's version cannot deduplicate retried
+    /// writes.
     OldLeader,
     /// The first connection breaks, and no new leader is elected.
     LastLeader,

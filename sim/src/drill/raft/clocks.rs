@@ -1,4 +1,5 @@
-//! Drills for the TTL clock that a new leader takes over, and for the leader's session timers.
+//! Tests that key TTLs survive a change of leader despite wrong clocks, and tests of the leader's
+//! session timers.
 
 use quorate_core::catalog::RecordKind;
 use store::{
@@ -82,7 +83,8 @@ fn prepare(c: &mut Cluster, past: Past, step: i64) -> Checked<usize> {
     Ok(n)
 }
 
-/// Checks that a new leader continues its predecessor's clock for TTLs, whatever it has missed.
+/// Checks that a key's remaining TTL stays the same under a new leader, even if that server has a
+/// wrong clock or has missed a jump of the old leader's clock.
 pub(super) fn inherit(draws: &mut Draws) -> Checked {
     use Past::{Cut, Deposed, EarlyClock, HiddenStep, MissedStep, Paused, WrongClock};
     let past =

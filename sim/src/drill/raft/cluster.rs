@@ -1,4 +1,5 @@
-//! The Raft cluster of the drills, in which nothing fails unless the drill says so.
+//! The Raft cluster of the drills (tests with one fault at a time). Nothing in it fails unless the
+//! drill says so.
 //!
 //! Packets and disk writes take a fixed time, and the drill decides what gossip reports. A drill
 //! can therefore put close bounds on the time and the cost of one fault. The other harnesses
@@ -37,7 +38,7 @@ pub(super) const SNAPSHOT_AFTER_BYTES: usize = 20_000;
 pub(super) const PART_BYTES: usize = 1000;
 const EPOCH: u64 = 1_800_000_000_000;
 
-/// Counts of the servers' traffic and disk writes, on which the drills put limits.
+/// Counts of the servers' traffic and disk writes, which the tests compare with upper limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) packets: u64,
@@ -86,14 +87,16 @@ pub(super) struct Cluster {
     pub(super) draws: Draws,
     pub(super) now: u64,
     pub(super) hosts: Vec<ServerHost>,
-    /// Number of initial voters. Each drill ends with as many servers.
+    /// Number of initial voters. Each test must leave the cluster with this many servers.
     pub(super) size: usize,
     pub(super) control: Control,
     /// The health that gossip reports for the node and checks of every session.
     pub(super) health: Health,
-    /// The current anchor of every session, which identifies the node and checks it depends on.
+    /// The anchor that gossip currently reports for every session. An anchor identifies the node
+    /// and the checks that a session depends on, so that the leader notices their replacement.
     pub(super) anchor: Option<Anchor>,
-    /// The anchor that the leader passed when it last asked for each session's health.
+    /// For each session, the anchor (the identity of its node and checks) that the leader passed
+    /// when it last asked for that session's health.
     pub(super) judged: RefCell<BTreeMap<SessionId, Option<Anchor>>>,
     pub(super) cost: Cost,
     /// Whether a clock has stepped while a key had a TTL.
@@ -405,7 +408,7 @@ impl Cluster {
         (0..time / STEP).try_for_each(|_| self.step())
     }
 
-    /// Waits until a check passes, for at most this long.
+    /// Advances the simulation until `check` passes. Fails after `time` milliseconds.
     pub(super) fn within(&mut self, time: u64, check: impl Fn(&Self) -> Checked) -> Checked {
         let end = self.now + time;
         while let Err(why) = check(self) {
@@ -488,7 +491,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs an operation of the leader with the token that has this secret.
+    /// Sends a management operation, such as enrolling a host, to the leader with ACL token
+    /// `secret`.
     pub(super) fn run<O: Operation>(
         &mut self,
         secret: &str,

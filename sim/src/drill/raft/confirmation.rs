@@ -1,4 +1,4 @@
-//! Drills for the confirmation of a start: a server may take part in Raft only after its peers have
+//! Tests of the rule that a restarted server may take part in Raft only after its peers have
 //! confirmed that its disk is not an outdated copy.
 
 use quorate_core::{ClusterId, NodeId};
@@ -19,7 +19,7 @@ use crate::{drill::Checked, keyed::Draws};
 const LOG: LogId = LogId { cluster: ClusterId::from_random([9; 16]), recovery: (1, 0) };
 const ASK: Body = Body::Ask(Position { term: 1, index: 1 });
 
-/// The identity of voter `n` of five. Voter 0 is under test, and the drill plays the others.
+/// The identity of voter `n` of five. Voter 0 is under test, and the test plays the others.
 fn peer(n: usize) -> Identity {
     let start = Start { disk: 10 + n as u64, number: 2, nonce: 7 };
     Identity { node: node(n), id: n as u64 + 1, log_id: LOG, start }
@@ -65,8 +65,8 @@ fn receivers(outputs: &[Output], body: &Body) -> Vec<NodeId> {
     outputs.iter().filter_map(receiver).collect()
 }
 
-/// Checks that a starting replica waits for confirmations from all live voters, or from a majority
-/// after a second. It must ask again only the voters that have not answered.
+/// Checks that a starting replica joins Raft only once all live voters have confirmed that its disk
+/// is current, or a majority after a second. It must ask again only those that have not answered.
 fn gather(replica: &mut Replica, last: Presence, is_late: bool) -> Checked {
     let own = replica.identity().start;
     ensure_eq!(receivers(&drain(replica), &ASK), [1, 2, 3, 4].map(node), "the first questions");
@@ -90,7 +90,8 @@ fn gather(replica: &mut Replica, last: Presence, is_late: bool) -> Checked {
     Ok(())
 }
 
-/// Checks that the replica confirms a peer's start only if it is the latest start of that disk.
+/// Checks the replica's answer when a restarted peer asks whether its disk is current: `Confirmed`
+/// only if the disk is the known one and its start counter has not gone back, else `Outdated`.
 fn answer(replica: &mut Replica) -> Checked {
     let known = peer(1);
     let with = |start| Identity { start, ..known };
@@ -113,8 +114,8 @@ fn answer(replica: &mut Replica) -> Checked {
     Ok(())
 }
 
-/// Checks that the packet `body` makes the replica ask to be replaced for the reason `due`, and
-/// then stay idle. Returns the disk image for the replacement.
+/// Checks that the packet `body` makes the replica ask for a restart with new disk contents
+/// (`Output::Replace`) for the reason `due`, and then stay idle. Returns those contents.
 fn replace(replica: &mut Replica, from: Identity, body: Body, due: Why) -> Checked<Image> {
     let Some(Output::Replace(image, why)) = tell(replica, from, body).pop() else {
         return Err(format!("it is not replaced as {due:?}"));
@@ -158,8 +159,9 @@ pub(super) fn confirm(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Checks that the leader does not confirm a follower whose restored disk lacks acknowledged
-/// entries. If the refusal is lost, the follower must detect the gap from a heartbeat.
+/// Checks that the leader rejects a follower that restarts from a disk backup without entries that
+/// it had acknowledged. If the rejection is lost, the follower must detect the gap from a
+/// heartbeat.
 pub(super) fn restore_disk(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let is_lost = draws.percent(50);

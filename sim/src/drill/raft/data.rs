@@ -202,8 +202,8 @@ fn outnumber(c: &mut Cluster) -> Checked {
 /// lost, and retries.
 fn send_part(c: &mut Cluster, command: Command) -> Checked {
     let first = first_attempt(c)?;
-    // If hosts are enrolled, the leader logs an extra entry about them before the last part, which
-    // shifts the expected index by one.
+    // If the cluster has enrolled hosts, the leader writes an extra Raft entry about them before
+    // the last part of the snapshot, which shifts the expected index by one.
     let remembers = matches!(command, Command::Restore { is_last: true, .. })
         && c.state()?.own().tree(store::manage::HOSTS).next().is_some();
     let index = first.known + 1 + u64::from(remembers);

@@ -31,8 +31,8 @@ const RULES: [&str; 3] = ["acl/intention/", "acl-name/intention/", "acl/config/"
 const CAS: [&str; 1] = ["acl/authority/"];
 
 type Records = BTreeMap<String, Bytes>;
-/// The result of one round of ACL replication: how many groups of records the primary datacenter
-/// sent, and whether the secondary changed.
+/// The result of one ACL replication cycle: how many groups of records the primary datacenter sent
+/// because their hashes differed, and whether the secondary's data changed.
 type Round = (usize, bool);
 
 fn records(c: &Cluster, prefixes: &[&str]) -> Checked<Records> {
@@ -98,8 +98,8 @@ fn status(copy: &mut Cluster) -> Checked<Value> {
     serde_json::from_str(&copy.submit("", request)?.body).map_err(|e| e.to_string())
 }
 
-/// Checks that a secondary with a replication token has all global tokens, and that one change
-/// transfers only one group of records.
+/// Checks that a secondary datacenter with a replication token has all global tokens. Records are
+/// compared by hash in groups, and one change must transfer only the group that contains it.
 pub(super) fn copy_all(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 1)?;
     let copy = &mut healthy(draws, 1, secondary(Some(DENY)))?;

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::drill::{Checked, choose};
 
-/// Milliseconds within which the leader reviews all sessions, which it does twice a second.
+/// Milliseconds within which the leader notices that a session must end. It checks twice a second.
 const REVIEW: u64 = 600;
 pub(super) const HOUR: i64 = 3_600_000;
 

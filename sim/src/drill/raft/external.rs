@@ -1,4 +1,4 @@
-//! Drills in which agents with outdated catalogs write to external nodes concurrently.
+//! Tests in which agents with outdated catalogs write to external nodes concurrently.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ const NODES: [&str; 3] = ["a", "ab", "b"];
 /// Prefix of the KV key that each transaction writes along with its catalog change.
 const MARKER: &str = "external/";
 
-/// The records that exist, each with the node ID or the service that it names.
+/// The expected catalog records of external nodes. The value is the node ID for a node, the service
+/// ID for a check, and arbitrary contents for a service.
 type Model = BTreeMap<RecordKey, &'static str>;
 
 pub(super) fn key(kind: RecordKind, id: &str) -> Checked<RecordKey> {
@@ -117,7 +118,8 @@ fn verdict(c: &mut Cluster, sent: u64) -> Checked<Verdict> {
     }
 }
 
-/// The model after `write`, or `None` if the leader's `verdict` contradicts the model.
+/// The expected records after `write`, or `None` if the leader's answer, `verdict`, is impossible
+/// when the write is applied to the records in `model`.
 fn explain(model: &Model, write: &Write, verdict: &Verdict) -> Option<Model> {
     match (verdict, write.apply(model)) {
         (Verdict::Outdated(missed), None) if !missed.is_empty() => Some(model.clone()),
@@ -164,8 +166,8 @@ pub(super) fn submit(c: &mut Cluster, change: Change) -> Checked<Verdict> {
     Ok(c.run("", WriteExternal { change })?.map_err(|e| e.to_string())?.0)
 }
 
-/// Checks that the Raft log adopts records that were written by gossip, except for copies that are
-/// older than the record's removal.
+/// Checks that when an agent shows the leader a gossiped copy of an external record, the leader
+/// stores it in Raft if its version number is higher than the stored one, and rejects it if lower.
 fn adopt(c: &mut Cluster, all: &[SharedRecord]) -> Checked {
     for (place, stored) in all.iter().enumerate() {
         ensure_eq!(list(c, Some(stored.key.clone()))?, all[place + 1..], "the next page");

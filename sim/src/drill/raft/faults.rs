@@ -95,8 +95,8 @@ pub(super) fn fall_behind(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// Checks that a server that lags is not ready, so it saves no scheduled snapshot. A broken
-/// transfer resumes.
+/// Checks that a lagging server does not report itself as ready (which would let it save scheduled
+/// snapshots), and that an interrupted snapshot transfer to it resumes.
 pub(super) fn lag(c: &mut Cluster) -> Checked {
     let n = c.follower();
     c.hosts[n].is_cut = true;
@@ -121,8 +121,8 @@ pub(super) fn lag(c: &mut Cluster) -> Checked {
     c.expect((0, 1000), "it catches up", |c| Ok(c.replica(n)?.is_ready()))
 }
 
-/// Checks that a leader with a full disk is replaced at once, and one whose disk hangs after some
-/// seconds.
+/// Checks that a leader gives up leadership immediately if its disk is full, and after some seconds
+/// if its disk hangs.
 pub(super) fn fill_disk(c: &mut Cluster) -> Checked {
     let old = c.leader()?;
     if c.size > 1 && c.draws.percent(40) {
@@ -170,8 +170,8 @@ pub(super) fn lose_power(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// Checks that without a quorum, writes fail at once, stale reads work, and the log names the
-/// missing servers.
+/// Checks that without a quorum, writes fail immediately, stale reads work, and the remaining
+/// server logs which servers are missing.
 pub(super) fn lose_quorum(c: &mut Cluster) -> Checked {
     c.fill(2)?;
     let mut lost = c.running();

@@ -27,7 +27,7 @@ fn status(c: &mut Cluster, secret: &str, request: Manage) -> Checked<u16> {
     }
 }
 
-/// A new host with an invitation of its own.
+/// Creates an invitation, and returns the enrollment request of a new host `node` that uses it.
 pub(super) fn invite(
     c: &mut Cluster,
     node: &str,

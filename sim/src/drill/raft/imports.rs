@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{drill::Checked, keyed::Draws};
 
-/// The last Raft index of the Consul cluster whose data the drills import.
+/// The last Raft index of the Consul cluster whose data the tests import.
 const LAST: u64 = 1000;
 const METHOD: &str = "acl/method/m";
 
@@ -104,7 +104,8 @@ fn has_imported(c: &mut Cluster, session: &Session, is_handover: bool) -> Checke
     ensure_eq!(Vec::from_iter(state.sessions().iter()), [session], "the sessions");
     let keys = ["plain", "free", "held"];
     ensure_eq!(keys.map(|key| state.keys().index_of(key)), [500, 501, 502], "the indexes");
-    // A handover puts a lock delay on the released lock, because Consul may have had one running.
+    // The final import of a live migration (the handover) puts a lock delay on the released lock
+    // `free`, because Consul may have had one running.
     let delays = keys.map(|key| state.sessions().is_delayed(key));
     ensure_eq!(delays, [false, is_handover, false], "the lock delays");
     ensure_eq!(state.own().get(METHOD).is_some(), is_handover, "the auth method stays");
@@ -136,7 +137,8 @@ fn progress(c: &mut Cluster) -> Checked<Progress> {
     c.operate(ReadMigration { node: "n".into() })
 }
 
-/// Checks that while Consul owns the data, clients can neither read nor change the copy.
+/// Checks that during a live migration, while Consul still owns the data, quorate's servers refuse
+/// client reads and writes of their own copy.
 fn refuse_clients(c: &mut Cluster, session: &Session) -> Checked {
     let get = read(Query::Key("x".into()), true, None);
     let follower = c.follower();
@@ -162,7 +164,8 @@ fn refuse_clients(c: &mut Cluster, session: &Session) -> Checked {
     Ok(())
 }
 
-/// Checks that a live migration accepts only an import that carries the current fencing value.
+/// Checks that a live migration accepts an import only if it names the current index of the
+/// migration's record (its `Fence`), so that a delayed import cannot overwrite newer data.
 pub(super) fn migrate(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 3)?;
     c.write(Command::Own(vec![op(METHOD, Verb::Set("{}".into(), 0))]))?;

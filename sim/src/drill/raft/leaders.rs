@@ -29,7 +29,7 @@ fn is_accepted(c: &mut Cluster, n: usize) -> Checked<bool> {
 }
 
 /// Checks that a leadership transfer goes to the chosen server, or else to the next one that is up
-/// to date. Only the old and the new leader may announce a change to the agents.
+/// to date. Only the old and the new leader may gossip a changed Raft status.
 pub(super) fn transfer(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 5)?;
     let old = c.leader()?;
@@ -89,8 +89,8 @@ pub(super) fn pass_on(draws: &mut Draws) -> Checked {
     c.expect(times, "agents hear of the new leader", is_announced)
 }
 
-/// Checks that a leader whose gossip is cut off ends no session, and hands over to a voter that it
-/// cannot see.
+/// Checks that a leader which sees most voters as failed in gossip, although Raft reaches them,
+/// invalidates no session, and transfers leadership to one of those voters.
 pub(super) fn lose_gossip(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 5)?;
     let session = create_session(c, 0, 0)?;
@@ -150,7 +150,8 @@ pub(super) fn keep_lead(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Checks that a new server that falls silent begins its stabilization time anew.
+/// Checks that autopilot restarts a new server's `ServerStabilizationTime` if the leader loses
+/// contact with that server for a while.
 fn interrupt_learner(c: &mut Cluster) -> Checked {
     c.manage(AUTOPILOT, &json!({"LastContactThreshold": "0s", "MaxTrailingLogs": 0}))?;
     let usual = Autopilot { cleanup_dead_servers: false, ..Autopilot::default() };
@@ -164,7 +165,8 @@ fn interrupt_learner(c: &mut Cluster) -> Checked {
     c.expect((4000, 5500), "it votes", |c| Ok(c.votes(new)? == Some(true)))
 }
 
-/// Checks that a dead server is removed at once on request, and so is one that returns as a client.
+/// Checks that a dead server is removed from Raft as soon as an operator asks, and that a server
+/// which returns as a client agent is removed automatically.
 pub(super) fn review(draws: &mut Draws) -> Checked {
     interrupt_learner(&mut open(draws, 1)?)?;
     let c = &mut open(draws, 3)?;
@@ -184,8 +186,8 @@ pub(super) fn review(draws: &mut Draws) -> Checked {
         ANSWER
     };
     c.expect((0, time), "it is removed", |c| Ok(c.votes(n)?.is_none()))?;
-    // A server of an older version blocks newer commands even outside the Raft configuration,
-    // because it may join at any moment.
+    // While a server of an older version is alive, the leader must refuse writes that it would not
+    // understand. That holds even outside the Raft configuration, which it may join at any moment.
     c.hosts[n].is_client = false;
     c.hosts[n].protocol = NAMES - 1;
     let expire = Command::Keys(vec![op("none", Verb::Expire { after_ms: 1, now_ms: 0 })]);

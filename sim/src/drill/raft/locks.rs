@@ -1,4 +1,5 @@
-//! Drills for the anchors that tie sessions to their nodes, and for fencing tokens after data loss.
+//! Tests that sessions stay tied to their nodes, and that fencing tokens keep rising after data
+//! loss.
 
 use quorate_core::NodeId;
 use store::{
@@ -12,7 +13,8 @@ use super::{
 };
 use crate::drill::Checked;
 
-/// Milliseconds within which the leader reviews all sessions, which it does twice a second.
+/// Milliseconds within which the leader checks the health of all sessions. It does so twice a
+/// second.
 const REVIEW: u64 = 600;
 
 fn has_anchor(c: &mut Cluster, id: SessionId, due: Anchor) -> Checked {

@@ -1,4 +1,4 @@
-//! Drills for the state machine of one server: deduplication of retried writes, and restores.
+//! Tests of the Raft state machine of one server: deduplication of retried writes, and restores.
 
 use bytes::Bytes;
 use store::{
@@ -94,7 +94,8 @@ fn repeat_parts() -> Checked {
     let mut state = State::from_bytes(&state_after([]).to_bytes()).ok_or("no snapshot")?;
     ensure_eq!(state.find_part((0, 0, false), 0), WriteStatus::Not, "an empty part");
     ensure!(!apply(&mut state, part(0, false)).1.all, "a first part wakes all queries");
-    // `due` is whether the part counts as applied, or `None` if the server cannot know.
+    // Each case has a retried snapshot part as (offset, length, is_last), the Raft index that its
+    // sender knew, and whether the part counts as applied (`None`: the server cannot know).
     for (part, known, due) in [
         ((0, 5, false), 0, Some(true)),
         ((0, 9, false), 0, Some(false)),

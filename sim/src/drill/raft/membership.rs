@@ -40,13 +40,13 @@ fn add(members: &mut Members, n: usize, member: Option<Member>, lead: Option<Lea
 /// What a server with an empty disk does.
 #[derive(Debug, PartialEq, Eq)]
 enum Start {
-    /// The server begins a log as an initial voter at once.
+    /// The server immediately bootstraps a Raft log as an initial voter.
     Votes,
-    /// The server begins a log as an initial voter after a minute.
+    /// The server bootstraps a Raft log as an initial voter after waiting for a minute.
     VotesLater,
     Joins,
-    /// The server announces that it has no data, and waits. The value is how often it reports that
-    /// it is waiting for server 1.
+    /// The server gossips that it has no Raft data, and waits. The value is how often it logs that
+    /// it is waiting for server 1, which may have the data.
     Waits(usize),
 }
 
@@ -76,11 +76,13 @@ fn observe(members: Members, seed: u64) -> Checked<Start> {
     Ok(Start::Waits(reports))
 }
 
-/// Checks that a server with an empty disk begins no log while another one may have the data.
+/// Checks that a server with an empty disk bootstraps no new Raft log while another server may have
+/// the cluster's data.
 pub(super) fn start(draws: &mut Draws) -> Checked {
     let data = lead(5, false, OWN);
     let leading = lead(5, true, OWN);
-    // The number of initial voters, what gossip says about server 1, and whether server 2 leads.
+    // Each case has the number of initial voters, server 1's member state and gossiped Raft status,
+    // whether server 2 is the leader, and what server 0 must do with its empty disk.
     let cases = [
         (3, Some(ALIVE), Some(data.clone()), false, Start::Votes),
         (3, Some(FAILED), None, false, Start::Waits(2)),
@@ -151,8 +153,9 @@ fn judge_voters(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Checks whose announcement decides whether a leaving server still counts as a voter: that of the
-/// other live server with the highest term, or of a failed server if none is alive.
+/// Each server gossips its list of voters. Checks whose list decides whether a leaving server is
+/// still a voter: that of the other live server with the highest term, or of a failed server if
+/// none is alive.
 fn judge_leaver() -> Checked {
     use Presence::{Alive, Failed, Left};
     for (others, is_due) in [

@@ -1,4 +1,5 @@
-//! Drills for Raft servers: the times and outcomes that docs/concepts/consistency.md promises.
+//! Drills (simulated tests with one fault at a time) for Raft servers. They check the times and
+//! outcomes that docs/concepts/consistency.md promises.
 
 mod access;
 mod admission;
@@ -42,7 +43,8 @@ use cluster::{Cluster, last_index, node};
 const DRILLS_PER_RUN: usize = 22;
 const KV_QUOTA_BYTES: usize = 200_000;
 
-/// The drills that share one cluster. Those that also work with a single server come first.
+/// The tests that share one cluster, each with the name of the invariant that it checks. The first
+/// `FOR_ONE_SERVER` also work with a single server.
 const DRILLS: [Drill<Cluster>; 35] = [
     ("raft-rest", data::rest),
     ("write-cost", data::write),
@@ -84,7 +86,7 @@ const FOR_ONE_SERVER: usize = 22;
 
 const SEPARATE_PER_RUN: usize = 7;
 
-/// The drills that set up their own servers, if they need any, and need not leave them healthy.
+/// The tests that set up their own servers, if they need any, and need not leave them healthy.
 const SEPARATE: &[Drill<Draws>] = &[
     ("acl-rules", rules::decide),
     ("acl-rules", rules::grant),

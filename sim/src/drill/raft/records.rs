@@ -65,8 +65,9 @@ fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
     Ok(())
 }
 
-/// Checks that the leader records a host's node ID only if the host is a server and proves that it
-/// has the agent CA. Repeating the report must not recreate a deleted initial management token.
+/// Checks that the leader records the node ID that a host reports only if the host is a server and
+/// proves that it has the CA for agent certificates. Reporting again must not recreate a deleted
+/// initial management token.
 fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
     let cas = vec![(format!("{AGENT_CAS}1").into(), CA.to_owned())];
     c.run(&operator(c), RestoreAgentCas { cas })?.map_err(|e| e.to_string())?;
@@ -131,9 +132,9 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
     let is_returning = ending == Ending::Rotation;
     let heir = HostRequest { is_returning, ..invite(c, &host.node, old.server, Some(1))? };
     if is_returning {
-        // Try to enroll a clone while the original is alive. For a server, the agent that forwards
-        // the request reports the original's other address as an obstacle. A cloned client must be
-        // refused without such a report.
+        // Try to enroll a clone of the host while the original is alive. For a server, the
+        // forwarding agent sees the original at another address, and tells the leader in
+        // `obstacle`. The leader must refuse a cloned client without that hint.
         let former = Some(proof_of("another token"));
         let obstacle = old.server.then(|| "a copy".into());
         let clone = EnrollHost {
@@ -154,7 +155,8 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
     has_tokens(c, &heir, true).map(|()| Some(heir))
 }
 
-/// Checks that the secrets of a host end with its record, and no restore brings them back.
+/// Checks that a host's tokens stop working when it is removed, replaced or enrolled again, and
+/// that no snapshot restore brings them back.
 pub(super) fn revoke(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());

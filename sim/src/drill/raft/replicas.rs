@@ -50,8 +50,8 @@ fn examples() -> Vec<(&'static str, Value, bool)> {
     ]
 }
 
-/// Checks that after any updates, a replica has the leader's records, saves them, and names the
-/// deleted tokens.
+/// Checks that after random full and incremental updates, an agent's copy of the ACLs has exactly
+/// the leader's records, and reports which tokens each update deletes.
 pub(super) fn follow(draws: &mut Draws) -> Checked {
     let mut replica = AclReplica::default();
     let mut model = BTreeSet::new();
@@ -165,8 +165,8 @@ pub(super) fn connect(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Checks that tokens share cached answers only while they have the same rules, and the cache has a
-/// limit.
+/// Checks that two tokens have the same `rights_id`, and so share cached responses, only while they
+/// have the same ACL rules. Also checks the size limit of the cache of parsed rules.
 pub(super) fn cache(draws: &mut Draws) -> Checked {
     let mut book = AclState::new("dc1");
     let switch = choose(draws, &[DENY, DENY, ALLOW]);

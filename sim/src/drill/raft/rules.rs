@@ -118,8 +118,8 @@ impl Model {
     }
 }
 
-/// Checks that a refusal names exactly the missing `rules`, and says whether one of them has to
-/// replace a `deny` rule.
+/// Checks that a "permission denied" error names exactly the ACL `rules` that the token lacks, and
+/// says whether one of them has to replace a `deny` rule.
 fn names_rules(result: Result<(), Denied>, rules: &[String], has_deny: bool) -> Checked {
     let Err(refusal) = result.map_err(|e| e.to_string()) else {
         ensure!(rules.is_empty(), "it is allowed without {rules:?}");
@@ -165,7 +165,7 @@ fn check_tree(model: &Model, who: &Who, start: &str) -> Checked {
     }
     let has_deny = lacking.iter().any(|at| rule(at) == Some(Access::Deny));
     let heads = lacking.iter().map(|(is_prefix, name)| head(Kind::Key, *is_prefix, name));
-    // A refusal truncates a list of more than five rules, so such a list cannot be compared.
+    // The error message lists at most five missing rules, so a longer list cannot be compared.
     if lacking.len() > 5 {
         return Ok(());
     }
@@ -218,8 +218,8 @@ fn resolve(c: &mut Cluster, replica: &mut AclReplica, secret: &str) -> Checked<W
     replica.book.who(secret, 0).ok_or_else(|| "an agent lacks a token".into())
 }
 
-/// Checks that a token with a policy and a role decides as the model does, and a refusal names what
-/// is missing.
+/// Checks that a token with a random policy and role gets the permissions that `Model` computes
+/// independently, and that each denial names the missing rules.
 pub(super) fn decide(draws: &mut Draws) -> Checked {
     let denies = draws.percent(60);
     let lists_need_rule = draws.percent(50);
@@ -281,7 +281,8 @@ pub(super) fn grant(draws: &mut Draws) -> Checked {
         let [reads, writes] = [Access::Read, Access::Write].map(|a| who.may(Kind::Key, "ab", a));
         ensure_eq!([reads, writes, who.may_scrape()], due, "the rights of {body}");
         ensure!(!who.is_host(), "{body} counts as a host");
-        // Only random secrets have a hash in the replica, because others could be guessed from it.
+        // An agent's copy of the ACLs has a token's hash only if the secret is random, because
+        // other secrets could be guessed from their hash.
         let is_random = who.accessor() != ANONYMOUS;
         ensure_eq!(replica.book.hash_of(who.accessor()).is_some(), is_random, "a hash for {body}");
         let is_local = is_random.then(|| body["Local"] == true);

@@ -17,7 +17,8 @@ use crate::drill::{Checked, choose};
 /// Milliseconds within which a new server must have copied the data and become a voter.
 const PROMOTION: u64 = 2000;
 
-/// Checks that a retiring leader answers its clients, and that a live server takes over at once.
+/// Checks that a leader that is shutting down (`Retire`) finishes its pending writes, and that a
+/// live server takes over without waiting for an election timeout.
 pub(super) fn hand_over(c: &mut Cluster) -> Checked {
     let old = c.leader()?;
     let term = c.term()?;
@@ -103,7 +104,8 @@ pub(super) fn replace(c: &mut Cluster) -> Checked {
     configure(c, Autopilot::default())
 }
 
-/// Checks that a new server that dies before it votes is removed. If it returns, it begins anew.
+/// Checks that autopilot removes a new server that dies while still a non-voter, and that the
+/// server is added and promoted again if it returns.
 pub(super) fn abandon_learner(c: &mut Cluster) -> Checked {
     let server_stabilization_time = Duration::from_secs(5);
     configure(c, Autopilot { server_stabilization_time, ..Autopilot::default() })?;
@@ -193,7 +195,7 @@ pub(super) fn downgrade(c: &mut Cluster) -> Checked {
     meet_newer_entry(c, old)
 }
 
-/// Checks that a server stops at an entry of a newer version, and keeps its log.
+/// Checks that a server stops its Raft replica at a log entry in a newer format, and keeps its log.
 fn meet_newer_entry(c: &mut Cluster, n: usize) -> Checked {
     c.fill(1)?;
     c.stop(n, Presence::Failed);

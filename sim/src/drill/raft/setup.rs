@@ -1,4 +1,4 @@
-//! Clusters for a single drill, and what their operator does.
+//! Helpers that start a Raft cluster for a single test, and send an operator's requests to it.
 
 use serde_json::Value;
 use store::{
@@ -48,12 +48,12 @@ pub(super) fn open(draws: &mut Draws, size: usize) -> Checked<Cluster> {
     healthy(draws, size, control(None))
 }
 
-/// A healthy cluster that denies by default.
+/// Starts a healthy cluster with ACLs enabled and the default policy `deny`.
 pub(super) fn closed(draws: &mut Draws, size: usize) -> Checked<Cluster> {
     healthy(draws, size, control(Some(DENY)))
 }
 
-/// The text in a field of an answer.
+/// The string `field` of a JSON response, or an empty string if it is missing.
 pub(super) fn text(answer: &Value, field: &str) -> String {
     answer[field].as_str().unwrap_or_default().to_owned()
 }
@@ -75,7 +75,8 @@ impl Cluster {
         }
     }
 
-    /// The HTTP status for a request as in [`Cluster::route`].
+    /// Sends a request such as `PUT /v1/acl/token` with the token `secret`. Returns the HTTP
+    /// status.
     pub(super) fn status(&mut self, secret: &str, line: &str, body: &Value) -> Checked<u16> {
         let request = self.route(line, body);
         Ok(self.submit(secret, request)?.status)

@@ -1,4 +1,4 @@
-//! Drills for enabling and disabling ACLs, and for servers whose copy of the tokens is outdated.
+//! Tests of enabling and disabling ACLs, and of servers whose copy of the tokens is outdated.
 
 use serde_json::{Value, json};
 use store::{
@@ -35,8 +35,8 @@ fn expect_switch(c: &mut Cluster, due: Switch) -> Checked {
     })
 }
 
-/// Checks that the strictest ACL settings among the servers apply until that server has left. A
-/// server whose log lags must learn from gossip that ACLs are enabled.
+/// Checks that the server with the strictest ACL settings determines those of the cluster, until it
+/// has left. A server whose log lags must learn from gossip that ACLs are enabled.
 pub(super) fn enable(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let [first, second] = c.followers()[..] else { return Err("no followers".into()) };
@@ -62,7 +62,8 @@ pub(super) fn enable(draws: &mut Draws) -> Checked {
     c.stop(second, Presence::Failed);
     c.wait(REVIEWS)?;
     expect_switch(c, DENY)?;
-    // The announcement of a server that has left stays in gossip, but must no longer count.
+    // The ACL settings that a server has gossiped remain visible after it has left, but the leader
+    // must ignore them.
     c.hosts[second].presence = Some(Presence::Left);
     c.gossip();
     expect_switch(c, ALLOW)?;
@@ -125,8 +126,9 @@ pub(super) fn initialize(draws: &mut Draws) -> Checked {
     c.expect((0, REVIEWS), "it is deleted", |c| Ok(c.state()?.own().get(&key).is_none()))
 }
 
-/// Checks that a server rejects an unknown token or index only if its log is up to date, and that
-/// this rule causes no extra work on the leader.
+/// Checks that a server which may be behind (a follower or a deposed leader) answers `NotLeader` to
+/// a token or query index that it does not know, because that may just be new. The real leader must
+/// answer without extra delay.
 pub(super) fn judge(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 3)?;
     let mut replica = AclReplica::default();
@@ -181,8 +183,8 @@ pub(super) fn filter(draws: &mut Draws) -> Checked {
             if matches!(found.first(), Some(Found::Read(entries)) if entries.len() == 1));
         ensure!(is_right, "attempt {doubts} at a transaction gets {response:?}");
     }
-    // A prepared query ends with its session, so its name must be free at once, even before the
-    // leader's next cleanup.
+    // A prepared query is deleted with its session, so its name must be reusable immediately, even
+    // before the leader's next periodic cleanup.
     let query = |id: String| json!({"Name": "q", "Session": id, "Service": {"Service": "s"}});
     c.manage("POST /v1/query", &query(session.to_string()))?;
     end_session(c, session)?;

@@ -1,6 +1,7 @@
-//! One agent, and a record of all that it sends. Packets take no time. Times are in milliseconds.
+//! A test bench with one real gossip node (the agent), which records all that the agent sends.
+//! Packets take no time. Times are in milliseconds.
 //!
-//! Peers accept streams and answer pings by themselves. All else is up to the drill.
+//! The fake peers accept streams and answer pings automatically. A test scripts all other messages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,10 +34,10 @@ pub(super) const DONE: Message = Message::Done(());
 /// A source address that belongs to no member.
 pub(super) const OUTSIDER: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 9, 9)), 8301);
-/// A node ID that belongs to no member, for claims by a third party.
+/// A node ID that belongs to no member. Tests name it as the reporter of a suspicion or a failure.
 pub(super) const WITNESS: NodeId = NodeId::from_random([9; 16]);
 
-/// A message in a datagram.
+/// A message that the agent under test has sent in a datagram.
 #[derive(Debug)]
 pub(super) struct Sent {
     pub(super) to: SocketAddr,
@@ -48,7 +49,8 @@ pub(super) struct Stream {
     id: StreamId,
     pub(super) addr: SocketAddr,
     pub(super) began: u64,
-    /// The purpose that the agent has announced, if the agent opened the stream.
+    /// What the stream is for, such as a join, from the agent's `Hello`. `None` if a peer opened
+    /// it.
     pub(super) purpose: Option<Purpose>,
     pub(super) is_open: bool,
     inbox: Vec<Message>,
@@ -72,12 +74,12 @@ pub(super) struct Bench {
     pub(super) differs: bool,
     pub(super) sent: Vec<Sent>,
     pub(super) datagrams: usize,
-    /// All streams so far. Drills refer to a stream by its index in this list.
+    /// All streams so far. Tests refer to a stream by its index in this list.
     pub(super) streams: Vec<Stream>,
     pub(super) events: Vec<Event>,
     pub(super) writes: usize,
     pub(super) index: Records,
-    /// Number of changes to `index` that the node has reported one by one.
+    /// Number of catalog changes that the node has emitted singly, and not in a compressed set.
     pub(super) changes: usize,
     pub(super) invalid: Option<String>,
     places: BTreeMap<StreamId, usize>,
@@ -132,8 +134,8 @@ pub(super) fn welcome(peer: &Peer) -> Message {
     Message::Welcome(Welcome { record: Record::clone(peer) })
 }
 
-/// A `Tops` message, which lists the newest change of each owner in `items`, and marks all digest
-/// buckets as different.
+/// Builds the `Tops` message of a catalog sync. `items` has the latest change of each member's
+/// records. The message says that all hash buckets of the two catalogs differ.
 pub(super) fn tops(items: Vec<(NodeId, Top)>, last: bool) -> Message {
     Message::Tops(Tops { bits: [u64::MAX; 4], items: BoundedVec::truncated(items), last })
 }
@@ -143,7 +145,7 @@ pub(super) fn is_welcome(messages: &[Message]) -> bool {
 }
 
 impl Bench {
-    /// Creates the test bench. The drill can adjust the configuration before it calls `start`.
+    /// Creates the test bench. A test can adjust the configuration before it calls `start`.
     pub(super) fn new(mut draws: Draws) -> Checked<Self> {
         let tuning = Arc::new(Tuning { observers: 0, ..Tuning::default() });
         let config = client(0, &mut draws, tuning, Arc::default())?;
@@ -186,7 +188,7 @@ impl Bench {
         self.config.durable.id
     }
 
-    /// A host that the agent has never heard of.
+    /// Creates the member record of a new fake peer, which the agent does not know yet.
     pub(super) fn peer(&mut self) -> Checked<Peer> {
         self.hosts += 1;
         let tuning = Arc::clone(&self.config.tuning);
@@ -331,7 +333,7 @@ impl Bench {
         self.gossip(peer.addr, &Message::Ping(ping));
     }
 
-    /// The receivers of matching messages.
+    /// The destination of each recorded datagram message for which `matches` returns true.
     pub(super) fn receivers(&self, matches: impl Fn(&Message) -> bool) -> Vec<SocketAddr> {
         self.sent.iter().filter(|sent| matches(&sent.message)).map(|sent| sent.to).collect()
     }
@@ -341,7 +343,7 @@ impl Bench {
         pinged.into_iter().filter(|to| *to == peer.addr).count()
     }
 
-    /// The last claim about a member that was sent to an address.
+    /// The version and state of member `about` that the agent last gossiped to the address `to`.
     pub(super) fn told(&self, to: SocketAddr, about: &Peer) -> Option<(Version, State)> {
         self.sent.iter().rev().find_map(|sent| match &sent.message {
             Message::Claim(c) if sent.to == to && c.id() == about.id => Some(c.rank()),
@@ -361,7 +363,7 @@ impl Bench {
         s
     }
 
-    /// A peer opens a stream.
+    /// Lets `peer` open a stream to the agent and send its `Hello`. Returns the stream's index.
     pub(super) fn call(&mut self, peer: &Peer, purpose: Purpose) -> usize {
         self.call_from(peer.addr, peer, purpose)
     }
@@ -416,7 +418,7 @@ impl Bench {
 
     // ---- what the agent does ----
 
-    /// Takes all outputs, and answers them until no more follow.
+    /// Handles the agent's disk writes, datagrams and stream actions until it produces no more.
     pub(super) fn drain(&mut self) {
         let mut bytes = Vec::new();
         loop {

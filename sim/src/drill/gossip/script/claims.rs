@@ -1,4 +1,5 @@
-//! Which claims about other members an agent believes, reports and corrects.
+//! Tests which claims (gossip that a member is alive, suspect, failed or has left) an agent
+//! believes, reports and corrects.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,15 +30,16 @@ const fn reported(event: &Event) -> Option<State> {
     }
 }
 
-/// Checks that the claim with higher precedence wins, and that the agent corrects the sender of an
-/// outdated claim. A reported failure must first be treated as a suspicion.
+/// Checks that of two gossip messages about a member's state, the one with higher precedence wins,
+/// and that the agent corrects the sender of an outdated one. A reported failure must first be
+/// treated as a suspicion.
 pub(super) fn weigh(b: &mut Bench) -> Checked {
     let peer = b.form(3)?.remove(0);
     let mut known = (peer.version, State::Alive);
     let mut since = b.now;
     for step in 0..40 {
-        // Even all these waits together are shorter than the suspicion timeout, so only claims
-        // change the member's state.
+        // Even all these waits together are shorter than the suspicion timeout, so only the gossip
+        // sent below changes the member's state.
         b.wait(if step % 5 == 4 { TIME_TO_ANSWER + 10 } else { 0 });
         let generation = known.0.generation + choose(&mut b.draws, &[0, 1, 1, 1, 1, 2]) - 1;
         let record = at(&peer, Version { generation, incarnation: b.draws.below(4) as u32 });
@@ -80,8 +82,8 @@ pub(super) fn weigh(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that no outdated claim brings a reaped member back, and that its sender is told the
-/// latest claim about the member.
+/// Checks that outdated gossip does not bring a reaped member back, and that the agent corrects
+/// such gossip with the member's last known state.
 pub(super) fn remove(b: &mut Bench) -> Checked {
     b.tuning().reconnect_timeout = Duration::from_secs(1);
     let peers = b.form(3)?;
@@ -110,8 +112,8 @@ pub(super) fn remove(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that only a stream from a member's own address verifies the member, or makes the agent
-/// accept an implausibly high version of its record.
+/// Checks that only a stream from a member's own address makes the agent mark that member as
+/// `verified`, or accept an implausibly large jump of its incarnation number.
 pub(super) fn introduce(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let far = changed(&peers[0], |r| r.version.incarnation += LARGEST_STEP.incarnation);

@@ -98,7 +98,8 @@ pub(super) fn differ(b: &mut Bench) -> Checked {
     serve(b, &via, those(&[Kept, Reaped]))
 }
 
-/// Checks that the agent also sends exactly the differences when the peer opens the exchange.
+/// Checks that the agent sends only the differing entries of its member list when `peer` starts the
+/// anti-entropy sync. `removed` has the members that the agent has removed from its list.
 fn serve(b: &mut Bench, peer: &Peer, removed: Ids) -> Checked {
     let all: Ids = b.node.members().map(|m| m.record.id).chain([b.id()]).collect();
     let own = b.join(peer)?;
@@ -121,8 +122,8 @@ fn change(b: &mut Bench) -> Checked {
     b.order(Command::SetMeta(meta))
 }
 
-/// Counts the exchanges that the agent opens within `time` ms, and answers each without any
-/// updates. Calls `each` every 25 ms.
+/// Counts the member list syncs that the agent starts within `time` ms, and answers each without
+/// any updates. Calls `each` every 25 ms.
 fn exchanges(b: &mut Bench, time: u64, each: impl Fn(&mut Bench) -> Checked) -> Checked<usize> {
     let before = b.count(Purpose::Sync);
     for _ in 0..time / 25 {
@@ -133,8 +134,8 @@ fn exchanges(b: &mut Bench, time: u64, each: impl Fn(&mut Bench) -> Checked) -> 
     Ok(b.count(Purpose::Sync) - before)
 }
 
-/// Checks that a differing member digest soon causes an exchange of lists. Exchanges must run one
-/// at a time, and back off while they bring no updates.
+/// Checks that the agent soon syncs member lists with a peer whose list has a different hash. Syncs
+/// must run one at a time, and back off while they bring no updates.
 pub(super) fn pace(b: &mut Bench) -> Checked {
     let peer = b.form(3)?.remove(0);
     let ping = |b: &mut Bench| {
@@ -168,8 +169,8 @@ pub(super) fn pace(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that with memberlist's constants, whole lists are exchanged at an interval, whatever the
-/// digests say.
+/// Checks memberlist's push/pull mode: with `full_sync_interval`, whole member lists are exchanged
+/// periodically, and a differing hash of the list triggers no sync.
 pub(super) fn push_and_pull(b: &mut Bench) -> Checked {
     let seconds = b.draws.between(2, 4);
     b.tuning().full_sync_interval = Duration::from_secs(seconds);
@@ -186,8 +187,8 @@ pub(super) fn push_and_pull(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that each part of a long member list restarts the stream's timeout, up to the member
-/// limit. The agent must begin no comparison before the last part has arrived.
+/// Checks that each part of a long member list restarts the timeout of a join, until the list
+/// exceeds the member limit. The agent must begin no anti-entropy sync before the last part.
 pub(super) fn long_list(b: &mut Bench) -> Checked {
     b.limits().members = 300;
     let meta = Pairs::new([("m", "x".repeat(470))]).map_err(|e| e.to_string())?;

@@ -1,5 +1,5 @@
-//! Drills for joins that fail, wait, or are redirected to another member. The agent under test
-//! plays the joiner in some, and the join target in others.
+//! Tests of joins that fail, wait, or are redirected to another member. The agent under test plays
+//! the joiner in some, and the join target in others.
 
 use quorate_core::{
     Command, CommandError, Event, JoinError, State, StreamError,
@@ -12,7 +12,7 @@ use crate::drill::Checked;
 
 const FANOUT: usize = 8;
 
-/// A peer opens a stream, and sends a list with this member.
+/// Lets `peer` open a stream and send a member list with only `member`. Returns the stream's index.
 fn arrive(b: &mut Bench, peer: &Peer, purpose: Purpose, member: &Peer) -> usize {
     let s = b.call(peer, purpose);
     b.say(s, list([alive(member)]).into_iter().chain([DONE]));
@@ -87,8 +87,9 @@ pub(super) fn hold(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that an agent with a duplicate node ID gives the ID up at once if a third member has
-/// refused it, and that the agent enters the cluster only through a join.
+/// Checks an agent whose join is refused because its node ID is taken. If the ID's holder is not
+/// the join target itself, the agent must stop competing for the ID in gossip, and must refuse to
+/// merge with that cluster.
 pub(super) fn give_way(b: &mut Bench) -> Checked {
     let via = b.peer()?;
     let third = b.peer()?;
@@ -139,8 +140,8 @@ pub(super) fn invite(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that a joining agent follows a referral to another member. Joiners that are referred to
-/// the agent must wait until it has a member list itself, or gives up.
+/// Checks that a joining agent follows a redirect (`Refer`) to another member. Other joiners that
+/// are redirected to the agent must wait until its own join has succeeded or failed.
 pub(super) fn follow(b: &mut Bench) -> Checked {
     let peers = b.peers(6)?;
     let [seed, source, slow, broken, next, friend] = [0, 1, 2, 3, 4, 5].map(|n| &peers[n]);
@@ -171,7 +172,7 @@ pub(super) fn follow(b: &mut Bench) -> Checked {
 }
 
 /// Checks that joiners are queued once the agent sends more than 16,384 member records a second.
-/// Eight joiners get the member list, and eight more are referred to each of those.
+/// Eight joiners get the member list, and each of them serves eight more that are redirected to it.
 pub(super) fn refer(b: &mut Bench) -> Checked {
     let come = |b: &mut Bench, peer: &Peer| {
         let s = b.call(peer, Purpose::Join);

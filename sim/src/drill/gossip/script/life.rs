@@ -1,4 +1,5 @@
-//! Saved peers, failed members, and both sides of a leave.
+//! Tests how an agent saves peers to disk and rejoins them, treats failed members, leaves, and
+//! acknowledges the leave of another member.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
@@ -26,7 +27,8 @@ fn restart_with(b: &mut Bench, peers: Vec<Peer>) -> Checked {
     b.start()
 }
 
-/// Checks that a lone agent tries three saved peers at a time, in turn, and never itself.
+/// Checks that a restarted agent which reaches nobody dials the peers saved on its disk in
+/// rotation, three at a time, and never dials itself.
 pub(super) fn search(b: &mut Bench) -> Checked {
     let mut peers = b.peers(7)?;
     let me = b.config.clone();

@@ -1,5 +1,5 @@
-//! Drills for one agent whose peers follow a script: the rules of docs/internals/protocol.md one by
-//! one.
+//! Tests of one agent whose peers follow a script. They check the rules of
+//! docs/internals/protocol.md one by one.
 //!
 //! In a pool of real nodes, gossip and anti-entropy hide each other's bugs. Scripted peers repair
 //! nothing, so each broken rule shows.
@@ -20,8 +20,8 @@ use crate::{
 };
 use bench::Bench;
 
-/// The drills, each with the percentage of seeds that run it. Drills that need many members or
-/// records are slow, so they run rarely.
+/// The tests, each with the percentage of seeds that run it and the invariant that it checks. Tests
+/// that need many members or records are slow, so they run rarely.
 const DRILLS: [(u64, Drill<Bench>); 37] = [
     (50, ("claim-order", claims::weigh)),
     (50, ("claim-order", claims::remove)),
@@ -73,8 +73,8 @@ pub(super) fn run(draws: &mut Draws) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that the agent has sent only valid messages, and that the records which the node has
-/// reported match its catalog.
+/// Checks that the agent has sent only valid messages, and that the catalog changes which it has
+/// emitted (`b.index`) add up to its actual catalog.
 fn settle(b: &Bench) -> Checked {
     ensure_eq!(b.invalid, None, "what it has sent");
     let catalog = b.node.catalog();

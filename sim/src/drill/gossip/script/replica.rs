@@ -1,4 +1,4 @@
-//! Drills that compare the records which a catalog accepts, stores and sends with a model.
+//! Tests which catalog records an agent accepts, stores and sends, by comparison with a model.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub(super) fn entry(id: &str, size: usize) -> Checked<Entry> {
     Ok((RecordKey::service(id).map_err(|e| e.to_string())?, body))
 }
 
-/// The agent registers a service.
+/// Registers the service `id` at the agent under test.
 pub(super) fn set(b: &mut Bench, id: &str) -> Checked {
     b.order(Command::SetRecords { changes: vec![entry(id, 9)?], replace: false })
 }
@@ -66,7 +66,8 @@ fn size(all: &pool::Records) -> usize {
     all.iter().map(|((_, key), body)| RECORD_OVERHEAD + key.id().len() + body.len()).sum()
 }
 
-/// The agent's answer to a request for an owner's records since a given change.
+/// The agent's answer when a peer asks how one member's catalog records have changed since a given
+/// change number.
 struct Answer {
     top: Top,
     is_whole: bool,
@@ -90,8 +91,8 @@ fn ask(b: &mut Bench, peer: &Peer, owner: NodeId, after: u64) -> Checked<Answer>
     Err("a request for records is not answered".into())
 }
 
-/// Changes a few records of `set`. Occasionally adds or removes 70, which is more changes than a
-/// replica remembers.
+/// Changes a few records of `set`. Occasionally adds or removes 70, which is more changes than an
+/// agent remembers for incremental updates of its peers.
 fn edit(b: &mut Bench, set: &mut Set) -> Checked {
     if b.draws.percent(8) {
         let size = usize::from(!set.contains_key(&entry("many-0", 0)?.0));
@@ -106,8 +107,8 @@ fn edit(b: &mut Bench, set: &mut Set) -> Checked {
     Ok(())
 }
 
-/// Answers the agent's request for the changes that it has missed since `known`. Returns whether
-/// the owner's whole set of records had to be sent.
+/// Answers the agent's request for the catalog changes after change number `known`, at random with
+/// only those `changes` or with `all` records of the member. Returns true in the second case.
 fn repair(b: &mut Bench, known: u64, changes: Records, all: Records) -> Checked<bool> {
     let s = b.only(Purpose::Catalog)?;
     let way = b.draws.below(4);
@@ -120,9 +121,9 @@ fn repair(b: &mut Bench, known: u64, changes: Records, all: Records) -> Checked<
     Ok(way < 2)
 }
 
-/// Checks that a replica, packed or not, always equals a set of records that its owner has
-/// published, even if it misses changes. A peer that is only one change behind must get only that
-/// change from the replica.
+/// Checks that the agent's copy of another member's catalog records, compressed or not, always
+/// equals a version that this member has published, even if the agent misses changes. A peer that
+/// is only one change behind must get only that change from the agent.
 pub(super) fn follow(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let packs = b.draws.percent(50);
@@ -168,7 +169,8 @@ pub(super) fn follow(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that a large set of records is sent in few messages, and is not stored in packed form.
+/// Checks that a member's large set of catalog records is sent in few messages, and is not stored
+/// compressed ("packed"), because each change would have to unpack it.
 pub(super) fn split(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let (count, size) = choose(&mut b.draws, &[(270, 2000), (4200, 1)]);
@@ -189,8 +191,8 @@ pub(super) fn split(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that the decoder of a saved catalog switches to the packed form after 4 MiB, except for
-/// the agent's own records.
+/// Checks that when a saved catalog is loaded, the records after the first 4 MiB are kept
+/// compressed ("packed") in memory, except for the agent's own.
 pub(super) fn decode(b: &mut Bench) -> Checked {
     let large = (0..8).map(|n| entry(&n.to_string(), 60_000)).collect::<Checked<Vec<_>>>()?;
     let small = vec![entry("web", 50)?];
@@ -215,7 +217,8 @@ pub(super) fn decode(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Registers service `id`, and returns the IDs of all services in the resulting announcement.
+/// Registers service `id`, and returns the concatenated IDs of all services in the gossip message
+/// that the agent then sends.
 fn announce(b: &mut Bench, id: &str) -> Checked<String> {
     b.measure();
     set(b, id)?;
@@ -226,9 +229,9 @@ fn announce(b: &mut Bench, id: &str) -> Checked<String> {
     found.ok_or_else(|| "a change is not announced".into())
 }
 
-/// Checks that an announcement repeats the changes since the last quiet period. An agent that hears
-/// of a change to its own records which it does not know must republish all of them under a higher
-/// change number, at most once a second.
+/// Checks that the gossip about a catalog change repeats the agent's other recent changes. If a
+/// peer has a version of the agent's own records that the agent does not know, the agent must
+/// republish all of them under a higher change number, at most once a second.
 pub(super) fn publish(b: &mut Bench) -> Checked {
     let peer = b.form(2)?.remove(0);
     let me = b.id();
@@ -266,7 +269,7 @@ pub(super) fn publish(b: &mut Bench) -> Checked {
 }
 
 /// Checks the size limits of record IDs and bodies, and that a record's kind, ID and body all
-/// affect the hash of its owner's records.
+/// affect the hash that anti-entropy compares.
 pub(super) fn name(b: &mut Bench) -> Checked {
     for extra in [0, 1] {
         let bytes = vec![0; Body::MAX + extra];
@@ -292,8 +295,8 @@ pub(super) fn name(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Writes a shared record, as an API client or as the Raft log would. Returns whether the catalog
-/// is expected to accept the record.
+/// Writes a catalog record that belongs to no agent, such as an external service, as an API client
+/// or as the Raft log would. Returns whether the catalog is expected to accept the record.
 fn share(b: &mut Bench, (key, body): Entry, fits: impl Fn(usize) -> bool) -> Checked<bool> {
     let limit = b.config.limits.catalog_bytes;
     let old = b.node.catalog().shared(key.clone());
@@ -319,7 +322,7 @@ fn share(b: &mut Bench, (key, body): Entry, fits: impl Fn(usize) -> bool) -> Che
 }
 
 /// Checks that a full catalog still accepts changes that do not enlarge it, and the records that
-/// the cluster needs to work. Accepted changes must be gossiped at once.
+/// say which server is the Raft leader. Accepted changes must be gossiped immediately.
 pub(super) fn fill(b: &mut Bench) -> Checked {
     let limit = b.draws.between(1000, 2000) as usize;
     b.limits().catalog_bytes = limit;
@@ -362,8 +365,8 @@ pub(super) fn fill(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that the last 4,096 removals of shared records have tombstones, which do not count for
-/// the digest.
+/// Checks that the last 4,096 removed shared records (which belong to no agent, such as external
+/// services) have tombstones, and that tombstones do not change the catalog's hash.
 pub(super) fn forget(b: &mut Bench) -> Checked {
     let version = |n: usize, number, size| {
         entry(&n.to_string(), size).map(|(key, body)| SharedRecord { key, number, body })

@@ -1,4 +1,4 @@
-//! Drills for catalog anti-entropy, and for fetching changes that gossip has only announced.
+//! Tests of catalog anti-entropy, and of fetching changes that are too large for a gossip datagram.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,10 +15,10 @@ use super::{
 use crate::drill::Checked;
 
 const NOT_YET: Message = Message::Reject(Reject::Unavailable);
-/// Milliseconds from seeing a different catalog digest until the agent starts a comparison.
+/// Milliseconds from seeing a peer's different catalog hash until the agent starts a sync with it.
 const DELAY: u64 = 250;
 
-/// The record set of `owner` after change `number`: one service with a body of `number` bytes.
+/// The catalog records of member `owner` at change `number`: one service of `number` bytes.
 pub(super) fn service(owner: &Peer, number: u64) -> Checked<Records> {
     let entries = vec![entry("web", number as usize)?];
     let top = Top::of(number, &entries);
@@ -26,7 +26,8 @@ pub(super) fn service(owner: &Peer, number: u64) -> Checked<Records> {
     Ok(Records { owner: owner.id, top, whole: true, more: false, entries })
 }
 
-/// The announcement of a change that does not fit a datagram.
+/// The gossip message for a catalog change that does not fit a datagram: it has the new change
+/// number and hash, but no records, so the receiver must fetch them.
 pub(super) fn hint(all: &Records) -> Message {
     Message::Records(Records { whole: false, entries: BoundedVec::default(), ..all.clone() })
 }
@@ -39,8 +40,8 @@ fn digest(from: &Peer, root: u64) -> Message {
     Message::CatalogDigest(CatalogDigest { from: from.id, root })
 }
 
-/// The owners whose records `messages` request, each with the latest change number that the
-/// requester already has.
+/// The members whose catalog records `messages` request, each with the latest change number that
+/// the requester already has.
 pub(super) fn wanted(messages: &[Message]) -> Vec<(NodeId, u64)> {
     let asked = |message: &Message| match message {
         Message::WantRecords(all) => all.to_vec(),
@@ -57,7 +58,8 @@ fn offered(messages: &[Message]) -> BTreeSet<NodeId> {
     messages.iter().flat_map(items).map(|(owner, _)| owner).collect()
 }
 
-/// Answers the agent's requests on stream `s` from `all`. Returns the owners that it asked for.
+/// Answers the agent's requests for catalog records on stream `s` from `all`. Returns the members
+/// whose records it asked for.
 fn serve(b: &mut Bench, s: usize, all: &[Records]) -> BTreeSet<NodeId> {
     let mut owners = BTreeSet::new();
     loop {
@@ -77,7 +79,8 @@ fn has(b: &Bench, all: &Records) -> bool {
     all.entries.iter().all(|(key, body)| b.index.get(&(all.owner, key.clone())) == body.as_ref())
 }
 
-/// Lets `peer` open a catalog comparison in which it offers nothing. Returns the agent's reply.
+/// Lets `peer` start a catalog sync without sending any records. Returns the agent's reply, which
+/// is a refusal while the agent's own catalog is incomplete.
 fn verdict(b: &mut Bench, peer: &Peer) -> Vec<Message> {
     let s = b.call(peer, Purpose::Catalog);
     b.say(s, [DONE]);
@@ -92,8 +95,8 @@ fn promises(b: &mut Bench, version: u8) -> Checked<bool> {
     Ok(b.heard(s).iter().any(|m| matches!(m, Message::CatalogDigest(_))))
 }
 
-/// Checks that a joining node fetches a large catalog in batches, but reports the records to its
-/// agent only when it has all. Until then, it must tell peers that its catalog is incomplete.
+/// Checks that a joining agent fetches a large catalog in batches, but makes the records visible to
+/// lookups only when it has all. Until then, it must tell peers that its catalog is incomplete.
 pub(super) fn load(b: &mut Bench) -> Checked {
     let peers = b.peers(140)?;
     let stranger = b.peer()?;
@@ -124,8 +127,8 @@ pub(super) fn load(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that for 10 s after a join has announced records, a comparison with an empty catalog does
-/// not make the agent's catalog count as complete.
+/// The join target tells the agent that the cluster has catalog records. Checks that for the next
+/// 10 s, matching a peer's empty catalog does not make the agent regard its own as complete.
 pub(super) fn expect(b: &mut Bench) -> Checked {
     let peers = b.peers(3)?;
     let peer = &peers[0];
@@ -150,8 +153,8 @@ pub(super) fn expect(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that a saved catalog counts as current if a member has the same digest, unless the
-/// catalog has records of an unknown owner. The first comparison must remove those records.
+/// Checks that a catalog loaded from disk counts as current if a peer has the same hash, unless it
+/// has records of a node that is no member. The first catalog sync must remove those records.
 pub(super) fn restore(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let all = [service(&peers[0], 5)?, service(&peers[1], 5)?];
@@ -189,8 +192,8 @@ pub(super) fn meet_old(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Lets `peer` send a mismatching catalog digest every 50 ms for `time` ms. Returns the number of
-/// comparisons that the agent starts.
+/// Lets `peer` send a mismatching catalog hash every 50 ms for `time` ms. Returns the number of
+/// catalog syncs that the agent starts.
 fn insist(b: &mut Bench, peer: &Peer, time: u64) -> usize {
     let before = b.count(Purpose::Catalog);
     for _ in 0..time / 50 {
@@ -200,8 +203,8 @@ fn insist(b: &mut Bench, peer: &Peer, time: u64) -> usize {
     b.count(Purpose::Catalog) - before
 }
 
-/// Checks that a digest which stays different causes a comparison that carries exactly the
-/// differences. After a comparison that brought nothing, the next one must wait for 1 s.
+/// Checks that a peer's catalog hash which stays different causes a sync that carries exactly the
+/// differences. After a sync that brought nothing new, the next one must wait for 1 s.
 pub(super) fn compare(b: &mut Bench) -> Checked {
     let peers = b.form(4)?;
     let peer = &peers[0];
@@ -241,8 +244,8 @@ pub(super) fn compare(b: &mut Bench) -> Checked {
     answer(b, peer, &peers[3], buckets)
 }
 
-/// Checks the agent's answers in a catalog comparison that `peer` opens. `buckets` are the agent's
-/// own bucket digests, and the agent has no records of `new`.
+/// Checks the agent's answers in a catalog sync that `peer` starts. `buckets` has the hashes of the
+/// parts of the agent's own catalog. `new` is a member of which the agent has no records yet.
 fn answer(b: &mut Bench, peer: &Peer, new: &Peer, buckets: Vec<Message>) -> Checked {
     let s = b.call(peer, Purpose::Catalog);
     b.say(s, buckets);
@@ -260,8 +263,8 @@ fn answer(b: &mut Bench, peer: &Peer, new: &Peer, buckets: Vec<Message>) -> Chec
     Ok(())
 }
 
-/// Checks that the agent compares catalogs with a member that answers only over streams, because
-/// the digests in that member's datagrams never arrive.
+/// Checks that the agent syncs catalogs with a member that answers probes only over TCP. Catalog
+/// hashes travel over UDP, so the agent would otherwise never notice a difference.
 pub(super) fn lack_datagrams(b: &mut Bench) -> Checked {
     let peer = b.form(1)?.remove(0);
     b.mute.insert(peer.addr);
@@ -278,8 +281,8 @@ pub(super) fn lack_datagrams(b: &mut Bench) -> Checked {
     Err("no probe tries a stream".into())
 }
 
-/// Checks that announced records are fetched once, on up to three streams, which end after 3 s of
-/// silence.
+/// Checks that when gossip reports catalog changes without their records, the agent fetches them
+/// once, on up to three streams. It must close a stream after 3 s without data.
 pub(super) fn fetch(b: &mut Bench) -> Checked {
     let peers = b.form(6)?;
     let all: Vec<_> = peers.iter().map(|peer| service(peer, 5)).collect::<Checked<_>>()?;
@@ -305,8 +308,8 @@ pub(super) fn fetch(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Checks that after a comparison has overflowed its catalog, the agent requests no records of new
-/// owners for 30 s.
+/// Checks that after a sync has exceeded the catalog's size limit, the agent for 30 s requests
+/// records only for members that are already in its catalog.
 pub(super) fn back_off(b: &mut Bench) -> Checked {
     b.limits().catalog_bytes = 4000;
     let peers = b.form(2)?;

@@ -39,9 +39,10 @@ impl News {
     }
 }
 
-/// Checks that an update goes at once to two successors in the ring and a random member, and is
-/// soon repeated. It is sent `4 * ceil(log10(n + 1))` times, or at most six times for a service.
-/// After two rounds, copies received from others count towards that limit.
+/// Checks that an update is gossiped immediately to the next two members in node ID order and to a
+/// random one, and is soon repeated. With `n` members it is sent `4 * ceil(log10(n + 1))` times, or
+/// at most six times for a service. After two gossip rounds, copies received from others count
+/// towards that limit.
 pub(super) fn repeat(b: &mut Bench) -> Checked {
     let (count, limit) = choose(&mut b.draws, &[(8, 4), (16, 8), (16, 8)]);
     let mut peers = b.form(count)?;
