@@ -205,7 +205,7 @@ impl<'a> Texts<'a> {
             return *n;
         }
         let room = MAX_TEXTS.saturating_sub(self.chars);
-        if room == 0 {
+        if room == 0 && text != "…" {
             return self.number("…");
         }
         let shown = clip(text, MAX_TEXT);
