@@ -146,8 +146,8 @@ impl Model {
         server
     }
 
-    /// The state with which server `i` proposes a quorum of itself and `others`, if it has heard
-    /// that they have promised nothing.
+    /// The state of server `i` after it has proposed itself and `others` as the first Raft voters.
+    /// It acts as if it had heard that none of the others is bound to an earlier proposal.
     fn propose(&self, i: usize, s: &Agreement, others: &[usize], proposals: u32) -> Option<Memory> {
         let voter = |j: usize| {
             let m = if i == j { s.memory() } else { s.heard_of(id(j))? };
