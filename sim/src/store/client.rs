@@ -270,7 +270,7 @@ impl World {
             }
             Completion::InDoubt => client.doubt(&mut self.checks, number),
             Completion::Answered(answer) => {
-                client.answered = client.answered + 1;
+                client.answered += 1;
                 client.refused = 0;
                 if !matches!(what, Request::Query { is_stale: true, .. }) {
                     client.last_answer = self.now;

@@ -424,7 +424,7 @@ impl Bench {
         loop {
             if let Some(write) = self.node.poll_persist() {
                 self.config.durable = write.state;
-                self.writes = self.writes + 1;
+                self.writes += 1;
                 self.node.handle_persisted(self.clock(), write.token);
             } else if let Some(sent) = self.node.poll_transmit(self.clock(), &mut bytes) {
                 self.invalid = self.receive(sent.to, &bytes).err().or(self.invalid.take());

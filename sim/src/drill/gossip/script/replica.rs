@@ -79,11 +79,9 @@ fn ask(b: &mut Bench, peer: &Peer, owner: NodeId, after: u64) -> Checked<Answer>
     let s = b.call(peer, Purpose::Catalog);
     b.say(s, [Message::WantRecords(BoundedVec::truncated(vec![(owner, after)])), DONE]);
     let mut entries = Vec::new();
-    let mut parts = 0;
-    for message in b.heard(s) {
+    for (parts, message) in (1..).zip(b.heard(s)) {
         let Message::Records(part) = message else { break };
         entries.extend(part.entries.into_inner());
-        parts += 1;
         if !part.more {
             return Ok(Answer { top: part.top, is_whole: part.whole, entries, parts });
         }
