@@ -13,9 +13,9 @@
 //! - `acl`, `ca`, `mesh` and `nodes` convert them.
 //! - `rules` rewrites policies that would mean something else here.
 //! - `proxies` finds the settings of proxies that stop working.
-//! - `output` collects the parts and the report.
-//! - `caveats` has the warnings that are about no single record.
 //! - `output` collects the converted data and the report for the operator.
+//! - `caveats` has the warnings that are about no single record.
+//! - `msgpack` decodes a record.
 
 mod acl;
 mod ca;
