@@ -15,10 +15,10 @@ use crate::{
 ///
 /// New features come as new messages with new tags, which older members skip and count. A member is
 /// sent a newer message only if its record says that it understands it. Version 2 added
-/// `PlacedAck` and the catalog. Versions 3, 4 and 6 added requests to servers, and log entries.
+/// `PlacedAck` and the catalog. Versions 3, 4, 6 and 7 added requests to servers, and log entries.
 /// Version 4 also added `Heartbeat` and `Refer`, and version 5 cluster IDs.
 /// `docs/internals/protocol.md` lists them.
-pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 6);
+pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 7);
 
 /// Identity and behaviour of a node.
 #[derive(Clone, Debug)]
@@ -269,7 +269,7 @@ impl Tuning {
         }
         let (min, max) = self.protocol;
         if min > max || min < PROTOCOL_VERSIONS.0 || max > PROTOCOL_VERSIONS.1 {
-            return Err(ConfigError::Tuning("this agent speaks protocol versions 1 to 6"));
+            return Err(ConfigError::Tuning("this agent speaks protocol versions 1 to 7"));
         }
         Ok(())
     }

@@ -185,7 +185,7 @@ fn invalid_configurations() {
         (&[data, bind, "-log-level=shout"], "log_level 'shout' is not valid; use trace, debug,"),
         (
             &[data, bind, "-protocol=-1"],
-            "protocol cannot be -1; this agent supports versions 1 to 6",
+            "protocol cannot be -1; this agent supports versions 1 to 7",
         ),
         (&[data, bind, "one", "two"], "unexpected arguments: one two"),
         (&[data, bind, &config], &format!("{file}: line 1, column 2: unknown key 'data_dirr'")),

@@ -23,7 +23,7 @@ fn agents_with_different_protocol_versions_form_a_cluster() {
     };
     assert_eq!(
         [&old, &new, &third].map(versions),
-        ["\"1\"..\"1\"", "\"1\"..\"2\"", "\"1\"..\"6\""]
+        ["\"1\"..\"1\"", "\"1\"..\"2\"", "\"1\"..\"7\""]
     );
     // Newer messages are sent only to agents that understand them.
     eventually("a coordinate of a newer agent", SOON, || {

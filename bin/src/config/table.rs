@@ -306,7 +306,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         ),
     setting("protocol", One(|s| &mut s.protocol))
         .flag("protocol", "version")
-        .help("Newest protocol version to use with other agents, 1 to 6. Default: the newest."),
+        .help("Newest protocol version to use with other agents, 1 to 7. Default: the newest."),
     setting("disable_coordinates", One(|s| &mut s.disable_coordinates)),
     setting("reconnect_timeout", One(|s| &mut s.agent.pool.tuning.reconnect_timeout)),
     setting("leave_on_terminate", One(|s| &mut s.leave_on_terminate)),

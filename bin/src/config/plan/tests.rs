@@ -442,8 +442,16 @@ fn a_template_without_a_result_counts_as_not_given() {
 #[test]
 fn protocol_versions_of_consul_are_accepted() {
     let (min, max) = PROTOCOL_VERSIONS;
-    let cases =
-        [(0, max, 0), (1, 1, 0), (3, max, 0), (4, 4, 0), (5, 5, 0), (6, max, 0), (7, max, 1)];
+    let cases = [
+        (0, max, 0),
+        (1, 1, 0),
+        (3, max, 0),
+        (4, 4, 0),
+        (5, 5, 0),
+        (6, 6, 0),
+        (7, max, 0),
+        (8, max, 1),
+    ];
     for (value, newest, warnings) in cases {
         let p = plan(&format!(r#"{{"protocol": {value}}}"#));
         assert_eq!(
