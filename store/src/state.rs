@@ -8,6 +8,7 @@
 //! - `restore` decides which records a snapshot from before the ACL bootstrap replaces.
 //! - `locks` has the records that tie sessions to hosts, and the minimum of fencing tokens.
 //! - `import` is the format in which the data of Consul enters the log.
+//! - `appendix` carries the external nodes of a restore.
 //! - `external` has the external nodes.
 //! - `write_ids` remembers the latest writes, so that none is carried out twice.
 //! - `keys` has keys with their entries.
@@ -19,6 +20,8 @@
 //! - `own` has the keys of the cluster's internal records, such as tokens and CAs.
 //! - [`migration`] has the records of a live migration from Consul.
 
+#[doc(hidden)]
+pub mod appendix;
 mod expiry;
 #[doc(hidden)]
 pub mod external;

@@ -17,3 +17,6 @@ pub(crate) const IMPORTS: u8 = 5;
 /// an agent) in the Raft log, and can restore a snapshot while keeping the current ACLs.
 #[doc(hidden)]
 pub const FORWARDING: u8 = 6;
+/// The version in which a restore replaces the external nodes in the same log entry as all other
+/// data.
+pub(crate) const WHOLE_RESTORES: u8 = 7;

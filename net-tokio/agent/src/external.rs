@@ -58,6 +58,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_TOMBSTONES: usize = 65_536;
 /// Maximum number of old tombstones that one Raft entry deletes.
 const MAX_FORGOTTEN: usize = 4096;
+/// Maximum number of records that the gossip task reads or merges at a time. It answers probes
+/// between two such jobs.
+const RECORDS_PER_JOB: usize = 512;
 
 /// Why a write to the catalog has failed.
 #[derive(Debug, thiserror::Error)]
@@ -121,18 +124,56 @@ async fn on_node<T: Send + 'static>(
 async fn copies(
     handle: &AgentHandle,
     keys: Vec<RecordKey>,
-    wanted: Vec<Entry>,
+    mut wanted: Vec<Entry>,
 ) -> Result<Vec<SharedRecord>, RequestError> {
-    let read = move |node: &mut Node, now| -> Result<_, CommandError> {
-        node.check_shared(now, &wanted)?;
-        Ok(keys.into_iter().map(|key| node.catalog().shared(key)).collect())
-    };
-    Ok(on_node(handle, read).await??)
+    // Removals always fit, however many there are.
+    if wanted.iter().all(|(_, body)| body.is_none()) {
+        wanted.clear();
+    }
+    let mut keys = keys.into_iter();
+    let mut copies = Vec::new();
+    loop {
+        let some = Vec::from_iter(keys.by_ref().take(RECORDS_PER_JOB));
+        let wanted = std::mem::take(&mut wanted);
+        let read = move |node: &mut Node, now| -> Result<Vec<_>, CommandError> {
+            node.check_shared(now, &wanted)?;
+            Ok(some.into_iter().map(|key| node.catalog().shared(key)).collect())
+        };
+        copies.extend(on_node(handle, read).await??);
+        if keys.as_slice().is_empty() {
+            return Ok(copies);
+        }
+    }
 }
 
-/// Merges the records that are newer than this agent's copies. Removing a node also removes its
-/// network coordinate.
-async fn merge(handle: &AgentHandle, records: Vec<SharedRecord>) -> Result<(), RequestError> {
+/// The order in which readers may see the writes of a large change. Removals come first, to make
+/// room. A node appears last, and no instance is ever without its checks.
+fn rank(key: &RecordKey, is_removal: bool) -> usize {
+    let rank = KINDS.iter().position(|kind| *kind == key.kind).unwrap_or(0);
+    if is_removal { rank } else { 2 * KINDS.len() - rank }
+}
+
+/// Merges the records that are newer than this agent's copies.
+async fn merge(handle: &AgentHandle, mut records: Vec<SharedRecord>) -> Result<(), RequestError> {
+    if records.len() > RECORDS_PER_JOB {
+        // Gossip remembers only the latest few thousand removals. Those of nodes must be among
+        // them, because a missing node hides all its services and checks.
+        let is_node_removal = |r: &SharedRecord| r.key.kind == RecordKind::NODE && r.body.is_none();
+        records.sort_by_key(|r| {
+            (r.body.is_some(), is_node_removal(r), rank(&r.key, r.body.is_none()))
+        });
+    }
+    for some in records.chunks(RECORDS_PER_JOB) {
+        merge_at_once(handle, some.to_vec()).await?;
+    }
+    Ok(())
+}
+
+/// Merges records in one job. Removing a node also removes its network coordinate.
+async fn merge_at_once(
+    handle: &AgentHandle,
+    records: Vec<SharedRecord>,
+) -> Result<(), RequestError> {
     on_node(handle, move |node, now| {
         let gone = records.iter().filter(|r| r.key.kind == RecordKind::NODE && r.body.is_none());
         let gone = Vec::from_iter(gone.map(|r| r.key.clone()));
@@ -318,7 +359,8 @@ async fn commit_locally(
             let body = bodies.remove(&copy.key).filter(|body| *body != copy.body)?;
             Some(SharedRecord { key: copy.key.clone(), number, body })
         });
-        merge(handle, changed.collect()).await?;
+        // Without a log, nobody would complete a merge that is cancelled between two jobs.
+        merge_at_once(handle, changed.collect()).await?;
     }
     Ok(Committed::Done(results))
 }
@@ -340,26 +382,57 @@ fn pages<T>(all: Vec<T>, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     pages
 }
 
-/// Writes the changes that restore a snapshot, in several entries of the log. Nothing is written if
-/// the catalog has no room for all of them.
-pub async fn replace(handle: &AgentHandle, changes: Vec<Entry>) -> Result<(), WriteError> {
-    copies(handle, Vec::new(), changes.clone()).await?;
-    let (mut owned, others): (Vec<_>, _) =
-        changes.into_iter().partition(|(key, _)| KINDS.contains(&key.kind));
-    // Removals come first, to make room. Checks come before their services, so that no instance
-    // appears without its checks.
-    owned.sort_by_key(|(key, body)| {
-        let rank = KINDS.iter().position(|kind| *kind == key.kind).unwrap_or(0);
-        if body.is_none() { rank } else { 2 * KINDS.len() - rank }
-    });
-    let size = |(key, body): &Entry| {
-        SharedRecord { key: key.clone(), number: 0, body: body.clone() }.size()
-    };
-    for writes in pages(owned, size) {
-        let draft = Draft { writes, needs_order: true, ..Draft::default() };
-        write(handle, &Caller::Anybody, &[], |_| (draft.clone(), ())).await.map(drop)?;
+/// The writes that replace the external nodes, as by those of a snapshot.
+#[derive(Debug)]
+pub struct Replacement {
+    /// The records that the Raft log stores, in the order of [`rank`].
+    logged: Vec<Entry>,
+    /// The records that are only gossiped.
+    gossiped: Vec<Entry>,
+}
+
+impl Replacement {
+    /// Prepares the writes. Fails if the catalog has no room for all of them.
+    pub async fn new(handle: &AgentHandle, changes: Vec<Entry>) -> Result<Self, WriteError> {
+        copies(handle, Vec::new(), changes.clone()).await?;
+        let (mut logged, gossiped): (Vec<_>, _) =
+            changes.into_iter().partition(|(key, _)| KINDS.contains(&key.kind));
+        logged.sort_by_key(|(key, body)| rank(key, body.is_none()));
+        Ok(Self { logged, gossiped })
     }
-    Ok(handle.set_all_shared(others).await?)
+
+    /// The change that a restore carries in its appendix. `None` if there is nothing to write.
+    pub fn to_change(&self) -> Option<Change> {
+        if self.logged.is_empty() {
+            return None;
+        }
+        Some(Change { writes: self.logged.clone(), now_ms: now_ms(), ..Change::default() })
+    }
+
+    /// Updates this agent's catalog after a restore has committed [`Self::to_change`]. If that
+    /// fails, the leader gossips the records.
+    pub async fn follow_restore(self, handle: &AgentHandle) {
+        let _ = reconcile(handle).await;
+        let _ = handle.set_all_shared(self.gossiped).await;
+    }
+
+    /// Carries out the writes in several entries of the log, so not atomically.
+    pub async fn write_in_steps(self, handle: &AgentHandle) -> Result<(), WriteError> {
+        let size = |(key, body): &Entry| {
+            SharedRecord { key: key.clone(), number: 0, body: body.clone() }.size()
+        };
+        for writes in pages(self.logged, size) {
+            let draft = Draft { writes, needs_order: true, ..Draft::default() };
+            write(handle, &Caller::Anybody, &[], |_| (draft.clone(), ())).await.map(drop)?;
+        }
+        Ok(handle.set_all_shared(self.gossiped).await?)
+    }
+}
+
+/// Writes many changes, in several entries of the log. Nothing is written if the catalog has no
+/// room for all of them.
+pub async fn replace(handle: &AgentHandle, changes: Vec<Entry>) -> Result<(), WriteError> {
+    Replacement::new(handle, changes).await?.write_in_steps(handle).await
 }
 
 /// The keys of all external nodes, services and checks in this agent's gossiped catalog.
@@ -389,6 +462,7 @@ async fn reconcile_and_list(
     }
     let mut unlisted = BTreeSet::from_iter(copied_keys(handle).await?);
     let mut newer = Vec::new();
+    let mut missing = Vec::new();
     let mut tombstones = Vec::new();
     let mut after = None;
     let mut count = 0;
@@ -399,7 +473,6 @@ async fn reconcile_and_list(
         count += page.len();
         let keys = page.iter().map(|stored| stored.key.clone()).collect();
         let copies = copies(handle, keys, Vec::new()).await?;
-        let mut missing = Vec::new();
         for (stored, copy) in page.into_iter().zip(copies) {
             unlisted.remove(&stored.key);
             if stored.key.kind == RecordKind::CHECK
@@ -417,8 +490,8 @@ async fn reconcile_and_list(
                 tombstones.push((stored.number, stored.key));
             }
         }
-        merge(handle, missing).await?;
     }
+    merge(handle, missing).await?;
     newer.extend(copies(handle, unlisted.into_iter().collect(), Vec::new()).await?);
     let adoptions = pages(newer, SharedRecord::size).into_iter();
     let mut changes = Vec::from_iter(adoptions.map(|seen| Change { seen, ..Change::default() }));

@@ -2,7 +2,7 @@
 //! to their hosts, and keep the fencing tokens of locks from repeating.
 
 use super::{Replica, Ticket};
-use crate::state::{Anchor, Command, KEEPS_ACLS, Op, Servers, State, delete, raise_floor};
+use crate::state::{Anchor, Command, Op, Servers, State, delete, raise_floor};
 
 /// Maximum number of anchors, the records that tie sessions to hosts, that one log entry writes or
 /// deletes.
@@ -19,7 +19,7 @@ impl Replica {
                 self.write_own(Anchor::attached(session).map(|anchor| anchor.write(session.id)));
             }
             Command::Restore { offset, part, is_last: true } if self.is_leader() => {
-                let origin = self.state.origin_of_restore(offset & !KEEPS_ACLS, part);
+                let origin = self.state.origin_of_restore(*offset, part);
                 let is_known = |(index, servers): &(u64, Servers)| {
                     *index <= self.last().index && servers.share_log(&self.servers_with_disks())
                 };

@@ -182,9 +182,57 @@ struct Overlay<'a> {
     /// before the transaction is applied.
     read: BTreeSet<Key>,
     outdated: Vec<SharedRecord>,
+    /// What a removal may take along, by node. Without this index, a change that removes each
+    /// service of a node would scan the node once per service.
+    dependents: BTreeMap<String, Dependents>,
 }
 
-impl Overlay<'_> {
+/// The services and checks of one node.
+#[derive(Default)]
+struct Dependents {
+    /// Whether the stored records are included, and not only those of the change.
+    has_stored: bool,
+    services: Vec<RecordKey>,
+    /// The checks by the ID of their service. A check that has moved to another service is also
+    /// still listed under the former service.
+    checks: BTreeMap<String, Vec<RecordKey>>,
+}
+
+impl Dependents {
+    fn add(&mut self, key: &RecordKey, body: Option<&Body>) {
+        match key.kind {
+            _ if body.is_none() => {}
+            RecordKind::SERVICE => self.services.push(key.clone()),
+            RecordKind::CHECK => self.checks.entry(reference(body)).or_default().push(key.clone()),
+            _ => {}
+        }
+    }
+}
+
+impl<'a> Overlay<'a> {
+    const fn new(own: &'a Table) -> Self {
+        Self {
+            own,
+            adopted: BTreeMap::new(),
+            written: BTreeMap::new(),
+            read: BTreeSet::new(),
+            outdated: Vec::new(),
+            dependents: BTreeMap::new(),
+        }
+    }
+
+    fn dependents_of(&mut self, node: &str) -> &mut Dependents {
+        self.dependents.entry(node.to_owned()).or_default()
+    }
+
+    fn write(&mut self, key: &RecordKey, body: Option<&Body>) {
+        match body {
+            Some(_) => self.dependents_of(node_of(key)).add(key, body),
+            None => self.remove_below(key),
+        }
+        self.written.insert(key.clone(), body.cloned());
+    }
+
     fn before(&self, key: &RecordKey) -> SharedRecord {
         self.adopted.get(key).cloned().unwrap_or_else(|| stored(self.own, key))
     }
@@ -198,6 +246,7 @@ impl Overlay<'_> {
         let stored = stored(self.own, &copy.key);
         if copy.supersedes(&stored) {
             self.adopted.insert(copy.key.clone(), copy.clone());
+            self.dependents_of(node_of(&copy.key)).add(&copy.key, copy.body.as_ref());
         } else if copy.body != stored.body {
             self.outdated.push(stored);
         }
@@ -223,15 +272,29 @@ impl Overlay<'_> {
             _ => return,
         };
         self.read.insert(guard(node));
-        let prefix = format!("{RECORDS}{node}\0");
-        let stored = self.own.tree(&prefix).filter_map(|(place, entry)| record(place, entry));
-        let all = stored.map(|r| r.key).chain(self.adopted.keys().cloned());
-        let all = all.chain(self.written.keys().cloned()).filter(|key| node_of(key) == node);
-        let below = all.filter(|key| match (key.kind, service, self.body(key)) {
-            (RecordKind::SERVICE | RecordKind::CHECK, None, Some(_)) => true,
-            (RecordKind::CHECK, Some(service), Some(body)) => reference(Some(&body)) == service,
-            _ => false,
-        });
+        let own = self.own;
+        let known = self.dependents_of(node);
+        if !known.has_stored {
+            known.has_stored = true;
+            let prefix = format!("{RECORDS}{node}\0");
+            let stored = own.tree(&prefix).filter_map(|(place, entry)| record(place, entry));
+            for record in stored.filter(|record| node_of(&record.key) == node) {
+                known.add(&record.key, record.body.as_ref());
+            }
+        }
+        let candidates = match service {
+            Some(service) => known.checks.remove(service).unwrap_or_default(),
+            None => {
+                let checks = std::mem::take(&mut known.checks).into_values().flatten();
+                checks.chain(known.services.drain(..)).collect()
+            }
+        };
+        let below =
+            candidates.into_iter().filter(|key| match (key.kind, service, self.body(key)) {
+                (RecordKind::SERVICE | RecordKind::CHECK, None, Some(_)) => true,
+                (RecordKind::CHECK, Some(service), Some(body)) => reference(Some(&body)) == service,
+                _ => false,
+            });
         let removals = Vec::from_iter(below.map(|key| (key, None)));
         self.written.extend(removals);
     }
@@ -240,27 +303,35 @@ impl Overlay<'_> {
 /// Plans a change of external nodes: returns the operations on internal records, and the result for
 /// the agent. The operations fail if another write first changes a record that they depend on.
 pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
-    let mut all = Overlay {
-        own,
-        adopted: BTreeMap::new(),
-        written: BTreeMap::new(),
-        read: BTreeSet::new(),
-        outdated: Vec::new(),
-    };
+    let mut all = Overlay::new(own);
     change.seen.iter().for_each(|copy| all.compare(copy));
     for (key, body) in &change.writes {
-        match node_id(key, body.as_ref()) {
-            Some(id) if node_id(key, all.body(key).as_ref()).as_ref() != Some(&id) => {
-                all.claim(&id, &change.seen);
-            }
-            _ if body.is_none() => all.remove_below(key),
-            _ => {}
+        if let Some(id) = node_id(key, body.as_ref())
+            && node_id(key, all.body(key).as_ref()).as_ref() != Some(&id)
+        {
+            all.claim(&id, &change.seen);
         }
-        all.written.insert(key.clone(), body.clone());
+        all.write(key, body.as_ref());
     }
     if !all.outdated.is_empty() {
         return (Vec::new(), Verdict::Outdated(limited(all.outdated.into_iter())));
     }
+    conclude(all, change)
+}
+
+/// Plans the writes of a snapshot restore. Unlike other writes they cannot be refused, because they
+/// do not depend on what the agent has seen.
+pub(super) fn plan_restore(own: &Table, change: &Change) -> Vec<Op> {
+    let mut all = Overlay::new(own);
+    for (key, body) in &change.writes {
+        all.write(key, body.as_ref());
+    }
+    conclude(all, change).0
+}
+
+/// Numbers the records that `change` has written to `all`, and turns them into operations.
+fn conclude(mut all: Overlay<'_>, change: &Change) -> (Vec<Op>, Verdict) {
+    let own = all.own;
     let mut written = std::mem::take(&mut all.written);
     written.retain(|key, body| all.before(key).body != *body);
     let stored = written.keys().map(|key| all.before(key).number);

@@ -9,6 +9,7 @@ use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    appendix::{self, HAS_APPENDIX},
     external::{self, Change, Verdict, is_change},
     import::{self, IMPORT, Record},
     keys::{Entry, Locking, Op, Outcome, Results, Table, Verb, set},
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::{
     encoding::{decode_all, encode},
-    versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED},
+    versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED, WHOLE_RESTORES},
 };
 
 /// Version of the encoding of commands and snapshots. A server stops its store when it meets a
@@ -189,7 +190,7 @@ impl State {
     /// before its first attempt.
     pub fn find_part(&self, part: (u64, u64, bool), known: u64) -> WriteStatus {
         let (offset, length, is_last) = part;
-        let offset = offset & !KEEPS_ACLS;
+        let offset = offset & !restore::FLAGS;
         let received = self.restoring() as u64;
         let is_done = match is_last {
             // Treat the last part as applied if any restore has finished since the first attempt.
@@ -312,8 +313,8 @@ impl State {
     /// a whole before anything is replaced. Indexes never go back: the restored keys count as
     /// written by this entry.
     fn restore(&mut self, offset: u64, part: Bytes, is_last: bool, own: &mut Vec<Key>) -> Outcome {
-        let keeps_acls = offset >= KEEPS_ACLS;
-        let offset = offset & !KEEPS_ACLS;
+        let flags = offset & restore::FLAGS;
+        let offset = offset & !restore::FLAGS;
         if offset == 0 {
             self.restoring.clear();
         }
@@ -324,7 +325,22 @@ impl State {
         if !is_last {
             return Outcome::Done;
         }
-        let parts = std::mem::take(&mut self.restoring);
+        let mut parts = std::mem::take(&mut self.restoring);
+        if flags & HAS_APPENDIX == 0 {
+            return self.install(parts, flags, own);
+        }
+        let Some(change) = appendix::detach(&mut parts) else { return Outcome::BadSnapshot };
+        let outcome = self.install(parts, flags, own);
+        if outcome == Outcome::Done {
+            // These operations cannot fail, because their conditions are from this same state.
+            let _ = self.run_own(external::plan_restore(&self.own, &change), own);
+        }
+        outcome
+    }
+
+    /// Replaces the state by a complete snapshot or import, if that is valid.
+    fn install(&mut self, parts: Vec<Bytes>, flags: u64, own: &mut Vec<Key>) -> Outcome {
+        let keeps_acls = flags & KEEPS_ACLS != 0;
         if parts.first().is_some_and(|part| part.first() == Some(&IMPORT)) {
             return self.import(parts, own);
         }
@@ -425,10 +441,14 @@ impl State {
     }
 
     /// Reads the log index and the Raft servers from the snapshot that is being restored, which
-    /// tell which Raft log it is from. `last` is its final part, which begins at `offset`.
+    /// tell which Raft log it is from. `last` and `offset` are from its final command.
     pub(crate) fn origin_of_restore(&self, offset: u64, last: &Bytes) -> Option<(u64, Servers)> {
-        let earlier = if offset > 0 { &self.restoring[..] } else { &[] };
-        Self::origin(earlier.iter().chain([last]).cloned())
+        let earlier = if offset & !restore::FLAGS > 0 { &self.restoring[..] } else { &[] };
+        let mut parts = Vec::from_iter(earlier.iter().chain([last]).cloned());
+        if offset & HAS_APPENDIX != 0 {
+            appendix::detach(&mut parts)?;
+        }
+        Self::origin(parts.into_iter())
     }
 
     /// Size of all keys and values in bytes, with those of a snapshot that is being restored.
@@ -523,6 +543,7 @@ impl Command {
             _ => false,
         };
         match self {
+            _ if self.format() > FORMAT + 1 => WHOLE_RESTORES,
             _ if self.format() > FORMAT => FORWARDING,
             Self::Restore { offset: 0, part, .. } => match part[..] {
                 [WITH_OFFSET | IMPORT, ..] => IMPORTS,
@@ -548,11 +569,12 @@ impl Command {
         }
     }
 
-    /// The format byte of the encoded command. Older servers could decode three newer commands but
-    /// would apply them wrongly: a restore that keeps the ACLs, a transaction with external nodes,
-    /// and a new floor of lock indexes. A higher format makes them stop instead.
+    /// The format byte of the encoded command. Older servers could decode some newer commands but
+    /// would apply them wrongly: a restore with flags, a transaction with external nodes, and a new
+    /// floor of lock indexes. A higher format makes them stop instead.
     fn format(&self) -> u8 {
         match self {
+            Self::Restore { offset, .. } if offset & HAS_APPENDIX != 0 => FORMAT + 2,
             Self::Restore { offset: KEEPS_ACLS.., .. } => FORMAT + 1,
             Self::Keys(ops) if ops.iter().any(is_change) => FORMAT + 1,
             Self::Own(ops) if ops.iter().any(|op| &*op.key == LOCK_FLOOR) => FORMAT + 1,

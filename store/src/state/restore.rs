@@ -2,6 +2,7 @@
 //! could bootstrap again and get a management token.
 
 use super::{
+    appendix::HAS_APPENDIX,
     keys::Table,
     own::{ACL_PREFIX, FIRST, is_saved},
 };
@@ -10,6 +11,8 @@ use super::{
 /// is explicit in the log entry, because servers older than the protocol version
 /// [`FORWARDING`](crate::versions::FORWARDING) would delete the tokens, and must stop instead.
 pub const KEEPS_ACLS: u64 = 1 << 63;
+/// All flag bits in the `offset` of a `Command::Restore`.
+pub(super) const FLAGS: u64 = KEEPS_ACLS | HAS_APPENDIX;
 
 /// Which internal records a restore with [`KEEPS_ACLS`] replaces. `new` has those of the snapshot.
 pub(super) fn replaces(new: &Table) -> impl Fn(&str) -> bool {

@@ -330,3 +330,17 @@ fn the_leader_reads_sessions_only_for_checks_and_less_often_if_there_are_many() 
         });
     }
 }
+
+#[test]
+fn the_removal_of_a_large_node_is_merged_completely_and_remembered() {
+    simulate(async |rig| {
+        let agent = rig.start(client(1));
+        let service = |n| RecordKey::new(RecordKind::SERVICE, &format!("a\0{n}")).unwrap();
+        let keys = Vec::from_iter([node("a").0].into_iter().chain((0..4200).map(service)));
+        let removals = keys.iter().map(|key| record(2, (key.clone(), None)));
+        merge(&agent, removals.collect()).await.unwrap();
+        let known = copies(&agent, keys, Vec::new()).await.unwrap();
+        assert_eq!(known.len(), 4201);
+        assert_eq!([known[0].number, known[4200].number], [2, 2]);
+    });
+}

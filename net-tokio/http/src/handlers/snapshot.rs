@@ -16,7 +16,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use quorate_agent::{
-    external::{self as writer, WriteError, reconcile},
+    external::{Replacement, WriteError, reconcile},
     handle::AgentHandle,
     servers::{ReadOptions, StoreError},
 };
@@ -30,6 +30,7 @@ use store::{
     manage::ops::ReadMigration,
     state::{
         Answer, Command, KEEPS_ACLS, Outcome, Query, State,
+        appendix::{self, HAS_APPENDIX},
         migration::{CALLER_IDENTITY, Phase, parse_losses},
     },
 };
@@ -203,15 +204,7 @@ async fn replace(
         _ => return Err(refusal(&handle).await),
     }
     handle.access().catch_up().await;
-    // A snapshot of version 0.4.0 or earlier says nothing about external nodes, so they stay.
-    let Some(extras) = extras.get() else { return Ok(notes) };
-    let failed = |why: String| {
-        ApiError::Internal(format!("everything but the external nodes is restored: {why}"))
-    };
-    reconcile(&handle).await.map_err(|e| failed(e.to_string()))?;
-    let changes = external::replacement(&handle.view(), &extras.external);
-    let changes = changes.ok_or_else(|| failed("one of their records is too long".into()))?;
-    writer::replace(&handle, changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
+    Ok(notes)
 }
 
 /// Fails if services in Consul's snapshot may trust an HTTP header that names their mesh client,
@@ -290,63 +283,125 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 async fn write(
     handle: &AgentHandle,
     caller: &Caller,
-    mut parts: mpsc::Receiver<(Bytes, bool)>,
+    parts: mpsc::Receiver<(Bytes, bool)>,
     extras: &OnceLock<Extras>,
-) -> Result<Outcome, StoreError> {
-    let mut offset = 0;
-    let mut written = Ok(Outcome::Done);
-    let store = handle.store();
-    let (to_scan, scanned) = thread::channel(MAX_QUEUED_PARTS);
-    let is_secondary = handle.access().is_secondary();
-    let has_acls = handle.access().is_controlled();
-    let opens = thread::spawn_consumer(scanned, move |parts| {
-        has_acls && State::lacks_acls(parts, is_secondary)
-    });
-    let mut scan = Some((to_scan, opens));
-    while let Some((part, is_last)) = parts.recv().await {
-        if let Some((to_scan, _)) = &scan {
+) -> Result<Outcome, ApiError> {
+    let mut log = RestoreWriter { handle, caller, offset: 0 };
+    let written = log.write_all(parts, extras).await;
+    if log.offset > 0 {
+        // The restore is incomplete, so abort it with an empty last part. The servers then discard
+        // this restore's parts, but not those of another restore.
+        let _ = log.append(Bytes::new(), 0, true).await;
+    }
+    written
+}
+
+/// Appends the parts of one restore to the Raft log.
+struct RestoreWriter<'a> {
+    handle: &'a AgentHandle,
+    caller: &'a Caller,
+    /// The bytes that the servers hold of this restore. 0 once they have installed or refused it.
+    offset: u64,
+}
+
+impl RestoreWriter<'_> {
+    async fn append(
+        &mut self,
+        part: Bytes,
+        flags: u64,
+        is_last: bool,
+    ) -> Result<Outcome, StoreError> {
+        let next = self.offset + part.len() as u64;
+        let command = Command::Restore { offset: self.offset | flags, part, is_last };
+        let (_, outcome) = self.handle.store().write(self.caller, command).await?;
+        self.offset = if outcome == Outcome::Done && !is_last { next } else { 0 };
+        Ok(outcome)
+    }
+
+    /// Appends `parts`, the last of which ends the restore.
+    async fn append_last(&mut self, parts: Vec<Bytes>, flags: u64) -> Result<Outcome, StoreError> {
+        let count = parts.len();
+        for (part, number) in parts.into_iter().zip(1..) {
+            let outcome = self.append(part, flags, number == count).await?;
+            if outcome != Outcome::Done {
+                return Ok(outcome);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    async fn write_all(
+        &mut self,
+        mut parts: mpsc::Receiver<(Bytes, bool)>,
+        extras: &OnceLock<Extras>,
+    ) -> Result<Outcome, ApiError> {
+        let (to_scan, scanned) = thread::channel(MAX_QUEUED_PARTS);
+        let is_secondary = self.handle.access().is_secondary();
+        let has_acls = self.handle.access().is_controlled();
+        let opens = thread::spawn_consumer(scanned, move |parts| {
+            has_acls && State::lacks_acls(parts, is_secondary)
+        });
+        while let Some((part, is_last)) = parts.recv().await {
             // Also pass the part to the thread that checks whether the snapshot has ACLs. Sending
             // fails if that thread has ended early, as it does when ACLs are off and for a snapshot
             // from Consul.
             let _ = to_scan.send(part.clone()).await;
-        }
-        let mut flag = 0;
-        if is_last && let Some((to_scan, opens)) = scan.take() {
-            // Closing the channel ends the thread that scans the snapshot for ACLs.
-            drop(to_scan);
-            // If the snapshot has no ACLs, keep the cluster's, or the restore would give everybody
-            // access.
-            if opens.await.unwrap_or(true) {
-                flag = KEEPS_ACLS;
+            if is_last {
+                // Closing the channel ends the thread that scans the snapshot for ACLs.
+                drop(to_scan);
+                // If the snapshot has no ACLs, keep the cluster's, or the restore would give
+                // everybody access.
+                let flags = if opens.await.unwrap_or(true) { KEEPS_ACLS } else { 0 };
+                return match extras.get() {
+                    Some(extras) => self.finish(part, flags, extras).await,
+                    // A snapshot of version 0.4.0 says nothing about external nodes, so they stay.
+                    None => Ok(self.append(part, flags, true).await?),
+                };
+            }
+            let outcome = self.append(part, 0, false).await?;
+            if outcome != Outcome::Done {
+                return Ok(outcome);
             }
         }
+        Ok(Outcome::Done)
+    }
+
+    /// Appends the `last` part of the snapshot, together with its external nodes.
+    async fn finish(
+        &mut self,
+        last: Bytes,
+        flags: u64,
+        extras: &Extras,
+    ) -> Result<Outcome, ApiError> {
+        let handle = self.handle;
+        reconcile(handle).await?;
+        let too_long = || ApiError::Body("invalid snapshot: an external node is too large".into());
+        let changes =
+            external::replacement(&handle.view(), &extras.external).ok_or_else(too_long)?;
+        let nodes = Replacement::new(handle, changes).await?;
         // Restore the CAs of agent certificates now, because the last part replaces the state and
         // so may delete the caller's token.
-        if is_last
-            && let Some(extras) = extras.get()
-            && let Err(e) = store.restore_agent_cas(caller, &extras.agent_cas).await
-        {
-            written = Err(e);
-            break;
-        }
-        let next = offset + part.len() as u64;
-        match store.write(caller, Command::Restore { offset: offset | flag, part, is_last }).await {
-            Ok((_, Outcome::Done)) if !is_last => offset = next,
-            Ok((_, outcome)) => return Ok(outcome),
-            Err(e) => {
-                written = Err(e);
-                break;
+        handle.store().restore_agent_cas(self.caller, &extras.agent_cas).await?;
+        if let Some(change) = nodes.to_change() {
+            let offset = self.offset;
+            match self.append_last(appendix::attach(&last, &change), flags | HAS_APPENDIX).await {
+                Ok(Outcome::Done) => {
+                    nodes.follow_restore(handle).await;
+                    return Ok(Outcome::Done);
+                }
+                // Servers of version 0.6 need separate entries for the external nodes.
+                Err(StoreError::Upgrade(_)) if self.offset == offset => {}
+                refused => return Ok(refused?),
             }
         }
+        let outcome = self.append(last, flags, true).await?;
+        if outcome == Outcome::Done {
+            nodes.write_in_steps(handle).await.map_err(|why| {
+                ApiError::Internal(format!("everything but the external nodes is restored: {why}"))
+            })?;
+        }
+        Ok(outcome)
     }
-    drop(parts);
-    if offset > 0 {
-        // The restore is incomplete, so abort it with an empty last part. The servers then discard
-        // this restore's parts, but not those of another restore.
-        let end = Command::Restore { offset, part: Bytes::new(), is_last: true };
-        let _ = store.write(caller, end).await;
-    }
-    written
 }
 
 /// Forwards a request to another datacenter. A snapshot is streamed if that datacenter supports it.

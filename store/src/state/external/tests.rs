@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    state::{Command, Outcome, Servers, State},
-    versions::{FORWARDING, OWN},
+    state::{Command, Outcome, Servers, State, appendix},
+    versions::{FORWARDING, OWN, WHOLE_RESTORES},
 };
 
 const NODE: RecordKind = RecordKind::NODE;
@@ -170,4 +170,64 @@ fn no_operation_of_a_client_counts_as_a_change() {
     let all_keys = Op { key: "".into(), verb: Verb::DeleteTree };
     assert!(!is_change(&largest_flags) && !is_change(&all_keys));
     assert!(is_change(&Change::default().to_op()));
+}
+
+#[test]
+fn a_batch_of_writes_has_the_effect_of_one_write_after_the_other() {
+    let writes = [
+        set(SERVICE, "a/db", ""),
+        set(CHECK, "a/ping", "db"),
+        set(CHECK, "a/ping", "web"),
+        (key(SERVICE, "a/db"), None),
+        (key(SERVICE, "a/web"), None),
+        (key(NODE, "a"), None),
+    ];
+    for mut code in 0..writes.len().pow(4) {
+        let mut single = Log::new(writes[..2].to_vec());
+        let mut batched = Log::new(writes[..2].to_vec());
+        let mut batch = Vec::new();
+        for _ in 0..4 {
+            let write = &writes[code % writes.len()];
+            code /= writes.len();
+            single.run(&single.change(vec![write.clone()]));
+            batch.push(write.clone());
+        }
+        batched.run(&batched.change(batch.clone()));
+        assert_eq!(batched.live(), single.live(), "{batch:?}");
+    }
+}
+
+#[test]
+fn a_restore_replaces_keys_and_external_nodes_in_one_entry_or_not_at_all() {
+    let mut log = Log::new(vec![set(NODE, "new", "id"), set(SERVICE, "new/unseen", "")]);
+    let snapshot = State::default().to_bytes();
+    log.apply(&Command::Keys(vec![crate::state::set("k".into(), "new")]));
+    let before = stored(log.0.own(), &key(NODE, "new"));
+    let large = |n| (key(SERVICE, &format!("old/s{n}")), Body::new(vec![0; Body::MAX]).ok());
+    let mut writes = vec![(key(NODE, "new"), None), set(NODE, "old", "id")];
+    writes.extend((0..4).map(large));
+    let change = Change { writes, ..Change::default() };
+    let [first, second] = &appendix::attach(&snapshot, &change)[..] else { panic!("two parts") };
+    let part = |offset: usize, part: &Bytes| Command::Restore {
+        offset: offset as u64 | appendix::HAS_APPENDIX,
+        part: part.clone(),
+        is_last: offset > 0,
+    };
+    assert_eq!((part(0, first).since(), part(0, first).to_bytes()[0]), (WHOLE_RESTORES, 3));
+
+    let abort = Command::Restore { offset: first.len() as u64, part: Bytes::new(), is_last: true };
+    for end in [abort, part(first.len(), &second.slice(1..))] {
+        log.apply(&part(0, first));
+        assert_eq!(log.apply(&end), Outcome::BadSnapshot);
+        assert_eq!(log.0.keys().len(), 1);
+        assert_eq!(log.live(), ["new", "new/unseen"]);
+    }
+
+    log.apply(&part(0, first));
+    let offset = first.len() as u64 | appendix::HAS_APPENDIX;
+    assert!(log.0.origin_of_restore(offset, second).is_some());
+    assert_eq!(log.apply(&part(first.len(), second)), Outcome::Done);
+    assert!(log.0.keys().is_empty());
+    assert_eq!(log.live(), ["old", "old/s0", "old/s1", "old/s2", "old/s3"]);
+    assert!(stored(log.0.own(), &before.key).supersedes(&before), "gossip follows the restore");
 }
