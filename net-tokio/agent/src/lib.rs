@@ -8,6 +8,7 @@
 //! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
 //! - [`proxy_config`] computes the configuration of service mesh proxies.
 //! - [`enrollment`] admits hosts by invitation.
+//! - `migration` takes over the data of a running Consul cluster.
 //! - [`snapshots`] saves scheduled snapshots.
 //! - `external` writes external nodes, and keeps their copies equal to the Raft log.
 //! - [`handle`] gives the DNS and HTTP servers and the main program access to a running agent.
@@ -27,6 +28,8 @@ pub mod enrollment;
 pub mod external;
 pub mod handle;
 pub mod metrics;
+#[doc(hidden)]
+pub mod migration;
 pub mod pool;
 pub mod proxy_config;
 pub mod rpc;

@@ -9,7 +9,9 @@ use std::{
 };
 
 use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT, http::request::Parts};
-use quorate_agent::{catalog::history::History, handle::AgentHandle, pool::near};
+use quorate_agent::{
+    catalog::history::History, handle::AgentHandle, migration::FOR_CONSUL, pool::near,
+};
 use quorate_base::{
     counters::{HttpCounters, count},
     limit::ConnectionLimit,
@@ -25,7 +27,6 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     blocking::{self, Watch, check_member},
-    bridge::FOR_CONSUL,
     budget::{Budget, ELEMENT},
     cache::{Cache, Cached, Version},
     call::Call,

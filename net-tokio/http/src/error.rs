@@ -5,6 +5,7 @@ use quorate_agent::{
     catalog::events::FilterError as EventFilterError,
     external::WriteError,
     handle::AgentHandle,
+    migration::MigrationError,
     pool::{near::Unknown, node::RequestError},
     servers::{StoreError, access::AccessError},
     services::{DefinitionError, LocalError},
@@ -386,6 +387,17 @@ impl From<WriteError> for ApiError {
             WriteError::Node(e) => e.into(),
             WriteError::Store(e) => e.into(),
             WriteError::Refused(_) | WriteError::Contended => Self::internal(e),
+        }
+    }
+}
+
+impl From<MigrationError> for ApiError {
+    fn from(e: MigrationError) -> Self {
+        match e {
+            MigrationError::Store(e) => e.into(),
+            MigrationError::Catalog(e) => e.into(),
+            MigrationError::Token(e) => e.into(),
+            other => Self::Migration(other.to_string()),
         }
     }
 }

@@ -9,7 +9,6 @@
 //! - `doctor`, `host`, `metrics`, `monitor` and `problems` are for diagnosis.
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
 //! - `migration` compares this agent with Consul, and records that its host has moved.
-//! - `preflight` has the warnings about a Consul agent.
 //! - `leave` removes members.
 //! - `join`, `keyring`, `event` and `datacenters` are about the gossip pools.
 //! - `agent` describes this agent, and `local` has its services and health checks.
@@ -60,7 +59,6 @@ pub(crate) mod migration;
 pub(crate) mod monitor;
 mod nodes;
 pub(crate) mod overview;
-pub(crate) mod preflight;
 pub(crate) mod prepared;
 pub(crate) mod problems;
 pub(crate) mod prometheus;

@@ -12,7 +12,6 @@
 //! - `router` finds its route, and `tenancy` refuses namespaces and partitions.
 //! - `routes` is the table of methods, paths, ACL permissions and handlers.
 //! - `handlers` compute the replies.
-//! - `consul_api` reads Consul's records during a live migration.
 //! - `forward` passes requests to other datacenters.
 //! - `compute` moves large responses to threads, and `list` writes their elements.
 //! - `call` is a request as a handler gets it.
@@ -25,7 +24,7 @@
 //! - `timed_filter` evaluates filters, and `fields` lists what they can select.
 //! - `state` is what handlers can need of the server.
 //! - `config` has its settings.
-//! - `bridge` connects to Consul.
+//! - `bridge` is its handle to a live migration.
 //! - `lenient_http2` repairs requests that the HTTP/2 library would refuse.
 //! - `socket` and `io` are its listeners and connections.
 //! - `memory` limits what open requests hold, and `readers` what large responses do.
@@ -45,7 +44,6 @@ mod cache;
 mod call;
 mod compute;
 mod config;
-mod consul_api;
 mod error;
 mod fields;
 mod forward;
@@ -88,8 +86,6 @@ pub use handlers::agent::RESTART_REQUIRED;
 pub use handlers::consul::{consul_check, consul_extras, consul_service};
 pub use handlers::join::{join_failure, join_failures, resolve_failure};
 pub use handlers::local::GRPC_ADDRESSES;
-#[doc(hidden)]
-pub use handlers::preflight::OLDEST_ENVOY;
 pub use handlers::session::{LONGEST_TTL, SHORTEST_TTL};
 pub use ipnet::IpNet;
 #[doc(hidden)]
@@ -97,3 +93,5 @@ pub use lenient_http2::lenient_http2;
 pub use routes::routes_as_markdown;
 pub use server::{HttpServer, HttpStreams};
 pub use socket::{Accepted, Acceptor, Listener, SocketFile, UnixSocket};
+#[doc(hidden)]
+pub use store::consul::caveats::OLDEST_ENVOY;

@@ -1,5 +1,5 @@
 //! The records that the Raft log keeps about a live migration from Consul.
-//! `net-tokio/http/src/migration.rs` describes the protocol.
+//! `net-tokio/agent/src/migration.rs` describes the protocol.
 
 use serde::{Deserialize, Serialize};
 

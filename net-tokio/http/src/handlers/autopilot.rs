@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
+use quorate_agent::{
+    handle::AgentHandle,
+    migration::{ConsulApi, token_for_consul},
+    servers::ReadOptions,
+};
 use quorate_base::clock::timestamp;
 use quorate_catalog::{
     topics::changed_at,
@@ -19,9 +23,7 @@ use store::{
 };
 
 use crate::{
-    bridge::token_for_consul,
     call::Call,
-    consul_api::ConsulApi,
     error::ApiError,
     handlers::{kv::reading, nodes::MetaJson},
     reply::Reply,
@@ -66,7 +68,7 @@ async fn wanted(handle: &AgentHandle, call: &Call<'_>) -> Autopilot {
 
 /// The health of Consul's servers during a live migration, when they still own the data.
 async fn of_consul(server: &ServerState, call: &Call<'_>) -> Option<Value> {
-    let bridge = server.config.bridge.as_ref()?;
+    let bridge = &server.config.bridge.as_ref()?.consul;
     if matches!(bridge.phase(), Phase::NotStarted | Phase::Finished) {
         return None;
     }

@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use quorate_agent::{
     external::{Replacement, WriteError, reconcile},
     handle::AgentHandle,
+    migration::ask_leader,
     servers::{ReadOptions, StoreError},
 };
 use quorate_base::task;
@@ -37,7 +38,6 @@ use store::{
 use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
 use crate::{
-    bridge::ask_leader,
     call::Call,
     error::ApiError,
     forward::{self, RemoteRequest, TOKEN_HEADER},

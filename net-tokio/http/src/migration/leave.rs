@@ -6,7 +6,7 @@ use quorate_agent::handle::AgentHandle;
 
 use super::ClientRequest;
 use crate::{
-    bridge::{Bridge, FOR_QUORATE, failed},
+    bridge::{Bridge, FOR_QUORATE},
     error::ApiError,
     reply::Reply,
     routes::Route,
@@ -26,7 +26,7 @@ impl Bridge {
         let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
         let port = uri.authority().or(host.as_ref()).and_then(Authority::port_u16);
         let is_dialled = |own: u16| port.map_or(matches!(own, 80 | 443), |port| port == own);
-        match &self.redirect {
+        match &self.consul.redirect {
             Some(redirect) => redirect.api.iter().any(|addr| is_dialled(addr.port())),
             None => USUAL_PORTS.into_iter().any(is_dialled),
         }
@@ -38,14 +38,13 @@ impl Bridge {
         handle: &AgentHandle,
         request: ClientRequest<'_>,
     ) -> Result<Reply, ApiError> {
-        for url in [&self.url, &self.private_url] {
-            if self.leads_to_quorate(url).await == Some(false) {
-                return self.relay(handle, request).await;
-            }
+        if self.consul.is_consul_running().await {
+            return self.relay(handle, request).await;
         }
-        Err(failed(
+        Err(ApiError::Migration(
             "Consul does not run here, and quorate stays until it has restarted without \
-             consul_addr; to stop quorate, run 'quorate leave'",
+             consul_addr; to stop quorate, run 'quorate leave'"
+                .into(),
         ))
     }
 }

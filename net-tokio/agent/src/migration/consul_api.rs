@@ -6,7 +6,11 @@ use std::{
     time::Duration,
 };
 
-use hyper::{HeaderMap, StatusCode, body::Bytes};
+use http_body_util::BodyExt as _;
+use hyper::{
+    HeaderMap, StatusCode,
+    body::{Bytes, Incoming},
+};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use store::{
@@ -15,14 +19,13 @@ use store::{
     state::{Key, migration::is_for_logins},
 };
 
-use crate::{
-    bridge::{Bridge, ConsulRequest, ConsulResponse, failed},
-    error::ApiError,
-    upload::collect,
+use super::{
+    bridge::{Bridge, ConsulRequest, ConsulResponse},
+    error::{MigrationError, failed},
 };
 
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-pub(crate) const MAX_RESPONSE_BYTES: usize = 256 << 20;
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for Consul's health report. It is short because monitoring does not wait much longer.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,48 +34,32 @@ const LEFT: u64 = 3;
 
 /// Consul's policies and auth methods, by API path. Consul's lists omit their content but have the
 /// `ModifyIndex`, so only changed records are fetched again.
-pub(crate) type RecordCache = BTreeMap<String, Value>;
-pub(crate) type Entries = BTreeMap<Key, Bytes>;
-pub(crate) type Notes = BTreeSet<(NoteTopic, String)>;
+pub(super) type RecordCache = BTreeMap<String, Value>;
+pub(super) type Entries = BTreeMap<Key, Bytes>;
+pub(super) type Notes = BTreeSet<(NoteTopic, String)>;
 
-pub(crate) fn consul_index(headers: &HeaderMap) -> Option<u64> {
+pub(super) fn consul_index(headers: &HeaderMap) -> Option<u64> {
     headers.get("x-consul-index")?.to_str().ok()?.parse().ok()
 }
 
-pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-pub(crate) fn text(value: &Value) -> &str {
+pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-/// Why a step of a live migration has failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum MigrationError {
-    #[error("Consul answers /v1/{path} with {status}: {why}")]
-    Refused { path: String, status: StatusCode, why: String },
-    #[error("the leader has changed, or an operator has interrupted it")]
-    Interrupted,
-    #[error(transparent)]
-    Api(#[from] ApiError),
-}
-
-impl From<MigrationError> for ApiError {
-    fn from(e: MigrationError) -> Self {
-        if let MigrationError::Api(e) = e { e } else { failed(e) }
-    }
 }
 
 /// Reads from the local Consul agent with one token. All reads are linearizable.
 #[derive(Clone, Copy)]
-pub(crate) struct ConsulApi<'a> {
-    pub(crate) bridge: &'a Bridge,
-    pub(crate) secret: &'a str,
+pub struct ConsulApi<'a> {
+    pub(super) bridge: &'a Bridge,
+    pub(super) secret: &'a str,
 }
 
 impl<'a> ConsulApi<'a> {
-    pub(crate) const fn new(bridge: &'a Bridge, secret: &'a str) -> Self {
+    /// Creates a reader that sends the token `secret`.
+    pub const fn new(bridge: &'a Bridge, secret: &'a str) -> Self {
         Self { bridge, secret }
     }
 
@@ -81,19 +68,19 @@ impl<'a> ConsulApi<'a> {
         let timeout = if path == "snapshot" { SNAPSHOT_TIMEOUT } else { REQUEST_TIMEOUT };
         let request =
             ConsulRequest { method: "GET", target, token: self.secret, body: &[], timeout };
-        Ok(Box::pin(self.bridge.send(request)).await?)
+        Box::pin(self.bridge.send(request)).await
     }
 
-    pub(crate) async fn get(self, path: &str) -> Result<ConsulResponse, MigrationError> {
+    pub(super) async fn get(self, path: &str) -> Result<ConsulResponse, MigrationError> {
         successful(path, self.send(path).await?).await
     }
 
-    pub(crate) async fn read<T: DeserializeOwned>(self, path: &str) -> Result<T, MigrationError> {
+    pub(super) async fn read<T: DeserializeOwned>(self, path: &str) -> Result<T, MigrationError> {
         parse(path, self.send(path).await?).await
     }
 
     /// Reads a token from Consul. `None` if it does not exist, or ACLs are off.
-    pub(crate) async fn token(self, accessor: &str) -> Result<Option<Value>, MigrationError> {
+    pub(super) async fn token(self, accessor: &str) -> Result<Option<Value>, MigrationError> {
         let path = &format!("acl/token/{accessor}");
         match self.send(path).await? {
             sent if matches!(sent.0.status().as_u16(), 401 | 403 | 404) => Ok(None),
@@ -103,14 +90,14 @@ impl<'a> ConsulApi<'a> {
 
     /// Whether our token has `acl:write`, without which Consul hides secrets. `own` is the token's
     /// record in Consul.
-    pub(crate) async fn is_management(self, own: &Value) -> Result<bool, MigrationError> {
+    pub(super) async fn is_management(self, own: &Value) -> Result<bool, MigrationError> {
         let shown = self.token(text(&own["AccessorID"])).await?;
         Ok(shown.is_some_and(|token| token["SecretID"] == self.secret))
     }
 
     /// Whether Consul answers 403 to a write without effect: renewing a session that does not
     /// exist.
-    pub(crate) async fn refuses_writes(self) -> Result<bool, MigrationError> {
+    pub(super) async fn refuses_writes(self) -> Result<bool, MigrationError> {
         let target = "/v1/session/renew/00000000-0000-0000-0000-000000000000";
         let timeout = REQUEST_TIMEOUT;
         let request =
@@ -119,7 +106,7 @@ impl<'a> ConsulApi<'a> {
     }
 
     /// Reads the list `/v1/acl/NAME` from Consul. The result is empty if ACLs are off.
-    pub(crate) async fn acl_list(self, name: &str) -> Result<Vec<Value>, MigrationError> {
+    pub(super) async fn acl_list(self, name: &str) -> Result<Vec<Value>, MigrationError> {
         let path = &format!("acl/{name}");
         match self.send(path).await? {
             sent if sent.0.status() == StatusCode::UNAUTHORIZED => Ok(Vec::new()),
@@ -128,7 +115,7 @@ impl<'a> ConsulApi<'a> {
     }
 
     /// Reads each of `paths` from Consul, and returns the highest `X-Consul-Index`.
-    pub(crate) async fn last_index(self, paths: &[&str]) -> Result<u64, MigrationError> {
+    pub(super) async fn last_index(self, paths: &[&str]) -> Result<u64, MigrationError> {
         let mut last = 0;
         for path in paths {
             let sent = self.send(path).await?;
@@ -142,11 +129,11 @@ impl<'a> ConsulApi<'a> {
     }
 
     /// The names of Consul's members that have not left, in lower case.
-    pub(crate) async fn hosts(self) -> Result<BTreeSet<String>, MigrationError> {
+    pub(super) async fn hosts(self) -> Result<BTreeSet<String>, MigrationError> {
         let all: Vec<Value> = self.read("agent/members").await?;
         if all.is_empty() {
             let why = "the token sees no members in Consul; use a management token";
-            return Err(failed(why).into());
+            return Err(failed(why));
         }
         let present = all.iter().filter(|member| member["Status"] != LEFT);
         Ok(present.map(|member| text(&member["Name"]).to_lowercase()).collect())
@@ -154,7 +141,7 @@ impl<'a> ConsulApi<'a> {
 
     /// Reads the health report of Consul's Autopilot. If Consul gives none, returns a report in
     /// which `Healthy` is false and `Error` says why.
-    pub(crate) async fn health(self) -> Value {
+    pub async fn health(self) -> Value {
         let path = "operator/autopilot/health";
         let asking = async {
             let mut sent = self.send(path).await?;
@@ -191,7 +178,7 @@ impl<'a> ConsulApi<'a> {
 
     /// Converts Consul's ACL `records`, together with all its roles and policies, to store entries.
     /// Also returns the notes on what the conversion of `records` changes or leaves out.
-    pub(crate) async fn convert(
+    pub(super) async fn convert(
         self,
         records: Vec<(AclKind, Value)>,
         cache: &mut RecordCache,
@@ -211,12 +198,12 @@ impl<'a> ConsulApi<'a> {
         }
         let converted =
             quorate_host::thread::spawn_blocking(move || convert_with(records, &grants));
-        Ok(converted.await.map_err(failed)?.map_err(failed)?)
+        converted.await.map_err(failed)?.map_err(failed)
     }
 
     /// Converts all of Consul's auth methods and binding rules to store entries. Also returns notes
     /// on what the conversion changes or leaves out.
-    pub(crate) async fn logins(
+    pub(super) async fn logins(
         self,
         cache: &mut RecordCache,
     ) -> Result<(Entries, Notes), MigrationError> {
@@ -251,19 +238,45 @@ fn convert_with(
     Ok((entries, notes))
 }
 
+/// Waits for the next part of a response. Returns `None` at its end.
+pub(super) async fn next_part(body: &mut Incoming) -> Option<io::Result<Bytes>> {
+    let Ok(frame) = tokio::time::timeout(REQUEST_TIMEOUT, body.frame()).await else {
+        return Some(Err(io::ErrorKind::TimedOut.into()));
+    };
+    Some(match frame? {
+        Ok(frame) => Ok(frame.into_data().unwrap_or_default()),
+        Err(_) => Err(io::ErrorKind::UnexpectedEof.into()),
+    })
+}
+
+/// Reads a whole response of at most `limit_bytes`.
+pub(super) async fn collect(
+    mut body: Incoming,
+    limit_bytes: usize,
+) -> Result<Vec<u8>, MigrationError> {
+    let mut whole = Vec::new();
+    while let Some(part) = next_part(&mut body).await {
+        whole.extend_from_slice(&part.map_err(|e| failed(format!("Consul's response: {e}")))?);
+        if whole.len() > limit_bytes {
+            return Err(failed(format!("Consul's response: more than {limit_bytes} bytes")));
+        }
+    }
+    Ok(whole)
+}
+
 async fn successful(path: &str, sent: ConsulResponse) -> Result<ConsulResponse, MigrationError> {
     let (response, connection) = sent;
     let status = response.status();
     if status.is_success() {
         return Ok((response, connection));
     }
-    let why = collect(response.into_body(), 1024, REQUEST_TIMEOUT).await.unwrap_or_default();
+    let why = collect(response.into_body(), 1024).await.unwrap_or_default();
     let why = String::from_utf8_lossy(&why).trim().to_owned();
     Err(MigrationError::Refused { path: path.into(), status, why })
 }
 
 async fn parse<T: DeserializeOwned>(path: &str, sent: ConsulResponse) -> Result<T, MigrationError> {
     let (response, _connection) = successful(path, sent).await?;
-    let body = collect(response.into_body(), MAX_RESPONSE_BYTES, REQUEST_TIMEOUT).await?;
-    serde_json::from_slice(&body).map_err(|e| failed(format!("Consul's /v1/{path}: {e}")).into())
+    let body = collect(response.into_body(), MAX_RESPONSE_BYTES).await?;
+    serde_json::from_slice(&body).map_err(|e| failed(format!("Consul's /v1/{path}: {e}")))
 }

@@ -2,16 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_agent::handle::AgentHandle;
 use serde_json::{Value, json};
-#[doc(hidden)]
-pub use store::consul::caveats::OLDEST_ENVOY;
 use store::consul::{
     caveats::{self, Caveat, TRIED, release},
     ignored_settings,
 };
 
-use crate::consul_api::{items, text};
+use super::consul_api::{items, text};
+use crate::handle::AgentHandle;
 
 /// Whether a Consul agent has ACLs, but does not persist the tokens that it gets over HTTP.
 pub(super) fn forgets_tokens(agent: &Value) -> bool {

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use quorate_agent::handle::AgentHandle;
 use quorate_base::sockets::reserved;
 use quorate_catalog::{
     doctor::{
@@ -20,11 +19,12 @@ use serde_json::Value;
 use store::state::migration::Phase;
 use tokio::time::{sleep, timeout};
 
-use super::leader::Attempt;
-use crate::{
+use super::{
     bridge::Bridge,
     consul_api::{ConsulApi, items, text},
+    leader::Attempt,
 };
+use crate::handle::AgentHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for Consul's answers. It is long enough for Consul to restart.
@@ -38,7 +38,6 @@ const MAX_FORGOTTEN: usize = 16;
 impl Bridge {
     /// Keeps what `doctor` reports about Consul up to date. Returns once the migration has finished
     /// and Consul is gone.
-    #[doc(hidden)]
     pub async fn watch_health(&self, handle: &AgentHandle) {
         let mut held = Vec::new();
         let mut show = |found: Vec<Notice>| {

@@ -9,10 +9,6 @@ use std::{
 };
 
 use hyper::{StatusCode, body::Bytes};
-use quorate_agent::{
-    handle::AgentHandle,
-    servers::{NODE_CHECK, ReadOptions},
-};
 use quorate_catalog::{doctor::migration::hosts_left, record::CheckStatus, view::external};
 use quorate_host::thread;
 use serde_json::{Value, json};
@@ -31,15 +27,17 @@ use store::{
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::tags;
+use super::{
+    bridge::Bridge,
+    compare::differences_of_hosts,
+    consul_api::{ConsulApi, Entries, Notes, RecordCache, text},
+    error::{MigrationError, failed},
+    inventory::{Inventory, MAX_QUEUED_PARTS, read_snapshot},
+    tags,
+};
 use crate::{
-    bridge::{Bridge, failed},
-    consul_api::{ConsulApi, Entries, MigrationError, Notes, RecordCache, text},
-    error::ApiError,
-    handlers::{
-        migration::{Inventory, differences_of_hosts, read_snapshot},
-        snapshot::MAX_QUEUED_PARTS,
-    },
+    handle::AgentHandle,
+    servers::{NODE_CHECK, ReadOptions},
 };
 
 /// Time between two reads of the migration's record in the store.
@@ -214,8 +212,8 @@ impl<'a> Attempt<'a> {
             Some(Response::Written(_, outcome @ (Outcome::Done | Outcome::Found(_)))) => {
                 Ok(outcome)
             }
-            Some(Response::Denied(why) | Response::Disk(why)) => Err(failed(why).into()),
-            Some(Response::Upgrade(_)) => Err(failed(OLD_SERVER).into()),
+            Some(Response::Denied(why) | Response::Disk(why)) => Err(failed(why)),
+            Some(Response::Upgrade(_)) => Err(failed(OLD_SERVER)),
             _ => Err(MigrationError::Interrupted),
         }
     }
@@ -413,7 +411,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    async fn hand_over(&mut self, cache: &mut RecordCache) -> Result<(), ApiError> {
+    async fn hand_over(&mut self, cache: &mut RecordCache) -> Result<(), MigrationError> {
         self.check_hosts(&self.consul().hosts().await?)?;
         // Compare the catalogs only in the phase `Forwarding`, because agents hold back writes in
         // the later phases. A restarted handover thus skips the slow comparison, and writes never
@@ -442,11 +440,11 @@ impl<'a> Attempt<'a> {
                  for clients that bypass quorate",
             ));
         }
-        Ok(self.write(Caller::new(&self.migration.token), commit).await.map(drop)?)
+        self.write(Caller::new(&self.migration.token), commit).await.map(drop)
     }
 
     /// Fails unless all hosts have moved from Consul to quorate.
-    fn check_hosts(&self, hosts: &BTreeSet<String>) -> Result<(), ApiError> {
+    fn check_hosts(&self, hosts: &BTreeSet<String>) -> Result<(), MigrationError> {
         let left = Vec::from_iter(self.hosts_left(hosts).into_iter().take(10));
         if left.is_empty() {
             return Ok(());
@@ -459,7 +457,7 @@ impl<'a> Attempt<'a> {
 
     /// Fails if the catalogs of Consul and quorate differ for several seconds, because Consul's
     /// catalog is lost at the handover.
-    async fn check_catalogs(&self) -> Result<(), ApiError> {
+    async fn check_catalogs(&self) -> Result<(), MigrationError> {
         let mut lasting = differences_of_hosts(self.handle, self.consul()).await?;
         for _ in 1..COMPARISONS {
             if !lasting.is_empty() {
@@ -478,7 +476,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Fails if quorate would end one of Consul's sessions while its holder still relies on it.
-    fn check_sessions(&self, sessions: &[Value]) -> Result<(), ApiError> {
+    fn check_sessions(&self, sessions: &[Value]) -> Result<(), MigrationError> {
         let view = self.handle.view();
         for session in sessions {
             let node = view.by_name(text(&session["Node"]));
@@ -556,7 +554,7 @@ impl<'a> Attempt<'a> {
     ) -> Result<(), MigrationError> {
         let Inventory { has_tokens, extras, shown, .. } = found;
         if has_tokens && !self.handle.access().is_controlled() {
-            return Err(failed(Caveat::AclsOff).into());
+            return Err(failed(Caveat::AclsOff));
         }
         self.change(Vec::new(), [(REPORT.into(), shown.to_string().into())].into()).await?;
         let view = self.handle.view();
@@ -574,6 +572,6 @@ impl<'a> Attempt<'a> {
             let written = BTreeSet::from_iter(written.iter().map(|(_, id, _)| node(id)));
             changes.retain(|(key, _)| !written.contains(&node(key.id())));
         }
-        Ok(quorate_agent::external::replace(self.handle, changes).await.map_err(ApiError::from)?)
+        Ok(crate::external::replace(self.handle, changes).await?)
     }
 }

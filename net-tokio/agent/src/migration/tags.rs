@@ -3,17 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_agent::{
-    external::{self, Draft},
-    handle::AgentHandle,
-};
 use quorate_catalog::view::{View, shared::ask_for_tags};
 use serde_json::Value;
 use store::access::Caller;
 
+use super::{
+    consul_api::{ConsulApi, items, text},
+    error::MigrationError,
+};
 use crate::{
-    consul_api::{ConsulApi, MigrationError, items, text},
-    error::ApiError,
+    external::{self, Draft},
+    handle::AgentHandle,
 };
 
 /// The lower-case name of a node, and the ID of an instance on it.
@@ -89,7 +89,7 @@ impl Copier {
 async fn replace(
     handle: &AgentHandle,
     Difference { id: (node, id), ours: from, theirs: to }: &Difference,
-) -> Result<(), ApiError> {
+) -> Result<(), MigrationError> {
     let request = |view: &View| {
         let m = view.member_by_name(node)?;
         let instance = view.services.of_node(m.record.id)?.instance(id);
