@@ -477,7 +477,8 @@ pub fn replace_file_with(
     let f = f.map_err(|e| io_error("create", &tmp, e))?;
     let mut out = BufWriter::new(&f);
     let written = write(&mut out).and_then(|()| out.flush());
-    drop(out);
+    // Take the writer apart, because dropping it would repeat a failed write.
+    drop(out.into_parts());
     let written = written.map_err(|e| io_error("write", &tmp, e));
     let written = written.and_then(|()| f.sync_all().map_err(|e| io_error("sync", &tmp, e)));
     drop(f);

@@ -104,7 +104,7 @@ fn install_key(w: &mut World, host: usize, key: &str) -> Checked {
     w.spawn(async move { drop(client.ask("POST /v1/operator/keyring", body).await) });
     w.pass(4000)?;
     let attempts = lock(&w.machines[host].disk).refused - refused;
-    ensure!(attempts <= 25, "{attempts} writes in 4 s meet the full disk");
+    ensure!(attempts <= 18, "{attempts} writes in 4 s meet the full disk");
     ensure_eq!(w.logged(host, "the state is not saved"), 1, "errors about the state");
     w.heal();
     w.within(6000, |w| contains(w, host, KEYRING, key))?;
