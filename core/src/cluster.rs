@@ -40,6 +40,12 @@ impl ClusterIdentity {
         self.ids.first().copied()
     }
 
+    /// Whether servers of the cluster have formed a quorum. A restarted node knows that before it
+    /// has met any of them again.
+    pub const fn is_bootstrapped(&self) -> bool {
+        self.is_bootstrapped
+    }
+
     /// Whether the cluster has, or once had, one of these IDs.
     pub(crate) fn has_any(&self, ids: &[u64]) -> bool {
         ids.iter().any(|id| self.ids.contains(id) || self.former.contains(id))
