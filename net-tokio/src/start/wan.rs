@@ -2,7 +2,7 @@
 //! gossip node for it, with longer timeouts.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -142,8 +142,9 @@ impl Wan {
             Stopped::Left { .. } | Stopped::Shutdown => {}
         });
         let ways = Arc::clone(&self.all).keep_ways(handle.info.label.to_string());
+        let moves = follow_moves(handle.clone(), Arc::clone(&self.all));
         let neighbours = meet_neighbours(handle.clone(), self.all);
-        running.tasks.extend([Task::start(ways), Task::start(neighbours)]);
+        running.tasks.extend([Task::start(ways), Task::start(moves), Task::start(neighbours)]);
         running
     }
 }
@@ -165,6 +166,42 @@ fn server_tag(role: Role) -> String {
     }
 }
 
+/// Gives up a server's old address in the WAN pool once the LAN pool has accepted a new one.
+///
+/// A pool refuses a join while a live member has the same name at another address. With its long
+/// timeouts, the WAN pool would need many seconds to find that the old address is dead, and would
+/// take the moved server for a clone meanwhile.
+async fn follow_moves(handle: AgentHandle, all: Arc<Datacenters>) {
+    // The WAN members that had the same IP address in both pools at the last poll. The LAN address
+    // says nothing about a server that has a separate address for the WAN.
+    let mut agreeing = BTreeSet::new();
+    loop {
+        let agreed = std::mem::take(&mut agreeing);
+        let mut outdated = Vec::new();
+        let here = handle.view();
+        let pool = all.node().view();
+        for server in here.servers().filter(|m| m.record.id != here.local_id) {
+            let name = format!("{}.{}", server.record.name, here.label);
+            let Some(member) = pool.member_by_name(&name) else { continue };
+            let ip = member.record.addr.ip();
+            if ip == server.record.addr.ip() {
+                agreeing.insert((member.record.id, ip));
+            } else if member.status == Status::Alive && agreed.contains(&(member.record.id, ip)) {
+                outdated.push(member);
+            }
+        }
+        // While two LAN members have one name, the WAN member agrees with the older one.
+        outdated.retain(|m| !agreeing.contains(&(m.record.id, m.record.addr.ip())));
+        let names = Vec::from_iter(outdated.into_iter().map(|m| m.record.name.clone()));
+        drop((here, pool));
+        for name in names {
+            // A member that still answers is kept. After an error, failure detection does the job.
+            let _ = all.node().force_leave(name, false).await;
+        }
+        sleep(SERVER_POLL_INTERVAL).await;
+    }
+}
+
 /// Keeps joining this datacenter's other servers in the WAN pool, because they may know more
 /// datacenters.
 pub(super) async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
@@ -183,8 +220,18 @@ pub(super) async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) 
         let found = pool.members().filter(is_stranger);
         let found = found.map(|m| (m.record.id, strangers.get(&m.record.id).unwrap_or(&0) + 1));
         strangers = found.collect();
-        for (id, _) in strangers.iter().filter(|(_, looks)| **looks == FOREIGN_SERVER_POLLS) {
-            let name = pool.by_id(*id).map_or("", |m| m.record.name.as_str());
+        for (id, polls) in &mut strangers {
+            if *polls != FOREIGN_SERVER_POLLS {
+                continue;
+            }
+            let Some(stranger) = pool.by_id(*id) else { continue };
+            // The LAN pool may have removed a dead server that the slower WAN pool still lists as
+            // alive. Only a server that answers belongs to another cluster.
+            if all.node().join_node(stranger.record.addr, *id).await.is_err() {
+                *polls = 0;
+                continue;
+            }
+            let name = stranger.record.name.as_str();
             tracing::warn!(
                 datacenter = %here.label, node = %name,
                 "two clusters are called {}: {name} is not a member of this one, and other \

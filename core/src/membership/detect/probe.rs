@@ -536,7 +536,8 @@ impl Probe {
         let Requester::Own(Reason::Regular | Reason::Doubt) = self.requester else { return };
         let Some(m) = members.get(self.target).filter(|m| m.state() != State::Left) else { return };
         cx.count(Counter::ProbesFailed);
-        if !m.is_live() {
+        // If the member has moved during the probe, silence at its old address proves nothing.
+        if !m.is_live() || m.addr() != self.addr {
             return;
         }
         cx.count(Counter::Suspicions);

@@ -36,6 +36,19 @@ fn time_to_failure(w: &mut World, of: usize) -> Duration {
     w.now.since(start)
 }
 
+#[test]
+fn silence_at_the_former_address_of_a_member_raises_no_suspicion() {
+    for (address, suspicions) in [(addr(1), 1), (addr(2), 0)] {
+        let mut w = World::joined(3);
+        let cookie = probe(&mut w, 1);
+        let record = Arc::new(Record { addr: address, ..record(1, version(2, 0)) });
+        w.learn(0, Claim { record, statement: Statement::Alive }, Origin::Own);
+        let node = &mut w.hosts[0].node;
+        node.detect.probes.on_end(&mut node.cx, &node.members, cookie, false);
+        assert_eq!(w.count(0, Counter::Suspicions), suspicions);
+    }
+}
+
 // ---- lost members ----
 
 #[test]

@@ -76,6 +76,30 @@ pub(super) fn change_servers(w: &mut World, host: usize) -> Checked {
         return Ok(());
     }
     upgrade(w, host % w.scenario.servers)?;
+    renumber(w, host % w.scenario.servers)?;
     let client = w.scenario.primary() - 1;
     w.lend(client..client + 1, |w| lose_spare(w, client))
+}
+
+/// Checks that the WAN pool soon accepts a server that boots with another address, and that nobody
+/// suspects the server there because its old address is silent. The server then moves back.
+fn renumber(w: &mut World, host: usize) -> Checked {
+    for address in [None, Some(w.leases[host])] {
+        w.pass(3000)?;
+        w.power_off(host);
+        w.lease(host, address);
+        w.pass(1000)?;
+        w.forget_logs();
+        w.start(host);
+        w.within(6000, |w| {
+            let members = w.get((host + 1) % w.scenario.servers, "agent/members?wan=1")?;
+            let mut all = members.as_array().into_iter().flatten();
+            let ip = w.leases[host].to_string();
+            ensure!(all.any(|m| m["Addr"] == ip && m["Status"] == 1), "the WAN pool has {members}");
+            Ok(())
+        })?;
+        w.pass(3000)?;
+        ensure_eq!(w.logged(host, "suspicion of this agent"), 0, "suspicions at the new address");
+    }
+    w.serves(host)
 }
