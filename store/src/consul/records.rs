@@ -367,6 +367,7 @@ fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
     let other = tenant(&record["Service"]);
     strip(&mut record);
     strip(&mut record["Service"]);
+    let targets = take_foreign_targets(&mut record);
     let query = match other {
         Some(tenant) => Err(format!("its service has {tenant}").into()),
         None => query::imported(record.to_string().as_bytes()),
@@ -374,8 +375,35 @@ fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
     // The import's report refers to the query by name, because a query's ID acts as a secret.
     let name = text(&record, "Name");
     match query {
-        Ok(query) => out.own("query", &query.id, &query)?,
+        Ok(query) => {
+            out.own("query", &query.id, &query)?;
+            for target in targets {
+                let note = format!("prepared query {name:?}: failover to {target}: left out");
+                out.note(NoteTopic::Query, note);
+            }
+        }
         Err(why) => out.note(NoteTopic::Query, format!("prepared query {name:?}: left out: {why}")),
     }
     Ok(())
+}
+
+/// Removes the failover targets in peers, namespaces and partitions from a prepared query, and
+/// returns their names. The query still finds the local instances, and those of other datacenters.
+fn take_foreign_targets(query: &mut Value) -> Vec<String> {
+    let mut removed = Vec::new();
+    let Some(Value::Array(targets)) = query.pointer_mut("/Service/Failover/Targets") else {
+        return removed;
+    };
+    for mut target in std::mem::take(targets) {
+        let peer = text(&target, "Peer");
+        if !peer.is_empty() {
+            removed.push(format!("Peer {peer:?}"));
+        } else if let Some(tenant) = tenant(&target) {
+            removed.push(tenant);
+        } else {
+            strip(&mut target);
+            targets.push(target);
+        }
+    }
+    removed
 }

@@ -367,6 +367,26 @@ fn an_intention_that_matches_more_names_is_named() {
 }
 
 #[test]
+fn a_prepared_query_loses_only_its_foreign_failover_targets() {
+    let converted = |targets: Value| {
+        let service = json!({ "Service": "db", "Failover": { "Targets": targets } });
+        let state = state_bin(&[(7, json!({ "ID": SESSION, "Name": "db", "Service": service }))]);
+        convert(&mut &state[..], &mut |_| Ok(())).unwrap()
+    };
+    let (wanted, _) = converted(json!([{ "Datacenter": "dc2" }]));
+    let (data, report) = converted(json!([
+        { "Peer": "other" },
+        { "Peer": "", "Datacenter": "dc2", "EnterpriseMeta": { "Partition": "default" } },
+        { "Datacenter": "dc3", "Namespace": "team" },
+    ]));
+    assert_eq!(data, wanted);
+    for target in [r#"Peer "other""#, r#"Namespace "team""#] {
+        let wanted = format!("prepared query \"db\": failover to {target}: left out");
+        assert!(report.notes().any(|note| note == wanted), "{report:?}");
+    }
+}
+
+#[test]
 fn only_nodes_with_the_check_of_an_agent_are_left_out() {
     let node = |node, name| {
         (0, json!({ "Node": node, "Check": { "CheckID": "serfHealth", "Name": name } }))
