@@ -15,7 +15,7 @@ use crate::{
     enrollment::joining::Host,
     support::{Agent, Lab, Process, Random, Spec, binary, eventually, lab},
 };
-use net_tokio::base::persist::DataDir;
+use net_tokio::base::persist::{DataDir, peek_state};
 use quorate_core::Durable;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -422,4 +422,37 @@ fn a_certificate_is_used_although_the_disk_is_full() {
     let others = fs::read_dir(&disk).unwrap().map(|entry| entry.unwrap().path());
     others.filter(|path| path.is_file()).for_each(|path| fs::remove_file(path).unwrap());
     eventually("it is saved", SOON, || file.exists());
+}
+
+#[test]
+fn the_data_of_another_datacenter_is_refused() {
+    let Some(lab) = lab!() else { return };
+    let file = lab.write("site.hcl", r#"datacenter = "fra""#);
+    let flag = format!("-config-file={}", file.display());
+    let server = lab.agent("one", "127.0.0.10").server().arg(&flag);
+    let client = lab.agent("two", "127.0.0.11").arg(&flag).arg("-retry-join=127.0.0.10");
+    let why = "the datacenter is 'dc1', but the data directory belongs to 'fra'";
+
+    let one = server.start();
+    eventually("a write", SOON, || one.put("/v1/kv/key").status == 200);
+    lab.write("site.hcl", "");
+    assert!(one.run(&["reload"]).stderr.contains(why));
+    eventually("a finding", SOON, || one.run(&["doctor"]).stdout.contains(why));
+    drop(one);
+    assert!(refused(server.spawn()).contains(why));
+
+    // A client that has found nobody in the wrong datacenter can be corrected.
+    drop(client.start());
+    lab.write("site.hcl", r#"datacenter = "fra""#);
+    let agents = [server.start(), client.start()];
+    let has_peer = || peek_state(client.data()).is_some_and(|state| !state.peers.is_empty());
+    eventually("a saved member", SOON, has_peer);
+    drop(agents);
+    lab.write("site.hcl", "");
+    assert!(refused(client.spawn()).contains(why));
+
+    // The error says how to rename a datacenter.
+    fs::remove_file(server.data().join("datacenter")).unwrap();
+    let one = server.start();
+    eventually("the key", SOON, || one.get("/v1/kv/key").status == 200);
 }

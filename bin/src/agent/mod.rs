@@ -47,6 +47,7 @@ use crate::{
     cli::{parse::Parsed, table::UNTIL_STDIN_ENDS},
     config::{
         addr::Host,
+        datacenter,
         error::ConfigError,
         layout,
         plan::{Mode, Plan, log::LogPlan},
@@ -117,7 +118,7 @@ async fn first_plan(p: &Parsed, host: &Host) -> Result<Plan, SetupError> {
     let (mode, settings) = read_all(p, host)?;
     let is_new = !settings.agent.enrollment.is_on();
     let Some(invitation) = (if is_new { settings.invitation()? } else { None }) else {
-        return Ok(Plan::new(mode, settings, host)?);
+        return Ok(plan_for_data_dir(mode, settings, host)?);
     };
     if mode == Mode::Dev {
         return Err(SetupError::Invalid("-dev takes no invitation; run 'agent' without it".into()));
@@ -140,7 +141,14 @@ async fn first_plan(p: &Parsed, host: &Host) -> Result<Plan, SetupError> {
 /// Reads files and flags, and checks them as a whole.
 fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
     let (mode, settings) = read_all(p, host)?;
-    Plan::new(mode, settings, host)
+    plan_for_data_dir(mode, settings, host)
+}
+
+/// Like [`Plan::new`], but also fails if the settings contradict the data directory.
+fn plan_for_data_dir(mode: Mode, settings: Settings, host: &Host) -> Result<Plan, ConfigError> {
+    let plan = Plan::new(mode, settings, host)?;
+    datacenter::check(&plan.agent)?;
+    Ok(plan)
 }
 
 /// Reads all settings. An agent that has enrolled at startup, with a token from `quorate invite`,

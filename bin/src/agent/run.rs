@@ -14,6 +14,7 @@ use quorate_host::{
     fs,
     process::{Signal, Signals},
     service::NotifyState,
+    thread::spawn_blocking,
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -31,6 +32,7 @@ use super::{
 };
 use crate::{
     config::{
+        datacenter,
         error::ConfigError,
         plan::{LeaveOn, Plan},
         validate::check_certificates,
@@ -285,6 +287,8 @@ async fn run_once(
         Err(code) => return RunEnd::Exit(code),
     };
     pid_file.into_iter().for_each(PidFile::write);
+    let config = plan.agent.clone();
+    let _ = spawn_blocking(move || datacenter::save(&config)).await;
     let handle = agent.handle().clone();
     let mut tasks = Vec::new();
     let end = if let Some(request) = early {

@@ -96,6 +96,14 @@ pub(crate) enum ConfigError {
          nothing on disk"
     )]
     NoDataDir,
+    #[error(
+        "the datacenter is '{configured}', but the data directory belongs to '{saved}'; set \
+         datacenter = \"{saved}\", and check whether a configuration file is missing. To move \
+         this agent, use an empty data directory; to rename the whole datacenter, remove {} on \
+         each host",
+        file.display()
+    )]
+    OtherDatacenter { configured: String, saved: String, file: PathBuf },
     #[error("'bootstrap_expect > 0' requires 'server = true'")]
     ExpectNeedsServer,
     #[error("'bootstrap = true' requires 'server = true'")]

@@ -14,6 +14,7 @@
 //! - `key` stores values in the fields of their keys.
 //! - `value` says which values a field takes.
 //! - `layout` names the files of an enrolled or migrated host.
+//! - `datacenter` compares the configured datacenter with that of the data directory.
 //! - `error` says what is wrong.
 //! - `addr` chooses addresses, `ignored` lists keys without effect, and `subject` is what a watch
 //!   looks at.
@@ -21,6 +22,7 @@
 pub(crate) mod addr;
 mod ca;
 mod certificate;
+pub(crate) mod datacenter;
 mod entries;
 pub(crate) mod error;
 pub(crate) mod files;

@@ -21,6 +21,7 @@ use store::consul::caveats::Caveat;
 
 use super::{
     addr::{AddrError, Host},
+    datacenter,
     error::ConfigError,
     files::Format,
     layout::{AGENT_USER, CONFIG_DIR, HOST_TOKEN, SETTINGS},
@@ -80,6 +81,9 @@ pub(crate) fn validate(
     })?;
     let mut warnings = Vec::from_iter(warnings.into_iter().chain(told).map(Warning::Other));
     warnings.extend(unreadable(&plan, format.is_some_and(|format| !format.is_empty())));
+    if let Err(e) = datacenter::check(&plan.agent) {
+        warnings.push(Warning::Obstacle(format!("an agent cannot start on this host: {e}")));
+    }
     match addresses {
         Some(e) => {
             warnings.push(Warning::Obstacle(format!("an agent cannot start on this host: {e}")))

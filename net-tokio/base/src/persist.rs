@@ -61,13 +61,14 @@ const LOCK: &str = "lock";
 /// The files whose read permission is checked at startup: the Raft data, and the files that an
 /// agent would discard as damaged if it could not read them. They are listed by name, because other
 /// programs may share the directory.
-const AGENT_FILES: [&str; 16] = [
+const AGENT_FILES: [&str; 17] = [
     "access.json",
     "acl-tokens.json",
     "allowed-services",
     CATALOG,
     "certificates.pem",
     "cluster",
+    "datacenter",
     "deleted-tokens.json",
     "docker-services.json",
     "history",
