@@ -6,7 +6,7 @@ use std::{
     fs,
     io::{self, Write as _},
     net::TcpStream,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use serde_json::{Value, json};
@@ -245,6 +245,26 @@ fn after_an_abandoned_migration_the_data_directory_is_adopted_again() {
     beside_consul(&lab, "old").arg("-consul-addr=http://127.0.0.11:18500").start().kill();
     let services = get(&beside_consul(&lab, "new").start(), "agent/services");
     assert_eq!(Vec::from_iter(services.as_object().unwrap().keys()), ["new"]);
+}
+
+#[test]
+fn a_repeated_move_by_snapshot_adopts_what_has_changed_in_consul() {
+    let Some(lab) = lab!() else { return };
+    let start = |service: &str, changed: SystemTime| {
+        let spec = beside_consul(&lab, service);
+        fs::File::open(lab.path("consul/services")).unwrap().set_modified(changed).unwrap();
+        spec.start()
+    };
+    let services = |agent: Agent| {
+        Vec::from_iter(get(&agent, "agent/services").as_object().unwrap().keys().cloned())
+    };
+    let later = SystemTime::now() + Duration::from_secs(3600);
+    send(&start("old", later), "PUT", "agent/service/register", r#"{"Name": "own"}"#);
+    assert_eq!(services(start("old", later)), ["old", "own"], "Consul's files were only touched");
+    let agent = start("new", SystemTime::UNIX_EPOCH);
+    agent.line("have changed while quorate was in use", SOON);
+    assert_eq!(services(agent), ["old", "own"]);
+    assert_eq!(services(start("new", later)), ["new"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! Imports the data directory of a Consul agent once: its node ID, gossip keys, tokens, services
+//! Imports the data directory of a Consul agent: its node ID, gossip keys, tokens, services
 //! and checks. State that this agent already has is kept, and Consul's files are only read.
+//! The import happens once, unless the host has gone back to Consul since.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,6 +20,7 @@ use quorate_catalog::record::CheckStatus;
 use quorate_host::{clock, fs};
 use quorate_http::{consul_check, consul_service};
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 use store::consul::{caveats::Caveat, ignored_settings};
 
 use super::{config::AgentConfig, error::StartError};
@@ -31,6 +33,12 @@ const ADOPTED: &str = "consul-adopted";
 const FOR_MIGRATION: &[u8] = b"live";
 /// A marker file for a finished migration, so that the agent knows this without asking a leader.
 pub(super) const FINISHED: &str = "consul-migrated";
+/// A file with the [`digest`] of Consul's registrations at the time of their import.
+const DIGEST: &str = "consul-digest";
+/// The folders of Consul's data directory that have a file for each registration.
+const CONSULS_REGISTRATIONS: [&str; 2] = ["services", "checks"];
+/// The files that this agent writes when it starts, and when its registrations change.
+const OWN_ACTIVITY: [&str; 3] = ["state.0", "services.json", "services.journal"];
 const TOKENS: &str = "acl-tokens.json";
 /// A file that identifies Consul's data directory: Consul always writes it, and quorate never does.
 const SERF_SNAPSHOT: &str = "serf/local.snapshot";
@@ -58,13 +66,56 @@ fn is_abandoned(config: &AgentConfig) -> bool {
         && fs::read(own.join(ADOPTED)).is_ok_and(|text| text == FOR_MIGRATION)
 }
 
+/// A hash of the services and checks in Consul's data directory. `None` if they cannot be read, or
+/// if Consul's data has been removed.
+fn digest(consul: &Path) -> Option<Vec<u8>> {
+    fs::metadata(consul.join(SERF_SNAPSHOT)).ok()?;
+    let mut texts = BTreeSet::new();
+    for folder in CONSULS_REGISTRATIONS {
+        let found = files(&consul.join(folder), &mut Vec::new()).ok()?;
+        texts.extend(found.iter().map(Value::to_string));
+    }
+    Some(Sha256::digest(String::from_iter(texts)).to_vec())
+}
+
+/// Whether the host has gone back to Consul after a move by snapshot, so that Consul has the
+/// current registrations.
+///
+/// Adopting them again drops what was registered at this agent, so two signs must agree. Consul's
+/// registrations must differ from those that were imported, which rules out a copied directory and
+/// a Consul that has merely started. And they must have changed after this agent's last activity.
+fn has_returned_to_consul(own: &Path, consul: &Path) -> bool {
+    if fs::exists(own.join(FINISHED)) {
+        return false;
+    }
+    let Ok(imported) = read_file(own.join(DIGEST)) else { return false };
+    if digest(consul).is_none_or(|current| current == imported) {
+        return false;
+    }
+    let last_write = |dir: &Path, names: &[&str]| {
+        names.iter().filter_map(|name| fs::metadata(dir.join(name)).ok()?.modified).max()
+    };
+    if last_write(consul, &CONSULS_REGISTRATIONS) > last_write(own, &OWN_ACTIVITY) {
+        return true;
+    }
+    let path = consul.display();
+    tracing::warn!(
+        %path,
+        "not adopted from Consul: registrations in {path} have changed while quorate was in use \
+         (repeat them at this agent, and remove consul_data_dir)"
+    );
+    false
+}
+
 /// Copies Consul's node ID, keyring and tokens, which startup needs first. Returns Consul's
 /// directory if its services still have to be adopted.
 pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartError> {
     let own = config.data_dir.as_deref();
     let Some(consul) = &config.consul_data_dir else { return Ok(None) };
     let is_adopted = own.is_some_and(|own| fs::exists(own.join(ADOPTED)));
-    if is_adopted && !is_abandoned(config) {
+    let is_outdated = is_adopted
+        && (is_abandoned(config) || own.is_some_and(|own| has_returned_to_consul(own, consul)));
+    if is_adopted && !is_outdated {
         return Ok(None);
     }
     let refuse = |why| Err(failed(consul)(io::Error::other(why)));
@@ -81,7 +132,7 @@ pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartErr
         (TOKENS, config.access.keeps_tokens),
         ("node-id", is_new),
     ];
-    let is_missing = |name| !fs::exists(own.join(name)) || is_abandoned(config);
+    let is_missing = |name| !fs::exists(own.join(name)) || is_outdated;
     for (name, _) in files.iter().filter(|(name, wanted)| *wanted && is_missing(*name)) {
         let path = consul.join(name);
         let Some(bytes) = optional(&path, read_file(&path))? else { continue };
@@ -223,7 +274,7 @@ pub(super) async fn services(
 ) -> Result<(), StartError> {
     let Some((consul, own)) = consul.zip(config.data_dir.as_deref()) else { return Ok(()) };
     let Registrations { services, checks, reports, mut refused, .. } = read(&consul)?;
-    if is_abandoned(config) {
+    if fs::exists(own.join(ADOPTED)) {
         handle.local().align(&services, &checks);
     }
     let results = reports.iter().filter_map(result).collect();
@@ -231,6 +282,12 @@ pub(super) async fn services(
     refused.extend(adopted.map_err(StartError::Services)?);
     for error in refused {
         tracing::warn!(error, "not adopted from Consul: {error}");
+    }
+    // A live migration needs no digest, because it follows Consul's registrations all the time.
+    if config.consul_addr.is_none()
+        && let Some(digest) = digest(&consul)
+    {
+        replace_file(own, DIGEST, &digest, true)?;
     }
     replace_file(
         own,
