@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use net_tokio::http::ReloadSender;
 use quorate_host::thread::spawn_blocking;
-use tokio::{sync::oneshot, time::sleep};
+use tokio::{
+    sync::{oneshot, watch},
+    time::sleep,
+};
 
 use crate::config::settings::ConfigPath;
 
@@ -14,7 +17,14 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Requests a reload whenever the configuration files in `paths` have changed, and then stayed the
 /// same for a second. Ends when the agent stops.
-pub(super) async fn reload_on_change(paths: Vec<ConfigPath>, reloads: ReloadSender) {
+///
+/// `reloaded` has the files that the last reload has read. They need no second reload, which would
+/// replace what programs have registered under the IDs in those files.
+pub(super) async fn reload_on_change(
+    paths: Vec<ConfigPath>,
+    reloaded: watch::Receiver<Vec<ConfigPath>>,
+    reloads: ReloadSender,
+) {
     if paths.is_empty() {
         return;
     }
@@ -22,12 +32,15 @@ pub(super) async fn reload_on_change(paths: Vec<ConfigPath>, reloads: ReloadSend
         let paths = paths.clone();
         spawn_blocking(move || paths.iter().map(ConfigPath::look).collect::<Vec<_>>())
     };
-    let mut read: Vec<_> = paths.iter().map(|given| given.stamps.clone()).collect();
+    let stamps = |all: &[ConfigPath]| Vec::from_iter(all.iter().map(|given| given.stamps.clone()));
+    let mut read = stamps(&paths);
     let mut last = read.clone();
     while let Ok(seen) = look().await {
         let is_settled = last == seen;
         last = seen;
-        if is_settled && read != last {
+        if stamps(&reloaded.borrow()) == last {
+            read.clone_from(&last);
+        } else if is_settled && read != last {
             read.clone_from(&last);
             let (done, result) = oneshot::channel();
             if reloads.send(done).await.is_err() {
@@ -55,7 +68,7 @@ mod tests {
         let settings = Settings::from_paths(&[dir.path().to_str().unwrap()], None).unwrap();
         fs::write(&file, "server = false").unwrap();
         let (sender, mut reloads) = mpsc::channel(1);
-        tokio::spawn(reload_on_change(settings.paths, sender));
+        tokio::spawn(reload_on_change(settings.paths, watch::channel(Vec::new()).1, sender));
         sleep(3 * FILE_POLL_INTERVAL).await;
         assert!(reloads.try_recv().is_ok());
     }
@@ -67,11 +80,16 @@ mod tests {
         fs::write(&file, "server = true").unwrap();
         let (sender, mut reloads) = mpsc::channel(1);
         let given = ConfigPath::new(dir.path(), false);
-        let task = tokio::spawn(reload_on_change(vec![given], sender));
+        let reloaded = watch::Sender::new(Vec::new());
+        let task = tokio::spawn(reload_on_change(vec![given], reloaded.subscribe(), sender));
         sleep(3 * FILE_POLL_INTERVAL).await;
         fs::write(dir.path().join("agent.log"), "a line").unwrap();
         sleep(3 * FILE_POLL_INTERVAL).await;
         assert!(reloads.try_recv().is_err(), "no file with settings has changed");
+        fs::write(&file, "ui = true").unwrap();
+        reloaded.send_replace(vec![ConfigPath::new(dir.path(), false)]);
+        sleep(4 * FILE_POLL_INTERVAL).await;
+        assert!(reloads.try_recv().is_err(), "the operator has reloaded the files");
         for change in ["a", "new", "remove"] {
             match change {
                 "a" => fs::write(&file, "server = false").unwrap(),

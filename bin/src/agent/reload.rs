@@ -14,12 +14,14 @@ use net_tokio::{
     services::LocalError,
 };
 use quorate_host::{fs, thread::spawn_blocking};
+use tokio::sync::watch;
 use tracing::{Level, info, warn};
 
 use super::{log::Sink, watches::Watches};
 use crate::config::{
     error::ConfigError,
     plan::Plan,
+    settings::ConfigPath,
     validate::{check_certificates, host_token_files},
 };
 
@@ -50,6 +52,8 @@ pub(super) struct Reloader {
     pub(super) watches: Watches,
     /// Tells `doctor` that the last reload was refused.
     pub(super) refusal: Option<Arc<Notice>>,
+    /// Tells `auto_reload_config` which files the last reload has read. Empty if it read none.
+    pub(super) reloaded: watch::Sender<Vec<ConfigPath>>,
 }
 
 impl Reloader {
@@ -97,6 +101,8 @@ impl Reloader {
         }
         let Some(handle) = &self.handle else { return Ok(String::new()) };
         let read = spawn_blocking(move || read(&replan)).await.map_err(refused)?;
+        let paths = read.as_ref().map(|(new, _)| new.paths.clone());
+        self.reloaded.send_replace(paths.unwrap_or_default());
         let (new, certificate_warnings) = read.map_err(|e| refused_as(e.without_values(), &e))?;
         for w in new.warnings.iter().chain(&certificate_warnings) {
             warn!("{w}");

@@ -17,7 +17,7 @@ use quorate_host::{
     thread::spawn_blocking,
 };
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     time::{sleep, timeout},
 };
 use tracing::{error, info, warn};
@@ -229,6 +229,7 @@ pub(super) async fn run(
         handle: None,
         watches: Watches::default(),
         refusal: None,
+        reloaded: watch::Sender::new(Vec::new()),
     };
     let mut is_removed = enrollment::is_removed(&plan);
     loop {
@@ -301,7 +302,10 @@ async fn run_once(
         notify(&[NotifyState::Ready]);
         tasks.push(Task::start(feed_watchdog()));
         let followed = plan.followed.clone().zip(plan.agent.http.reload.clone());
-        tasks.extend(followed.map(|(paths, to)| Task::start(follow::reload_on_change(paths, to))));
+        if let Some((paths, reloads)) = followed {
+            let reloaded = reloader.reloaded.subscribe();
+            tasks.push(Task::start(follow::reload_on_change(paths, reloaded, reloads)));
+        }
         tokio::select! {
             biased;
             stopped = agent.stopped() => Err(stopped),

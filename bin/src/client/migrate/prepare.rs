@@ -136,7 +136,9 @@ async fn lasting_settings(
     let mut out = format!(
         "{HEAD} These settings override Consul's.\n\ndata_dir = {}\n\
          ports {{ server = {SERVER_PORT}, serf_lan = {LAN_PORT}, serf_wan = {wan} }}\n\
-         retry_join = {}\n",
+         retry_join = {}\n\
+         # Tools that change Consul's files send their SIGHUP only to Consul.\n\
+         auto_reload_config = true\n",
         json!(DATA_DIR),
         json!(Vec::from_iter(peers.iter().map(at))),
     );
