@@ -3,6 +3,7 @@
 //! - `prepare` starts quorate beside Consul, and `remove` implements `cleanup` and `abort`.
 //! - `preflight` lists the features that will be lost, and checks that the operator accepts that.
 //! - `consul` finds the running Consul agent, and `record` saves its details for later steps.
+//! - `order` checks the order in which systemd starts units.
 //! - `units` writes systemd units, and `environment` copies the environment variables of Consul.
 //! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
 //! - `interrupt` reports the state of the migration if a signal ends a command.
@@ -11,6 +12,7 @@ mod changes;
 mod consul;
 mod environment;
 mod interrupt;
+mod order;
 mod preflight;
 mod prepare;
 mod record;

@@ -22,6 +22,8 @@ pub(super) struct Consul {
     pub(super) unit: String,
     pub(super) user: u32,
     pub(super) group: u32,
+    /// The binary that Consul runs.
+    pub(super) program: PathBuf,
     /// The working directory of the Consul process.
     pub(super) dir: PathBuf,
     /// Consul's command-line flags after `agent`, each as `-name` or `-name=value`.
@@ -109,9 +111,11 @@ fn read(process: &Path) -> Option<(Consul, Vec<String>)> {
         let values = status.lines().find_map(|line| line.strip_prefix(name));
         Vec::from_iter(values.unwrap_or_default().split_whitespace())
     };
+    // Linux marks the path if an upgrade has replaced the binary since Consul's start.
+    let program = PathBuf::from(link("exe")?.to_string_lossy().trim_end_matches(" (deleted)"));
     // Skip a quorate binary that was started under the name `consul`, and processes in another PID
     // or network namespace (containers).
-    let is_other = is_named(&link("exe")?, "quorate").is_some()
+    let is_other = is_named(&program, "quorate").is_some()
         || field("NSpid:").len() > 1
         || link("ns/net") != fs::read_link("/proc/self/ns/net").ok();
     let id = |name| field(name).get(1)?.parse().ok();
@@ -120,7 +124,7 @@ fn read(process: &Path) -> Option<(Consul, Vec<String>)> {
     let user = id("Uid:")?;
     let group = id("Gid:")?;
     let environ = fs::read(process.join("environ")).ok()?;
-    let consul = Consul { unit, user, group, dir, flags: Vec::new(), environ };
+    let consul = Consul { unit, user, group, program, dir, flags: Vec::new(), environ };
     (!is_other).then(|| (consul, words[2..].to_vec()))
 }
 

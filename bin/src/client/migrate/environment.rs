@@ -1,9 +1,20 @@
 //! Copies the environment variables of the running Consul that its systemd unit does not set, such
 //! as those from a wrapper script, into a file for quorate's unit.
 
-use std::{collections::BTreeMap, fmt::Write as _, fs};
+use std::{
+    collections::BTreeMap,
+    fmt::Write as _,
+    fs,
+    io::{self, Write as _},
+    path::Path,
+};
 
-use super::changes::{Change, HIDDEN};
+use quorate_host::fs::create_new;
+
+use super::{
+    changes::{Change, HIDDEN},
+    redirect::run,
+};
 
 /// The environment file of quorate's unit. systemd reads it as root, and does not show its content
 /// to other users, as it would for variables in the unit itself.
@@ -18,43 +29,50 @@ const OF_ONE_RUN: [&str; 23] = [
     "SYSTEMD_EXEC_PID", "TRIGGER_PATH", "TRIGGER_UNIT", "WATCHDOG_PID", "WATCHDOG_USEC",
     "XDG_SESSION_ID", "_",
 ];
+/// The `[Service]` keys from which systemd computes the environment.
+const SOURCES: [&str; 5] =
+    ["Environment", "EnvironmentFile", "PassEnvironment", "UnsetEnvironment", "User"];
 
 pub(super) type Variables = BTreeMap<String, String>;
 
-fn assignment(text: &str) -> Option<(String, String)> {
-    let (name, value) = text.trim().trim_matches(['"', '\'']).split_once('=')?;
-    Some((name.into(), value.trim_start_matches(['"', '\'']).into()))
-}
-
-/// The environment variables that systemd gives a unit with these settings. `defaults` is the
-/// output of `systemctl show-environment`. Unusual quoting may be misread, which is harmless:
-/// [`added`] then copies that variable from Consul's process.
-pub(super) fn given(defaults: &str, settings: &[(String, String)]) -> Variables {
-    let values = |wanted: &str| {
-        let all = Vec::from_iter(settings.iter().filter(|s| s.0 == wanted).map(|s| &*s.1));
-        // In systemd, an empty assignment resets a list, so keep only what follows the last one.
-        all.rsplit(|value| value.is_empty()).next().unwrap_or_default().to_vec()
+/// Asks systemd which environment variables the `[Service]` settings of Consul's unit give now.
+///
+/// systemd has no query for the content of environment files, and its rules for quoting depend on
+/// its version. So this runs `env` in a temporary unit with the same settings. Both temporary files
+/// may have secrets, and only root can read them.
+pub(super) async fn given(settings: &[(String, String)]) -> io::Result<Variables> {
+    let unit = format!("quorate-environment-{}.service", std::process::id());
+    let unit_file = Path::new("/run/systemd/system").join(&unit);
+    let output = Path::new("/run").join(&unit).with_extension("out");
+    let asked = async {
+        create_new(&output, 0o600)?;
+        create_new(&unit_file, 0o600)?.write_all(probe(settings, &output).as_bytes())?;
+        run("systemctl", &["start", &unit]).await?;
+        fs::read(&output)
     };
-    let mut all = Variables::from_iter(defaults.lines().filter_map(assignment));
-    for line in values("Environment") {
-        let mut is_quoted = false;
-        let words = line.split(|c: char| {
-            is_quoted ^= c == '"';
-            c.is_whitespace() && !is_quoted
-        });
-        all.extend(words.filter_map(assignment));
-    }
-    for path in values("EnvironmentFile") {
-        let text = fs::read_to_string(path.trim_start_matches('-')).unwrap_or_default();
-        all.extend(text.lines().filter_map(assignment));
-    }
-    all
+    let environ = asked.await;
+    let _ = fs::remove_file(&unit_file);
+    let _ = fs::remove_file(&output);
+    Ok(parse(&environ?).0)
 }
 
-/// The variables in a `/proc/PID/environ` that are not `given`, and the names of those that systemd
-/// cannot set.
-pub(super) fn added(environ: &[u8], given: &Variables) -> (Variables, Vec<String>) {
-    let mut added = Variables::new();
+/// The text of a unit that writes its environment to `output`.
+fn probe(settings: &[(String, String)], output: &Path) -> String {
+    let mut text = format!(
+        "[Unit]\nDefaultDependencies=no\nCollectMode=inactive-or-failed\n\
+         [Service]\nType=oneshot\nExecStart=/usr/bin/env -0\nStandardError=null\n\
+         StandardOutput=file:{}\n",
+        output.display()
+    );
+    for (key, value) in settings.iter().filter(|(key, _)| SOURCES.contains(&&**key)) {
+        let _ = writeln!(text, "{key}={value}");
+    }
+    text
+}
+
+/// The variables in a `/proc/PID/environ`, and the names of those that systemd cannot set.
+pub(super) fn parse(environ: &[u8]) -> (Variables, Vec<String>) {
+    let mut variables = Variables::new();
     let mut impossible = Vec::new();
     for entry in environ.split(|byte| *byte == 0) {
         let text = String::from_utf8_lossy(entry);
@@ -63,11 +81,20 @@ pub(super) fn added(environ: &[u8], given: &Variables) -> (Variables, Vec<String
             && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
         if !is_name || text.as_bytes() != entry {
             impossible.push(name.escape_debug().to_string());
-        } else if !OF_ONE_RUN.contains(&name) && given.get(name).is_none_or(|old| old != value) {
-            added.insert(name.into(), value.into());
+        } else if !OF_ONE_RUN.contains(&name) {
+            variables.insert(name.into(), value.into());
         }
     }
-    (added, impossible)
+    (variables, impossible)
+}
+
+/// The variables of the `running` Consul that quorate would not get from the unit.
+///
+/// Without a wrapper script, a variable can differ from the `given` one only because the operator
+/// has edited it since Consul's start. A copy would hide that edit, and all later ones.
+pub(super) fn added(mut running: Variables, given: &Variables, has_wrapper: bool) -> Variables {
+    running.retain(|name, value| given.get(name).is_none_or(|given| has_wrapper && given != value));
+    running
 }
 
 /// The change that writes the environment file. Dry runs hide all values, which may be secrets.
@@ -89,11 +116,12 @@ mod tests {
 
     #[test]
     fn only_what_the_unit_does_not_give_is_written() {
-        let settings = ["GONE=1", "", "\"A=b c\" D=\"e\" F=old"];
-        let given = given("PATH=/bin\n", &settings.map(|v| ("Environment".into(), v.into())));
-        let environ = b"PATH=/bin\0A=b c\0D=e\0F=\\\"$\0GONE=1\0NOTIFY_SOCKET=/n\0a.b=1\0X=\xff\0";
-        let (variables, impossible) = added(environ, &given);
+        let (given, _) = parse(b"PATH=/bin\0F=old\0");
+        let (running, impossible) =
+            parse(b"PATH=/bin\0F=\\\"$\0GONE=1\0NOTIFY_SOCKET=/n\0a.b=1\0X=\xff\0");
         assert_eq!(impossible, ["a.b", "X"]);
+        assert_eq!(Vec::from_iter(added(running.clone(), &given, false).into_keys()), ["GONE"]);
+        let variables = added(running, &given, true);
         let Change::WriteSecret { text, shown, user: 0, .. } = write(&variables) else { panic!() };
         assert!(text.ends_with(".\nF=\"\\\\\\\"\\$\"\nGONE=\"1\"\n"), "{text}");
         assert!(shown.ends_with(".\nF=<hidden>\nGONE=<hidden>\n"), "{shown}");

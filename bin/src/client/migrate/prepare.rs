@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 use super::{
     changes::{Change, HIDDEN, NOTHING_TO_DO, apply},
     consul::{self, BY_HAND, Consul},
-    environment,
+    environment::{self, Variables},
+    order,
     record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS, SETTINGS_DIR},
     redirect,
     units::{self, Service, UNIT},
@@ -266,6 +267,28 @@ fn warn(text: &str) {
     let _ = output::fail(&format!("Warning: {text}"));
 }
 
+/// The environment variables that quorate needs besides those of Consul's unit, which has this
+/// `text`. Warns about each variable that is lost, or that no longer follows the unit.
+async fn variables(consul: &Consul, text: &str) -> CommandResult<Variables> {
+    let unit = &consul.unit;
+    let given = environment::given(&units::service_settings(unit, text)).await;
+    let given = given.context(format!("cannot ask systemd for the environment of {unit}"))?;
+    let (running, impossible) = environment::parse(&consul.environ);
+    for name in impossible {
+        warn(&format!("quorate does not get the variable {name}, which systemd cannot set"));
+    }
+    let has_wrapper = units::has_wrapper(unit, &consul.program).await?;
+    let added = environment::added(running, &given, has_wrapper);
+    for name in added.keys().filter(|name| given.contains_key(*name)) {
+        warn(&format!(
+            "Consul runs with another {name} than {unit} sets, and quorate keeps Consul's value; \
+             to follow the unit, remove the variable from {}",
+            environment::FILE
+        ));
+    }
+    Ok(added)
+}
+
 /// The files of quorate's systemd service. Warns about each setting of Consul's unit that is lost.
 async fn service(
     consul: &Consul,
@@ -273,12 +296,13 @@ async fn service(
     has_privileged_port: bool,
 ) -> CommandResult<[Change; 2]> {
     let text = redirect::run("systemctl", &["cat", &consul.unit]).await?;
-    let defaults = redirect::run("systemctl", &["show-environment"]).await?;
-    let given = environment::given(&defaults, &units::service_settings(&consul.unit, &text));
-    let (variables, impossible) = environment::added(&consul.environ, &given);
+    let earlier = order::predecessors(&consul.unit).await?;
+    order::check(&consul.unit, &earlier).await?;
+    let variables = variables(consul, &text).await?;
     let own_dir = format!("-config-dir={SETTINGS_DIR}");
     let service = Service {
         consul: (&consul.unit, &text),
+        earlier,
         user: user::name_of(consul.user).unwrap_or_else(|| consul.user.to_string()),
         group: consul.group,
         dir: &consul.dir,
@@ -291,9 +315,6 @@ async fn service(
             "quorate does not get {line} from {}; if it is needed, run 'systemctl edit quorate'",
             consul.unit
         ));
-    }
-    for name in impossible {
-        warn(&format!("quorate does not get the variable {name}, which systemd cannot set"));
     }
     Ok(service.write())
 }

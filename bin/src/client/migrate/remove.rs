@@ -1,6 +1,6 @@
 //! The two ends of a migration on a host: `cleanup` removes Consul, and `abort` removes quorate.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use hyper::Method;
 use quorate_host::fs;
@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     HOST_PATH, HostStatus, MigrationStatus, PATH,
     changes::{Change, NOTHING_TO_DO, apply},
-    environment, get,
+    environment, get, order,
     record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS},
     redirect, send, status_code,
     units::{self, UNIT},
@@ -122,8 +122,12 @@ async fn retire(unit: &str, is_dry: bool, is_forced: bool) -> CommandResult<()> 
         changes.push(Change::systemctl(format!("disable {unit}")));
     }
     apply(&changes, is_dry).await?;
-    // Check again with systemd, which alone knows all sources of dependencies.
-    if is_dry { Ok(()) } else { check(units::show(unit, units::BOUND).await?) }
+    if is_dry {
+        return Ok(());
+    }
+    // Check the result with systemd, which alone knows all sources of dependencies.
+    order::check(unit, &BTreeSet::new()).await?;
+    check(units::show(unit, units::BOUND).await?)
 }
 
 /// Aborts the migration for the whole cluster. That fails unless the other hosts return to Consul

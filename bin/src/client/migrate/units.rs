@@ -57,14 +57,14 @@ const CONSULS_OWN: [&str; 26] = [
 /// Keys of Consul's unit that are dropped without a warning, because quorate gets their values in
 /// another way, or they have no effect.
 #[rustfmt::skip]
-const REPLACED: [&str; 8] = [
-    "Description", "Documentation", "ExecStart", "Group", "RequiredBy", "StateDirectory", "User",
-    "WantedBy",
+const REPLACED: [&str; 9] = [
+    "After", "Description", "Documentation", "ExecStart", "Group", "RequiredBy", "StateDirectory",
+    "User", "WantedBy",
 ];
 /// The keys whose values may be secrets.
 const SECRET_KEYS: [&str; 3] = ["Environment", "SetCredential", "SetCredentialEncrypted"];
 /// The keys in `[Unit]` that are copied from Consul's unit to quorate's.
-const INHERITED: [&str; 5] = ["After", "Before", "Requires", "RequiresMountsFor", "Wants"];
+const INHERITED: [&str; 4] = ["Before", "Requires", "RequiresMountsFor", "Wants"];
 #[rustfmt::skip]
 const DEPENDENCIES: [&str; 14] = [
     "After", "Before", "BindTo", "BindsTo", "PartOf", "ReloadPropagatedFrom", "RequiredBy",
@@ -87,17 +87,41 @@ pub(super) async fn show(unit: &str, properties: &str) -> io::Result<String> {
     Ok(Vec::from_iter(values.filter(|value| !value.is_empty())).join(" "))
 }
 
-/// Reads unit properties that are lists of names or paths. `systemctl show` quotes items that
-/// contain a backslash, and this removes that quoting.
-async fn list(unit: &str, properties: &str) -> io::Result<BTreeSet<String>> {
-    let shown = show(unit, properties).await?;
-    Ok(shown.split_whitespace().map(|name| name.trim_matches('"').replace("\\\\", "\\")).collect())
+/// Reads unit properties that are lists of names or paths.
+pub(super) async fn list(unit: &str, properties: &str) -> io::Result<BTreeSet<String>> {
+    Ok(items(&show(unit, properties).await?))
 }
 
-/// The keys and values in `[Service]`.
+/// Splits a list from `systemctl show`, which quotes the items that contain a backslash.
+pub(super) fn items(shown: &str) -> BTreeSet<String> {
+    shown.split_whitespace().map(|name| name.trim_matches('"').replace("\\\\", "\\")).collect()
+}
+
+/// Whether `unit` starts something else than `program`, such as a script that runs it.
+pub(super) async fn has_wrapper(unit: &str, program: &Path) -> io::Result<bool> {
+    let shown = show(unit, "ExecStart").await?;
+    let Some((started, _)) = shown.trim_start_matches("{ path=").split_once(" ;") else {
+        return Ok(true);
+    };
+    // systemd searches some directories for a program that is named without one.
+    let is_named = program.ends_with(started);
+    Ok(!is_named && !fs::canonicalize(started).is_ok_and(|started| started == program))
+}
+
+/// The keys in `[Service]`, with the values that they have in a copy.
 pub(super) fn service_settings(unit: &str, text: &str) -> Vec<(String, String)> {
     let all = settings(text).into_iter().filter(|(section, ..)| section == "[Service]");
-    all.map(|(_, key, value)| (key, with_name(&value, unit))).collect()
+    all.map(|(_, key, value)| (key.clone(), copied(unit, &key, &value))).collect()
+}
+
+/// The value that a setting of Consul's `unit` gets in another unit.
+fn copied(unit: &str, key: &str, value: &str) -> String {
+    let mut value = with_name(value, unit);
+    if key == "EnvironmentFile" && !value.is_empty() && !value.starts_with('-') {
+        // Make the file optional, because a command in Consul's unit may create it.
+        value.insert(0, '-');
+    }
+    value
 }
 
 /// Whether quorate's unit gets a setting of Consul's as it is.
@@ -161,6 +185,8 @@ fn flag_variable(position: usize) -> String {
 pub(super) struct Service<'a> {
     /// The name of Consul's unit, and the text of its files.
     pub(super) consul: (&'a str, &'a str),
+    /// The units that must start before quorate.
+    pub(super) earlier: BTreeSet<String>,
     pub(super) user: String,
     pub(super) group: u32,
     /// Consul's working directory. `variables` has those environment variables of Consul's process
@@ -191,12 +217,10 @@ impl Service<'_> {
     fn drop_in(&self, hides_secrets: bool) -> String {
         let Self { consul: (unit, text), user, group, .. } = self;
         let [mut dependencies, mut inherited, mut neutral] = <[String; 3]>::default();
+        dependencies.extend(self.earlier.iter().flat_map(|other| ["After=", other, "\n"]));
         for (section, key, value) in settings(text) {
-            let mut value = with_name(&value, unit);
-            if key == "EnvironmentFile" && value.starts_with('/') {
-                // Make the file optional, because a command in Consul's unit may create it.
-                value.insert(0, '-');
-            } else if hides_secrets && SECRET_KEYS.contains(&&*key) {
+            let mut value = copied(unit, &key, &value);
+            if hides_secrets && SECRET_KEYS.contains(&&*key) {
                 value = HIDDEN.into();
             }
             if is_inherited(&section, &key) {
@@ -241,7 +265,7 @@ impl Service<'_> {
         let variables = environment::FILE;
         format!(
             "# Written by 'quorate migrate prepare'. Change it with 'systemctl edit quorate'.\n\n\
-             [Unit]\nWants=network-online.target\nAfter=network-online.target\nBefore={unit}\n\
+             [Unit]\nWants=network-online.target\nBefore={unit}\n\
              ReloadPropagatedFrom={unit}\n# From {unit}:\n{dependencies}\n\
              [Service]\n# Not as in quorate's packages:\n{neutral}\n# From {unit}:\n{inherited}\
              User={user}\nGroup={group}\nEnvironmentFile={variables}\n\n\
@@ -455,20 +479,30 @@ mod tests {
         let user = "c".into();
         let dir = Path::new("/");
         let variables = Variables::new();
-        Service { consul, user, group: 7, dir, variables, command, has_privileged_port: false }
+        let earlier = items("b.service");
+        Service {
+            consul,
+            earlier,
+            user,
+            group: 7,
+            dir,
+            variables,
+            command,
+            has_privileged_port: false,
+        }
     }
 
     #[test]
     fn quorate_gets_the_environment_and_the_limits_but_no_command_of_consul() {
         let service = service(
-            "[Unit]\nAfter=a.service \\\n# b\n  c.service\nConditionPathExists=/x\n[Service]\r\n\
+            "[Unit]\nWants=a.service \\\n# b\n  c.service\nConditionPathExists=/x\n[Service]\r\n\
              EnvironmentFile=/etc/%p/%i%%p\nExecStartPre=/gone\nExecStop=consul leave\n\
              KillSignal=SIGINT\nLimitNOFILE = 9\nProtectHome=yes\n[Service]\nExecStartPre=\n\
              ExecStartPre=/bin/first -token=t\n",
         );
         let text = service.drop_in(false);
         for part in [
-            "\nAfter=a.service  c.service\n",
+            "\nAfter=b.service\nWants=a.service  c.service\n",
             "\nEnvironmentFile=-/etc/consul/a%%p\nLimitNOFILE=9\nProtectHome=yes\nUser=c\n",
             "\nExecStart=/bin/q \"-bind={{ A \\\"b\\\" }}\" \"-node=5%%$$x\"\n",
         ] {
