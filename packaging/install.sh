@@ -45,6 +45,8 @@ need_root() { [ "$(id -u)" = 0 ] || { echo "This needs root: sudo $0" >&2; exit 
 case $1 in
 --remove)
     need_root
+    # The installed binary may be too old for this command. Only the exit code 1 is a refusal.
+    ./quorate migrate may-remove || [ $? != 1 ]
     for unit in quorate-proxy quorate; do
         if has_systemd && [ -e "$units/$unit.service" ]; then systemctl disable --now "$unit"; fi
     done

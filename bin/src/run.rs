@@ -138,6 +138,7 @@ fn dispatch(p: &Parsed) -> ExitCode {
         Action::Demo => block_on(demo::serve(p)),
         Action::Keygen => keygen(),
         Action::Man => print(&man::page()),
+        Action::MayRemove => block_on(client::migrate::packages::may_remove()),
         Action::Validate => validate(p),
         Action::Prepare => proxy::prepare(p),
         Action::Proxy => proxy::command(p),

@@ -212,3 +212,29 @@ fn cleanup_follows_templates_and_links_and_refuses_before_any_change() {
     }
     assert!(link.is_symlink());
 }
+
+#[test]
+#[ignore = "needs namespaces"]
+fn quorate_may_be_removed_only_if_the_host_does_not_depend_on_it() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    is_refused(&lab, "may-remove", "run 'quorate migrate abort' first");
+    let finished = lab.write("lib/quorate/consul-migrated", "");
+    is_refused(&lab, "may-remove", "run 'quorate migrate cleanup' first");
+
+    let record = lab.path("etc/quorate-migration.json");
+    let text = fs::read_to_string(&record).unwrap();
+    fs::write(&record, text.replace(r#""IsComplete":false"#, r#""IsComplete":true"#)).unwrap();
+    lab.write("bin/systemctl", "#!/bin/sh\necho ActiveState=active");
+    is_refused(&lab, "may-remove", "run 'systemctl stop quorate' first");
+    lab.write("bin/systemctl", "#!/bin/sh\necho ActiveState=inactive");
+    assert_eq!(migrate(&lab, "may-remove").code, Some(0));
+
+    // A host that was set up by hand has no record, but it may have the redirect.
+    fs::remove_file(record).unwrap();
+    assert_eq!(migrate(&lab, "may-remove").code, Some(0));
+    lab.write("etc/quorate-redirect.nft", "");
+    is_refused(&lab, "may-remove", "host -clean");
+    fs::remove_file(finished).unwrap();
+    is_refused(&lab, "may-remove", "host -undo");
+}

@@ -38,6 +38,7 @@ pub(crate) enum Action {
     Init,
     Keygen,
     Man,
+    MayRemove,
     SnapshotInspect,
     Validate,
     /// Run a proxy for a service.

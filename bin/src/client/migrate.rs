@@ -3,6 +3,7 @@
 //! - `prepare` starts quorate beside Consul, and `remove` implements `cleanup` and `abort`.
 //! - `preflight` lists the features that will be lost, and checks that the operator accepts that.
 //! - `consul` finds the running Consul agent, and `record` saves its details for later steps.
+//! - `packages` keeps package managers from removing quorate or Consul too early.
 //! - `order` checks the order in which systemd starts units.
 //! - `units` writes systemd units, and `environment` copies the environment variables of Consul.
 //! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
@@ -13,6 +14,7 @@ mod consul;
 mod environment;
 mod interrupt;
 mod order;
+pub(crate) mod packages;
 mod preflight;
 mod prepare;
 mod record;

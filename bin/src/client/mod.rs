@@ -46,7 +46,7 @@ mod live;
 mod lock;
 mod maint;
 pub(crate) mod members;
-mod migrate;
+pub(crate) mod migrate;
 mod monitor;
 pub(crate) mod options;
 mod raft;

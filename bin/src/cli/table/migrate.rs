@@ -1,6 +1,6 @@
 //! The commands of a live migration from Consul.
 
-use super::{Ask, Spec, ask};
+use super::{Action, Ask, Spec, ask, run};
 use crate::flag::{Flag, many, one, switch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +55,7 @@ pub(super) const ROWS: &[Spec] = &[
     ask("migrate cleanup", Ask::Migrate(Step::Cleanup), &[&[DRY_RUN, STOP_DEPENDENTS]]),
     ask("migrate finish", Ask::Migrate(Step::Finish), &[&[ACCEPT, ACCEPT_LOSSES, TIMEOUT]]),
     ask("migrate host", Ask::Migrate(Step::Host), &[&[ACCEPT, ALLOW_FROM, CLEAN, FORCE, UNDO]]),
+    run("migrate may-remove", Action::MayRemove, &[]),
     ask("migrate prepare", Ask::Migrate(Step::Prepare), &[&[DRY_RUN, UNIT]]),
     ask("migrate start", Ask::Migrate(Step::Start), &[]),
     ask("migrate status", Ask::Migrate(Step::Status), &[]),

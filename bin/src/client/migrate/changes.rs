@@ -23,6 +23,8 @@ pub(super) const HIDDEN: &str = "<hidden>";
 pub(super) enum Change {
     /// A file that everybody can read.
     Write(PathBuf, String),
+    /// A file that everybody can read and run.
+    WriteScript(PathBuf, String),
     /// A file with secrets, which only root and `user` can read. `shown` is the text without them.
     WriteSecret {
         path: PathBuf,
@@ -49,7 +51,7 @@ pub(super) enum Change {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Write(path, _) | Self::WriteSecret { path, .. } => {
+            Self::Write(path, _) | Self::WriteScript(path, _) | Self::WriteSecret { path, .. } => {
                 write!(f, "write {}", path.display())
             }
             Self::Repoint { original, path, .. } => {
@@ -82,7 +84,9 @@ impl Change {
             Self::Write(path, text) if text.is_empty() => {
                 !path.symlink_metadata().is_ok_and(|file| file.is_file())
             }
-            Self::Write(path, text) | Self::WriteSecret { path, text, .. } => {
+            Self::Write(path, text)
+            | Self::WriteScript(path, text)
+            | Self::WriteSecret { path, text, .. } => {
                 !fs::read(path).is_ok_and(|old| old == text.as_bytes())
             }
             Self::Remove(path) => path.exists(),
@@ -94,7 +98,9 @@ impl Change {
     /// The file content that a dry run shows for this change.
     fn content(&self) -> String {
         let text = match self {
-            Self::Write(_, shown) | Self::WriteSecret { shown, .. } => shown.as_str(),
+            Self::Write(_, shown)
+            | Self::WriteScript(_, shown)
+            | Self::WriteSecret { shown, .. } => shown.as_str(),
             _ => "",
         };
         text.lines().flat_map(|line| ["    ", line, "\n"]).collect()
@@ -104,6 +110,7 @@ impl Change {
         use quorate_host::fs::{set_mode, set_owner};
         match self {
             Self::Write(path, text) => replace(path, text, |file| set_mode(file, 0o644)),
+            Self::WriteScript(path, text) => replace(path, text, |file| set_mode(file, 0o755)),
             Self::WriteSecret { path, text, user, .. } => replace(path, text, |file| {
                 set_owner(file, Some(*user), None).and_then(|()| set_mode(file, 0o600))
             }),

@@ -20,7 +20,7 @@ use super::{
     changes::{Change, HIDDEN, NOTHING_TO_DO, apply},
     consul::{self, BY_HAND, Consul},
     environment::{self, Variables},
-    order,
+    order, packages,
     record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS, SETTINGS_DIR},
     redirect,
     units::{self, Service, UNIT},
@@ -362,6 +362,7 @@ async fn files(
         changes.push(Change::Write(units::UNIT_FILE.into(), units::BARE_UNIT.into()));
     }
     changes.extend(service);
+    changes.extend(packages::protect(&consul.program).await);
     changes.push(Change::Write(KEEPS_PORTS.into(), String::new()));
     Ok((record, changes))
 }

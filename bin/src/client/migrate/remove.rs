@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     HOST_PATH, HostStatus, MigrationStatus, PATH,
     changes::{Change, NOTHING_TO_DO, apply},
-    environment, get, order,
+    environment, get, order, packages,
     record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS},
     redirect, send, status_code,
     units::{self, UNIT},
@@ -217,7 +217,7 @@ pub(super) async fn abort(
     }
     let is_ours = fs::read_to_string(units::UNIT_FILE).is_ok_and(|text| text == units::BARE_UNIT);
     let files = [units::DROP_IN, environment::FILE, SETTINGS, MIGRATION_SETTINGS].into_iter();
-    let files = files.chain(is_ours.then_some(units::UNIT_FILE));
+    let files = files.chain(packages::FILES).chain(is_ours.then_some(units::UNIT_FILE));
     let mut changes = vec![Change::RemoveRedirect, Change::RemoveData];
     changes.extend(files.map(|file| Change::Remove(file.into())));
     changes.extend([Change::systemctl("daemon-reload"), Change::Remove(record::FILE.into())]);
