@@ -233,6 +233,35 @@ fn systemd_hears_that_the_agent_is_ready_reloads_and_stops() {
     agent.process.wait(SOON);
 }
 
+/// Units that start after the agent may look up a name only once.
+#[test]
+fn systemd_waits_while_a_new_agent_looks_for_its_cluster() {
+    let Some(lab) = lab!() else { return };
+    let path = lab.path("notify");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(SOON)).unwrap();
+    let is_ready = || {
+        let mut buffer = [0; 256];
+        let n = socket.recv(&mut buffer).expect("a message for systemd");
+        &buffer[..n] == b"READY=1\n"
+    };
+    let words = [
+        format!("NOTIFY_SOCKET={}", path.display()),
+        binary::path().display().to_string(),
+        "agent".to_owned(),
+        format!("-data-dir={}", lab.path("data").display()),
+        "-bind=127.0.0.11".to_owned(),
+        "-retry-join=127.0.0.10".to_owned(),
+        "-until-stdin-ends".to_owned(),
+    ];
+    let _process = Process::start(Path::new("env"), &words);
+    assert!(!is_ready());
+    assert!(
+        std::iter::repeat_with(is_ready).take(60).any(|is_ready| is_ready),
+        "it waits for ever"
+    );
+}
+
 /// Older versions of systemd use a socket without a path.
 #[cfg(target_os = "linux")]
 #[test]

@@ -27,7 +27,7 @@ use super::{
     log::Sink,
     pid_file::PidFile,
     reload::{Reloader, Replan},
-    systemd::{feed_watchdog, notify, starting},
+    systemd::{feed_watchdog, notify, report_ready, starting},
     watches::Watches,
 };
 use crate::{
@@ -299,7 +299,7 @@ async fn run_once(
         reloader.watches.set(agent.handle(), &reloader.plan.watches);
         reloader.sink.flush();
         output::print(&banner(&agent.handle().info));
-        notify(&[NotifyState::Ready]);
+        let _ready = Task::start(report_ready(handle.clone()));
         tasks.push(Task::start(feed_watchdog()));
         let followed = plan.followed.clone().zip(plan.agent.http.reload.clone());
         if let Some((paths, reloads)) = followed {

@@ -2,6 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
+use net_tokio::handle::AgentHandle;
 use quorate_host::service::{self, NotifyState};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -10,6 +11,26 @@ use tracing::warn;
 const STARTUP_NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 /// The time by which each startup message extends systemd's start timeout.
 const MORE_TIME: Duration = Duration::from_secs(30);
+/// How long an agent looks for its cluster before it reports that it is ready anyway.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Reports that the agent is ready once it can answer lookups, from its cluster or from its saved
+/// catalog. Services that start after the agent may look up a name only once, and exit if that
+/// fails. An agent without its cluster delays them for at most [`CLUSTER_TIMEOUT`].
+pub(super) async fn report_ready(agent: AgentHandle) {
+    let can_answer = || {
+        let has_acls = !agent.access().is_controlled() || agent.access().has_copy();
+        has_acls && agent.is_complete(&agent.view())
+    };
+    let waiting = async {
+        while !can_answer() {
+            sleep(CLUSTER_POLL_INTERVAL).await;
+        }
+    };
+    let _ = starting(timeout(CLUSTER_TIMEOUT, waiting)).await;
+    notify(&[NotifyState::Ready]);
+}
 
 /// Waits for the start of the agent, and keeps extending systemd's start timeout, because a server
 /// that reads a large store may need longer.
