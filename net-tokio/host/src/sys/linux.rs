@@ -5,6 +5,7 @@ mod connections;
 mod delivery;
 pub mod kernel;
 mod listening;
+mod neighbors;
 
 use std::{
     ffi::OsStr,

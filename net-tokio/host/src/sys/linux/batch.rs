@@ -17,21 +17,26 @@ use nix::{
 use socket2::{SockRef, Socket};
 use tokio::net::UdpSocket;
 
+use super::neighbors::NeighborGuard;
 use crate::{simulated::Received, sys::send_now};
 
 const BATCH_DATAGRAMS: usize = 16;
 
 /// A blocking UDP socket for worker threads, which avoids an event loop's wakeup per datagram.
 #[derive(Debug)]
-pub struct BatchSocket(Socket);
+pub struct BatchSocket {
+    inner: Socket,
+    guard: NeighborGuard,
+}
 
 impl BatchSocket {
     pub(crate) fn new(socket: &UdpSocket) -> io::Result<Self> {
-        let this = Self(SockRef::from(socket).try_clone()?);
+        let this =
+            Self { inner: SockRef::from(socket).try_clone()?, guard: NeighborGuard::default() };
         // Probe with an empty call, because a sandbox may lack `recvmmsg` or this flag.
         // SAFETY: there are no headers, so the kernel accesses no memory.
         unsafe { this.recvmmsg(&mut [], libc::MSG_WAITFORONE) }?;
-        this.0.set_nonblocking(false)?;
+        this.inner.set_nonblocking(false)?;
         match socket.local_addr()?.ip() {
             ip if ip.is_unspecified() => {}
             // A socket bound to one address always replies from it, so it needs no packet info.
@@ -45,12 +50,20 @@ impl BatchSocket {
     /// keeps later calls from blocking.
     pub fn interrupt(&self) {
         // Ignore the error: Linux wakes the waiters, and then reports that UDP is not connected.
-        let _ = self.0.shutdown(Shutdown::Both);
+        let _ = self.inner.shutdown(Shutdown::Both);
+    }
+
+    fn check_receiver(&self, bytes: &[u8], request: Received) -> io::Result<()> {
+        if self.guard.admits(&self.inner, request.from.ip(), bytes.len()) {
+            return Ok(());
+        }
+        Err(io::ErrorKind::HostUnreachable.into())
     }
 
     /// Sends one reply, without waiting.
     pub fn try_reply(&self, bytes: &[u8], request: Received) -> io::Result<()> {
-        let send = |source| send_now(&self.0, bytes, request.from, source);
+        self.check_receiver(bytes, request)?;
+        let send = |source| send_now(&self.inner, bytes, request.from, source);
         // Retry without a source address, because the host may have lost the request's destination
         // IP.
         send(request.to).or_else(|_| send(None))
@@ -59,7 +72,7 @@ impl BatchSocket {
     /// # Safety
     /// The headers point to memory of the stated sizes that nothing else uses.
     unsafe fn recvmmsg(&self, headers: &mut [mmsghdr], flags: i32) -> io::Result<usize> {
-        let fd = self.0.as_raw_fd();
+        let fd = self.inner.as_raw_fd();
         let first = headers.as_mut_ptr();
         let count = headers.len() as u32;
         // SAFETY: the caller guarantees that the headers point to valid, exclusive memory.
@@ -179,6 +192,14 @@ impl Batch {
 
     /// Sends the replies that are not empty, each from the local address that received its request.
     pub fn send(&mut self, socket: &BatchSocket, on_error: impl Fn(io::Error, Received)) {
+        for (reply, &request) in self.replies.iter_mut().zip(&self.received) {
+            if !reply.is_empty()
+                && let Err(error) = socket.check_receiver(reply, request)
+            {
+                reply.clear();
+                on_error(error, request);
+            }
+        }
         let mut next = 0;
         while next < self.received.len() {
             next += self.send_from(socket, next);
@@ -209,7 +230,7 @@ impl Batch {
         if count == 0 {
             return 0;
         }
-        let fd = socket.0.as_raw_fd();
+        let fd = socket.inner.as_raw_fd();
         let flags = libc::MSG_NOSIGNAL as _;
         // SAFETY: `attach` has just pointed the first `count` headers to live buffers.
         let sent = unsafe { libc::sendmmsg(fd, self.headers.as_mut_ptr(), count, flags) };
