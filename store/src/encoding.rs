@@ -8,6 +8,11 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     encoded.unwrap_or_default()
 }
 
+/// The length of what [`encode`] would return. Byte strings are not copied for that.
+pub(crate) fn encoded_size<T: Serialize>(value: &T) -> usize {
+    postcard::experimental::serialized_size(value).unwrap_or_default()
+}
+
 /// Decodes a value, and returns the bytes that follow it.
 pub(crate) fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
     postcard::take_from_bytes(bytes).ok()

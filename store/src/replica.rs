@@ -7,6 +7,7 @@
 //! - `ready` carries out the writes and sends that the `raft` crate asks for, in a safe order.
 //! - `requests` has writes and linearizable reads.
 //! - `packets` checks the sender of each packet, `convert` translates to the types of `raft`.
+//! - `flow` limits the entries on their way to a follower.
 //! - `transfer` sends snapshots, in parts.
 //! - `clock` is the time by which keys expire.
 //! - `locks` has what a leader writes for sessions and fencing tokens.
@@ -23,6 +24,7 @@
 mod autopilot;
 mod clock;
 mod convert;
+mod flow;
 mod image;
 mod leader;
 mod locks;
@@ -50,6 +52,7 @@ use crate::{
     versions::RELEASED,
 };
 use clock::ExpiryClock;
+use flow::Flow;
 use leader::Leader;
 use log::Log;
 use ready::InFlight;
@@ -252,6 +255,7 @@ pub struct Replica {
     next_token: u64,
     proposals: Proposals,
     reads: Reads,
+    flow: Flow,
     /// The leader's timers. `None` unless this server leads.
     leader: Option<Leader>,
     transfers: BTreeMap<u64, Transfer>,
@@ -304,6 +308,7 @@ impl Replica {
             next_token: 1,
             proposals: Proposals::default(),
             reads: Reads::default(),
+            flow: Flow::default(),
             leader: None,
             transfers: BTreeMap::new(),
             catching_up: BTreeMap::new(),
@@ -357,6 +362,7 @@ impl Replica {
             raft.tick();
         }
         self.settle();
+        self.flow.tick();
         self.tick_reads();
         self.tick_proposals();
         self.tick_transfers();
@@ -484,6 +490,12 @@ impl Replica {
     /// Whether gossip says that a server has failed or left.
     fn is_gone(&self, node: &NodeId) -> bool {
         matches!(self.presence.get(node), Some(Presence::Failed | Presence::Left))
+    }
+
+    /// Whether a server has sent a packet within an election timeout. The `raft` crate's flag
+    /// `recent_active` would flap, because it is cleared once per election timeout.
+    fn is_heard(heard: &BTreeMap<u64, u64>, id: u64, now: u64) -> bool {
+        heard.get(&id).is_some_and(|at| now < at + ELECTION_TICKS as u64)
     }
 
     /// Whether this server's Raft ID was removed from the Raft configuration.

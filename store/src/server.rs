@@ -5,6 +5,7 @@
 //! gives it inputs and then carries out what [`Server::poll`] returns, in order. `C` is the handle
 //! by which the driver routes a reply to the waiting client.
 //!
+//! - `overload` admits requests, by the limits in `rates` and the fair queues in `backlog`.
 //! - `clients` answers requests. `waiting` has the queries that wait for a change.
 //! - `deduplicate` has writes that an agent sends again.
 //! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
@@ -15,10 +16,13 @@
 mod access;
 mod acl_changes;
 mod answer_size;
+mod backlog;
 mod clients;
 mod deduplicate;
 mod members;
+mod overload;
 mod quota;
+mod rates;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -34,10 +38,13 @@ use siphasher::sip::SipHasher13;
 
 pub use crate::state::Attempt;
 pub use access::Control;
+pub use backlog::{Backlog, Origin, Turn};
 pub use members::{
     Lead, Leads, Member, Members, Obstacle, current_voters, is_counted, leader, voters,
 };
+pub use overload::Overload;
 pub use quota::Quotas;
+pub use rates::{LimitMode, RequestLimits};
 pub use request::{Call, Elsewhere, Request, Response};
 
 use crate::{
@@ -51,6 +58,7 @@ use crate::{
 };
 use acl_changes::AclChangeLog;
 use deduplicate::Attempts;
+use rates::Rates;
 use waiting::{Waiting, WaitingQueries};
 
 /// Maximum ticks for which a new leader delays gossiping that it leads, so that the former leader
@@ -108,8 +116,8 @@ pub enum Event {
 /// A client's request that waits for Raft to apply a write or to confirm a linearizable read.
 #[derive(Debug)]
 enum Pending<C> {
-    /// A write, with the caller's permissions, by which its results are filtered.
-    Write(C, Who),
+    /// A write, with the caller's permissions, by which its results are filtered, and its weight.
+    Write(C, Who, usize),
     Renew(C),
     Read(Waiting<C>),
     /// A request whose ACL check waits until this server is sure to have the latest tokens.
@@ -160,6 +168,11 @@ pub struct Server<C> {
     problem: Option<String>,
     requests: BTreeMap<Ticket, Pending<C>>,
     last_ticket: u64,
+    /// The writes that wait for room in the log. Those in `requests` fill its window.
+    backlog: Backlog<(Call, C)>,
+    rates: Rates,
+    /// Number of requests that have exceeded a rate limit.
+    above_limits: u64,
     waiting: WaitingQueries<C>,
     attempts: Attempts,
     /// Requests for a lock whose lock delay is about to end. They are retried on each tick.
@@ -223,6 +236,9 @@ impl<C> Server<C> {
             problem: None,
             requests: BTreeMap::new(),
             last_ticket: 0,
+            backlog: Backlog::default(),
+            rates: Rates::default(),
+            above_limits: 0,
             waiting: WaitingQueries::default(),
             attempts: Attempts::default(),
             postponed: Vec::new(),
@@ -344,6 +360,7 @@ impl<C> Server<C> {
     #[doc(hidden)]
     pub fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         self.ticks += 1;
+        self.backlog.expire(self.uptime());
         if matches!(self.lifecycle, Lifecycle::None) && !self.has_stopped {
             self.first_start();
         }
@@ -477,6 +494,7 @@ impl<C> Server<C> {
     /// inputs.
     pub fn poll(&mut self) -> Option<Output<C>> {
         while self.outputs.is_empty() {
+            self.serve_backlog();
             match self.running()?.poll() {
                 Some(wanted) => self.carry_out(wanted),
                 None if self.answer_waiting() => {}
@@ -535,6 +553,7 @@ impl<C> Server<C> {
         self.lifecycle = Lifecycle::None;
         self.has_stopped = true;
         self.requests.clear();
+        self.backlog = Backlog::default();
         self.postponed.clear();
         self.waiting = WaitingQueries::default();
     }

@@ -2,7 +2,9 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `peers` has the connections for Raft packets.
 //! - `remote` keeps a connection to each server that this agent sends requests to.
+//! - `requests` sends the requests of one connection, and holds back excess writes.
 //! - `message` defines the requests and responses, and their encoding.
 //! - `enroll` defines the messages with which a host joins the cluster by invitation.
 //! - `link` does the handshake, framing and encryption of a connection.
@@ -14,4 +16,6 @@ pub(crate) mod failures;
 pub mod keys;
 pub(crate) mod link;
 pub mod message;
+pub(crate) mod peers;
 pub(crate) mod remote;
+mod requests;

@@ -69,7 +69,7 @@ use store::{
         ops::{Operation, Refusal, SignLeaf},
     },
     replica::{Ack, Position},
-    server::{Attempt, Call, Request, Response},
+    server::{Attempt, Call, Request, RequestLimits, Response},
     state::{Answer, Command, Entry, Key, Outcome, Query, Session, SessionId, State},
 };
 use tokio::{
@@ -113,8 +113,11 @@ pub enum StoreError {
     /// The caller lacks an ACL permission, which the text names.
     #[error("{0}")]
     Denied(String),
-    /// The server has too many pending writes to accept another.
-    #[error("too many writes are waiting for the servers' disks; try again")]
+    /// The servers are overloaded, or the request exceeds a rate limit. It had no effect.
+    #[error(
+        "too many writes are waiting for the servers' disks or network, or rate limit exceeded \
+         (limits.request_limits); try again"
+    )]
     Busy,
     /// The leader cannot write to its disk. Holds the leader's name and the reason.
     #[error("the leader {0} cannot write to its disk: {1}")]
@@ -165,6 +168,8 @@ pub struct Store {
     pub(crate) copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
     /// The pending call of [`Self::own_sessions`], which the local server answers on a tick.
     sessions_request: Mutex<Option<oneshot::Sender<Vec<Session>>>>,
+    /// The rate limits, which the local server reads before each request.
+    request_limits: Mutex<RequestLimits>,
     links: Links,
     detour: Mutex<Option<detour::Detour>>,
     /// The WAN pool, if this agent is a server in it.
@@ -210,6 +215,7 @@ impl Store {
             is_left_behind: watch::Sender::new(false),
             copy_request: Mutex::default(),
             sessions_request: Mutex::default(),
+            request_limits: Mutex::default(),
             logins: Logins::default(),
             host: enroll::OwnHost::default(),
             replication: Mutex::default(),
@@ -247,6 +253,11 @@ impl Store {
     /// Why this agent cannot reach other agents or the leader, if the cause is known.
     pub fn trouble(&self) -> Option<String> {
         self.history.trouble(&self.view.load())
+    }
+
+    /// Sets the rate limits of the server in this process. They have no effect on a client agent.
+    pub fn set_request_limits(&self, limits: RequestLimits) {
+        *self.request_limits.locked() = limits;
     }
 
     /// The current keys for traffic between agents.

@@ -84,8 +84,8 @@ impl PendingRequest {
             self.request.check_retry(elapsed, status).err().map(Err)
         })?;
         Some(match result {
-            // These responses refuse only the last attempt. An earlier one may have been applied.
-            Ok(Response::Busy | Response::Disk(_)) if self.is_in_doubt() => Completion::InDoubt,
+            // This response refuses only the last attempt. An earlier one may have been applied.
+            Ok(Response::Disk(_)) if self.is_in_doubt() => Completion::InDoubt,
             Ok(Response::Busy | Response::Disk(_)) => Completion::Refused,
             Ok(response) => Completion::Answered(response),
             Err(RetryError::NoLeader { .. }) => Completion::Refused,

@@ -20,6 +20,8 @@ pub(super) enum Fault {
     Partition(u64),
     /// The host's disk is full (`true`), or takes up to 0.3 s for each write (`false`).
     Disk(usize, bool),
+    /// The host can send only this many bytes per millisecond.
+    Throttle(usize, usize),
     /// Gossip wrongly reports this host as failed for a while.
     FalseAlarm(usize),
     /// The host's disk is backed up, so that `LoseDisk` can restore an outdated copy.
@@ -90,6 +92,13 @@ impl World {
             // server were down too, two copies of the log would be missing.
             return;
         }
+        if self.has_congestion {
+            for n in 0..self.hosts.len() {
+                let at = self.draws.between(300_000, HEAL - 1_000_000);
+                let rate = 1 << self.draws.between(3, 9);
+                self.after(at, Event::Fault(Fault::Throttle(n, rate)));
+            }
+        }
         for _ in 0..self.draws.below(7) {
             let at = self.draws.between(300_000, HEAL - 1_000_000);
             let n = self.draws.below(servers) as usize;
@@ -143,6 +152,7 @@ impl World {
             }
             Fault::Disk(n, true) => self.hosts[n].is_full = true,
             Fault::Disk(n, false) => self.hosts[n].is_slow = true,
+            Fault::Throttle(n, rate) => self.hosts[n].uplink.rate = Some(rate),
             Fault::FalseAlarm(n) => {
                 self.hosts[n].accused_until = self.now + 500_000;
                 self.tell_others(n, 1_000);
@@ -235,6 +245,7 @@ impl World {
             host.paused_until = host.paused_until.min(self.now);
             host.is_full = false;
             host.is_slow = false;
+            host.uplink.rate = None;
             self.on_fault(Fault::Start(n));
         }
         if let Some(last) = self.survivor {

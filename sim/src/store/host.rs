@@ -10,7 +10,7 @@ use store::{
     state::Session,
 };
 
-use super::{Event, World, disk::SimDisk};
+use super::{Event, World, disk::SimDisk, uplink::Uplink};
 
 /// Identifies one attempt to send a request: the sender's ID, and the number of the attempt.
 pub(super) type AttemptId = (usize, u64);
@@ -41,6 +41,7 @@ pub(super) struct StoreHost {
     pub(super) paused_until: u64,
     pub(super) is_full: bool,
     pub(super) is_slow: bool,
+    pub(super) uplink: Uplink,
     /// The protocol version of all servers.
     version: u8,
     /// This host's view of the servers, as gossip would report it.
@@ -73,6 +74,7 @@ impl StoreHost {
             paused_until: 0,
             is_full: false,
             is_slow: false,
+            uplink: Uplink::default(),
             version,
             members,
             lead: None,
@@ -320,7 +322,7 @@ impl World {
         while let Some(output) = self.hosts[n].server.as_mut().and_then(Server::poll) {
             let host = &mut self.hosts[n];
             match output {
-                Output::Send(to, packet) => self.transmit(n, to, &packet),
+                Output::Send(to, packet) => self.transmit(n, to, *packet),
                 Output::Write(write) => {
                     host.last_write = write.token;
                     host.snapshot.take_if(|_| write.replaces_state());

@@ -19,6 +19,7 @@ mod host;
 mod intentions;
 mod profile;
 mod tokens;
+pub(crate) mod uplink;
 
 use std::{collections::BTreeMap, fmt, hash::Hasher};
 
@@ -50,10 +51,14 @@ const STOP: u64 = 10_500_000;
 const END: u64 = 12_000_000;
 /// The time by which the cluster must have recovered. Every client must get an answer after it.
 const RECOVERED: u64 = 9_000_000;
+/// Milliseconds for which a host with limited bandwidth sends in one event.
+const CARRY_MS: u64 = 2;
 
 enum Event {
     Tick(usize, u32),
     Packet(usize, Vec<u8>),
+    /// A host with limited bandwidth has sent for [`CARRY_MS`].
+    Carry(usize),
     Written(usize, u32),
     Client(usize),
     /// One of a simulated agent's tasks, given by its ID, sends or retries an ACL-related request.
@@ -75,6 +80,7 @@ impl fmt::Debug for Event {
                 Err(_) => write!(f, "packet to {n}"),
             },
             Self::Written(n, boot) => write!(f, "written {n} boot {boot}"),
+            Self::Carry(n) => write!(f, "host {n} sends"),
             Self::Client(n) => write!(f, "client {n}"),
             Self::Caller(n) => write!(f, "caller {n}"),
             Self::Request(n, (client, number), Call { request, .. }) => {
@@ -122,6 +128,7 @@ struct World {
     /// The Raft index that all servers must have applied at the end.
     last_index: u64,
     has_clock_steps: bool,
+    has_congestion: bool,
     /// When the key with the long TTL was written, in milliseconds.
     long_key_since: Option<u64>,
 }
@@ -266,6 +273,7 @@ impl World {
             hosts,
             clients: (0..5).map(|n| Client::new(n, n >= 3)).collect(),
             has_clock_steps: profile.has_clock_steps() && agents.has_expiry() && seed % 2 == 1,
+            has_congestion: profile == Profile::Congestion,
             long_key_since: None,
             agents,
             checks: Checks::default(),
@@ -311,6 +319,7 @@ impl World {
             Event::Written(n, boot) => self.on_written(n, boot),
             Event::Client(n) if self.now < STOP => self.client_acts(n),
             Event::Client(_) => {}
+            Event::Carry(n) => self.carry(n),
             Event::Caller(n) => self.caller_acts(n),
             Event::Request(n, client, call) => self.on_request(n, client, call),
             Event::Answer(client, answer) if self.agents.callers().contains(&client.0) => {
@@ -326,9 +335,29 @@ impl World {
         self.after(pause, Event::Client(number));
     }
 
-    /// Sends a packet, if the network lets it through.
-    fn transmit(&mut self, from: usize, to: NodeId, packet: &Packet) {
+    /// Sends a packet, as soon as the sender's bandwidth allows.
+    fn transmit(&mut self, from: usize, to: NodeId, packet: Packet) {
         let Some(to) = self.hosts.iter().position(|h| h.node == to) else { return };
+        if self.hosts[from].uplink.rate.is_none() {
+            return self.propagate(from, to, &packet);
+        }
+        if self.hosts[from].uplink.is_idle() {
+            self.after(CARRY_MS * 1000, Event::Carry(from));
+        }
+        self.hosts[from].uplink.push(to, packet);
+    }
+
+    fn carry(&mut self, from: usize) {
+        for (to, packet) in self.hosts[from].uplink.carry(CARRY_MS) {
+            self.propagate(from, to, &packet);
+        }
+        if !self.hosts[from].uplink.is_idle() {
+            self.after(CARRY_MS * 1000, Event::Carry(from));
+        }
+    }
+
+    /// Delivers a packet that has left its sender, if the network lets it through.
+    fn propagate(&mut self, from: usize, to: usize, packet: &Packet) {
         if self.groups[from] != self.groups[to] || self.draws.percent(self.loss) {
             return;
         }
@@ -339,6 +368,10 @@ impl World {
         }
         if self.draws.percent(2) {
             delay += self.latency * 10;
+        }
+        if self.has_congestion && self.now < HEAL && self.draws.percent(20) {
+            let late = self.draws.below(100_000);
+            self.after(delay + late, Event::Packet(to, bytes.clone()));
         }
         self.after(delay, Event::Packet(to, bytes));
     }

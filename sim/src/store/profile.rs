@@ -18,6 +18,8 @@ pub enum Profile {
     Ttl,
     /// Like `ttl`, but seeds that end in 3 or 7 have clock steps instead of crashes and partitions.
     ClockSteps,
+    /// Like `basic`, and links also lose most of their bandwidth, and deliver late duplicates.
+    Congestion,
 }
 
 /// Earlier releases chose the profile by the size of the seed. Each row has the first seed of a

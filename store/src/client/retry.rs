@@ -214,6 +214,8 @@ impl LeaderRequest {
             // An old leader, which ignores write IDs, also answers `NotLeader` when it stops. The
             // write may still be applied then, so count the attempt as one with an unknown outcome.
             Delivery::Answered(Response::NotLeader) => self.doubts += u32::from(is_old),
+            // `Busy` means no effect, but an earlier attempt may have had one.
+            Delivery::Answered(Response::Busy) if self.is_in_doubt => {}
             Delivery::NotSent => self.unreachable = self.leader.map(|leader| leader.id),
             Delivery::Lost if is_read && !self.is_repeated_read && !has_timed_out => {
                 // Extend the deadline once, because noticing the dead connection may have used up

@@ -137,6 +137,10 @@ impl RaftMessage {
         Some(m)
     }
 
+    pub(super) fn is_append(&self) -> bool {
+        KINDS.get(usize::from(self.kind)) == Some(&MessageType::MsgAppend)
+    }
+
     pub(super) fn is_heartbeat(&self) -> bool {
         KINDS.get(usize::from(self.kind)) == Some(&MessageType::MsgHeartbeat)
     }

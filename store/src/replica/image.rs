@@ -9,16 +9,13 @@ use serde::{Deserialize, Serialize};
 use super::{
     ELECTION_TICKS, HEARTBEAT_TICKS, Identity, LogId, Start,
     convert::{HardState, LogEntry, Position},
+    flow::{MAX_INFLIGHT_MESSAGES, MESSAGE_BYTES},
     log::Log,
 };
 use crate::state::{Servers, State};
 
-/// Maximum size of the log entries in one append message, in bytes.
-const MESSAGE_BYTES: u64 = 256 << 10;
 /// Maximum size of the uncommitted entries, in bytes. Beyond it, the leader refuses writes.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
-/// Maximum number of unacknowledged append messages from the leader to one follower.
-const MAX_INFLIGHT_MESSAGES: usize = 64;
 
 /// Everything that a server keeps on disk.
 #[derive(Clone, Debug, PartialEq)]
@@ -193,7 +190,6 @@ impl Image {
             max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
             check_quorum: true,
             pre_vote: true,
-            batch_append: true,
             // Followers learn a new commit index with the next entry or heartbeat, which is early
             // enough.
             skip_bcast_commit: true,

@@ -472,10 +472,7 @@ impl Replica {
             }
             leader.departing.remove(&id);
             let progress = raft.raft.prs().get(id);
-            // Tell from the tick of its last packet whether the server is responsive. The `raft`
-            // crate's `recent_active` flag would flap, because it is reset once per election
-            // timeout.
-            let is_heard = self.heard.get(&id).is_some_and(|at| now < at + ELECTION_TICKS as u64);
+            let is_heard = Self::is_heard(&self.heard, id, now);
             // Require `matched > 0`: a server that has acknowledged no entry may not know yet that
             // it was added.
             let is_close = progress.is_some_and(|p| {

@@ -1,6 +1,7 @@
 //! Packets between servers, and the checks that keep a server with an outdated disk out of Raft.
 
 use quorate_core::NodeId;
+use raft::eraftpb::{Message, MessageType};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -16,6 +17,19 @@ pub struct Packet {
     pub from: Identity,
     /// The content of the packet.
     pub body: Body,
+}
+
+impl Packet {
+    /// Whether the packet belongs to the stream of log entries and snapshots. The driver should
+    /// keep such packets in order, and must not let the other packets wait for them. Otherwise, a
+    /// slow link would delay heartbeats and cause elections.
+    pub fn is_bulk(&self) -> bool {
+        match &self.body {
+            Body::Raft(message) => message.is_append(),
+            Body::Part { .. } => true,
+            _ => false,
+        }
+    }
 }
 
 /// The content of a packet.
@@ -210,8 +224,11 @@ impl Replica {
 
     fn on_raft(&mut self, from: &Identity, message: &RaftMessage) {
         let is_for_me = message.from == from.id && message.to == self.identity.id;
-        if !is_for_me || self.is_installing() || self.is_stuck() {
+        if !is_for_me || self.is_stuck() {
             return;
+        }
+        if self.is_installing() {
+            return self.answer_while_installing(from, message);
         }
         if message.is_heartbeat() {
             self.leader_commit = self.leader_commit.max(message.index);
@@ -227,9 +244,25 @@ impl Replica {
             return self.begin_anew(from.log_id);
         }
         if let Some(message) = message.to_raft() {
-            // An error only means that `raft` has dropped the message, like a lost packet.
-            let _ = raft.step(message);
+            self.flow.step(raft, message);
             self.settle();
+        }
+    }
+
+    /// Answers the leader's heartbeat while the `raft` crate must get no input. The leader may
+    /// need this server for its quorum, and would step down while a large snapshot is written.
+    fn answer_while_installing(&mut self, from: &Identity, message: &RaftMessage) {
+        if !message.is_heartbeat() || message.term != self.term() {
+            return;
+        }
+        let mut answer = Message::default();
+        answer.set_msg_type(MessageType::MsgHeartbeatResponse);
+        answer.from = message.to;
+        answer.to = message.from;
+        answer.term = message.term;
+        answer.context = message.context.clone();
+        if let Some(answer) = RaftMessage::from_raft(&answer) {
+            self.send(from.node, Body::Raft(Box::new(answer)));
         }
     }
 

@@ -135,6 +135,9 @@ impl Replica {
     /// Processes `Ready` batches of the `raft` crate until there are none left.
     pub(super) fn proceed(&mut self) {
         self.begin_read();
+        if let Some(raft) = &mut self.raft {
+            self.flow.send(raft);
+        }
         while !self.has_stopped
             && let Some(raft) = self.raft.as_mut().filter(|raft| raft.has_ready())
         {
@@ -146,6 +149,10 @@ impl Replica {
                 ..InFlight::default()
             };
             let mut messages = ready.take_messages();
+            // The answer to a heartbeat promises nothing: it says only that this server has not
+            // voted in a later term. If it waited for the disk, slow disks would unseat the leader.
+            let is_early = |m: &mut Message| m.get_msg_type() == MessageType::MsgHeartbeatResponse;
+            messages.extend(after.messages.extract_if(.., is_early));
             let reads = ready.take_read_states();
             let committed = ready.take_committed_entries();
             if !ready.snapshot().is_empty() {

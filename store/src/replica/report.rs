@@ -103,7 +103,8 @@ impl Replica {
         let is_fit = |id: u64, node| {
             let is_alive = self.presence.get(node) == Some(&Presence::Alive);
             let keeps_up = |p: &raft::Progress| {
-                p.recent_active && p.matched + MAX_TRAILING_ENTRIES >= raft.raft_log.committed
+                Self::is_heard(&self.heard, id, self.now)
+                    && p.matched + MAX_TRAILING_ENTRIES >= raft.raft_log.committed
             };
             id == self.identity.id || (is_alive && raft.prs().get(id).is_some_and(keeps_up))
         };

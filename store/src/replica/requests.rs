@@ -131,10 +131,11 @@ impl Replica {
         let Some(raft) = &mut self.raft else {
             return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
         };
-        if raft.propose(Vec::new(), command.to_bytes()).is_err() {
-            let hands_over = raft.raft.lead_transferee.is_some();
-            let why = if hands_over { Refusal::NotLeader } else { Refusal::Busy };
-            return self.reply(ticket, Reply::Refused(why));
+        if raft.raft.lead_transferee.is_some() {
+            return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
+        }
+        if !self.flow.append(raft, command.to_bytes()) {
+            return self.reply(ticket, Reply::Refused(Refusal::Busy));
         }
         let index = raft.raft.raft_log.last_index();
         let term = raft.raft.term;

@@ -4,6 +4,9 @@
 //! a lost part is sent again, and memory stays bounded. The leader keeps the entries that follow
 //! the snapshot until the receiver has them. Otherwise the receiver would immediately need another
 //! snapshot.
+//!
+//! On a slow link, an unanswered part may still be on its way, and copies would slow it further. So
+//! the leader first sends an empty part. Its answer shows whether the part before it was lost.
 
 use bytes::Bytes;
 use raft::{
@@ -20,7 +23,7 @@ use super::{
 };
 use crate::state::State;
 
-/// Ticks after which an unanswered part is sent again.
+/// Ticks after which the leader asks whether an unanswered part was lost.
 const RESEND_TICKS: u64 = 6;
 /// Ticks without an answer after which the transfer ends.
 const TIMEOUT_TICKS: u64 = 100;
@@ -40,6 +43,8 @@ pub(super) struct Transfer {
     answered: u64,
     /// When a part was last sent.
     sent: u64,
+    /// Whether the latest part was an empty one, which asks how many bytes the follower has.
+    is_asking: bool,
 }
 
 /// The snapshot from which a follower catches up.
@@ -93,9 +98,10 @@ impl Replica {
             received: 0,
             answered: self.now,
             sent: self.now,
+            is_asking: false,
         };
         self.transfers.insert(m.to, transfer);
-        self.send_part(m.to);
+        self.send_part(m.to, self.settings.part_bytes);
     }
 
     /// Whether log compaction has to wait, because a follower still needs the entries after the
@@ -116,28 +122,32 @@ impl Replica {
         !self.catching_up.is_empty()
     }
 
-    fn send_part(&mut self, to: u64) {
+    /// Sends up to `size` of the bytes that the follower lacks.
+    fn send_part(&mut self, to: u64, size: usize) {
         let Some(node) = self.node_of(to) else { return };
         let Some(t) = self.transfers.get_mut(&to) else { return };
         debug_assert!(t.received <= t.data.len(), "acknowledgements are clamped to the size");
         t.sent = self.now;
+        t.is_asking = size == 0;
         if let Some(offset) = t.clock_offset {
             // Send the leader's time, by which KV keys expire, in `context`. The `raft` crate does
             // not read this field of a snapshot message, so servers of quorate 0.4 ignore it.
             t.message.context = Bytes::copy_from_slice(&self.clock.now_by(offset).to_le_bytes());
         }
-        let end = (t.received + self.settings.part_bytes).min(t.data.len());
+        let end = (t.received + size).min(t.data.len());
+        // A follower only acknowledges a part whose offset it does not expect.
+        let offset = if t.is_asking { u64::MAX } else { t.received as u64 };
         let body = Body::Part {
             message: Box::new(t.message.clone()),
             at: t.at,
             total: t.data.len() as u64,
-            offset: t.received as u64,
+            offset,
             part: t.data.slice(t.received..end),
         };
         self.send(node, body);
     }
 
-    /// Resends unacknowledged snapshot parts, and aborts transfers whose follower has stopped
+    /// Asks about unacknowledged parts, and aborts transfers whose follower has stopped
     /// answering.
     pub(super) fn tick_transfers(&mut self) {
         let now = self.now;
@@ -146,7 +156,7 @@ impl Replica {
             if now >= answered + TIMEOUT_TICKS {
                 self.end_transfer(to, SnapshotStatus::Failure);
             } else {
-                self.send_part(to);
+                self.send_part(to, 0);
             }
         }
     }
@@ -165,9 +175,12 @@ impl Replica {
         let Some(t) = self.transfers.get_mut(&from).filter(|t| t.at == at) else { return };
         let received = usize::try_from(bytes).unwrap_or(usize::MAX).min(t.data.len());
         if received <= t.received && received < t.data.len() {
-            // The follower has started over, or this acknowledgement is late. Wait for the resend
-            // timer: answering a late acknowledgement would send every further part twice.
+            // A part was lost, the follower has started over, or this acknowledgement is late.
+            // Answering each late acknowledgement would send every further part twice.
             t.received = received;
+            if t.is_asking {
+                self.send_part(from, self.settings.part_bytes);
+            }
             return;
         }
         t.received = received;
@@ -175,7 +188,7 @@ impl Replica {
         if received == t.data.len() {
             self.end_transfer(from, SnapshotStatus::Finish);
         } else {
-            self.send_part(from);
+            self.send_part(from, self.settings.part_bytes);
         }
     }
 

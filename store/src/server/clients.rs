@@ -1,7 +1,8 @@
 //! Handles the requests of clients: checks them, passes them to the replica, and answers them.
 
 use super::{
-    Attempt, Call, Output, Pending, Request, Response, Server, access::hide, waiting::Waiting,
+    Attempt, Call, Output, Pending, Request, Response, Server, access::hide, backlog::weight_of,
+    waiting::Waiting,
 };
 use crate::{
     access::{Caller, Who},
@@ -127,7 +128,8 @@ impl<C> Server<C> {
             Request::Write(mut command) => {
                 command.set_time(replica.set_clocks(wall, monotonic));
                 replica.prepare(&command, wall);
-                return self.await_write(Pending::Write(client, who), &command);
+                let pending = Pending::Write(client, who, weight_of(&command));
+                return self.await_write(pending, &command);
             }
             Request::Renew(session) => {
                 let renew = |replica: &mut Replica, ticket| replica.renew(ticket, session);
@@ -265,6 +267,9 @@ impl<C> Server<C> {
         if let Some(replica) = self.running() {
             ask(replica, ticket);
         }
+        if let Some(weight) = pending.weight() {
+            self.backlog.begin(weight);
+        }
         self.requests.insert(ticket, pending);
     }
 
@@ -348,6 +353,9 @@ impl<C> Server<C> {
             debug_assert!(false, "{ticket:?} was answered twice, or never asked");
             return;
         };
+        if let Some(weight) = pending.weight() {
+            self.backlog.finish(self.uptime(), weight);
+        }
         let (client, response) = match (pending, reply) {
             (Pending::Read(waiting), Reply::Current) => {
                 self.learn();
@@ -380,14 +388,14 @@ impl<C> Server<C> {
                 let managed = manage::finish(&self.plan_context(state, &who, &caller), &then);
                 (client, Response::Managed(state.index(), managed))
             }
-            (Pending::Write(client, who), Reply::Applied(index, mut outcome)) => {
+            (Pending::Write(client, who, _), Reply::Applied(index, mut outcome)) => {
                 if let Outcome::Found(found) = &mut outcome {
                     hide(&who, found);
                 }
                 (client, Response::Written(index, outcome))
             }
             (
-                Pending::Renew(client) | Pending::Write(client, _) | Pending::Manage(client, ..),
+                Pending::Renew(client) | Pending::Write(client, ..) | Pending::Manage(client, ..),
                 reply,
             ) => (client, unfinished(reply)),
         };

@@ -55,9 +55,8 @@ impl Attempts {
 }
 
 impl<C> Server<C> {
-    /// Handles a client's request. If the server stops before it has answered, `client` is dropped
-    /// without a reply.
-    pub fn request(&mut self, call: Call, client: C) {
+    /// Handles an admitted request. A retried write first waits until the log is applied.
+    pub(super) fn accept(&mut self, call: Call, client: C) {
         let Some(attempt) = call.attempt else { return self.handle(call, client) };
         let term = self.replica().map_or(0, Replica::term);
         if !self.attempts.accept(term, &attempt) || self.replica().is_none() {

@@ -93,7 +93,7 @@ pub enum Response {
     SessionEnds,
     /// The server does not lead. The request had no effect.
     NotLeader,
-    /// The leader has too many uncommitted writes, and the request had no effect. For
+    /// Too many writes wait, or a rate limit is exceeded. The request had no effect. For
     /// `Request::Retire`: the server is not ready to stop yet.
     Busy,
     /// The request may have had an effect or not.

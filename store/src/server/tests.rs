@@ -321,11 +321,12 @@ fn a_token_outlives_a_clock_step_that_is_taken_back() {
 }
 
 #[test]
-fn writes_that_are_not_committed_have_up_to_32_mib() {
+fn one_mib_of_writes_enters_a_stalled_log_and_64_mib_wait() {
     let mut cluster = Cluster::alone();
     cluster.stalled_disks.insert(node(1));
-    let value = Bytes::from(vec![0; (1 << 20) - 100]);
-    let clients = (1..=33).map(|n| cluster.send(op("a", Verb::Set(value.clone(), 0)), n, 0));
+    let value = Bytes::from(vec![0; (1 << 20) - 1000]);
+    let clients =
+        (1..=2 + 64 + 1).map(|n| cluster.send(op("a", Verb::Set(value.clone(), 0)), n, 0));
     let last = clients.max().unwrap();
     assert_eq!(cluster.replies, BTreeMap::from([(last, Response::Busy)]));
 }

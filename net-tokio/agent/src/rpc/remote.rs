@@ -1,5 +1,4 @@
-//! Connections to servers. All concurrent requests to a server share one connection. Servers have a
-//! second connection to each other for Raft packets.
+//! Connections to servers. All concurrent requests to a server share one connection.
 
 use std::{
     collections::BTreeMap,
@@ -15,10 +14,7 @@ use quorate_catalog::view::{Member, Status, View};
 use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
 use quorate_host::{net::TcpStream, sync::Lock as _};
-use store::{
-    replica::{Packet, TICK},
-    server,
-};
+use store::server;
 use tokio::{
     sync::{OnceCell, mpsc, oneshot},
     time::{Instant, sleep, timeout},
@@ -27,7 +23,8 @@ use tokio::{
 use crate::rpc::{
     keys::Keys,
     link::{self, Purpose, Reader, Writer},
-    message::{Request, Response, decode_response, encode_packet, encode_request},
+    message::{Request, Response, decode_response, encode_request},
+    requests::{Submitted, run},
 };
 
 /// Timeout for opening a connection.
@@ -43,8 +40,6 @@ const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of requests queued for sending on one connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;
-/// Maximum number of Raft packets queued for sending on one connection.
-const MAX_QUEUED_PACKETS: usize = 4096;
 
 /// The two ends of a connection to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +47,7 @@ pub(crate) struct Route {
     server: NodeId,
     /// This agent's advertised IP address.
     own: Option<IpAddr>,
-    to: SocketAddr,
+    pub(super) to: SocketAddr,
 }
 
 impl Route {
@@ -89,11 +84,9 @@ impl Route {
     }
 }
 
-type PendingResponses = (Request, oneshot::Sender<Response>);
-
 /// A connection for requests.
 struct Link {
-    requests: mpsc::Sender<PendingResponses>,
+    requests: mpsc::Sender<Submitted>,
     opened: Instant,
     /// Closes the connection immediately, which fails its pending requests.
     close: oneshot::Sender<()>,
@@ -151,7 +144,7 @@ impl Links {
         opened
     }
 
-    fn existing(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
+    fn existing(&self, server: NodeId) -> Option<mpsc::Sender<Submitted>> {
         let open = self.open.locked();
         open.get(&server).map(|link| link.requests.clone()).filter(|link| !link.is_closed())
     }
@@ -211,7 +204,7 @@ impl Links {
 
     /// Opens the RPC connection to `server`, and returns its request queue. Concurrent callers
     /// share one attempt, because all blocking queries of an agent reconnect at the same moment.
-    pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
+    pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<Submitted>> {
         let attempt = {
             let time = self.patience().max(SHARED_ATTEMPT_TIME);
             let mut all = self.opening.locked();
@@ -255,98 +248,5 @@ impl Links {
             Link { requests, opened: Instant::now(), close }
         });
         true
-    }
-}
-
-/// Sends requests and receives answers, until the connection breaks or nobody needs it.
-/// `outdated` completes when the connection must close without waiting for pending responses.
-async fn run(
-    mut rd: Reader,
-    mut wr: Writer,
-    mut requests: mpsc::Receiver<PendingResponses>,
-    outdated: impl Future<Output = ()>,
-) {
-    let waiting = Mutex::new(BTreeMap::<u64, oneshot::Sender<Response>>::new());
-    let receive = async {
-        while let Some((number, response)) =
-            rd.receive().await.ok().and_then(|bytes| decode_response(&bytes))
-        {
-            let reply = waiting.locked().remove(&number);
-            if let Some(reply) = reply {
-                // Sending fails if the client has stopped waiting.
-                let _ = reply.send(response);
-            }
-        }
-    };
-    let send = async {
-        let mut number = 0;
-        let encode = |(request, reply)| {
-            number += 1;
-            waiting.locked().insert(number, reply);
-            encode_request(number, &request)
-        };
-        wr.send_all(requests.recv().await, &mut requests, encode).await?;
-        // The request queue has closed, because a newer connection takes over. Keep the old
-        // connection open while callers still wait for responses on it.
-        while waiting.locked().values().any(|reply| !reply.is_closed()) {
-            sleep(ROUTE_POLL_INTERVAL).await;
-        }
-        io::Result::Ok(())
-    };
-    // Returning drops `waiting`, which tells all pending requests that the connection is gone.
-    tokio::select! {
-        () = receive => {}
-        _ = send => {}
-        () = outdated => {}
-    }
-}
-
-/// The connections on which Raft packets are sent to other servers.
-pub(crate) struct Peers {
-    links: Links,
-    queues: BTreeMap<NodeId, mpsc::Sender<Box<Packet>>>,
-}
-
-impl Peers {
-    pub(crate) fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
-        Self { links: Links::new(view, keys), queues: BTreeMap::new() }
-    }
-
-    /// Closes the connections to all nodes for which `is_server` is false.
-    pub(crate) fn retain(&mut self, is_server: impl Fn(&NodeId) -> bool) {
-        self.queues.retain(|id, _| is_server(id));
-    }
-
-    /// Sends a packet. It is lost if the connection is slow or broken.
-    pub(crate) fn send(&mut self, to: NodeId, packet: Box<Packet>) {
-        let queue = self.queues.entry(to).or_insert_with(|| {
-            let (tx, rx) = mpsc::channel(MAX_QUEUED_PACKETS);
-            task::spawn(feed(self.links.clone(), to, rx));
-            tx
-        });
-        let _ = queue.try_send(packet);
-    }
-}
-
-/// Sends packets to a server. Opens the connection again if it breaks.
-async fn feed(links: Links, to: NodeId, mut packets: mpsc::Receiver<Box<Packet>>) {
-    while let Some(first) = packets.recv().await {
-        let Some(route) = Route::of(&links.view.load(), to) else { continue };
-        let Ok((_rd, mut wr)) = links.connect(route, Purpose::Raft).await else {
-            sleep(2 * TICK).await;
-            while packets.try_recv().is_ok() {}
-            continue;
-        };
-        let sent = tokio::select! {
-            sent = wr.send_all(Some(first), &mut packets, |packet| encode_packet(&packet)) => sent,
-            () = route.changed(&links.view) => Ok(()),
-        };
-        if let Err(e) = sent {
-            let to = route.to;
-            tracing::debug!(
-                addr = %to, error = %e,
-                "store: connection to server lost: {to} error={e}"
-            );
-        }
     }
 }

@@ -12,6 +12,7 @@ use std::{
 
 use quorate_base::{
     counters::count,
+    limit::LogLimit,
     task::{self, Task},
 };
 use quorate_catalog::{
@@ -44,7 +45,7 @@ use super::{
 };
 use crate::{
     pool::node::{NodeHandle, RequestError},
-    rpc::remote::Peers,
+    rpc::peers::Peers,
 };
 
 /// The name of the Raft database in the data directory.
@@ -224,6 +225,7 @@ struct Driver {
     has_skipped_rebase: bool,
     /// The earliest tick at which a leader that gossip lists as failed is asked again to step down.
     relieves_from: u64,
+    overload_log: LogLimit,
     ticks: u64,
     started: Instant,
 }
@@ -249,6 +251,7 @@ impl Driver {
             is_announcing: Arc::default(),
             has_skipped_rebase: false,
             relieves_from: 0,
+            overload_log: LogLimit::default(),
             ticks: 0,
             started: Instant::now(),
             node,
@@ -317,6 +320,7 @@ impl Driver {
         self.ticks += 1;
         let view = self.look();
         self.store.stats.look(self.server.replica());
+        self.report_overload();
         let is_full = self.store.history.notices.has_event(NoticeKind::LimitReached);
         // The server remembers each session's initial node ID and check states (its anchor), to
         // detect later failures. Supply an anchor only once the catalog is complete, because a
@@ -359,6 +363,19 @@ impl Driver {
         if self.ticks.is_multiple_of(CLEANUP_TICKS) {
             self.server.forget_clients(|client| client.reply.is_closed());
             self.remove_replaced(&view);
+        }
+    }
+
+    fn report_overload(&mut self) {
+        let now = self.server.overload();
+        let before = std::mem::replace(&mut *self.store.stats.overload.locked(), now);
+        let count = now.above_limits;
+        if count > before.above_limits && self.overload_log.admits() {
+            tracing::warn!(
+                %count,
+                "store: rate limit exceeded by {count} requests since the start; slow the clients \
+                 down, or raise limits.request_limits"
+            );
         }
     }
 
@@ -428,6 +445,7 @@ impl Driver {
         if is_acl_bootstrap {
             self.server.set_reset(self.reset.as_deref().and_then(take_reset));
         }
+        self.server.set_request_limits(*self.store.request_limits.locked());
         self.server.request(call, Client { reply, since: Instant::now(), is_acl_bootstrap });
     }
 

@@ -12,7 +12,10 @@ use std::{
 };
 
 use quorate_host::{fs, sync::Lock as _};
-use store::replica::{Progress, Replica, Role, TICK};
+use store::{
+    replica::{Progress, Replica, Role, TICK},
+    server::Overload,
+};
 use tokio::{sync::watch, time::Instant};
 
 /// Age at which a timing sample no longer counts for a summary's quantiles.
@@ -90,6 +93,7 @@ pub struct StoreStats {
     pub(super) writes: AtomicU64,
     pub(super) commits: Times,
     pub(super) disk_writes: Times,
+    pub(super) overload: Mutex<Overload>,
     contacts: Times,
     /// How often this server became a follower, a candidate and the leader.
     roles: [AtomicU64; 3],
@@ -208,6 +212,11 @@ impl StoreStats {
         add("consul.raft.leader.dispatchLog", help, times(&self.disk_writes));
         let help = "ms since this leader last heard from each follower";
         add("consul.raft.leader.lastContact", help, times(&self.contacts));
+        let overload = *self.overload.locked();
+        let help = "size of the writes that wait for room in this leader's log";
+        add("quorate.store_backlog_bytes", help, Value::Gauge(overload.waiting_bytes as u64));
+        let help = "requests above limits.request_limits";
+        add("consul.rpc.rate_limit.exceeded", help, Value::Counter(overload.above_limits));
         if let Some(SnapshotStats { last_success, failures }) = *self.snapshots.locked() {
             let help = "Unix time of the last scheduled snapshot that was saved and copied";
             add("quorate.snapshot_last_success", help, Value::Gauge(last_success));

@@ -39,7 +39,8 @@ use crate::rpc::{
     keys::Keys,
     link::{Connection, PoolCredentials, Purpose, Reader, Writer, answer, begin},
     message::{self, Received, decode_message},
-    remote::{Links, Peers},
+    peers::Peers,
+    remote::Links,
 };
 
 const ALL: Purpose = Purpose::Everything;
@@ -132,10 +133,25 @@ fn packet() -> Box<Packet> {
 /// Accepts the next connection and reads its first message. Also returns the reader and writer, so
 /// that the connection stays open.
 async fn next(listener: &TcpListener) -> (Received, Reader, Writer) {
+    let (mut rd, wr) = next_connection(listener).await;
+    (decode_message(&rd.receive().await.unwrap()), rd, wr)
+}
+
+/// Accepts the two connections for Raft packets, and reads the first message on either.
+async fn next_pair(listener: &TcpListener) -> (Received, [(Reader, Writer); 2]) {
+    let (mut one, mut other) = tokio::join!(next_connection(listener), next_connection(listener));
+    let bytes = tokio::select! {
+        bytes = one.0.receive() => bytes,
+        bytes = other.0.receive() => bytes,
+    };
+    (decode_message(&bytes.unwrap()), [one, other])
+}
+
+async fn next_connection(listener: &TcpListener) -> (Reader, Writer) {
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
         let pools = [PoolCredentials { label: &Label::new("dc1").unwrap(), keys: None }];
-        let (mut rd, wr, ..) = answer(
+        let (rd, wr, ..) = answer(
             Connection::Plain(quorate_host::net::TcpStream::Os(stream)),
             &pools,
             ALL,
@@ -143,7 +159,7 @@ async fn next(listener: &TcpListener) -> (Received, Reader, Writer) {
         )
         .await
         .unwrap();
-        (decode_message(&rd.receive().await.unwrap()), rd, wr)
+        (rd, wr)
     };
     timeout(Duration::from_secs(30), accepted).await.expect("a new connection")
 }
@@ -165,7 +181,7 @@ async fn connections_are_opened_again_when_a_server_has_another_address() {
     assert_eq!(first.0, Received::Request(1, request(Request::LogEnd)));
     let mut peers = Peers::new(Arc::clone(&shared), Keys::default());
     peers.send(PEER, packet());
-    let second = next(&old).await;
+    let second = next_pair(&old).await;
     assert!(matches!(second.0, Received::Packet(_)));
 
     shared.store(Arc::new(view(port(&new))));
@@ -179,8 +195,28 @@ async fn connections_are_opened_again_when_a_server_has_another_address() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    let fourth = tokio::select! { m = next(&new) => m, () = fourth => unreachable!() };
+    let fourth = tokio::select! { m = next_pair(&new) => m, () = fourth => unreachable!() };
     assert!(matches!(fourth.0, Received::Packet(_)));
+}
+
+#[tokio::test]
+async fn bulk_data_has_its_own_connection_which_ends_with_the_other_one() {
+    let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
+    let view = view(listener.local_addr().unwrap().port());
+    let mut peers = Peers::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
+    let mut bulk = packet();
+    let at = store::replica::Position::default();
+    bulk.body = Body::Part { message: Box::default(), at, total: 1, offset: 0, part: "x".into() };
+    for packet in [bulk.clone(), bulk.clone(), packet()] {
+        peers.send(PEER, packet);
+    }
+    let (mut one, mut other) = tokio::join!(next(&listener), next(&listener));
+    if one.0 == Received::Packet(packet()) {
+        std::mem::swap(&mut one, &mut other);
+    }
+    assert_eq!([&one.0, &other.0], [&Received::Packet(bulk), &Received::Packet(packet())]);
+    drop(one);
+    assert!(timeout(Duration::from_secs(30), other.1.receive()).await.unwrap().is_err());
 }
 
 #[tokio::test(start_paused = true)]

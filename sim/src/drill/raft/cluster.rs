@@ -27,6 +27,7 @@ use store::{
 use crate::{
     drill::{Checked, choose},
     keyed::Draws,
+    store::uplink::{Uplink, size_of},
 };
 
 /// A packet or a write to disk takes this long. All times are in milliseconds.
@@ -42,6 +43,8 @@ const EPOCH: u64 = 1_800_000_000_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) packets: u64,
+    /// The size of the packets with entries and snapshots.
+    pub(super) bytes: usize,
     pub(super) parts: u64,
     pub(super) writes: u64,
     pub(super) snapshots: u64,
@@ -69,6 +72,11 @@ pub(super) struct ServerHost {
     pub(super) is_paused: bool,
     /// Whether the host's disk finishes only one write per tick.
     pub(super) is_slow: bool,
+    /// The bytes of log entries that the disk writes per millisecond. `None`: no limit.
+    pub(super) disk_rate: Option<usize>,
+    /// The bytes of the first pending write that a disk with a `disk_rate` has written.
+    disk_progress: usize,
+    pub(super) uplink: Uplink,
     /// Whether gossip reports this host as a client agent.
     pub(super) is_client: bool,
     /// The servers that this host alone sees as failed in gossip.
@@ -90,6 +98,8 @@ pub(super) struct Cluster {
     /// Number of initial voters. Each test must leave the cluster with this many servers.
     pub(super) size: usize,
     pub(super) control: Control,
+    /// The settings with which servers start, except for the seed.
+    pub(super) settings: Settings,
     /// The health that gossip reports for the node and checks of every session.
     pub(super) health: Health,
     /// The anchor that gossip currently reports for every session. An anchor identifies the node
@@ -172,6 +182,13 @@ impl Cluster {
             hosts: Vec::new(),
             size,
             control,
+            settings: Settings {
+                snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
+                kept_bytes: SNAPSHOT_AFTER_BYTES / 4,
+                log_bytes: SNAPSHOT_AFTER_BYTES,
+                part_bytes: PART_BYTES,
+                ..Settings::new(0)
+            },
             health: Health::Good,
             anchor: None,
             judged: RefCell::default(),
@@ -203,13 +220,7 @@ impl Cluster {
     }
 
     pub(super) fn start(&mut self, n: usize) {
-        let settings = Settings {
-            snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
-            kept_bytes: SNAPSHOT_AFTER_BYTES / 4,
-            log_bytes: SNAPSHOT_AFTER_BYTES,
-            part_bytes: PART_BYTES,
-            ..Settings::new(self.draws.bits())
-        };
+        let settings = Settings { seed: self.draws.bits(), ..self.settings };
         self.tell(n, Some(Presence::Alive));
         let server = Server::new(self.hosts[n].disk.clone(), self.members(n), settings);
         self.hosts[n].server = Some(server.with_control(self.control.clone()));
@@ -311,6 +322,9 @@ impl Cluster {
 
     fn step(&mut self) -> Checked {
         self.now += STEP;
+        for host in &mut self.hosts {
+            self.network.extend(host.uplink.carry(STEP));
+        }
         for (to, packet) in std::mem::take(&mut self.network) {
             self.hosts[to].has_input = true;
             if self.hosts[to].is_paused {
@@ -330,7 +344,17 @@ impl Cluster {
             let is_tick = self.now % TICK == host.phase;
             let has_input = std::mem::take(&mut host.has_input) || !host.writing.is_empty();
             let mut may_write = !host.is_full && !host.is_stuck && (is_tick || !host.is_slow);
+            let progress = std::mem::take(&mut host.disk_progress);
+            let mut budget =
+                host.disk_rate.map_or(usize::MAX, |rate| progress + rate * STEP as usize);
             while let Some(write) = host.writing.pop_front_if(|_| may_write) {
+                let bytes: usize = write.entries.iter().map(|entry| entry.data.len()).sum();
+                if bytes > budget {
+                    host.disk_progress = budget;
+                    host.writing.push_front(write);
+                    break;
+                }
+                budget -= bytes;
                 may_write = !host.is_slow;
                 let empty = write.identity.map(|i| Image::empty(i.node, i.log_id, i.start.disk));
                 host.disk = host.disk.take().or(empty);
@@ -387,7 +411,8 @@ impl Cluster {
 
     fn transmit(&mut self, from: usize, to: NodeId, packet: Packet) -> Checked {
         check_promise(self.hosts[from].disk.as_ref().ok_or("a packet without a disk")?, &packet)?;
-        let is_part = matches!(packet.body, Body::Part { .. });
+        let is_part = matches!(&packet.body, Body::Part { part, .. } if !part.is_empty());
+        self.cost.bytes += if packet.is_bulk() { size_of(&packet) } else { 0 };
         self.packets += 1;
         self.cost.packets += 1;
         self.cost.parts += u64::from(is_part);
@@ -399,7 +424,10 @@ impl Cluster {
             if self.is_doubled {
                 self.network.push((to, packet.clone()));
             }
-            self.network.push((to, packet));
+            match self.hosts[from].uplink.rate {
+                Some(_) => self.hosts[from].uplink.push(to, packet),
+                None => self.network.push((to, packet)),
+            }
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ mod leaders;
 mod locks;
 mod machine;
 mod membership;
+mod overload;
 mod records;
 mod replicas;
 mod rules;
@@ -131,6 +132,15 @@ const SEPARATE: &[Drill<Draws>] = &[
     ("consul-import", imports::migrate),
 ];
 
+/// Like [`SEPARATE`], but these move megabytes, so only some runs have one of them.
+const COSTLY: &[Drill<Draws>] = &[
+    ("overload", overload::flood),
+    ("overload", overload::catch_up),
+    ("overload", overload::hold_back),
+    ("overload", overload::stall),
+    ("overload", overload::depose),
+];
+
 pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     let size = choose(&mut draws, &[1, 3, 3, 3, 5, 5]);
     let mut control = Control {
@@ -152,6 +162,10 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     perform(&mut cluster, drills, settle)?;
     let separate = [(); SEPARATE_PER_RUN].map(|()| choose(&mut cluster.draws, SEPARATE));
     perform(&mut cluster.draws, separate, |_| Ok(()))?;
+    if cluster.draws.percent(30) {
+        let costly = choose(&mut cluster.draws, COSTLY);
+        perform(&mut cluster.draws, [costly], |_| Ok(()))?;
+    }
     Ok(Report { answers: cluster.requests, events: cluster.packets, index: cluster.now })
 }
 

@@ -58,3 +58,14 @@ fn the_time_in_which_the_local_server_loads_does_not_count() {
     let result = write.check_retry(2 * LEADER_TIMEOUT, ClusterStatus::default());
     assert_eq!(result, Err(RetryError::NoLeader { unreachable: None }));
 }
+
+#[test]
+fn a_write_that_may_be_applied_is_never_reported_as_refused_for_overload() {
+    let busy = || Delivery::Answered(Response::Busy);
+    let mut write = begin(Request::Write(Command::Keys(Vec::new())));
+    assert_eq!(write.on_delivery(START, busy()), Ok(Some(Response::Busy)));
+    lose(&mut write, START);
+    assert_eq!(write.on_delivery(START, busy()), Ok(None));
+    let result = write.check_retry(LEADER_TIMEOUT, ClusterStatus::default());
+    assert_eq!(result, Err(RetryError::InDoubt));
+}

@@ -26,6 +26,7 @@ fn parts_in(cluster: &mut Cluster, ticks: u32) -> BTreeSet<u64> {
     cluster.sent.clear();
     cluster.run(ticks);
     let offset = |(_, packet): &(NodeId, Packet)| match packet.body {
+        Body::Part { ref part, .. } if part.is_empty() => None,
         Body::Part { offset, .. } if packet.from.node == node(1) => Some(offset),
         _ => None,
     };
@@ -64,6 +65,17 @@ fn a_follower_calls_no_election_while_it_writes_a_snapshot() {
     cluster.cut_off(&[3]);
     cluster.run(50);
     assert_eq!(cluster.server(3).role(), Some(Role::Follower));
+}
+
+#[test]
+fn a_leader_stays_while_its_only_follower_writes_a_snapshot() {
+    let mut cluster = with_third_behind(Some(200));
+    cluster.stalled_disks.insert(node(3));
+    cluster.lost_part = None;
+    cluster.run_until(|c| c.server(3).is_installing());
+    cluster.cut_off(&[2]);
+    cluster.run(50);
+    assert!(cluster.server(1).is_serving());
 }
 
 #[test]

@@ -4,18 +4,17 @@ use std::{io, sync::Arc};
 
 use quorate_catalog::view::{Member, Status};
 use quorate_host::simulated::Timeout;
-use store::server::{Request, Response};
+use store::{
+    server::{Request, Response},
+    state::{Command, Op, Verb},
+};
 use tokio::time::{sleep, timeout};
 
 use super::{
     packet, request,
     rig::{Peer, Reaction, client, id, just, ms, old_server, port, secs, server, simulate, timed},
 };
-use crate::rpc::{
-    failures::LinkError,
-    link::Purpose,
-    remote::{Peers, Route},
-};
+use crate::rpc::{failures::LinkError, link::Purpose, peers::Peers, remote::Route};
 
 #[test]
 fn a_connection_names_its_node_only_to_a_server_that_reads_that() {
@@ -96,6 +95,29 @@ fn requests_get_their_answers_on_a_replaced_connection_but_fail_on_a_closed_one(
 }
 
 #[test]
+fn excess_writes_are_refused_unsent_and_hold_up_no_other_request() {
+    simulate(async |rig| {
+        rig.set([server(2)]);
+        let agent = rig.start(client(1));
+        let links = &agent.store().links;
+        let peer = Peer::start(2, |_, _| Reaction::After(secs(4), Response::Done.into()));
+        let mut answers = Vec::new();
+        for size in [600_000, 600_000, 600_000, 600_000, 600_000, 10] {
+            let op = Op { key: "a".into(), verb: Verb::Set(vec![0; size].into(), 0) };
+            let write = request(Request::Write(Command::Keys(vec![op])));
+            answers.push(links.send(id(2), write).await.unwrap());
+        }
+        sleep(secs(1)).await;
+        assert_eq!(peer.requests().len(), 3, "a window of large writes, and the small one");
+        for (n, answer) in answers.into_iter().enumerate() {
+            let want = if n == 4 { Response::Busy } else { Response::Done };
+            assert_eq!(answer.await, Ok(want.into()), "{n}");
+        }
+        assert_eq!(peer.requests().len(), 5);
+    });
+}
+
+#[test]
 fn only_an_old_connection_to_that_server_is_replaced() {
     simulate(async |rig| {
         rig.set([server(2), server(3)]);
@@ -154,7 +176,7 @@ fn connections_for_packets_stay_only_to_servers() {
         sleep(secs(1)).await;
         peers.retain(|server| *server == id(2));
         sleep(secs(1)).await;
-        assert_eq!(others.map(|peer| peer.seen().closed), [0, 1]);
+        assert_eq!(others.map(|peer| peer.seen().closed), [0, 2]);
     });
 }
 

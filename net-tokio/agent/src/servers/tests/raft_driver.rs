@@ -225,7 +225,7 @@ fn a_change_of_the_members_keeps_the_connections_to_servers() {
             sleep(secs(1)).await;
             rig.set([client(n)]);
         }
-        assert_eq!(peer.seen().connections.len(), 1);
+        assert_eq!(peer.seen().connections.len(), 2, "one for entries, and one for heartbeats");
     });
 }
 

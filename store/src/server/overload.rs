@@ -1,0 +1,80 @@
+//! The entrance of a server: applies the rate limits, and lets writes wait for room in the log.
+
+use std::time::Duration;
+
+use super::{Call, LimitMode, Pending, RequestLimits, Response, Server, Turn, backlog::weight_of};
+use crate::replica::{Replica, TICK};
+
+/// How much more a server is asked than it takes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Overload {
+    /// The size of the writes that wait for room in the log.
+    pub waiting_bytes: usize,
+    /// Number of requests that have exceeded the [`RequestLimits`] since the start.
+    pub above_limits: u64,
+}
+
+impl<C> Pending<C> {
+    /// The room that this request takes in the window of the server's backlog.
+    pub(super) fn weight(&self) -> Option<usize> {
+        match self {
+            Self::Write(.., weight) => Some(*weight),
+            Self::Authorize(_, call) | Self::Repeat(_, call) => call.weight(),
+            Self::Plan(_, _, request) | Self::Manage(_, _, request, _) => {
+                (!request.is_read()).then(|| weight_of(request))
+            }
+            Self::Renew(_) | Self::Read(_) => None,
+        }
+    }
+}
+
+impl<C> Server<C> {
+    /// Handles a client's request. If the server stops before it has answered, `client` is dropped
+    /// without a reply.
+    pub fn request(&mut self, call: Call, client: C) {
+        let now = self.uptime();
+        if self.rates.exceeds(now, &call) {
+            self.above_limits += 1;
+            if self.rates.limits.mode == LimitMode::Enforcing {
+                return self.reply(client, Response::Busy);
+            }
+        }
+        match call.weight() {
+            Some(weight) if self.backlog.must_wait(now, weight) => {
+                self.backlog.push(now, call.origin(), weight, (call, client));
+            }
+            _ => self.accept(call, client),
+        }
+    }
+
+    /// Sets the rate limits. They may change at any time.
+    pub fn set_request_limits(&mut self, limits: RequestLimits) {
+        self.rates.set(limits);
+    }
+
+    /// How much more this server is asked than it takes.
+    pub const fn overload(&self) -> Overload {
+        Overload { waiting_bytes: self.backlog.waiting_bytes(), above_limits: self.above_limits }
+    }
+
+    pub(super) const fn uptime(&self) -> Duration {
+        Duration::from_millis(self.ticks * TICK.as_millis() as u64)
+    }
+
+    /// Handles the writes whose wait is over. Nothing was decided about them yet, so their wait is
+    /// like a delay on the network.
+    pub(super) fn serve_backlog(&mut self) {
+        if !self.replica().is_some_and(Replica::is_leader) {
+            while let Some((_, client)) = self.backlog.take_any() {
+                self.reply(client, Response::NotLeader);
+            }
+        }
+        while let Some(turn) = self.backlog.poll(self.uptime()) {
+            match turn {
+                Turn::Admitted((call, client)) => self.accept(call, client),
+                Turn::Refused((_, client)) => self.reply(client, Response::Busy),
+            }
+        }
+    }
+}
