@@ -11,9 +11,6 @@
 //! - `routes` has the table of requests, and answers them.
 //! - `route` says what the columns of that table mean.
 //! - `primary` copies tokens, policies and roles to other datacenters.
-//! - `host` enrolls hosts.
-//! - `invitation` has the invitations with which hosts enroll.
-//! - `key_rotation` lets one rotation of the gossip key run at a time.
 //! - `login` exchanges a bearer token of another system for an ACL token.
 //! - `method` has the auth methods.
 //! - `binding` has the binding rules of auth methods.
@@ -24,9 +21,7 @@
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
 //! - `policy` has policies, and `template` shows the templated ones.
-//! - `host_memory` remembers the hosts whose records a restore or their expiry drops.
-//! - `host_record` owns the tokens and the policy of a host.
-//! - `host_policy` writes the rules of that policy.
+//! - `hosts` enrolls and removes hosts.
 //! - `query` has prepared queries.
 //! - `config` has the config entries.
 //! - `intention` has the rules for who may connect to whom.
@@ -51,13 +46,8 @@ pub(crate) mod ca;
 pub(crate) mod config;
 mod external;
 mod grants;
-mod host;
-mod host_memory;
-mod host_policy;
-mod host_record;
+mod hosts;
 pub(crate) mod intention;
-mod invitation;
-mod key_rotation;
 mod legacy_acl;
 mod limits;
 mod login;
@@ -83,11 +73,12 @@ pub use crate::state::own::HOSTS;
 #[doc(hidden)]
 pub use ca::WITH_PRIVATE_KEY;
 pub use config::check_entry;
-pub use host::HostRequest;
-pub(crate) use host_memory::{forget_excess, remember_hosts};
-pub use host_record::EnrolledHost;
-pub(crate) use host_record::{is_removed_server, keep_revoked};
-pub use invitation::{InvitationTerms, check_name};
+pub(crate) use hosts::upkeep::{forget_excess, is_removed_server, keep_revoked, remember_hosts};
+pub use hosts::{
+    encoding::EnrolledHost,
+    identify::HostRequest,
+    invitation::{InvitationTerms, check_name},
+};
 #[doc(hidden)]
 pub use request::UNKNOWN_TOKEN;
 pub use request::{Manage, Managed, News, Proof, Question};

@@ -39,7 +39,8 @@ pub(super) fn is_removed(plan: &Plan) -> bool {
     noted.is_some() && noted == tag(plan)
 }
 
-/// The configuration in a moment, if it is that of an enrolled host.
+/// Waits for a moment, and reads the configuration again. `None` if it is invalid or has no host
+/// token.
 async fn next_plan(replan: &Replan) -> Option<Box<Plan>> {
     sleep(POLL_INTERVAL).await;
     let replan = Arc::clone(replan);
@@ -75,8 +76,9 @@ pub(super) async fn follow(
 pub(super) async fn withdraw(handle: &AgentHandle) {
     let is_replaced = *standing(handle).borrow() == Standing::Replaced;
     if is_replaced && !handle.info.role.is_server() {
-        // Its member may have displaced the failed one of its successor, and then stands for it.
-        // After a leave, `doctor` would miss that host, and the leader would forget it too early.
+        // This agent's member may have displaced the failed member of its successor, and then
+        // stands for the successor. So withdraw only the services: after a graceful leave, `doctor`
+        // would not report the successor's failure, and the successor would expire too early.
         let _ = handle.node().set_records(Vec::new(), true).await;
     } else {
         let _ = handle.leave().await;

@@ -12,10 +12,11 @@ use net_tokio::certificates::{
     tls::{Authority, read_authority},
 };
 use quorate_host::{clock, fs, random};
-use store::consul::{self, Origin};
+use store::consul;
 
 use super::{
     error::{Result, SetupError},
+    local_state::{LocalState, Origin},
     service::{Service, end_former_units},
     site::{Site, file_error},
     template::{self, HostSettings},
@@ -35,9 +36,13 @@ const CA_LIFETIME: Duration = Duration::from_hours(24 * 365 * 30);
 const EARLIEST_TIME: Duration = Duration::from_hours(490_896);
 
 pub(super) async fn run(p: &Parsed) -> Result {
-    let (mut site, snapshot) = (Site::open(p)?, p.one("restore").map(Path::new));
+    let mut site = Site::open(p)?;
+    let snapshot = p.one("restore").map(Path::new);
     let pending = site.dir.join(RESTORE_PENDING);
-    if !site.is_enrolled() {
+    if let LocalState::Enrolled { origin, .. } = LocalState::read(&site) {
+        check_repetition(&site, origin, snapshot.is_some())?;
+        print("This host has created its cluster already.\n");
+    } else {
         site.check_unused(true)?;
         end_former_units(&site.dir).await?;
         create(&mut site, snapshot)?;
@@ -47,14 +52,6 @@ pub(super) async fn run(p: &Parsed) -> Result {
             site.dir.join(SETTINGS).display(),
             site.dir.join(MANAGEMENT_TOKEN).display()
         ));
-    } else if fs::exists(site.dir.join(SERVERS)) {
-        return Err(site.in_use("this host has joined a cluster"));
-    } else if !fs::exists(site.data_dir().join(FOUNDER)) {
-        return Err(site.in_use("this host has lost its data directory (see docs/recovery.md)"));
-    } else if snapshot.is_some() && !fs::exists(&pending) {
-        return Err(site.in_use("this host has a cluster ('snapshot restore' replaces its data)"));
-    } else {
-        print("This host has created its cluster already.\n");
     }
     site.share()?;
     let Some(service) = Service::start(p, (&site.dir, false), false).await? else {
@@ -79,8 +76,20 @@ pub(super) async fn run(p: &Parsed) -> Result {
     Ok(())
 }
 
+/// Refuses `init` on an enrolled host, unless it repeats the command that has created the cluster.
+fn check_repetition(site: &Site, origin: Origin, restores: bool) -> Result {
+    Err(site.in_use(match origin {
+        Origin::Joined => "this host has joined a cluster",
+        Origin::LostData => "this host has lost its data directory (see docs/recovery.md)",
+        Origin::Founded if restores => {
+            "this host has a cluster ('snapshot restore' replaces its data)"
+        }
+        Origin::Founded | Origin::AwaitsSnapshot => return Ok(()),
+    }))
+}
+
 fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
-    if fs::exists(site.dir.join(SERVERS)) {
+    if LocalState::read(site) == LocalState::Admitted {
         let path = site.dir.join(SERVERS);
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());
         return Err(SetupError::Invalid(why));
@@ -99,14 +108,15 @@ fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
     random::fill(&mut key).map_err(|e| SetupError::Keys(e.to_string()))?;
     site.prepare()?;
     let data = site.data_dir();
-    if !fs::exists(data.join(FOUNDER)) && fs::exists(site.dir.join(HOST_TOKEN)) {
-        // Another cluster may know them, after an interrupted `join`.
+    if LocalState::read(site) == LocalState::Applying {
+        // Another cluster may know these secrets, after an interrupted `join`.
         for name in [MANAGEMENT_TOKEN, HOST_TOKEN] {
             let _ = fs::remove_guarded(&site.dir.join(name));
         }
     }
     layout::write_own(data, FOUNDER, "'quorate init' has created a cluster here.\n", true)?;
-    let (host_token, management) = (site.secret(HOST_TOKEN)?, site.secret(MANAGEMENT_TOKEN)?);
+    let host_token = site.secret(HOST_TOKEN)?;
+    let management = site.secret(MANAGEMENT_TOKEN)?;
     site.write(CA, &cas.iter().map(Authority::certificate).collect::<String>())?;
     if snapshot.is_some() {
         site.write(RESTORE_PENDING, "The snapshot of 'init -restore' is not restored yet.\n")?;
@@ -125,20 +135,21 @@ fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
 /// The agent CAs of a snapshot, the newest one last. Sets the datacenter and domain that it names.
 fn restored_cas(site: &mut Site, path: &Path) -> Result<Vec<Authority>> {
     let unusable = |why: &str| SetupError::Invalid(format!("{}: {why}", path.display()));
-    let (file, mut saved) = (fs::File::open(path).map_err(file_error(path))?, None);
+    let file = fs::File::open(path).map_err(file_error(path))?;
+    let mut saved = None;
     if !fs::is_file(path) {
         return Err(unusable("it is read twice, so it must be a regular file"));
     }
     consul::unpack(BufReader::new(file), |_, _| true, |origin| saved = Some(origin))
         .map_err(|e| unusable(&e.to_string()))?;
     let saved = match saved {
-        Some(Origin::Consul(_)) => {
+        Some(consul::Origin::Consul(_)) => {
             return Err(unusable(
                 "it is a snapshot of Consul, which has no agent CA; run 'quorate init' with \
                  Consul's -datacenter, then 'quorate snapshot restore' with this file",
             ));
         }
-        Some(Origin::Quorate(extras)) => extras.agent_cas,
+        Some(consul::Origin::Quorate(extras)) => extras.agent_cas,
         None => Vec::new(),
     };
     let cas = saved.iter().filter_map(|(_, pem)| Authority::from_pem(pem));

@@ -20,6 +20,7 @@ use tokio::time::sleep;
 
 use super::{
     error::{Result, SetupError},
+    local_state::LocalState,
     service::{Service, end_former_units},
     site::{Site, file_error},
     template::{self, HostSettings},
@@ -47,11 +48,12 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let invitation = read_invitation(p)?;
     let mut site = Site::open(p)?;
     let role = if invitation.is_server { "server" } else { "client" };
-    let (mut has_changed, pending) = (false, site.dir.join(RESTART_PENDING));
+    let mut has_changed = false;
+    let state = LocalState::read(&site);
     if site.is_enrolled() {
         let rotates = p.is_on("rotate");
         has_changed = repair(&mut site, &invitation, rotates).await.map_err(|e| match e {
-            SetupError::Enroll(EnrollError::Refused(why)) if rotates && fs::exists(&pending) => {
+            SetupError::Enroll(EnrollError::Refused(why)) if rotates && state.awaits_restart() => {
                 SetupError::Interrupted(why)
             }
             e => e,
@@ -64,7 +66,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
         site.check_unused(invitation.is_server)?;
         let contact = Contact::find(&invitation).await?;
         let is_unset = site.settings.bind_addr.is_none() && site.settings.advertise_addr.is_none();
-        // Of several addresses, or of public ones, the agent would choose none.
+        // The agent cannot choose among several or public addresses, so advertise the one from
+        // which this host has reached the server.
         if is_unset && site.plan().is_err() {
             site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
         }
@@ -77,6 +80,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         }
     }
     site.share()?;
+    let pending = site.dir.join(RESTART_PENDING);
     let has_new_secrets = fs::exists(&pending);
     let setup = (&*site.config_dir, site.is_in_data_dir);
     let service = Service::start(p, setup, has_changed || has_new_secrets).await?;
@@ -108,7 +112,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
     Ok(())
 }
 
-/// What to do if the host advertises an address that it does not have. Behind NAT, that is right.
+/// Advice for a host that advertises an address which it does not have. That is no error, because
+/// the host may be behind NAT.
 fn foreign_address(site: &Site) -> Result<Option<String>> {
     let ip = site.plan()?.agent.pool.advertise.ip();
     let is_own = ip.is_loopback() || Host::current().reachable().contains(&ip);
@@ -142,7 +147,8 @@ fn report_former_name(FormerName { node, is_copy }: &FormerName) {
     });
 }
 
-/// A copy whose original is off cannot be told from a host that has moved.
+/// Says that the host keeps its identity. The text also addresses the owner of a clone, because a
+/// clone whose original is off looks like a host that has moved.
 fn report_confirmation(site: &Site, node: &str) {
     print(&format!(
         "The cluster knows this host as {node}, so it keeps its tokens and permissions.\n  \
@@ -185,8 +191,8 @@ fn first_request(
     })
 }
 
-/// Redeems an invitation, and writes the files. Returns the node name, and whether it has taken
-/// that from another host.
+/// Redeems an invitation, and writes the files. Returns the node name, and whether this host has
+/// replaced another one with that name.
 async fn enroll(
     site: &mut Site,
     invitation: &Invitation,
@@ -215,7 +221,8 @@ async fn enroll(
         }
     })?;
     if !invitation.is_server {
-        // An interrupted attempt as a server may have left it. Commands would prefer it.
+        // An interrupted attempt as a server may have left a management token, which commands would
+        // prefer to the host token.
         let _ = fs::remove_guarded(&site.dir.join(MANAGEMENT_TOKEN));
     }
     site.write(CA, &contact.info.cas)?;
@@ -244,7 +251,8 @@ fn addresses(invitation: &Invitation, grant: &Grant) -> Vec<(String, String)> {
     if named.is_empty() { current.collect() } else { named }
 }
 
-/// The text of the CA file. If it is lost, the agent's certificate still names the cluster.
+/// The text of the CA file, or nothing if the file is lost. The agent's certificate then still
+/// identifies the cluster.
 fn read_cas(site: &Site) -> Result<String> {
     let path = site.dir.join(CA);
     match layout::read_own(&path) {
@@ -253,7 +261,8 @@ fn read_cas(site: &Site) -> Result<String> {
     }
 }
 
-/// The CAs of a cluster that this host has trusted before. Its agent follows a rotation.
+/// Those CAs of the invitation's cluster that this host trusts already: from its CA file, or from
+/// its agent, which follows rotations of the CA.
 fn common_cas(site: &Site, contact: &Contact) -> Result<String> {
     let first = read_cas(site)?;
     let issued = layout::read_own(&site.data_dir().join(ISSUED)).unwrap_or_default();
@@ -276,14 +285,16 @@ fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
         _ => None,
     };
     let addresses = [agent.pool.advertise.ip()].into_iter().chain(Host::current().reachable());
-    let (node_id, addresses) = (state.map(|state| state.id), addresses.take(256).collect());
+    let addresses = addresses.take(256).collect();
+    let node_id = state.map(|state| state.id);
     Installation { proof: proof_of(token), tag: Some(host_tag(token)), node_id, cluster, addresses }
 }
 
 fn plan_with_address(site: &Site, contact: &Contact) -> Result<AgentConfig> {
     let chosen = site.plan().ok().map(|plan| plan.agent.pool.advertise.ip());
     let is_only = |ip| Host::current().advertised_for(ANY).is_ok_and(|only| only == ip);
-    // Of several addresses, it keeps its first one, or else takes the one that reaches the servers.
+    // A host with several addresses keeps the one that it has advertised first. If that address is
+    // gone, it takes the one that reaches the servers.
     if chosen.is_none_or(|ip| layout::addresses::is_substitute(site.data_dir(), ip) && !is_only(ip))
     {
         layout::addresses::write(site.data_dir(), &[contact.local.to_canonical()])?;
@@ -325,21 +336,22 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         is_returning: true,
     };
     let installation = installation(site, &agent, &old.token);
-    let is_unfinished = fs::exists(site.dir.join(RESTART_PENDING));
+    let state = LocalState::read(site);
     // Until its restart, the agent may have its former name.
-    let node_id = installation.node_id.filter(|_| !is_unfinished);
+    let node_id = if state.awaits_restart() { None } else { installation.node_id };
     let known = Installation { node_id, ..installation.clone() };
-    // An attempt that has got this far lacks only the restarts. Its secrets are not new any more.
+    // An interrupted run has put its new token into the settings. Delete the leftover file, or the
+    // next renewal would choose the same secret.
     let pending = site.dir.join(NEW_HOST_TOKEN);
-    if layout::read_own(&pending).is_ok_and(|token| token == old.token) {
+    if !state.is_renewing() && fs::exists(&pending) {
         fs::remove_guarded(&pending).map_err(file_error(&pending))?;
     }
-    if !rotates && !fs::exists(&pending) {
+    if !rotates && !state.is_renewing() {
         // The old secrets go only to servers of the CAs that this host has trusted before.
         match contact.request(&trusted, &old, Some(&known)).await {
             Ok(Admission { grant, .. }) => {
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
-                if !is_unfinished {
+                if !state.awaits_restart() {
                     report_confirmation(site, &old.node);
                 }
                 // The proxy reads this file only at its start.
@@ -348,11 +360,12 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
                 }
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 // An agent may still run whose data directory is gone.
-                let has_moved = follow_servers(site, (invitation, &contact), &grant)?;
+                let has_moved = follow_servers(site, invitation, &contact, &grant)?;
                 return Ok(has_moved || installation.node_id.is_none());
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
-            // It has missed a rotation of the agent CA. So has a server that still answers.
+            // This host has missed a rotation of the agent CA, so no current server passes its
+            // verification. It can still enroll with new secrets.
             Err(Rejection::Other(EnrollError::Handshake(..) | EnrollError::Unfinished(..)))
                 if pem::certificates(&trusted).ok()
                     != pem::certificates(&contact.info.cas).ok() => {}
@@ -360,14 +373,14 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         }
     }
     let old = HostRequest { management: agent.access.management.or(old.management), ..old };
-    let (new, is_renamed) = renew(site, (invitation, &contact), &old, &installation).await?;
+    let (new, is_renamed) = renew(site, invitation, &contact, &old, &installation).await?;
     let has_flags = site.is_in_data_dir && !is_renamed;
     site.objection = objection(&contact, new, &installation, has_flags).await;
     Ok(true)
 }
 
-/// Asks whether a host can work with its new secrets. `has_flags`: if its agent has another name,
-/// that is from a flag, and outlasts the restart.
+/// Asks the leader why the host would not work with its new secrets. `has_flags` means that a flag
+/// may set the agent's node name, so that a restart would not correct a wrong name.
 async fn objection(
     contact: &Contact,
     new: HostRequest,
@@ -384,10 +397,11 @@ async fn objection(
 }
 
 /// Writes the CAs of the servers, and their addresses if this host knows none of them. Returns
-/// whether it has written those.
+/// whether it has written the addresses, which the agent reads only at its start.
 fn follow_servers(
     site: &Site,
-    (invitation, contact): (&Invitation, &Contact),
+    invitation: &Invitation,
+    contact: &Contact,
     grant: &Grant,
 ) -> Result<bool> {
     let own = read_cas(site)?;
@@ -411,7 +425,8 @@ fn follow_servers(
 /// new host token marks an attempt that has to be finished. Returns whether it had another name.
 async fn renew(
     site: &mut Site,
-    (invitation, contact): (&Invitation, &Contact),
+    invitation: &Invitation,
+    contact: &Contact,
     old: &HostRequest,
     installation: &Installation,
 ) -> Result<(HostRequest, bool)> {
@@ -441,7 +456,7 @@ async fn renew(
                 _ => site.clean_up(),
             }
             match e {
-                // They take this host for another one with its name.
+                // Servers of version 0.5.0 take this host for another one with its name.
                 Rejection::Other(EnrollError::NameTaken(_)) if !contact.revokes() => {
                     SetupError::OldServers
                 }
@@ -458,7 +473,7 @@ async fn renew(
              tokens work until you run 'quorate force-leave -prune' with that name.\n",
         );
     }
-    follow_servers(site, (invitation, contact), &grant)?;
+    follow_servers(site, invitation, contact, &grant)?;
     site.write(RESTART_PENDING, "")?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));
     if site.is_in_data_dir

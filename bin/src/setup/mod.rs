@@ -7,6 +7,7 @@
 //!
 //! - `init` creates a cluster, and `join` redeems an invitation.
 //! - `service` starts the agent and the proxy.
+//! - `local_state` reads how far an earlier run has come.
 //! - `site` checks the host, and writes its files.
 //! - `template` has the text of the settings.
 //! - `error` says what has failed.
@@ -14,6 +15,7 @@
 mod error;
 mod init;
 mod join;
+mod local_state;
 mod service;
 mod site;
 mod template;
@@ -32,7 +34,7 @@ use crate::{
 pub(crate) use error::SetupError;
 pub(crate) use join::enroll_agent;
 
-/// Whether a command is one of the two. `join` with addresses is not.
+/// Whether a command is `init`, or `join` with an invitation instead of addresses.
 pub(crate) fn is_meant(p: &Parsed) -> bool {
     let is_invitation =
         |text: &&str| *text == "-" || text.starts_with('@') || Invitation::is_meant(text);

@@ -39,16 +39,17 @@ const FLAGS: [(&str, &str); 5] = [
     ("data-dir", "data_dir"),
 ];
 
-/// What the agent's user has to read.
+/// The files that the agent's user has to read.
 const SHARED: [&str; 5] = [CREDENTIALS, CA, HOST_TOKEN, SERVERS, SETTINGS];
 
 pub(super) struct Site {
     /// The directory with [`SETTINGS`], and the one with which the agent is started.
     pub(super) dir: PathBuf,
     pub(super) config_dir: PathBuf,
-    /// Whether it is enrolled in its data directory. Flags of the agent may have further settings.
+    /// Whether the agent has enrolled by itself, and so keeps these files in its data directory.
+    /// Its flags may then have further settings.
     pub(super) is_in_data_dir: bool,
-    /// What its files say, with `plain`.
+    /// The settings from the host's files, and those in `plain`.
     pub(super) settings: Settings,
     /// Settings for the new file.
     pub(super) plain: Vec<(&'static str, String)>,
@@ -56,9 +57,9 @@ pub(super) struct Site {
     pub(super) objection: Option<String>,
     /// The files and directories that this process has created.
     created: Vec<PathBuf>,
-    /// Keeps a second command out.
+    /// The lock that keeps a concurrent `init` or `join` out.
     lock: Option<fs::File>,
-    /// That of the agent's user, if this process writes for that user.
+    /// The group of the agent's user, if this process writes files for that user.
     group: Option<u32>,
 }
 
@@ -230,7 +231,8 @@ impl Site {
     /// Checks that an agent can start with the settings so far.
     pub(super) fn plan(&self) -> Result<Plan> {
         let mut settings = self.settings.clone();
-        // An interrupted `join` may have written them.
+        // An interrupted `join` may have written the servers' addresses, which are invalid without
+        // a host token.
         settings.agent.enrollment.servers.clear();
         let plan = Plan::new(Mode::Normal, settings, &Host::current())?;
         let named = check_name("node", plan.agent.name.as_str());
@@ -301,7 +303,7 @@ impl Site {
             }
             Err(e) => return Err(SetupError::File(path, e)),
         };
-        // Whoever wrote it before may have died before it was on disk.
+        // Write an existing secret again, because the earlier run may have died before its fsync.
         self.write(name, &format!("{secret}\n")).map(|()| secret)
     }
 
@@ -309,7 +311,7 @@ impl Site {
     pub(super) fn clean_up(&mut self) {
         for path in self.created.drain(..).rev() {
             let _ = fs::remove_guarded(&path).or_else(|_| fs::remove_dir(&path));
-            // A power failure would bring it back.
+            // Sync the directory, or a power failure would bring the file back.
             let _ = path.parent().map(|dir| fs::open_guarded(dir)?.sync_all());
         }
     }

@@ -55,7 +55,7 @@ pub use token::{Invitation, MistypedInvitation};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls without a leader or a token before the first request. Most gaps are elections.
 const FIRST_REQUEST_POLLS: u32 = 3;
-/// The same between two requests, plus up to as many at random.
+/// Number of polls between two requests, plus up to as many at random.
 const RETRY_POLLS: u32 = 10;
 /// Number of polls between two reports of a server. A restore may have changed its record.
 const REPORT_POLLS: u32 = 60;
@@ -67,9 +67,9 @@ const MAX_SERVERS: usize = 16;
 pub struct EnrollmentConfig {
     /// The secret of this host's ACL token. `None`: the host is not enrolled.
     pub host_token: Option<String>,
-    /// Server ports at which it can get the current gossip key.
+    /// The server addresses at which the host can get the current gossip key.
     pub servers: Vec<String>,
-    /// With it, a client enrolls again if the cluster has forgotten it.
+    /// The invitation with which a client enrolls again if the cluster has forgotten it.
     pub invitation: Option<Invitation>,
 }
 
@@ -89,7 +89,7 @@ impl EnrollmentConfig {
     }
 }
 
-// Without the secret.
+// `Debug` omits the secrets.
 store::shows!(EnrollmentConfig { servers });
 
 /// Starts the tasks of an enrolled agent. The first server enrolls itself, with the initial
@@ -140,11 +140,13 @@ fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
 
 /// Keeps the record of this server up to date.
 async fn report_server(handle: AgentHandle, token: String, initial: Option<String>) {
-    let (mut polls_left, mut reported) = (0_u32, None);
+    let mut polls_left = 0_u32;
+    let mut reported = None;
     loop {
         sleep(POLL_INTERVAL).await;
         polls_left = polls_left.saturating_sub(1);
-        // After a restore, the leader creates that token again, and the record does not own it.
+        // Report at once if the initial management token or the record has changed, because the
+        // record may not own that token yet.
         let current = match initial.as_ref().and_then(|secret| accessor(&handle, secret)) {
             Some(id) => Some((id, handle.store().host_record(handle.info.name.as_str()).await)),
             None => None,
@@ -170,13 +172,13 @@ fn is_token(handle: &AgentHandle, secret: &str) -> bool {
     accessor(handle, secret).is_some()
 }
 
-/// Creates the record of the first server, also after the restore of a snapshot. A deleted host
-/// token stays deleted then.
+/// Creates the record of the first server whenever the cluster lacks it, as after a loss of the
+/// Raft log. A deleted host token stays deleted.
 async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: String) {
     let caller = Caller::new(&management);
     host.management = Some(management);
     loop {
-        // A leader of version 0.5.0 would create it again.
+        // A leader of version 0.5.0 would create a deleted token again.
         let may_ask = |reason: Reason| reason == Reason::Deleted && handle.store().revokes();
         let is_missing =
             !is_token(&handle, &host.token) && revocation(&handle, &host.token).is_none_or(may_ask);
@@ -188,7 +190,8 @@ async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: Str
     }
 }
 
-/// A lost server stays a suspect for long if its successor accepts connections at its address.
+/// Whether a server is alive and not suspected. A lost server stays a suspect for long if its
+/// successor accepts connections at its address.
 fn hears_server(view: &View) -> bool {
     view.live_servers().any(|server| !server.suspect)
 }
@@ -197,8 +200,8 @@ fn has_leader(view: &View) -> bool {
     view.lead().is_some() && hears_server(view)
 }
 
-/// Lists the servers among the members. Without a leader, those stay listed that gossip has reaped:
-/// `init -restore` may follow their loss by more than three days.
+/// Updates `known` with the addresses of the servers in gossip. Without a leader, it keeps those
+/// that gossip has reaped, because `init -restore` may reuse one much later.
 fn note_servers(known: &mut Vec<SocketAddr>, view: &View) {
     let mut all: Vec<_> = view.servers().filter_map(View::server_addr).take(MAX_SERVERS).collect();
     known.retain(|addr| !all.contains(addr) && !has_leader(view));
@@ -212,13 +215,18 @@ fn note_servers(known: &mut Vec<SocketAddr>, view: &View) {
 /// listens to the servers of another Raft cluster.
 async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<String>) {
     let Some(tls) = handle.store().keys().tls() else { return };
-    let (name, agent) = (tls.server_name(handle.info.label.as_str()), Some(handle.info.id));
-    let (mut polls_left, mut reported) = (FIRST_REQUEST_POLLS, None);
-    // The number of such packets at the last request.
+    let name = tls.server_name(handle.info.label.as_str());
+    let agent = Some(handle.info.id);
+    let mut polls_left = FIRST_REQUEST_POLLS;
+    let mut reported = None;
+    // How many undecryptable packets had arrived by the last request.
     let mut explained = 0;
-    // The Raft cluster that the last request has named. Its successors refuse such a request.
+    // The Raft cluster that the last request has named. Servers from `init -restore` refuse such a
+    // request, so it is repeated without the name once no old server is heard.
     let mut cluster = None;
-    let (mut revoked, mut held, mut known_servers) = (None, Vec::new(), Vec::new());
+    let mut revoked = None;
+    let mut held = Vec::new();
+    let mut known_servers = Vec::new();
     let known_standing = &handle.store().host.standing;
     let mut set_standing = |standing| {
         known_standing.send_if_modified(|old| std::mem::replace(old, standing) != standing);
@@ -244,7 +252,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         }
         had_token = has_token;
         if is_served && has_token && dropped == explained {
-            (polls_left, reported) = (FIRST_REQUEST_POLLS, None);
+            polls_left = FIRST_REQUEST_POLLS;
+            reported = None;
             set_standing(Standing::Enrolled);
             continue;
         }
@@ -258,7 +267,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let known = known_servers.iter().map(ToString::to_string);
         let mut servers = configured.clone();
         servers.extend(known.filter(|addr| !configured.contains(addr)));
-        cluster = lead::cluster(&view).filter(|_| hears_server(&view));
+        cluster = if hears_server(&view) { lead::cluster(&view) } else { None };
         drop(view);
         let candidate = Candidate { host: host.clone(), installation: None, cluster, agent };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
@@ -280,11 +289,13 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
                     tracing::warn!(error = %why, "this host is not enrolled: {why}");
                 }
             }
-            // The answer of a server that has missed the same rotation hides failed handshakes.
+            // The handshake fails if this agent has missed a rotation of the agent CA. If a server
+            // has missed it too, its `Unfinished` is reported instead.
             Err(EnrollError::Handshake(..) | EnrollError::Unfinished(..))
                 if adopt_cas(&tls.certificates, &name, &servers).await =>
             {
-                (polls_left, explained) = (1, 0);
+                polls_left = 1;
+                explained = 0;
             }
             Err(e) => tracing::debug!(error = %e, "enrollment not confirmed: {e}"),
         }
@@ -296,7 +307,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
 async fn adopt_cas(own: &Arc<Certificates>, name: &str, servers: &[String]) -> bool {
     let before = own.trusted();
     let Some(new) = client::find_successors(&before, name, servers).await else { return false };
-    // No datacenter has an empty name.
+    // Trusted CAs are kept by datacenter, so the empty name overwrites none.
     own.trust("", new).await;
     let is_new = own.trusted() != before;
     if is_new {
@@ -308,15 +319,18 @@ async fn adopt_cas(own: &Arc<Certificates>, name: &str, servers: &[String]) -> b
 /// Joins servers that have the CA and this client's token. After `init -restore`, they have another
 /// cluster ID. A server stays apart, because it may have the data from before.
 async fn rejoin(handle: &AgentHandle, grant: &Grant) {
-    for (gossip, _) in grant.servers.iter().filter(|_| !handle.info.role.is_server()) {
+    if handle.info.role.is_server() {
+        return;
+    }
+    for (gossip, _) in &grant.servers {
         if handle.join(*gossip).await.is_ok() {
             return;
         }
     }
 }
 
-/// Takes over the cluster's gossip keys, if it cannot talk with those of this agent, and joins
-/// it. Returns whether it has.
+/// Replaces this agent's gossip keys by those in `grant` and rejoins, if the agent cannot talk to
+/// the cluster with its own keys. Returns whether it has replaced them.
 async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     let parse = |text: &String| Key::new(&key_bytes(text).ok()?).ok();
     let keys: Vec<Key> = grant.keys.iter().filter_map(parse).collect();
@@ -336,8 +350,8 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     true
 }
 
-/// Gives the WAN pool the keys of the LAN pool after it has missed a rotation, as it does while its
-/// port is closed, or the removal of an evicted host's key.
+/// Copies the gossip keys of the LAN pool to the WAN pool if that has missed a rotation, as it does
+/// while its port is closed, or if it still accepts an evicted host's key.
 async fn follow_lan_keys(handle: AgentHandle) {
     let Some(wan) = handle.datacenters() else { return };
     loop {
@@ -353,15 +367,16 @@ async fn follow_lan_keys(handle: AgentHandle) {
     }
 }
 
-/// Changes only the keyring of this agent, and drops the old keys at once: who still uses them may
-/// have been evicted. Other returning hosts ask a server, too.
+/// Replaces the keys in this agent's keyring. The old keys go at once, because whoever still uses
+/// them may have been evicted. Other returning hosts ask a server, too.
 async fn replace_keys((node, current): (&NodeHandle, &Keys), new: &[Key]) {
     let Some(ring) = current.get() else { return };
     let old: Vec<Key> = ring.keys().filter(|key| !new.contains(key)).cloned().collect();
     let removals = || old.iter().cloned().map(KeyOp::Remove);
     let installs = new.iter().cloned().map(KeyOp::Install);
     let switch = new.first().cloned().map(KeyOp::Use);
-    // The first removals make room. That of the primary key fails.
+    // The first removals make room in the keyring. The old primary key can be removed only after
+    // the switch.
     for op in removals().chain(installs).chain(switch).chain(removals()) {
         let _ = node.change_own_keyring(op).await;
     }

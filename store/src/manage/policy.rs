@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    host_record::check_policy,
+    hosts::guards::check_policy,
     names::{NamedKind, identify, remove, rename},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,

@@ -9,10 +9,13 @@ use serde_json::{Value, json};
 
 use super::{
     acme, address, agent_ca, autopilot, binding, ca, config, external,
-    host::{self, HostRequest},
-    intention,
-    invitation::{self, InvitationTerms},
-    key_rotation, legacy_acl, login, method, migration, names,
+    hosts::{
+        self,
+        identify::{Evidence, HostRequest},
+        invitation::{self, InvitationTerms},
+        key_rotation,
+    },
+    intention, legacy_acl, login, method, migration, names,
     operation::{self, Handled, Step},
     pair, policy, primary, query,
     request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, delete, done},
@@ -42,9 +45,7 @@ use crate::{
 pub use super::{
     ca::Certificate,
     external::Binary,
-    host::ServerReport,
-    host_record::HostSummary,
-    host_record::proof_of,
+    hosts::{encoding::proof_of, server_report::ServerReport, summary::HostSummary},
     operation::{Operation, Refusal},
     primary::{Digests, Followed, Groups, ReadScope, Used},
     route::{Effect, Forwarding, Subject},
@@ -223,26 +224,29 @@ routes! {
     } -> bool =
     PUT "/v1/quorate/host" Token, Changes, Stays, Cluster, Here =>
         |cx, r| {
-            host::enroll(cx, r, host, host::Origin { former, obstacle, member, rival, renamed })
+            let (host, is_alive) = host;
+            let proof = former;
+            let evidence = Evidence { host, is_alive, proof, obstacle, member, rival, renamed };
+            hosts::enroll(cx, r, &evidence)
         }, "";
     /// Returns the name of an enrolled host and, for a server, its node ID.
     // `tag` is the number that identifies the host in its certificates.
     FindHost { tag: u64 as json } -> Option<(String, Option<String>)> =
     POST "/v1/quorate/host" Token, Shows, Stays, Cluster, Here =>
-        |cx, _| Ok(Step::Done(Vec::new(), host::find(cx, tag))), "";
+        |cx, _| Ok(Step::Done(Vec::new(), hosts::registry::find(cx, tag))), "";
     /// Updates the enrollment record of a server from that server's own report.
     ConfirmServer { report: ServerReport as json } -> bool =
     PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
-        |cx, r| host::confirm_server(cx, r, report), "";
+        |cx, r| hosts::server_report::confirm(cx, r, report), "";
     /// Lists the enrolled hosts.
     ListHosts { node: Option<String> as parameter } -> Vec<HostSummary> =
     GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>
-        |cx, _| Ok(Step::Done(Vec::new(), host::list(cx, node))),
+        |cx, _| Ok(Step::Done(Vec::new(), hosts::summary::list(cx, node))),
         "all enrolled hosts; `?node=`";
     /// Revokes the tokens of a host. Returns whether it is or was enrolled.
     RemoveHost { node: String as item, keys: Option<String> as parameter } -> bool =
     DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
-        |cx, _| host::remove(cx, &node, &keys.unwrap_or_default()), "";
+        |cx, _| hosts::remove::remove(cx, &node, &keys.unwrap_or_default()), "";
     /// Takes or renews the lease for a rotation of the gossip key, unless another rotation has it.
     HoldRotation { holder: u64 as json } -> bool =
     PUT "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>

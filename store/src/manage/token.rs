@@ -7,7 +7,10 @@ use serde_json::{Value, json};
 
 use super::{
     grants::{self, Given, Link, resolve},
-    host_record::{EnrolledHost, check_policy, check_token},
+    hosts::{
+        encoding::EnrolledHost,
+        guards::{check_policy, check_token},
+    },
     policy,
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,

@@ -25,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Why a host is not enrolled. Of the errors of several servers, the greatest one is reported.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum EnrollError {
-    /// No connection.
+    /// No server has accepted a connection.
     #[error("no server is reachable: {0}; check that it runs, and that firewalls allow this port")]
     Unreachable(String),
     /// The handshake with this server has failed.
@@ -61,9 +61,9 @@ impl EnrollError {
 pub enum Rejection {
     /// The host was removed, or has a successor.
     Removed(String),
-    /// The same, and its successor is an ephemeral host.
+    /// An ephemeral host has taken the name of this host.
     Replaced(String),
-    /// It would not work in this cluster.
+    /// The host's files would not work in this cluster.
     Unfit(String),
     Other(EnrollError),
 }
@@ -82,16 +82,17 @@ impl From<Rejection> for EnrollError {
 /// A cluster whose CAs match an invitation.
 #[derive(Debug)]
 pub struct Contact {
-    /// What its server has said.
+    /// The cluster's CAs, datacenter and domain.
     pub info: ClusterInfo,
-    /// The address from which this host has reached it.
+    /// The address from which this host has reached a server.
     pub local: IpAddr,
-    /// The servers to ask, beginning with that one.
+    /// The servers to ask, beginning with the one that has answered.
     servers: Vec<String>,
     revokes: bool,
 }
 
-/// Sends one request. `name`: the one for which the server needs a certificate.
+/// Sends one request to a server, whose certificate must be valid for `name`. Also returns the
+/// local address of the connection.
 async fn call(
     (certificates, name): (&Certificates, &str),
     server: &str,
@@ -124,7 +125,7 @@ pub(super) async fn request_grant(
         let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
         let e = match call(trusted, server, &request).await.map(|(r, _)| r) {
             Ok(EnrollResponse::Granted(given)) if !given.grant.keys.is_empty() => return Ok(given),
-            // These come from the leader, so other servers would say the same.
+            // Refusals come from the leader, so other servers would say the same.
             Ok(EnrollResponse::Failed(410, why)) => return Err(Rejection::Removed(why)),
             Ok(EnrollResponse::Failed(REPLACED, why)) => return Err(Rejection::Replaced(why)),
             Ok(EnrollResponse::Failed(412, why)) => return Err(Rejection::Unfit(why)),
@@ -165,8 +166,8 @@ pub(super) async fn find_successors(
     None
 }
 
-/// What a server has said, with only the CAs that the invitation names, and their successors.
-/// `None`: it lacks those of the invitation.
+/// Reduces the CAs in `info` to those that the invitation names, and their successors. `None` if
+/// the server lacks the invitation's CAs.
 async fn verified(invitation: &Invitation, info: ClusterInfo, server: &str) -> Option<ClusterInfo> {
     let known = invitation.known_part(&info.cas)?;
     if known.len() == info.cas.len() {
@@ -188,7 +189,7 @@ impl Contact {
     /// Finds the cluster of an invitation. Sends no secret.
     ///
     /// # Errors
-    /// None of its addresses has a server with its CAs.
+    /// Fails if no address in the invitation has a server with the invitation's CAs.
     pub async fn find(invitation: &Invitation) -> Result<Self, EnrollError> {
         let (anybody, mut worst) = (anybody()?, None);
         for (at, server) in invitation.servers.iter().enumerate() {
@@ -220,12 +221,12 @@ impl Contact {
     /// Enrolls a host. The server's certificate confirms the datacenter and the domain.
     ///
     /// # Errors
-    /// No server has granted it.
+    /// Fails if the leader refuses the host, or if no server answers.
     pub async fn enroll(&self, host: &HostRequest) -> Result<Grant, EnrollError> {
         Ok(self.request(&self.info.cas, host, None).await?.grant)
     }
 
-    /// The same, only at servers with a certificate from `cas`.
+    /// Like [`Self::enroll`], but sends the secrets only to servers with a certificate from `cas`.
     #[doc(hidden)]
     pub async fn request(
         &self,

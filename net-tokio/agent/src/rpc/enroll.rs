@@ -49,9 +49,9 @@ pub(crate) struct Candidate {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Installation {
-    /// The proof of its token.
+    /// The proof that the host knows the secret of its current token.
     pub proof: String,
-    /// The tag of that token, by which the leader finds its record under any name.
+    /// The tag of the current token, by which the leader finds the record under any name.
     pub tag: Option<u64>,
     pub node_id: Option<NodeId>,
     /// The Raft cluster of a server's data.
@@ -65,7 +65,7 @@ store::shows!(Installation { node_id });
 pub(crate) enum EnrollResponse {
     Info(Introduction),
     Granted(Admission),
-    /// The oldest one first.
+    /// The endorsements of the agent CAs, oldest first.
     Successors(Vec<Endorsement>),
     /// An HTTP status, and the reason.
     Failed(u16, String),
@@ -98,7 +98,8 @@ pub struct Admission {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FormerName {
     pub node: String,
-    /// Whether another member has that name. Then the record is that one's, and stays.
+    /// Whether another member has the former name. The applicant is then a copy of that member,
+    /// whose record stays.
     pub is_copy: bool,
 }
 
@@ -124,7 +125,7 @@ pub struct Grant {
     pub ca: Option<String>,
 }
 
-// Without the secrets.
+// `Debug` omits the secrets.
 store::shows!(Grant { servers });
 
 pub(crate) async fn send(stream: &mut dyn Duplex, message: &impl Serialize) -> io::Result<()> {

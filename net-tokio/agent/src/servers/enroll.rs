@@ -1,5 +1,7 @@
 //! The server's side of enrollment.
 
+mod evidence;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -37,13 +39,16 @@ use crate::rpc::enroll::{
     Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName, Grant,
     Installation, Introduction, REPLACED, receive, send,
 };
+use evidence::Evidence;
 
 /// Time for a host to send its request, or to take the response.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// An ephemeral host is forgotten after it was no member at two looks, this far apart.
+/// Interval of the scans for expired hosts. An ephemeral host expires once it was no member in two
+/// scans in a row.
 const REAP_INTERVAL: Duration = Duration::from_secs(600);
-/// One that this server has never seen as a member gets as much time as a failed one. The gossip
-/// pool of `init -restore` lacks the hosts that are down.
+/// How long an ephemeral host is kept that this server has never seen as a member: as long as
+/// gossip keeps a failed member. After `init -restore`, the gossip pool lacks the hosts that are
+/// down.
 const UNSEEN_TIME: Duration = Duration::from_secs(72 * 3600);
 /// A host that has missed more rotations of the agent CA needs `join`.
 const MAX_ENDORSEMENTS: usize = 8;
@@ -54,82 +59,22 @@ const MAX_ENDORSEMENTS: usize = 8;
 pub enum Standing {
     #[default]
     Enrolled,
-    /// It does not exist.
+    /// The cluster does not know the token.
     Unknown,
     /// This host was removed, or has a successor.
     Removed,
-    /// The same, and its successor is an ephemeral host.
+    /// An ephemeral host has taken the name of this host.
     Replaced,
 }
 
 /// The enrollment of this host.
 #[derive(Default)]
 pub(crate) struct OwnHost {
-    /// Names it in the certificates of its services.
+    /// The number that identifies this host in the certificates of its services.
     pub(crate) tag: OnceLock<u64>,
     pub(crate) standing: watch::Sender<Standing>,
-    /// The secrets in its service definitions.
+    /// The ACL tokens in this host's service definitions.
     pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
-}
-
-/// Why a host that is set up would not work in this cluster.
-fn obstacle(view: &View, node: &str, (host, from): (&Installation, IpAddr)) -> Option<String> {
-    let own = view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
-    if host.cluster.zip(own).is_some_and(|(theirs, own)| theirs != own) {
-        return Some(
-            "this server has the data of another Raft cluster, as before 'init -restore'".into(),
-        );
-    }
-    let is_own = |ip: IpAddr| ip == from.to_canonical() || host.addresses.contains(&ip);
-    let alike = host.node_id.and_then(|id| view.member(id)).into_iter();
-    let mut alike = alike.chain(view.member_by_name(node));
-    let other = &alike.find(|m| m.status == Status::Alive && !is_own(m.record.addr.ip()))?.record;
-    Some(format!(
-        "the live member {} at {} has the name or node ID of this host, so one is a copy (if this \
-         host has just had that address, repeat this command in a minute)",
-        other.name,
-        other.addr.ip()
-    ))
-}
-
-/// Why a host is not confirmed whose agent runs under another name than its files have.
-fn other_name(view: &View, node: &str, host: &Installation) -> Option<String> {
-    let name = &view.member(host.node_id?).filter(|m| m.status == Status::Alive)?.record.name;
-    (!name.as_str().eq_ignore_ascii_case(node)).then(|| {
-        format!("the agent of {node} runs as {name}: restart it as {node}, or add -node={name}")
-    })
-}
-
-/// Why a host cannot take a name: its member would hide an external node with its services.
-fn external_node(view: &View, node: &str) -> Option<String> {
-    view.by_name(node)?.external.as_ref()?;
-    Some(format!(
-        "the node name {node} belongs to an external node; choose another one with -node, or \
-         remove that with PUT /v1/catalog/deregister, and repeat"
-    ))
-}
-
-/// Why a server must not restart: its files are gone, and its agent may have the last copy of the
-/// data.
-fn last_copy(view: &View, node: &str, host: &Installation) -> Option<String> {
-    let is_alive = |id: &NodeId| view.member(*id).is_some_and(|m| m.status == Status::Alive);
-    let (own, voters) = (view.member_by_name(node)?.record.id, view.voters());
-    let others = voters.iter().filter(|id| **id != own && is_alive(id)).count();
-    let is_needed = is_alive(&own) && voters.contains(&own) && 2 * others <= voters.len();
-    (is_needed && host.node_id.is_none() && host.cluster.is_none()).then(|| {
-        format!(
-            "the data directory of {node} is gone, but its agent still runs, and the quorum needs \
-             it: run 'quorate snapshot save FILE' now; then start or add servers until the others \
-             are a majority and repeat this command, or see docs/recovery.md"
-        )
-    })
-}
-
-/// Whether this host is the only member with a name. If the record under that name has other
-/// secrets, a restore has brought back those that the host had before.
-fn owns_name(view: &View, node: &str, host: &Installation) -> bool {
-    let named = view.members().filter(|m| m.record.name.as_str().eq_ignore_ascii_case(node));
-    host.node_id.is_some_and(|own| named.map(|m| m.record.id).eq([own]))
 }
 
 /// Logs on the leader that an enrollment has replaced a host.
@@ -151,12 +96,16 @@ impl Store {
         self.keys().tls().is_some_and(|tls| tls.is_enrolled)
     }
 
-    /// The agent CA, if this is a server of such a cluster.
+    /// The agent CA, if this agent is a server that enrolls hosts.
     pub(super) fn enrollment_ca(&self) -> Option<&Authority> {
-        self.keys().issuer().filter(|_| self.is_enrolled())?.settings.authority.as_ref()
+        if !self.is_enrolled() {
+            return None;
+        }
+        self.keys().issuer()?.settings.authority.as_ref()
     }
 
-    /// What new hosts learn first. `None`: this agent enrolls none.
+    /// The CAs, the datacenter and the domain, for a new host. `None` if this agent enrolls no
+    /// hosts.
     pub async fn cluster_info(&self) -> Option<ClusterInfo> {
         self.enrollment_ca()?;
         let cas = self.certify(&Application::for_authorities()).await.ok()?;
@@ -169,7 +118,7 @@ impl Store {
         self.view.load().live_servers().all(|m| m.record.protocol.1 >= FORWARDING)
     }
 
-    /// What each of the latest agent CAs says about the next one.
+    /// The signatures with which each of the latest agent CAs vouches for its successor.
     async fn endorsements(&self) -> Vec<Endorsement> {
         let Some(tls) = self.keys().tls() else { return Vec::new() };
         let name = tls.server_name(self.view.load().label.as_str());
@@ -188,14 +137,19 @@ impl Store {
         Ok(self.enroll_from(caller, host, installation, None).await?.0)
     }
 
-    /// The record of the token that a host gives up, if that has another name.
+    /// The name under which a host that asks for new secrets is enrolled, if it asks under another
+    /// one.
     async fn former_name(
         &self,
         host: &HostRequest,
         installation: Option<&Installation>,
     ) -> Result<Option<FormerName>, Refusal> {
-        let renews = installation.filter(|_| host.invitation.is_some() && self.revokes());
-        let Some(&Installation { tag: Some(tag), node_id, .. }) = renews else { return Ok(None) };
+        if host.invitation.is_none() || !self.revokes() {
+            return Ok(None);
+        }
+        let Some(&Installation { tag: Some(tag), node_id, .. }) = installation else {
+            return Ok(None);
+        };
         let found = self.run(&Caller::Anybody, FindHost { tag }).await;
         let found = found.map_err(|e| Refusal::Failed(e.to_string()))??;
         Ok(found.filter(|(node, _)| !node.eq_ignore_ascii_case(&host.node)).map(|(node, voter)| {
@@ -205,7 +159,8 @@ impl Store {
         }))
     }
 
-    /// Like [`Store::enroll`]. `agent`: the running agent that asks.
+    /// Like [`Store::enroll`], and also returns the host's former name. `agent` is the node ID of
+    /// the running agent that asks.
     async fn enroll_from(
         &self,
         caller: &Caller,
@@ -214,35 +169,11 @@ impl Store {
         agent: Option<NodeId>,
     ) -> Result<(bool, Option<FormerName>), Refusal> {
         let name = self.former_name(host, installation.map(|(known, _)| known)).await?;
-        let renamed = name.as_ref().filter(|name| !name.is_copy).map(|name| name.node.clone());
-        let former = installation.map(|(known, _)| known.proof.clone());
-        let obstacle =
-            installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
-        let confirmed = installation.filter(|_| host.invitation.is_none());
-        let obstacle = obstacle.or_else(|| other_name(&self.view.load(), &host.node, confirmed?.0));
-        let is_new_name = !host.is_returning || name.is_some();
-        let external = external_node(&self.view.load(), &host.node).filter(|_| is_new_name);
-        let conflict = external.or_else(|| {
-            last_copy(&self.view.load(), &host.node, installation.filter(|_| obstacle.is_none())?.0)
-        });
-        let obstacle = conflict.clone().or(obstacle);
-        let holder = self.view.load().member_by_name(&host.node).map(|m| (m.record.id, m.status));
-        let is_alive = holder.map(|(_, status)| status == Status::Alive);
-        let is_own = name.is_none()
-            && installation
-                .is_some_and(|(known, _)| owns_name(&self.view.load(), &host.node, known));
-        // A rival is told to go only when the quorum can do without it.
-        let member = agent.filter(|id| !self.view.load().quorum_needs(*id));
-        let rival = holder.map(|(id, _)| id).filter(|_| is_alive == Some(true));
-        let rival = rival.filter(|id| agent.is_some_and(|asker| asker != *id));
-        let [member, rival] = [member, rival].map(|id| id.map(|id| id.to_string()));
-        let host = (host.clone(), is_alive);
-        let request = EnrollHost { host, former, obstacle, member, rival, renamed };
-        let answer = self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))?;
-        match (answer, conflict) {
-            // It would not help to move its files away.
-            (Err(Refusal::Unfit(_)), Some(why)) => Err(Refusal::Conflict(why)),
-            (answer, _) => answer.map(|is_alone| (!is_alone && !is_own, name)),
+        let Evidence { request, is_conflict, owns_name } =
+            evidence::collect(&self.view.load(), host, installation, agent, name.as_ref());
+        match self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))? {
+            Err(Refusal::Unfit(why)) if is_conflict => Err(Refusal::Conflict(why)),
+            answer => answer.map(|is_alone| (!is_alone && !owns_name, name)),
         }
     }
 
@@ -276,18 +207,20 @@ impl Store {
                     .load()
                     .member_by_name(&host.node)
                     .is_some_and(|m| m.status == Status::Left);
-                if e.status() == 403 && agent.is_some() && has_left {
+                if matches!(e, Refusal::Denied(_)) && agent.is_some() && has_left {
                     let node = host.node.to_ascii_lowercase();
                     self.history.notices.add(Notice::about(HOST_REFUSED, &node));
                 }
-                let is_removed = e.status() == 410 && host.is_returning && installation.is_none();
+                let is_removed =
+                    matches!(e, Refusal::Removed(_)) && host.is_returning && installation.is_none();
                 let is_replaced = is_removed
                     && self.host_record(&host.node).await.is_some_and(|h| h.is_ephemeral);
                 let status = if is_replaced { REPLACED } else { e.status() };
                 return EnrollResponse::Failed(status, e.to_string());
             }
         };
-        let (node, server) = (&host.node, host.management.is_some());
+        let node = &host.node;
+        let server = host.management.is_some();
         if !host.is_returning || installation.is_some() && host.invitation.is_some() {
             tracing::info!(
                 %node, %from, server,
@@ -305,11 +238,12 @@ impl Store {
     }
 
     fn grant(&self, is_server: bool) -> Grant {
-        let (view, ring) = (self.view.load(), self.keys().get());
+        let view = self.view.load();
+        let ring = self.keys().get();
         let keys = ring.iter().flat_map(|ring| ring.keys()).map(|k| STANDARD.encode(k.reveal()));
         let servers =
             view.live_servers().filter_map(|m| Some((m.record.addr, View::server_addr(m)?)));
-        let ca = self.enrollment_ca().filter(|_| is_server).map(Authority::to_pem);
+        let ca = if is_server { self.enrollment_ca().map(Authority::to_pem) } else { None };
         Grant { keys: keys.collect(), servers: servers.take(16).collect(), ca }
     }
 
@@ -329,7 +263,7 @@ impl Store {
         timeout(MESSAGE_TIMEOUT, send(stream, &response)).await?
     }
 
-    /// Deletes the record of an ephemeral host. If that fails, the next look repeats it.
+    /// Deletes the record of an ephemeral host. If that fails, the next scan repeats it.
     async fn expire(&self, record: &Entry) -> Option<Response> {
         let [token, policy] = EnrolledHost::of(record).credential_keys();
         let token = self.own_entries(&token, false, REQUEST_TIMEOUT).await?;
@@ -340,11 +274,11 @@ impl Store {
 
     /// While this server leads, deletes the tokens of ephemeral hosts that are no members any more.
     pub(crate) async fn reap_hosts(self: Arc<Self>) {
-        // For each record, whether its host was a member at a look, and since when it is none.
+        // For each record: whether a scan has seen its member, and since when the member is gone.
         let mut hosts = BTreeMap::<(u64, String), (bool, Option<Instant>)>::new();
         loop {
             sleep(REAP_INTERVAL).await;
-            // Followers look, too, because they may lead later.
+            // Followers scan, too, because they may lead later.
             let Some(all) = self.own_entries(HOSTS, true, REQUEST_TIMEOUT).await else { continue };
             let before = std::mem::take(&mut hosts);
             let own = self.view.load().local_id;

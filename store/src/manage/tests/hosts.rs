@@ -1,5 +1,7 @@
 //! How hosts enroll, and what the cluster keeps about removed ones.
 
+mod transitions;
+
 use quorate_core::NodeId;
 
 use super::*;

@@ -33,7 +33,7 @@ fn a_copy_of_a_live_member_or_of_another_cluster_cannot_enroll() {
         ("new", with_id(11), 50, Some("agent-two at 127.0.0.11")),
         ("down", with_id(12), 50, None),
     ] {
-        let found = obstacle(&view(20), node, (&host, ip(from)));
+        let found = evidence::obstacle(&view(20), node, &host, ip(from));
         assert_eq!(found.is_some(), why.is_some(), "{node} {host:?}: {found:?}");
         assert!(found.unwrap_or_default().contains(why.unwrap_or_default()), "{node} {host:?}");
     }

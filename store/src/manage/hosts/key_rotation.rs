@@ -3,11 +3,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::access::{Access, Whole};
+use crate::manage::{
     operation::{Handled, Step, commit},
     request::{PlanContext, content, delete, put},
 };
-use crate::access::{Access, Whole};
 
 /// The store key of the lease for gossip key rotations. It is outside `acl/`, so the lease is
 /// neither in saved snapshots nor replicated to agents.
@@ -27,7 +27,7 @@ struct Lease {
 
 /// Takes or renews the lease that a rotation of the gossip key needs. `holder` identifies the
 /// rotation. Answers `false` if another rotation has the lease.
-pub(super) fn hold(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
+pub(in crate::manage) fn hold(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
     cx.who.check_whole(Whole::Keyring, Access::Write)?;
     let entry = cx.state.own().get(KEY);
     let lasts = |lease: &Lease| lease.renewed.abs_diff(cx.now) < TTL_MS;
@@ -38,7 +38,7 @@ pub(super) fn hold(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
 }
 
 /// Releases the lease, if `holder` has it.
-pub(super) fn release(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
+pub(in crate::manage) fn release(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
     cx.who.check_whole(Whole::Keyring, Access::Write)?;
     let own = cx.state.own().get(KEY).filter(|entry| content::<Lease>(entry).holder == holder);
     commit(Vec::from_iter(own.map(|_| delete(KEY.into()))))

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{
+use crate::manage::{
     operation::{Handled, Step},
     request::{Managed, PlanContext, Planned, answer, content, delete, done, put},
 };
@@ -27,13 +27,13 @@ const RETENTION_MS: u64 = 7 * DAY_MS;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InvitationTerms {
-    /// Whether it is for servers.
+    /// Whether the invitation is for servers.
     pub is_server: bool,
-    /// Its lifetime in milliseconds.
+    /// The invitation's lifetime in milliseconds.
     pub ttl_ms: u64,
-    /// The number of hosts. `None`: unlimited.
+    /// How many hosts can enroll with the invitation. `None`: unlimited.
     pub uses: Option<u64>,
-    /// The services that its hosts may register. Empty: all.
+    /// The services that the invited hosts may register. Empty: all.
     pub services: Vec<String>,
 }
 
@@ -58,7 +58,7 @@ impl InvitationTerms {
 /// Checks a name that becomes part of a host's policy.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the name is empty or too long, or has a character that a policy would have to quote.
 pub fn check_name(kind: &str, name: &str) -> Result<(), String> {
     let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
     if is_plain && (1..=MAX_NAME_BYTES).contains(&name.len()) {
@@ -75,9 +75,10 @@ pub fn check_name(kind: &str, name: &str) -> Result<(), String> {
 struct Invitation {
     hash: String,
     terms: InvitationTerms,
-    /// In milliseconds since 1970.
+    /// When the invitation expires, in milliseconds since 1970.
     expires: u64,
-    /// Unlimited invitations do not count, so that many hosts can enroll at once.
+    /// How many hosts have enrolled. It stays 0 in an unlimited invitation, so that concurrent
+    /// enrollments do not conflict.
     used: u64,
     is_revoked: bool,
 }
@@ -87,7 +88,7 @@ impl Invitation {
         self.hash.get(..ID_LENGTH).unwrap_or_default()
     }
 
-    /// Why it admits no more hosts: the status, and an explanation.
+    /// Why the invitation admits no more hosts: the status, and an explanation.
     fn end(&self, now: u64) -> Option<(&'static str, String)> {
         if self.is_revoked {
             Some(("revoked", "was revoked".into()))
@@ -114,7 +115,11 @@ impl Invitation {
     }
 }
 
-pub(super) fn create(cx: &PlanContext<'_>, hash: String, terms: InvitationTerms) -> Handled<Value> {
+pub(in crate::manage) fn create(
+    cx: &PlanContext<'_>,
+    hash: String,
+    terms: InvitationTerms,
+) -> Handled<Value> {
     terms.check().map_err(Managed::wrong)?;
     let expires = cx.now + terms.ttl_ms;
     let new = Invitation { hash, terms, expires, ..Invitation::default() };
@@ -137,7 +142,7 @@ pub(super) fn create(cx: &PlanContext<'_>, hash: String, terms: InvitationTerms)
     Ok(Step::Done(ops, new.json(cx.now)))
 }
 
-pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
+pub(in crate::manage) fn list(cx: &PlanContext<'_>) -> Planned {
     let mut all: Vec<_> = cx.entries(KIND).collect();
     all.sort_by_key(|entry| entry.create_index);
     let all = all.into_iter().map(content::<Invitation>);
@@ -145,7 +150,7 @@ pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     answer(&kept.map(|one| one.json(cx.now)).collect())
 }
 
-pub(super) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {
+pub(in crate::manage) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {
     let body = "no invitation has this ID; see 'quorate invite -list'".into();
     let entry = cx.entry(KIND, id).ok_or(Managed { status: 404, body })?;
     let revoked = Invitation { is_revoked: true, ..content(entry) };
@@ -153,7 +158,10 @@ pub(super) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {
 }
 
 /// The terms of the invitation with a secret, and the operation that takes one use of it.
-pub(super) fn redeem(cx: &PlanContext<'_>, secret: &str) -> Result<(InvitationTerms, Op), Managed> {
+pub(in crate::manage) fn redeem(
+    cx: &PlanContext<'_>,
+    secret: &str,
+) -> Result<(InvitationTerms, Op), Managed> {
     let refused = |why: &str| {
         Managed::denied(format!("the invitation {why}; run 'quorate invite' on a server"))
     };

@@ -2,16 +2,16 @@
 
 use crate::access::{Access, Kind, NamedRule, Rules};
 
-/// A host writes these under its node name.
+/// The kinds of resources that a host may write under its own node name.
 const OWN_KINDS: [Kind; 3] = [Kind::Agent, Kind::Node, Kind::Session];
 
-/// What the next policy begins with.
+/// The rules that a host's new policy inherits from an earlier policy.
 #[derive(Default)]
 pub(super) struct FormerPolicy {
-    /// The name of its host.
+    /// The node name for which the earlier policy was written.
     pub(super) node: String,
     pub(super) rules: Rules,
-    /// Whether these are all its rules, and not only its [`restrictions`].
+    /// Whether `rules` is the whole earlier policy, and not only its [`restrictions`].
     pub(super) is_whole: bool,
 }
 
@@ -19,7 +19,8 @@ pub(super) fn with_sidecars(services: &[String]) -> impl Iterator<Item = String>
     services.iter().flat_map(|name| [name.clone(), format!("{name}-sidecar-proxy")])
 }
 
-/// A host reads the catalog for DNS and its proxy, and writes what is its own.
+/// The rules of a new host: it reads the catalog for DNS and its proxy, and writes its own node and
+/// services.
 fn defaults(node: &str, services: &[String]) -> Vec<NamedRule> {
     let rule = |kind, name: String, access| NamedRule {
         kind,
@@ -61,14 +62,16 @@ pub(super) fn text(node: &str, services: &[String], former: &FormerPolicy) -> St
             }
             Some(rule) => Some(rule),
             None if writes_service(&usual) => {
-                // It takes the place of the rule for a prefix.
+                // This rule overrides any rule for a prefix, so it must repeat the write access to
+                // intentions that the prefix has given.
                 let given = former.rules.of(Kind::Intention, &usual.name);
                 Some(NamedRule { intentions: given.filter(|a| *a == Access::Write), ..usual })
             }
             None => (is_needed || !former.is_whole).then_some(usual),
         });
     }
-    // A rule that has shown a hidden service would now forbid writing it.
+    // If the earlier policy hid all services, its `read` rules were exceptions that showed some.
+    // With an invitation for all services, they would turn into bans on writing.
     let has_hidden =
         former.rules.of(Kind::Service, "").map_or(former.is_whole, |all| all == Access::Deny);
     let has_shown =
@@ -79,8 +82,9 @@ pub(super) fn text(node: &str, services: &[String], former: &FormerPolicy) -> St
     all.iter().chain(&old).map(NamedRule::line).chain(unnamed).collect()
 }
 
-/// The rules without the write access to services that the invitation has not given. If that has
-/// given all, such a rule stays where it makes a difference.
+/// Drops the inherited rules that allow writing a service, because only the invitation gives that.
+/// If the invitation allows all services (`has_all`), such a rule stays where it sets the access to
+/// intentions, or is an exception from a restricted prefix.
 fn with_invited_writes(rules: &[NamedRule], has_all: bool) -> Vec<NamedRule> {
     let is_exception = |rule: &NamedRule| {
         let mut limits = rules.iter().filter(|r| r.kind == Kind::Service && !writes_service(r));
@@ -100,7 +104,8 @@ fn unnamed_line(what: &str, access: Access) -> String {
     format!("{what} = {:?}\n", access.name())
 }
 
-/// The edits that give a host no more than every host has.
+/// The text of those rules with which an operator has restricted a host. Another machine can safely
+/// inherit them, because they allow nothing beyond a new host's policy.
 pub(super) fn restrictions(node: &str, rules: &Rules) -> String {
     let restricts = |rule: &NamedRule| {
         let is_usual = rule.name.is_empty() && rule.intentions.is_none();

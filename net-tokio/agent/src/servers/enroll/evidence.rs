@@ -1,0 +1,128 @@
+//! What gossip says about a host that wants to enroll. The leader decides with this evidence,
+//! because its state machine knows no members.
+
+use std::net::IpAddr;
+
+use quorate_catalog::view::{Status, View};
+use quorate_core::NodeId;
+use store::manage::{HostRequest, ops::EnrollHost};
+
+use crate::rpc::enroll::{FormerName, Installation};
+
+/// The request for the leader, and how to read its answer.
+pub(super) struct Evidence {
+    pub(super) request: EnrollHost,
+    /// Whether the obstacle in the request lies in the cluster, so that it would not help to move
+    /// the host's files away.
+    pub(super) is_conflict: bool,
+    /// Whether a record that the enrollment replaces is an earlier one of the same machine.
+    pub(super) owns_name: bool,
+}
+
+/// Compares a request with one view of the cluster. `installation` comes from `join` on a host that
+/// is set up, with the address of its connection. `agent` is the node ID of a running agent.
+pub(super) fn collect(
+    view: &View,
+    host: &HostRequest,
+    installation: Option<(&Installation, IpAddr)>,
+    agent: Option<NodeId>,
+    former_name: Option<&FormerName>,
+) -> Evidence {
+    let node = &host.node;
+    let is_new_name = !host.is_returning || former_name.is_some();
+    let mut conflict = if is_new_name { external_node(view, node) } else { None };
+    let mut unfit = None;
+    if let Some((files, from)) = installation {
+        unfit = obstacle(view, node, files, from);
+        if unfit.is_none() && host.invitation.is_none() {
+            unfit = other_name(view, node, files);
+        }
+        if unfit.is_none() && conflict.is_none() {
+            conflict = last_copy(view, node, files);
+        }
+    }
+    let holder = view.member_by_name(node);
+    let live_holder = holder.filter(|m| m.status == Status::Alive).map(|m| m.record.id);
+    let rival = live_holder.filter(|id| agent.is_some_and(|asker| asker != *id));
+    // The leader may send this agent away, but only if the quorum can do without it.
+    let member = agent.filter(|id| !view.quorum_needs(*id));
+    Evidence {
+        is_conflict: conflict.is_some(),
+        owns_name: former_name.is_none()
+            && installation.is_some_and(|(files, _)| owns_name(view, node, files)),
+        request: EnrollHost {
+            host: (host.clone(), holder.map(|m| m.status == Status::Alive)),
+            former: installation.map(|(files, _)| files.proof.clone()),
+            obstacle: conflict.or(unfit),
+            member: member.map(|id| id.to_string()),
+            rival: rival.map(|id| id.to_string()),
+            renamed: former_name.filter(|name| !name.is_copy).map(|name| name.node.clone()),
+        },
+    }
+}
+
+/// Why a host that is set up would not work in this cluster.
+pub(super) fn obstacle(
+    view: &View,
+    node: &str,
+    host: &Installation,
+    from: IpAddr,
+) -> Option<String> {
+    let own = view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
+    if host.cluster.zip(own).is_some_and(|(theirs, own)| theirs != own) {
+        return Some(
+            "this server has the data of another Raft cluster, as before 'init -restore'".into(),
+        );
+    }
+    let is_own = |ip: IpAddr| ip == from.to_canonical() || host.addresses.contains(&ip);
+    let alike = host.node_id.and_then(|id| view.member(id)).into_iter();
+    let mut alike = alike.chain(view.member_by_name(node));
+    let other = &alike.find(|m| m.status == Status::Alive && !is_own(m.record.addr.ip()))?.record;
+    Some(format!(
+        "the live member {} at {} has the name or node ID of this host, so one is a copy (if this \
+         host has just had that address, repeat this command in a minute)",
+        other.name,
+        other.addr.ip()
+    ))
+}
+
+/// Why a host is not confirmed whose agent runs under another name than its files have.
+fn other_name(view: &View, node: &str, host: &Installation) -> Option<String> {
+    let name = &view.member(host.node_id?).filter(|m| m.status == Status::Alive)?.record.name;
+    (!name.as_str().eq_ignore_ascii_case(node)).then(|| {
+        format!("the agent of {node} runs as {name}: restart it as {node}, or add -node={name}")
+    })
+}
+
+/// Why a host cannot take a name: its member would hide an external node with its services.
+fn external_node(view: &View, node: &str) -> Option<String> {
+    view.by_name(node)?.external.as_ref()?;
+    Some(format!(
+        "the node name {node} belongs to an external node; choose another one with -node, or \
+         remove that with PUT /v1/catalog/deregister, and repeat"
+    ))
+}
+
+/// Why a server must not restart: its files are gone, and its agent may have the last copy of the
+/// data.
+fn last_copy(view: &View, node: &str, host: &Installation) -> Option<String> {
+    let is_alive = |id: &NodeId| view.member(*id).is_some_and(|m| m.status == Status::Alive);
+    let own = view.member_by_name(node)?.record.id;
+    let voters = view.voters();
+    let others = voters.iter().filter(|id| **id != own && is_alive(id)).count();
+    let is_needed = is_alive(&own) && voters.contains(&own) && 2 * others <= voters.len();
+    (is_needed && host.node_id.is_none() && host.cluster.is_none()).then(|| {
+        format!(
+            "the data directory of {node} is gone, but its agent still runs, and the quorum needs \
+             it: run 'quorate snapshot save FILE' now; then start or add servers until the others \
+             are a majority and repeat this command, or see docs/recovery.md"
+        )
+    })
+}
+
+/// Whether this host is the only member with a name. If the record under that name has other
+/// secrets, a restore has brought back those that the host had before.
+fn owns_name(view: &View, node: &str, host: &Installation) -> bool {
+    let named = view.members().filter(|m| m.record.name.as_str().eq_ignore_ascii_case(node));
+    host.node_id.is_some_and(|own| named.map(|m| m.record.id).eq([own]))
+}

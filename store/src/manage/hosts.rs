@@ -1,0 +1,60 @@
+//! The state machine of enrolled hosts: who a host is, and what happens to it.
+//!
+//! An enrolled host has an ACL token with a policy of its own, and a server also has a management
+//! token. The host chooses the secrets, so a repeated request finds what the first one has written.
+//! Everything here is a pure function of the leader's state. docs/internals/hosts.md has the table
+//! of states and applicants.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `apply` turns an admitted enrollment into writes.
+//! - `admit` chooses the transition for an applicant, and checks its invitation.
+//! - `identify` decides who has sent an enrollment request.
+//! - `remove` revokes a host.
+//! - `server_report` keeps the record of a server equal to what that server reports.
+//! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
+//! - `summary` lists the hosts.
+//! - `guards` refuses ACL changes that would break a host.
+//! - `credentials` writes the tokens and the policy of a host.
+//! - `registry` reads the state of a node name.
+//! - `key_rotation` lets one rotation of the gossip key run at a time.
+//! - `invitation` has the invitations with which hosts enroll.
+//! - `policy` computes the rules of a host's policy.
+//! - `encoding` has the stored records, their keys, and the statuses of refusals.
+
+mod admit;
+mod apply;
+mod credentials;
+pub(super) mod encoding;
+pub(super) mod guards;
+pub(super) mod identify;
+pub(super) mod invitation;
+pub(super) mod key_rotation;
+mod policy;
+pub(super) mod registry;
+pub(super) mod remove;
+pub(super) mod server_report;
+pub(super) mod summary;
+pub(super) mod upkeep;
+
+use super::{
+    operation::{Handled, commit},
+    request::{Manage, PlanContext},
+};
+use identify::Evidence;
+use registry::Registration;
+
+/// Enrolls a host, or confirms that it is enrolled. Answers `false` if the host has replaced
+/// another one with its name.
+pub(super) fn enroll(cx: &PlanContext<'_>, request: &Manage, evidence: &Evidence) -> Handled<bool> {
+    admit::check_request(cx, &evidence.host)?;
+    if let Some(accessor) = identify::deleted_token_of_founder(cx, &evidence.host)
+        && let Some(op) = server_report::adopt_callers_token(cx, &accessor)
+    {
+        return commit(vec![op]);
+    }
+    let name = Registration::read(cx, &evidence.host.node);
+    let identity = identify::identify(cx, &name, evidence);
+    let admission = admit::admit(cx, &name, &identity, evidence)?;
+    apply::apply(cx, request, &name, &identity, evidence, admission)
+}

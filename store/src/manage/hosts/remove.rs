@@ -1,0 +1,90 @@
+//! The transitions that end a host: its removal by an operator, and its expiry.
+
+use super::{
+    encoding::{EnrolledHost, LapsedToken, lapsed_key, proof_of, save_revocation},
+    policy,
+    registry::{HostState, Registration, latest_revocation},
+};
+use crate::{
+    access::{
+        Rules,
+        records::{Policy, Token, hash},
+        revocations::{Reason, Revocation},
+    },
+    encoding::to_json,
+    manage::{
+        operation::{Handled, Step, commit},
+        request::{PlanContext, content},
+    },
+    state::{Entry, Op, set},
+};
+
+/// Revokes all tokens under a node name, and answers whether a host is or was enrolled with it. At
+/// an eviction, `keys` has the IDs of the gossip keys that the host knows, separated by commas.
+pub(in crate::manage) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) -> Handled<bool> {
+    let keys: Vec<u32> = keys.split(',').filter_map(|id| id.parse().ok()).collect();
+    let name = Registration::read(cx, node);
+    let ops = match name.state {
+        HostState::Unknown => return Ok(Step::Done(Vec::new(), false)),
+        HostState::Active | HostState::TokenDeleted | HostState::Lapsed => revoke(cx, &name, &keys),
+        HostState::Revoked => note_gossip_keys(cx, &name, &keys),
+    };
+    commit(ops)
+}
+
+fn revoke(cx: &PlanContext<'_>, name: &Registration<'_>, keys: &[u32]) -> Vec<Op> {
+    let mut ops = Vec::new();
+    for (accessor, mut note) in name.lapsed.iter().cloned() {
+        note.revocation.gossip_keys = keys.to_vec();
+        ops.extend(note.revoke(cx, &accessor, Reason::Removed));
+    }
+    if let Some(entry) = name.entry {
+        for accessor in name.record.tokens() {
+            let mut new = name.record.revocation(cx.state, cx.acls, accessor, Reason::Removed);
+            new.gossip_keys = keys.to_vec();
+            ops.extend(save_revocation(cx.state, accessor, &new));
+        }
+        ops.extend(EnrolledHost::removal(entry));
+    }
+    ops
+}
+
+/// Evicts a host that is revoked already. After `force-leave -prune`, it still has the gossip key.
+fn note_gossip_keys(cx: &PlanContext<'_>, name: &Registration<'_>, keys: &[u32]) -> Vec<Op> {
+    match latest_revocation(cx.acls, &name.node) {
+        Some((accessor, old)) if !keys.is_empty() => {
+            let gossip_keys = keys.to_vec();
+            let new = Revocation { gossip_keys, reason: Reason::Removed, ..old.clone() };
+            save_revocation(cx.state, accessor, &new).into()
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl EnrolledHost {
+    /// The operations that delete the record of an ephemeral host, given its token and its policy.
+    /// The token is not revoked, so that the host can enroll again by itself. Any invitation can
+    /// take its name.
+    pub fn expiry(entry: &Entry, [token, policy]: [Option<&Entry>; 2]) -> Vec<Op> {
+        let Self { node, accessor, .. } = Self::of(entry);
+        let mut ops = Self::removal(entry);
+        let Some(Token { secret, .. }) = token.map(content) else { return ops };
+        let rules = policy.and_then(|entry| Rules::parse(&content::<Policy>(entry).rules).ok());
+        let key = lapsed_key(&node, &accessor);
+        let note = LapsedToken {
+            proof: proof_of(&secret),
+            services: Vec::new(),
+            restrictions: policy::restrictions(&node, &rules.unwrap_or_default()),
+            revocation: Revocation {
+                hash: hash(&secret),
+                node,
+                reason: Reason::Removed,
+                is_ephemeral: true,
+                ..Revocation::default()
+            },
+        };
+        ops.retain(|op| op.key != key);
+        ops.push(set(key, to_json(&note)));
+        ops
+    }
+}

@@ -1,0 +1,82 @@
+//! Lists the enrolled hosts, for `quorate hosts` and `doctor`.
+
+use quorate_core::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    encoding::{EnrolledHost, record_key},
+    guards::blocker,
+    registry::records,
+};
+use crate::{
+    access::{Access, Kind, Whole},
+    manage::request::PlanContext,
+};
+
+/// The record of a host, and how its tokens and its policy differ from what it needs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct HostSummary {
+    /// The accessor of the host token.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The node name, in lower case.
+    pub node: String,
+    /// The node ID with which a server votes.
+    #[serde(rename = "NodeID")]
+    pub node_id: Option<String>,
+    /// The Raft cluster whose data a server has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// Whether the host is a server.
+    pub server: bool,
+    /// Whether the host expires once the gossip pool has reaped it.
+    pub ephemeral: bool,
+    /// The services that the host may register, as in `web`, `db-*` and `!db-main`.
+    pub services: Vec<String>,
+    /// Which of `token`, `policy` and `management token` do not exist.
+    pub lacks: Vec<String>,
+    /// Whether a further policy of its token denies the host its node or all services.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub denied: bool,
+}
+
+impl HostSummary {
+    /// The parsed node ID.
+    pub fn voter(&self) -> Option<NodeId> {
+        self.node_id.as_ref()?.parse().ok()
+    }
+}
+
+/// Whether the caller may see a name. With `acl:read`, it finds all names in the policies anyway.
+pub(super) fn may_see(cx: &PlanContext<'_>, kind: Kind, name: &str) -> bool {
+    cx.who.may_whole(Whole::Acl, Access::Read) || cx.who.may(kind, name, Access::Read)
+}
+
+/// All hosts that the caller may see, or only the one with the name `node`.
+pub(crate) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummary> {
+    let all: Vec<_> = match node {
+        Some(node) => Vec::from_iter(cx.state.own().get(&record_key(&node.to_ascii_lowercase()))),
+        None => records(cx.state).collect(),
+    };
+    let summary = |host: EnrolledHost| {
+        let mut services = host.services(cx.acls);
+        services.retain(|name| {
+            let name = name.trim_start_matches('!');
+            !name.ends_with("-sidecar-proxy") && may_see(cx, Kind::Service, name)
+        });
+        HostSummary {
+            lacks: host.lacks(cx),
+            denied: blocker(cx, &host, None).is_some(),
+            server: host.is_server(),
+            ephemeral: host.is_ephemeral,
+            id: host.accessor,
+            node: host.node,
+            node_id: host.node_id,
+            cluster: host.cluster,
+            services,
+        }
+    };
+    let may_read = |host: &EnrolledHost| may_see(cx, Kind::Node, &host.node);
+    all.into_iter().map(EnrolledHost::of).filter(may_read).map(summary).collect()
+}
