@@ -290,11 +290,24 @@ impl Shared {
     }
 }
 
-/// Applies a write of the catalog API to a private copy of the view, to see its effect before it is
-/// gossiped. Changed entries get a `ModifyIndex` that no real change at this agent has.
+/// Applies writes of the catalog API to a private copy of the view, to see their effect in
+/// advance. Changed entries get a `ModifyIndex` that no real change at this agent has.
 #[doc(hidden)]
-pub fn anticipate(view: &mut View, key: &RecordKey, body: Option<Body>) {
+pub fn anticipate(view: &mut View, writes: &[(RecordKey, Option<Body>)]) {
     let index = view.index + 1;
+    let changes =
+        writes.iter().filter_map(|(key, body)| anticipate_one(view, key, body.clone(), index));
+    let changes = changes.collect();
+    view.services.apply(changes, index, |_| None, &mut Touched::default());
+}
+
+/// Applies one write, except for its change of a service or check, which is returned.
+fn anticipate_one(
+    view: &mut View,
+    key: &RecordKey,
+    body: Option<Body>,
+    index: u64,
+) -> Option<RecordChange> {
     let ((owner, key), body) = match About::new(key) {
         Some(About::Node) => {
             let id = shared_owner(key);
@@ -305,7 +318,7 @@ pub fn anticipate(view: &mut View, key: &RecordKey, body: Option<Body>) {
                 let new = new.and_then(|node| entry(id, node));
                 view.hosts.set(id, new.map(|m| Member { create_index, modify_index: index, ..m }));
             }
-            return;
+            return None;
         }
         Some(About::On(target)) => (target, body),
         Some(About::Removal(target)) => (target, None),
@@ -316,14 +329,13 @@ pub fn anticipate(view: &mut View, key: &RecordKey, body: Option<Body>) {
         Some(About::Tags(target)) => {
             let tags = body.and_then(|b| postcard::from_bytes::<NewTags>(&b).ok());
             let old = view.services.of_node(target.0).and_then(|n| n.instance(target.1.id()));
-            let Some(new) = old.and_then(|old| tags.as_ref()?.apply(&old.body)) else { return };
+            let new = tags.as_ref()?.apply(&old?.body)?;
             set(&mut view.tags, &target, tags);
             (target, Some(new))
         }
-        Some(About::Coordinate(_)) | None => return,
+        Some(About::Coordinate(_)) | None => return None,
     };
-    let change = vec![RecordChange { owner, key, body }];
-    view.services.apply(change, index, |_| None, &mut Touched::default());
+    Some(RecordChange { owner, key, body })
 }
 
 pub(super) fn set<K: Clone + Ord, T>(all: &mut RedBlackTreeMapSync<K, T>, key: &K, new: Option<T>) {

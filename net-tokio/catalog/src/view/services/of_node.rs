@@ -15,7 +15,7 @@ use super::{Check, Instance};
 use crate::{
     record::{CheckRecord, CheckStatus},
     topics::index_at,
-    view::sorted::Sorted,
+    view::{sorted::Sorted, tree::Tree},
 };
 
 /// The keys of a node's instances whose record or checks have changed. `None` stands for a change
@@ -34,8 +34,8 @@ pub struct OfNode {
     own: Sorted<Check>,
     /// How many of the checks in `own` pass, warn and fail.
     counts: [usize; 3],
-    /// Number of checks whose service does not exist.
-    orphans: usize,
+    /// The checks whose service does not exist, by that service. `None` if there are none.
+    orphans: Option<Tree<RecordKey, Vec<Arc<Check>>>>,
 }
 
 /// The change of a check: its old state and its new one.
@@ -55,8 +55,11 @@ impl OfNode {
                 instance.status = instance.status.max(check.status);
                 let others = std::mem::take(&mut instance.checks);
                 instance.checks = others.into_iter().chain([check]).collect();
-            } else if check.service.is_some() {
-                node.orphans += 1;
+            } else if let Some(service) = check.service.clone() {
+                let orphans = node.orphans.get_or_insert_default();
+                let mut checks = orphans.remove(&service).unwrap_or_default();
+                checks.push(check);
+                orphans.insert(service, checks);
             } else {
                 node.counts[check.status as usize] += 1;
                 node.own.write(check.id(), Some(Arc::clone(&check)));
@@ -176,10 +179,9 @@ impl OfNode {
 
     /// Updates the checks and the status of the `concerned` instances.
     ///
-    /// A check can arrive before its instance, or outlive it. `orphans` counts such checks, so that
-    /// a new instance has to search all checks of the node only if there are any. An instance whose
-    /// checks are unchanged keeps its `Arc`, because the caller detects changes by comparing
-    /// pointers.
+    /// A check can arrive before its instance, or outlive it. `orphans` keeps such checks, so that
+    /// a new instance need not search all checks of the node. An instance whose checks are
+    /// unchanged keeps its `Arc`, because the caller detects changes by comparing pointers.
     fn assign_checks(&mut self, old: &Self, concerned: &Concerned, written: &[Written]) {
         let ids = written.iter().filter_map(|[old, new]| old.as_ref().or(new.as_ref()));
         let changed: BTreeSet<&str> = ids.map(|check| check.id()).collect();
@@ -195,19 +197,19 @@ impl OfNode {
             return;
         }
         for key in concerned.iter().flatten() {
+            let orphans = self.orphans.as_mut().and_then(|all| all.remove(key));
             let before: Vec<&Arc<Check>> = match old.instance(key.id()) {
                 Some(instance) => instance.checks.iter().collect(),
-                None if old.orphans == 0 => Vec::new(),
-                None => old.checks.iter().filter(|c| c.service.as_ref() == Some(key)).collect(),
+                None => orphans.iter().flatten().collect(),
             };
-            if old.instance(key.id()).is_none() {
-                self.orphans -= before.len();
-            }
             let kept = before.iter().copied().filter(|check| !changed.contains(check.id()));
             let mut checks: Vec<_> = kept.chain(new.remove(key).into_iter().flatten()).collect();
             checks.sort_by(|a, b| a.id().cmp(b.id()));
             let Some(instance) = self.instances.get(key.id()) else {
-                self.orphans += checks.len();
+                if !checks.is_empty() {
+                    let checks = checks.into_iter().cloned().collect();
+                    self.orphans.get_or_insert_default().insert(key.clone(), checks);
+                }
                 continue;
             };
             let same = |(a, b): (&Arc<Check>, &&Arc<Check>)| Arc::ptr_eq(a, b);
@@ -220,5 +222,6 @@ impl OfNode {
                 self.instances.write(key.id(), Some(Arc::new(new)));
             }
         }
+        self.orphans.take_if(|all| all.is_empty());
     }
 }

@@ -198,7 +198,7 @@ fn a_new_reason_does_not_change_since_when_a_check_fails() {
 
 /// Counts the elements that are visited on a node with `others` services: when it registers one
 /// more with a check, when that check fails, and when the service is removed.
-fn steps_of(web: fn(usize) -> RecordChange, others: usize) -> [usize; 3] {
+fn steps_of(web: fn(usize) -> RecordChange, others: usize) -> [usize; 5] {
     use CheckStatus::{Critical, Passing};
     let mut all = Services::default();
     let of = |n: usize, status| check(NODE, &format!("c{n}"), &format!("w{n}"), status);
@@ -213,6 +213,9 @@ fn steps_of(web: fn(usize) -> RecordChange, others: usize) -> [usize; 3] {
         vec![web(others), of(others, Passing)],
         vec![of(others, Critical)],
         vec![gone(web(others)), gone(of(others, Critical))],
+        // A check that arrives before its service.
+        vec![of(others, Passing)],
+        vec![web(others)],
     ];
     last.map(change)
 }

@@ -262,7 +262,7 @@ impl CatalogOp {
             }
             _ => return conflict(format!("unknown {:?} verb {verb:?}", target.kind)),
         };
-        writes.iter().for_each(|(key, body)| anticipate(view, key, body.clone()));
+        anticipate(view, &writes);
         draft.writes.extend(writes);
         Ok(!verb.starts_with("delete"))
     }
