@@ -37,7 +37,6 @@ mod wan;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_agent::{
-    dns::DnsServer,
     doctor::{Doctor, DoctorConfig},
     enrollment,
     handle::{AgentHandle, HandleConfig},
@@ -67,7 +66,7 @@ use crate::{envoy, registration::Registration};
 use address_watch::report_lost;
 use history_writer::{load_history, save};
 use pool::{Pool, StoredState};
-use sockets::Sockets;
+use sockets::{RunningDns, Sockets};
 use tls::Tls;
 use wan::Wan;
 
@@ -228,8 +227,8 @@ impl Agent {
         // Serve clients last. Until then, their requests wait in the bound sockets.
         until_started(&handle).await;
         let dns = sockets.dns.start(&handle, config.dns, config.http.max_connections)?;
-        metrics.dns = dns.as_ref().map(DnsServer::counters);
-        hooks.add(dns, DnsServer::shutdown);
+        metrics.dns = dns.as_ref().map(|dns| dns.server.counters());
+        hooks.add(dns, RunningDns::shutdown);
         if config.telemetry.is_on() {
             let report = statsd::report(handle.clone(), metrics.clone(), config.telemetry);
             tasks.push(Task::start(report));

@@ -6,6 +6,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - [`net`] has sockets, name resolution and interfaces, and [`fs`] has files.
+//! - [`standby`] keeps urgent tasks running while their event loop is busy.
 //! - [`service`] talks to the service manager, and [`terminal`] controls the terminal.
 //! - [`process`] has signals, the environment and child processes, and [`thread`] has threads.
 //! - [`system`] describes the operating system, and [`user`] has its accounts.
@@ -22,6 +23,8 @@ pub mod process;
 pub mod random;
 pub mod service;
 pub mod simulated;
+#[doc(hidden)]
+pub mod standby;
 #[doc(hidden)]
 pub mod sync;
 #[allow(unsafe_code, reason = "system calls")]

@@ -11,8 +11,8 @@ use std::{
 };
 
 use tokio::{
-    runtime::{self, Handle},
-    sync::{Semaphore, mpsc},
+    runtime::{self, EnterGuard, Handle},
+    sync::{Semaphore, mpsc, oneshot},
     task::{JoinError, JoinHandle},
 };
 
@@ -221,13 +221,43 @@ impl Drop for Worker {
 /// # Errors
 /// Fails if the runtime or its thread cannot be created.
 pub fn event_loop(name: &str) -> io::Result<Handle> {
+    event_loop_until(name, Box::pin(std::future::pending()))
+}
+
+fn event_loop_until(name: &str, end: Work) -> io::Result<Handle> {
     if current().is_some() {
         return Ok(Handle::current());
     }
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
-    let run = move || runtime.block_on(std::future::pending::<()>());
+    let run = move || runtime.block_on(end);
     Builder::new().name(name.into()).spawn(run).map(|_| handle)
+}
+
+/// An event loop on a thread of its own, for tasks that must not wait for those of other loops. It
+/// ends when its last clone is dropped. In a simulation, it is the process's only event loop.
+#[derive(Clone, Debug)]
+pub struct EventLoop {
+    handle: Handle,
+    _keeps_running: Arc<oneshot::Sender<()>>,
+}
+
+impl EventLoop {
+    /// Starts the thread.
+    ///
+    /// # Errors
+    /// Fails if the runtime or its thread cannot be created.
+    pub fn start(name: &str) -> io::Result<Self> {
+        let (keeps_running, end) = oneshot::channel();
+        let handle = event_loop_until(name, Box::pin(async { _ = end.await }))?;
+        Ok(Self { handle, _keeps_running: Arc::new(keeps_running) })
+    }
+
+    /// Until the guard is dropped, the sockets, timers and tasks that the calling thread creates
+    /// belong to this event loop.
+    pub fn enter(&self) -> EnterGuard<'_> {
+        self.handle.enter()
+    }
 }
 
 /// The number of CPUs that this process may use.

@@ -24,7 +24,7 @@ use quorate_core::{
     ClusterIdentity, Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning,
     catalog::CatalogCopy, wire::Keyring,
 };
-use quorate_host::{clock, random};
+use quorate_host::{clock, random, thread::EventLoop};
 use tokio::{
     sync::oneshot,
     task::{AbortHandle, JoinHandle},
@@ -88,6 +88,8 @@ impl PoolConfig {
 pub(super) struct PoolSockets {
     gossip: Gossip,
     pub(super) addrs: Addrs,
+    /// The event loop to which the sockets belong, and on which the pool's node will run.
+    event_loop: EventLoop,
 }
 
 impl PoolSockets {
@@ -96,7 +98,9 @@ impl PoolSockets {
     pub(super) fn bind(
         config: &PoolConfig,
         allowed: &'static str,
+        event_loop: &EventLoop,
     ) -> Result<Self, (bool, std::io::Error)> {
+        let _on_its_loop = event_loop.enter();
         let mut addrs = Addrs { bind: config.bind, advertise: config.advertise };
         let allowed = Allowed::new(allowed, &config.allowed);
         let gossip = Gossip::bind(addrs.bind, addrs.source(), allowed)?;
@@ -105,7 +109,7 @@ impl PoolSockets {
         if addrs.advertise.port() == 0 {
             addrs.advertise.set_port(port);
         }
-        Ok(Self { gossip, addrs })
+        Ok(Self { gossip, addrs, event_loop: event_loop.clone() })
     }
 }
 
@@ -176,6 +180,7 @@ pub(super) struct Pool {
     pub(super) driver: Parts<GossipStreams, TokioClock>,
     pub(super) start_join: Vec<JoinTarget>,
     pub(super) retry_join: Vec<JoinTarget>,
+    event_loop: EventLoop,
     policy: RetryPolicy,
     addrs: Addrs,
     choose_addrs: Option<Arc<dyn ChooseAddrs>>,
@@ -192,7 +197,7 @@ impl Pool {
         sockets: PoolSockets,
         keys: Keys,
     ) -> Result<Self, StartError> {
-        let PoolSockets { gossip, addrs } = sockets;
+        let PoolSockets { gossip, addrs, event_loop } = sockets;
         let targets = |setting, texts: &[String]| {
             let parse = |text: &String| {
                 JoinTarget::parse(text, addrs.bind.port()).map_err(|e| StartError::JoinTarget {
@@ -248,12 +253,14 @@ impl Pool {
         let policy = RetryPolicy { interval: config.retry_interval, max: config.retry_max };
         let joiner = Joiner { node: handle, keys };
         let choose_addrs = config.choose_addrs.clone();
-        Ok(Self { joiner, driver, start_join, retry_join, policy, addrs, choose_addrs })
+        Ok(Self { joiner, driver, start_join, retry_join, event_loop, policy, addrs, choose_addrs })
     }
 
     /// Starts the node's task, the joins, and the watch on this host's address. `report` is called
     /// with the reason when the node's task stops, or when joining has failed for good.
     pub(super) fn start(self, report: impl Fn(Stopped) + Send + Sync + 'static) -> RunningPool {
+        // The watch on the address runs on the pool's event loop too, because it binds new sockets.
+        let on_its_loop = self.event_loop.enter();
         let node = self.joiner.node.clone();
         let sockets = self.driver.udp.relocation();
         let follow = |choice| Task::start(follow(node, sockets, self.addrs, choice));
@@ -265,11 +272,14 @@ impl Pool {
         // The driver runs in a task of its own, so that a second task can report its panic.
         let node = tokio::spawn(driver.run(stopping));
         let abort = node.abort_handle();
+        let event_loop = self.event_loop.clone();
         let driver = task::spawn(async move {
+            let _keeps_running = event_loop;
             report_exit(node.await.unwrap_or_else(|e| Stopped::Fatal {
                 reason: format!("internal error in the agent's main task: {e}"),
             }));
         });
+        drop(on_its_loop);
         let joining = retry::run(self.joiner, self.start_join, self.retry_join, self.policy);
         tasks.push(Task::start(async move {
             if let Some(stopped) = joining.await {

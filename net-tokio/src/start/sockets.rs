@@ -1,4 +1,7 @@
 //! Binds all sockets of an agent up front, so that a busy port makes startup fail.
+//!
+//! The sockets of gossip and of DNS belong to two event loops of their own, so that no request to
+//! the HTTP API or the server port can delay a probe or a DNS answer.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -10,7 +13,10 @@ use quorate_base::sockets::reserved;
 use quorate_catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag};
 use quorate_certificates::tls::Certificates;
 use quorate_core::{BUILD_TAG, NodeId, Pairs, PairsError, Role};
-use quorate_host::net::{DatagramSocket, TcpListener};
+use quorate_host::{
+    net::{DatagramSocket, TcpListener},
+    thread::EventLoop,
+};
 use quorate_http::{Acceptor, HttpConfig};
 use tokio::sync::OnceCell;
 
@@ -43,6 +49,21 @@ pub(super) struct DnsSockets {
     addrs: Vec<SocketAddr>,
     /// Addresses that another program uses.
     busy: Vec<SocketAddr>,
+    /// The event loop to which the sockets belong. `None` if DNS is disabled.
+    event_loop: Option<EventLoop>,
+}
+
+/// The DNS server with its event loop.
+pub(super) struct RunningDns {
+    pub(super) server: DnsServer,
+    event_loop: EventLoop,
+}
+
+impl RunningDns {
+    pub(super) async fn shutdown(self) {
+        self.server.shutdown().await;
+        drop(self.event_loop);
+    }
 }
 
 /// The HTTP and HTTPS listeners. The HTTP server starts even without any, because the gRPC ports
@@ -85,6 +106,10 @@ fn failed(service: Service, addr: SocketAddr) -> impl FnOnce(io::Error) -> Start
     move |source| StartError::Bind { service, addr, source }
 }
 
+fn start_event_loop(name: &str, service: Service) -> Result<EventLoop, StartError> {
+    EventLoop::start(name).map_err(|e| StartError::Server { service, reason: e.to_string() })
+}
+
 /// Binds a listener. Also returns its address, in which port 0 is replaced by the actual port.
 fn listen(addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> io::Result<(Acceptor, SocketAddr)> {
     let listener = TcpListener::bind(addr)?;
@@ -94,7 +119,13 @@ fn listen(addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> io::Result<(Acce
 
 impl DnsSockets {
     fn bind(addrs: &[SocketAddr]) -> Result<Self, StartError> {
-        let mut all = Self { busy: busy(Service::DnsUdp, addrs), ..Self::default() };
+        if addrs.is_empty() {
+            return Ok(Self::default());
+        }
+        let event_loop = start_event_loop("dns", Service::DnsUdp)?;
+        let _on_its_loop = event_loop.enter();
+        let busy = busy(Service::DnsUdp, addrs);
+        let mut all = Self { busy, event_loop: Some(event_loop.clone()), ..Self::default() };
         for &addr in addrs.iter().filter(|addr| !all.busy.contains(addr)) {
             let udp = DatagramSocket::bind(addr).map_err(failed(Service::DnsUdp, addr))?;
             let port = udp.local_addr().map_err(failed(Service::DnsUdp, addr))?.port();
@@ -113,10 +144,9 @@ impl DnsSockets {
         handle: &AgentHandle,
         config: DnsConfig,
         http_connections: usize,
-    ) -> Result<Option<DnsServer>, StartError> {
-        if self.udp.is_empty() && self.tcp.is_empty() {
-            return Ok(None);
-        }
+    ) -> Result<Option<RunningDns>, StartError> {
+        let Some(event_loop) = self.event_loop else { return Ok(None) };
+        let _on_its_loop = event_loop.enter();
         let failed =
             |e: DnsError| StartError::Server { service: Service::DnsUdp, reason: e.to_string() };
         let of_dns = quorate_agent::dns::MAX_CONNECTIONS;
@@ -125,7 +155,7 @@ impl DnsSockets {
         let server = DnsServer::start_limited(handle.clone(), config, self.udp, self.tcp, most);
         let mut server = server.map_err(failed)?;
         self.busy.into_iter().try_for_each(|addr| server.add_busy(addr)).map_err(failed)?;
-        Ok(Some(server))
+        Ok(Some(RunningDns { server, event_loop: event_loop.clone() }))
     }
 }
 
@@ -227,7 +257,8 @@ impl Sockets {
     }
 
     pub(super) fn bind(config: &AgentConfig, tls: &Tls) -> Result<Self, StartError> {
-        let pool = PoolSockets::bind(&config.pool, "serf_lan_allowed_cidrs");
+        let for_gossip = start_event_loop("gossip", Service::GossipUdp)?;
+        let pool = PoolSockets::bind(&config.pool, "serf_lan_allowed_cidrs", &for_gossip);
         let pool = pool.map_err(|(is_udp, e)| {
             let service = if is_udp { Service::GossipUdp } else { Service::GossipTcp };
             failed(service, config.pool.bind)(e)
@@ -246,7 +277,7 @@ impl Sockets {
         };
         let bind = |addr| DatagramSocket::bind(addr).map_err(failed(Service::Rendezvous, addr));
         let rendezvous = config.rendezvous.map(bind).transpose()?;
-        let wan = wan::bind(config);
+        let wan = wan::bind(config, &for_gossip);
         let grpc = GrpcSockets::bind(&config.grpc, tls.grpc.as_ref());
         Ok(Self { pool, dns, http, grpc, server, rendezvous, wan })
     }

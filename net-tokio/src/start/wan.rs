@@ -20,7 +20,7 @@ use quorate_base::{
 };
 use quorate_catalog::view::{ALL_DATACENTERS, AgentInfo, Member, Status};
 use quorate_core::{BUILD_TAG, Config, Label, Name, NodeId, Pairs, Role, Tuning};
-use quorate_host::fs;
+use quorate_host::{fs, thread::EventLoop};
 use tokio::time::sleep;
 
 use super::{
@@ -42,7 +42,7 @@ const FOREIGN_SERVER_POLLS: u32 = 10;
 
 /// Binds the sockets of the WAN pool. Returns `None` if this agent takes no part in it. A failure,
 /// such as a busy port, is only logged, because a server works without the WAN pool.
-pub(super) fn bind(config: &AgentConfig) -> Option<PoolSockets> {
+pub(super) fn bind(config: &AgentConfig, event_loop: &EventLoop) -> Option<PoolSockets> {
     if !config.role.is_server() {
         return None;
     }
@@ -55,7 +55,7 @@ pub(super) fn bind(config: &AgentConfig) -> Option<PoolSockets> {
             wan.bind
         );
     };
-    PoolSockets::bind(wan, "serf_wan_allowed_cidrs").inspect_err(failed).ok()
+    PoolSockets::bind(wan, "serf_wan_allowed_cidrs", event_loop).inspect_err(failed).ok()
 }
 
 /// Builds the [`ADDRESS_TAG`] for the WAN address `at`. If its IP equals `lan_ip`, the LAN address,

@@ -83,6 +83,11 @@ impl Wake for SaveWaker {
 #[derive(Debug)]
 pub struct History {
     log: Mutex<Log>,
+    /// What gossip has seen while a reader held `log`. Gossip must not wait for a reader, so the
+    /// next holder of the lock moves these observations into the log.
+    backlog: Mutex<Vec<Observation>>,
+    /// A copy of [`Log::ready`], or 0 while that is unset.
+    ready: AtomicU64,
     file: Mutex<Option<File>>,
     /// Wakes the task that saves the log when there are unsaved changes.
     unsaved: Arc<Notify>,
@@ -113,6 +118,8 @@ impl History {
     pub fn new(own: NodeId) -> Self {
         Self {
             log: Mutex::default(),
+            backlog: Mutex::default(),
+            ready: AtomicU64::new(0),
             file: Mutex::default(),
             unsaved: Arc::default(),
             own,
@@ -176,7 +183,13 @@ impl History {
 
     /// Locks the log of changes.
     pub fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.locked()
+        self.up_to_date(self.log.locked())
+    }
+
+    fn up_to_date<'a>(&self, mut log: MutexGuard<'a, Log>) -> MutexGuard<'a, Log> {
+        let backlog = std::mem::take(&mut *self.backlog.locked());
+        backlog.into_iter().for_each(|observation| observation.add_to(&mut log));
+        log
     }
 
     /// Loads the history that an earlier run saved in `dir`, where later changes are saved too.
@@ -193,6 +206,8 @@ impl History {
 
     /// Writes unsaved changes, blocking on disk IO. Returns whether everything is saved.
     pub fn save(&self) -> bool {
+        // Locking the log moves the backlog into it.
+        drop(self.log());
         let mut file = self.file.locked();
         file.as_mut().is_none_or(|file| file.save(&self.log))
     }
@@ -223,23 +238,29 @@ impl History {
     /// this agent's own services and checks, and is `None` until those have been published.
     /// `is_synced` says whether the agent has heard from its cluster.
     pub fn at(&self, time: Duration, is_synced: bool) -> Option<ChangeRecorder<'_>> {
-        let mut log = self.log();
+        let mut log = match self.ready.load(Ordering::Relaxed) {
+            0 => Some(self.log()),
+            _ => self.log.try_lock().ok().map(|log| self.up_to_date(log)),
+        };
         let at = time.as_secs();
         let mut is_learning = true;
         if self.is_complete(is_synced) {
-            let ready = *log.ready.get_or_insert(at + WARMUP_SECONDS);
-            if log.since == 0 {
-                log.since = ready;
+            if let Some(log) = &mut log {
+                let ready = *log.ready.get_or_insert(at + WARMUP_SECONDS);
+                if log.since == 0 {
+                    log.since = ready;
+                }
+                self.ready.store(ready, Ordering::Relaxed);
             }
-            is_learning = at < ready;
+            is_learning = at < self.ready.load(Ordering::Relaxed);
         }
         if !is_learning {
-            return Some(ChangeRecorder { log, at, only: None });
+            return Some(ChangeRecorder { history: self, log, at, only: None });
         }
         if !self.knows_own.load(Ordering::Relaxed) {
             return None;
         }
-        Some(ChangeRecorder { log, at, only: Some(self.own) })
+        Some(ChangeRecorder { history: self, log, at, only: Some(self.own) })
     }
 
     /// Whether this agent knows its cluster, and so can compare its history with that of others.
@@ -348,9 +369,39 @@ impl History {
     }
 }
 
+/// Something that gossip has seen.
+#[derive(Debug)]
+enum Observation {
+    Change(Key, Change),
+    /// The encoded name of the Raft leader at the time `at`.
+    Leader {
+        at: u64,
+        name: Option<Body>,
+        is_learning: bool,
+    },
+}
+
+impl Observation {
+    fn add_to(self, log: &mut Log) {
+        match self {
+            Self::Change(key, change) => log.add(key, change),
+            Self::Leader { at, name, is_learning } => {
+                let before = std::mem::replace(&mut log.leader, name.clone());
+                // The first leader that this agent sees was elected at an unknown time.
+                if before.is_some() && !is_learning {
+                    let key = Key { at, what: What::Leader, node: NodeId::from_bytes([0; 16]) };
+                    log.add(key, Change { before, after: name });
+                }
+            }
+        }
+    }
+}
+
 /// Records changes that were all seen in the same second.
 pub struct ChangeRecorder<'a> {
-    log: MutexGuard<'a, Log>,
+    history: &'a History,
+    /// `None` if a reader holds the log.
+    log: Option<MutexGuard<'a, Log>>,
     at: u64,
     /// This agent's ID while it is still learning the cluster's state after startup. Only its own
     /// services and checks are recorded then.
@@ -358,10 +409,18 @@ pub struct ChangeRecorder<'a> {
 }
 
 impl ChangeRecorder<'_> {
+    fn observe(&mut self, observation: Observation) {
+        if let Some(log) = &mut self.log {
+            return observation.add_to(log);
+        }
+        self.history.backlog.locked().push(observation);
+        self.history.unsaved.notify_one();
+    }
+
     fn add(&mut self, at: u64, what: What, node: NodeId, change: Change) {
         let is_own = self.only == Some(node) && matches!(what, What::Record(_));
         if self.only.is_none() || is_own {
-            self.log.add(Key { at, what, node }, change);
+            self.observe(Observation::Change(Key { at, what, node }, change));
         }
     }
 
@@ -405,12 +464,8 @@ impl ChangeRecorder<'_> {
 
     /// Records that the server `name` is now the Raft leader.
     pub fn leader(&mut self, name: &str) {
-        let after = encode(&name);
-        let before = std::mem::replace(&mut self.log.leader, after.clone());
-        // The first leader that this agent sees is no change: it was elected at an unknown time.
-        if before.is_some() {
-            self.add(self.at, What::Leader, NodeId::from_bytes([0; 16]), Change { before, after });
-        }
+        let is_learning = self.only.is_some();
+        self.observe(Observation::Leader { at: self.at, name: encode(&name), is_learning });
     }
 
     /// Records a user event.
@@ -444,6 +499,18 @@ mod tests {
         assert_eq!(before("web"), event(1010, "deploy to service web", "v5"));
         assert_eq!(before("search"), event(1011, "deploy to service ^se", "v6"));
         assert_eq!(before("db"), None);
+    }
+
+    #[test]
+    fn gossip_records_changes_while_a_reader_holds_the_log() {
+        let history = History::new(NodeId::from_bytes([1; 16]));
+        drop(history.at(Duration::from_secs(1000), true));
+        let reader = history.log();
+        for (second, leader) in [(1010, "a"), (1011, "b"), (1012, "a")] {
+            history.at(Duration::from_secs(second), true).unwrap().leader(leader);
+        }
+        drop(reader);
+        assert_eq!(Vec::from_iter(history.log().all().map(|(key, _)| key.at)), [1011, 1012]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! 1. reads all waiting packets, stream data and commands, in limited batches;
 //! 2. runs the node's timers;
 //! 3. carries out the node's output: disk writes, datagrams, streams and events;
-//! 4. publishes the view.
+//! 4. publishes the view, and then answers the commands.
 //!
 //! Invariant: timers run only after the waiting packets were read (up to `BATCHES`). Otherwise an
 //! ack that has already arrived would count as missing.
@@ -14,6 +14,7 @@ mod events;
 mod full;
 mod meta;
 mod publish;
+mod replies;
 mod restarts;
 mod streams;
 mod user;
@@ -32,9 +33,8 @@ use quorate_base::{
     transport::{Net, Udp},
 };
 use quorate_core::{
-    Command, CommandError, CommandOutcome, Durable, Event, Instant, JoinError, JoinId, KeyringId,
-    KeyringReport, LocalState, Node, Persist, PersistToken, StreamAction, StreamEvent, StreamId,
-    wire::KeyOp,
+    Command, CommandOutcome, Durable, Event, Instant, JoinError, JoinId, KeyringId, KeyringReport,
+    LocalState, Node, Persist, PersistToken, StreamAction, StreamEvent, StreamId, wire::KeyOp,
 };
 use quorate_host::sync::Lock as _;
 use tokio::{
@@ -46,6 +46,7 @@ use crate::{
     catalog::{events::EventLog, jobs::Job, published::Published},
     pool::node::{Coordinates, Request, RequestError, Stopped},
 };
+use replies::{Replies, Reply};
 use streams::{Input, Streams};
 use user::UserEvents;
 
@@ -108,13 +109,6 @@ pub struct Parts<N: Net, C> {
     pub events: Arc<EventLog>,
 }
 
-/// The channel for a command's result. Sending fails if the requester has stopped waiting.
-type Reply<T> = oneshot::Sender<Result<T, RequestError>>;
-
-fn confirm(reply: Reply<()>, done: Result<CommandOutcome, CommandError>) {
-    drop(reply.send(done.map(drop).map_err(RequestError::from)));
-}
-
 /// The task that owns the gossip state machine, and connects it to the network, the disk and the
 /// commands of other tasks.
 #[derive(Debug)]
@@ -128,6 +122,7 @@ pub struct Driver<N: Net, C> {
     requests: mpsc::Receiver<Request>,
     jobs: mpsc::Receiver<Job>,
     io: Arc<IoCounters>,
+    replies: Replies,
     joins: Vec<(JoinId, Reply<usize>)>,
     keyrings: Vec<(KeyringId, Reply<Box<KeyringReport>>)>,
     /// Pending leave requests. They are answered only after the driver has released its sockets and
@@ -162,6 +157,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             requests: parts.requests,
             jobs: changes.jobs().receiver(),
             io: parts.io,
+            replies: Replies::default(),
             joins: Vec::new(),
             keyrings: Vec::new(),
             leaves: Vec::new(),
@@ -200,6 +196,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 writer.save_catalog(now, self.node.catalog(), has_shared);
             }
             self.log_local_state();
+            self.replies.send_all();
             self.limit_warnings.log(&self.node, now, &self.publisher.published().history.notices);
             if let Some((at, stopped)) = &self.ending
                 && *at <= now
@@ -249,7 +246,13 @@ impl<N: Net, C: Clock> Driver<N, C> {
 
     /// Passes waiting input to the node, in limited batches. Returns `true` if there may be more.
     fn read(&mut self) -> bool {
-        (0..BATCHES).all(|_| self.read_batch())
+        // A job may merge hundreds of records, so probes and timers get their turn after each.
+        let job = self.next_job();
+        let had_job = job.is_some();
+        if let Some(job) = job {
+            self.on_job(job);
+        }
+        (0..BATCHES).all(|_| self.read_batch()) || had_job
     }
 
     /// Reads one batch from each source. Returns `true` if one of them was full.
@@ -261,8 +264,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
         let streams =
             self.batch(|own| own.streams.try_next(), |own, (id, input)| own.on_stream(id, input));
         let requests = self.batch(|own| own.requests.try_recv().ok(), Self::on_request);
-        let jobs = self.batch(Self::next_job, Self::on_job);
-        datagrams || streams || requests || jobs
+        datagrams || streams || requests
     }
 
     /// Handles up to [`BATCH`] inputs from one source. Returns `true` if the batch was full.
@@ -345,28 +347,35 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 Err(e) => drop(reply.send(Err(e.into()))),
             },
             Request::ForceLeave { name, prune, reply } => {
-                confirm(reply, run(Command::ForceLeave { name, prune }));
+                self.replies.confirm(reply, run(Command::ForceLeave { name, prune }));
             }
-            Request::Suspect { id, reply } => confirm(reply, run(Command::Suspect(id))),
+            Request::Suspect { id, reply } => {
+                self.replies.confirm(reply, run(Command::Suspect(id)))
+            }
             Request::Fire { event, reply } => {
                 let (name, payload, filters) = *event;
-                UserEvents::fire(&mut self.node, now, name, payload, filters, reply);
+                let fired = UserEvents::fire(&mut self.node, now, name, payload, filters);
+                self.replies.add(reply, fired);
             }
             Request::SetMeta { meta, reply } => {
                 let changes = meta::entry(&meta).into_iter().collect();
                 let records = Command::SetRecords { changes, replace: false };
                 let done = run(Command::SetMeta(meta)).and_then(|_| run(records));
                 self.tell_all(now);
-                confirm(reply, done);
+                self.replies.confirm(reply, done);
             }
-            Request::SetAddr { addr, reply } => confirm(reply, run(Command::SetAddr(addr))),
-            Request::Reseed { seed, reply } => confirm(reply, run(Command::Reseed(seed))),
+            Request::SetAddr { addr, reply } => {
+                self.replies.confirm(reply, run(Command::SetAddr(addr)))
+            }
+            Request::Reseed { seed, reply } => {
+                self.replies.confirm(reply, run(Command::Reseed(seed)))
+            }
             Request::OwnKeyring { op, reply } => match op {
                 KeyOp::List => drop(reply.send(Ok(()))),
-                KeyOp::Install(key) => confirm(reply, run(Command::InstallKey(key))),
-                KeyOp::Use(key) => confirm(reply, run(Command::UseKey(key))),
+                KeyOp::Install(key) => self.replies.confirm(reply, run(Command::InstallKey(key))),
+                KeyOp::Use(key) => self.replies.confirm(reply, run(Command::UseKey(key))),
                 KeyOp::Remove(key) => {
-                    drop(reply.send(self.node.discard_key(now, &key).map_err(Into::into)))
+                    self.replies.add(reply, self.node.discard_key(now, &key).map_err(Into::into));
                 }
             },
             Request::SetRecords { mut changes, replace, reply } => {
@@ -378,12 +387,12 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 if replace {
                     self.publisher.published().history.know_own();
                 }
-                confirm(reply, done);
+                self.replies.confirm(reply, done);
             }
             Request::SetShared { entries, reply } => {
                 let done = run(Command::SetShared { entries });
                 self.tell_all(now);
-                confirm(reply, done);
+                self.replies.confirm(reply, done);
             }
             Request::Coordinates { reply } => drop(reply.send(Coordinates::of_node(&self.node))),
             Request::Keyring { op, reply } => match run(Command::Keyring(op)) {
@@ -503,13 +512,13 @@ impl<N: Net, C: Clock> Driver<N, C> {
             Event::JoinFinished { id, result, .. } => {
                 if let Some(i) = self.joins.iter().position(|(j, _)| *j == id) {
                     let (_, reply) = self.joins.swap_remove(i);
-                    let _ = reply.send(result.map_err(RequestError::from));
+                    self.replies.add(reply, result.map_err(RequestError::from));
                 }
             }
             Event::KeyringFinished { id, report } => {
                 if let Some(i) = self.keyrings.iter().position(|(k, _)| *k == id) {
                     let (_, reply) = self.keyrings.swap_remove(i);
-                    let _ = reply.send(Ok(report));
+                    self.replies.add(reply, Ok(report));
                 }
             }
             Event::LeaveFinished { confirmed } => {

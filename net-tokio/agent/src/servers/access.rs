@@ -94,6 +94,9 @@ pub struct AclResolver {
     published: Published,
     store: Arc<Store>,
     copy: RwLock<AclReplica>,
+    /// While `copy` is being updated, the DNS token and its permissions just before the update. DNS
+    /// uses them instead of waiting for the lock, because an update can have all tokens.
+    dns_during_update: RwLock<Option<(Caller, Option<Who>)>>,
     deletions: Deletions,
     started: Instant,
     /// Whether the leader has confirmed, since this agent started, that `copy` is up to date.
@@ -150,6 +153,7 @@ impl AclResolver {
             published,
             store,
             copy: RwLock::new(copy),
+            dns_during_update: RwLock::default(),
             deletions: Deletions::default(),
             started: Instant::now(),
             is_confirmed: AtomicBool::new(false),
@@ -323,7 +327,12 @@ impl AclResolver {
     /// Resolves a token from this agent's replica alone, because DNS has no time to ask the leader.
     /// Returns `None` if the replica lacks the token, or if there is no replica yet.
     pub(crate) fn somebody(&self, caller: &Caller) -> Option<Who> {
-        self.known(caller.secret()).ok()
+        // Holding this guard keeps an update from beginning.
+        let during_update = self.dns_during_update.read().unwrap_or_else(PoisonError::into_inner);
+        match &*during_update {
+            Some((dns, who)) if dns == caller => who.clone(),
+            _ => self.known(caller.secret()).ok(),
+        }
     }
 
     /// The caller for DNS queries: the DNS token, else the default token, else anonymous.
@@ -622,9 +631,14 @@ impl AclResolver {
             is_whole || records.iter().any(|(key, _)| AclState::is_about_connections(key));
         let has_pairs = records.iter().any(|(key, _)| AclState::is_pair(key));
         let has_news = is_whole || records.iter().any(|(key, _)| !AclState::is_pair(key));
+        let for_dns = || self.dns_during_update.write().unwrap_or_else(PoisonError::into_inner);
+        let dns = self.dns_caller();
+        let who = self.somebody(&dns);
+        *for_dns() = Some((dns, who));
         let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
         copy.update(&self.datacenter, index, is_whole, records, clock::now());
         drop(copy);
+        *for_dns() = None;
         if is_about_connections {
             self.published.changes.change(Topic::Intentions, since_epoch());
         }

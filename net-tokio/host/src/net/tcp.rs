@@ -2,7 +2,7 @@
 
 use std::{
     future::poll_fn,
-    io::{self, IoSlice},
+    io::{self, IoSlice, Read as _},
     net::{IpAddr, SocketAddr},
     pin::Pin,
     sync::Arc,
@@ -13,12 +13,16 @@ use std::{
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpSocket,
+    net::{
+        TcpSocket,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
 };
 
 use super::bind::bind_tcp;
 use crate::{
     simulated::{self, Timeout, current},
+    standby::is_standing_in,
     sys::{self, set_user_timeout},
 };
 
@@ -147,6 +151,15 @@ impl TcpStream {
         }
     }
 
+    /// Limits the written bytes that wait in the kernel to be sent, where the system can. Writes to
+    /// a slow peer then make steady progress, instead of pausing until megabytes are free.
+    pub fn limit_unsent(&self, bytes: u32) -> io::Result<()> {
+        match self {
+            Self::Os(stream) => sys::limit_unsent(&SockRef::from(stream), bytes),
+            Self::Simulated(_) => Ok(()),
+        }
+    }
+
     /// Makes dropping the stream send a TCP reset.
     pub fn set_zero_linger(&self) -> io::Result<()> {
         match self {
@@ -199,7 +212,7 @@ impl TcpStream {
         match self {
             Self::Os(stream) => {
                 let (reader, writer) = stream.into_split();
-                (Box::new(reader), Box::new(writer))
+                (Box::new(OsReader(reader)), Box::new(OsWriter(writer)))
             }
             Self::Simulated(stream) => {
                 (Box::new(Self::Simulated(Arc::clone(&stream))), Box::new(SimulatedWriter(stream)))
@@ -232,10 +245,31 @@ impl SocketOptions {
 
 type Polled<T> = Poll<io::Result<T>>;
 
+/// Converts the result of a system call that a standby thread has made. Such a thread cannot rely
+/// on the readiness that tokio knows, and needs no wake-up. See [`crate::standby`].
+fn polled<T>(result: io::Result<T>) -> Polled<T> {
+    match result {
+        Err(e) if e.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
+        result => Poll::Ready(result),
+    }
+}
+
+#[cold]
+fn read_now(stream: &tokio::net::TcpStream, out: &mut ReadBuf<'_>) -> Polled<()> {
+    let read = (&*SockRef::from(stream)).read(out.initialize_unfilled());
+    polled(read.map(|bytes| out.advance(bytes)))
+}
+
+#[cold]
+fn write_now(stream: &tokio::net::TcpStream, parts: &[IoSlice<'_>]) -> Polled<usize> {
+    polled(SockRef::from(stream).send_vectored(parts))
+}
+
 impl AsyncRead for TcpStream {
     #[inline]
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Polled<()> {
         match self.get_mut() {
+            Self::Os(stream) if is_standing_in() => read_now(stream, out),
             Self::Os(stream) => Pin::new(stream).poll_read(cx, out),
             Self::Simulated(stream) => stream.poll_read(cx, out, false),
         }
@@ -246,6 +280,7 @@ impl AsyncWrite for TcpStream {
     #[inline]
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
         match self.get_mut() {
+            Self::Os(stream) if is_standing_in() => write_now(stream, &[IoSlice::new(bytes)]),
             Self::Os(stream) => Pin::new(stream).poll_write(cx, bytes),
             Self::Simulated(stream) => stream.poll_write(cx, bytes),
         }
@@ -257,6 +292,7 @@ impl AsyncWrite for TcpStream {
         parts: &[IoSlice<'_>],
     ) -> Polled<usize> {
         match self.get_mut() {
+            Self::Os(stream) if is_standing_in() => write_now(stream, parts),
             Self::Os(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
             Self::Simulated(stream) => {
                 let parts: Vec<&[u8]> = parts.iter().map(|part| &**part).collect();
@@ -281,6 +317,36 @@ impl AsyncWrite for TcpStream {
                 Poll::Ready(Ok(()))
             }
         }
+    }
+}
+
+struct OsReader(OwnedReadHalf);
+
+impl AsyncRead for OsReader {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Polled<()> {
+        if is_standing_in() {
+            return read_now(self.0.as_ref(), out);
+        }
+        Pin::new(&mut self.get_mut().0).poll_read(cx, out)
+    }
+}
+
+struct OsWriter(OwnedWriteHalf);
+
+impl AsyncWrite for OsWriter {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
+        if is_standing_in() {
+            return write_now(self.0.as_ref(), &[IoSlice::new(bytes)]);
+        }
+        Pin::new(&mut self.get_mut().0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut self.get_mut().0).poll_shutdown(cx)
     }
 }
 

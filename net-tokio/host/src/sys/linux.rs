@@ -70,6 +70,10 @@ pub(crate) fn set_user_timeout(socket: &Socket, time: Duration) -> io::Result<()
     socket.set_tcp_user_timeout(Some(time))
 }
 
+pub(crate) fn limit_unsent(socket: &Socket, bytes: u32) -> io::Result<()> {
+    socket.set_tcp_notsent_lowat(bytes)
+}
+
 /// Lets `connect` choose the source port instead of `bind`. A port that `bind` chooses stays
 /// reserved during `TIME_WAIT`, so many short connections would exhaust the ports.
 pub fn defer_port_choice(socket: &TcpSocket) -> io::Result<()> {

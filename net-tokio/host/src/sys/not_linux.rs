@@ -128,3 +128,7 @@ pub mod kernel {
         None
     }
 }
+
+pub(crate) fn limit_unsent(_: &socket2::Socket, _: u32) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}

@@ -11,7 +11,7 @@ use crate::{
         events::{EventBody, EventLog, Filters, FiredEvent},
         history::History,
     },
-    pool::node::{FireReply, RequestError},
+    pool::node::RequestError,
 };
 
 #[derive(Debug)]
@@ -32,18 +32,16 @@ impl UserEvents {
         name: String,
         payload: Vec<u8>,
         filters: Filters,
-        reply: FireReply,
-    ) {
+    ) -> Result<FiredEvent, RequestError> {
         let wrapped = EventBody::new(&filters, payload.clone());
         let command = Command::UserEvent { name: name.clone(), payload: wrapped.encode() };
-        // The send fails if the requester has stopped waiting.
-        drop(reply.send(match node.command(now, command) {
+        match node.command(now, command) {
             Ok(CommandOutcome::Fired { id, time }) => {
                 Ok(FiredEvent { id, name, payload, filters, version: EventBody::VERSION, time })
             }
             Ok(_) => Err(RequestError::Stopped),
             Err(e) => Err(e.into()),
-        }));
+        }
     }
 
     /// Handles an output of the gossip node if it concerns user events, and ignores it otherwise.
@@ -99,7 +97,6 @@ impl UserEvents {
 mod tests {
     use super::*;
     use quorate_core::{Config, Durable, Event, Label, Limits, Name, NodeId, Pairs, Role};
-    use tokio::sync::oneshot;
 
     fn node(events: usize) -> Node {
         let config = Config {
@@ -141,9 +138,8 @@ mod tests {
         let mut node = node(16);
         let events = events(&log);
         for i in 0..40 {
-            let (reply, _) = oneshot::channel();
             let name = format!("e{i}");
-            UserEvents::fire(&mut node, Instant::ZERO, name, vec![i], Filters::default(), reply);
+            UserEvents::fire(&mut node, Instant::ZERO, name, vec![i], Filters::default()).unwrap();
         }
         assert!(drain(&events, &mut node));
         let mut names: Vec<_> = log.list(None).iter().map(|e| e.payload[0]).collect();
@@ -159,9 +155,8 @@ mod tests {
         let mut node = node(64);
         let events = events(&log);
         for pattern in ["^n1$", "^n2$"] {
-            let (reply, _) = oneshot::channel();
             let filters = Filters { node: pattern.into(), ..Filters::default() };
-            UserEvents::fire(&mut node, Instant::ZERO, pattern.into(), vec![], filters, reply);
+            UserEvents::fire(&mut node, Instant::ZERO, pattern.into(), vec![], filters).unwrap();
         }
         assert!(!drain(&events, &mut node));
         assert_eq!(log.list(None).len(), 1);
