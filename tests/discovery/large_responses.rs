@@ -284,3 +284,14 @@ async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
     let cut = old.read_to_end(&mut Vec::new()).await.unwrap_err();
     assert_eq!(cut.kind(), std::io::ErrorKind::ConnectionReset);
 }
+
+#[tokio::test]
+async fn a_client_that_closes_its_sending_half_gets_a_whole_large_response() {
+    let server = Server::new(view(80, LONG_NOTES, |_| true));
+    for path in [ALL_CHECKS, "/v1/health/checks/web"] {
+        let mut client = server.send(path, "HTTP/1.1").await;
+        client.shutdown().await.unwrap();
+        let reply = read_reply(&rest(client).await[..]).unwrap();
+        assert!(reply.body.len() > 1 << 20 && reply.body.ends_with("}]"), "{path}");
+    }
+}

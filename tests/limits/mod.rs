@@ -441,6 +441,10 @@ fn txn(ops: &[(usize, &str, &str)]) -> Request {
 
 const TRANSACTIONS: &[Input] = &[
     ("operations", 128, "(129 > 128)", |n| txn(&[(n, "set", "a")])),
+    ("operations in two spellings", 64, "(130 > 128)", |n| {
+        let op = json!({"Verb": "set", "Key": "a"});
+        put("txn", &vec![json!({"KV": op, "kv": op}); n].into())
+    }),
     ("key", 64 * KIB, "limit is 65536", |n| txn(&[(1, "set", &"z".repeat(n))])),
     ("overlap", 8, "limit is 8", |n| txn(&[(n, "get-tree", "a")])),
     ("overlap with a write", 8, "limit is 8", |n| txn(&[(1, "set", "a"), (n, "get-tree", "")])),

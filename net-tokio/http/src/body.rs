@@ -7,6 +7,9 @@ use crate::error::ApiError;
 
 pub(super) use store::text::reader::{BodyError, Field, check_tenancy, each, is_empty};
 
+/// Maximum number of warnings about the unknown fields of one object.
+const MAX_WARNINGS: usize = 8;
+
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     reader::object(body).map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))
 }
@@ -28,10 +31,16 @@ pub(super) fn registered(
     fields: Map<String, Value>,
     mut take: impl FnMut(&str, Field<'_>) -> Result<bool, BodyError>,
 ) -> Result<(), BodyError> {
+    let mut warnings = 0;
     each(fields, |name, field| {
         let given = field.name;
         let is_empty = is_empty(&field.value);
-        if !check_tenancy(name, &field)? && !take(name, field)? && !is_empty {
+        if !check_tenancy(name, &field)?
+            && !take(name, field)?
+            && !is_empty
+            && warnings < MAX_WARNINGS
+        {
+            warnings += 1;
             tracing::warn!(
                 field = %given, subject = %what,
                 "field ignored: {given:?} of a {what} (quorate does not have it)"

@@ -33,9 +33,10 @@ use crate::{
     call::Call,
     error::ApiError,
     gzip,
+    io::LargeResponse,
     permit::Permit,
     query::Query,
-    readers::Lane,
+    readers::{Lane, Working},
     reply::{Content, Reply},
     state::ServerState,
     timed_filter::TimedFilter,
@@ -43,6 +44,8 @@ use crate::{
 
 /// Parts of a streamed body that a thread may queue before it has to wait for the event loop.
 const MAX_QUEUED_PARTS: usize = 2;
+/// The pieces in which a streamed body is passed on, so that even a slow client's progress shows.
+const PIECE_BYTES: usize = 128 << 10;
 /// How long a request waits for a thread while all are busy streaming other large responses.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 const TOO_MANY: &str =
@@ -74,24 +77,34 @@ pub(crate) fn compute<'a>(
         let job = Arc::new(Job::new(server, call, work));
         let short = if call.param.is_empty() { Lane::Catalog } else { Lane::Item };
         for lane in [short, Lane::Stream] {
+            let for_stream = async {
+                let turn = server.readers.turn(lane).await?;
+                Ok::<_, ApiError>((turn, Some(server.readers.working().await?)))
+            };
             let turn = match lane {
-                Lane::Stream => timeout(QUEUE_TIMEOUT, server.readers.turn(lane)).await,
-                Lane::Item | Lane::Catalog => Ok(server.readers.turn(lane).await),
+                Lane::Stream => timeout(QUEUE_TIMEOUT, for_stream).await,
+                Lane::Item | Lane::Catalog => {
+                    Ok(server.readers.turn(lane).await.map(|turn| (turn, None)))
+                }
             };
             let Ok(turn) = turn else {
                 let status = StatusCode::TOO_MANY_REQUESTS;
                 return Ok(Reply { status, ..Reply::text(Content::Text, TOO_MANY) });
             };
+            let (turn, working) = turn?;
+            let _in_progress = LargeResponse::begin();
             let (parts, body) = thread::channel(MAX_QUEUED_PARTS);
             let (done, head) = oneshot::channel();
             let job = Arc::clone(&job);
             let view = server.view();
             let client = Client { parts, memory: server.readers.memory.clone() };
-            turn?.start(Box::new(move || job.run(lane, &view, client, done)))?;
-            match head.await.map_err(ApiError::internal)? {
-                Head::Whole(outcome) => return outcome,
-                Head::OfStream(reply) => return Ok(reply.with_parts(relay(body))),
-                Head::Unfinished => {}
+            turn.start(Box::new(move || job.run(lane, &view, client, done)))?;
+            match (head.await.map_err(ApiError::internal)?, working) {
+                (Head::Whole(outcome), _) => return outcome,
+                (Head::OfStream(reply), Some(working)) => {
+                    return Ok(reply.with_parts(relay(body, working)));
+                }
+                (Head::OfStream(_) | Head::Unfinished, _) => {}
             }
         }
         Err(ApiError::Stopped)
@@ -205,19 +218,33 @@ impl Job {
 
 /// Passes the parts of a streamed body on to the client. If the client leaves or reads too slowly,
 /// the channel `parts` closes, which stops the thread that produces them.
-fn relay(mut parts: mpsc::Receiver<Bytes>) -> mpsc::Receiver<Bytes> {
+fn relay(parts: mpsc::Receiver<Bytes>, working: Working) -> mpsc::Receiver<Bytes> {
     let (client, body) = mpsc::channel(1);
     task::spawn(async move {
-        let pass_on = async {
-            while let Some(part) = parts.recv().await
-                && client.send_timeout(part, STALL_TIMEOUT).await.is_ok()
-            {}
-        };
         tokio::select! {
             biased;
             () = client.closed() => {}
-            _ = timeout(STREAM_TIMEOUT, pass_on) => {}
+            _ = timeout(STREAM_TIMEOUT, pass_on(parts, &client, working)) => {}
         }
     });
     body
+}
+
+/// While the client is behind, the thread that produces `parts` blocks on its full channel. It does
+/// not count as working then, so slow clients do not keep others waiting.
+async fn pass_on(
+    mut parts: mpsc::Receiver<Bytes>,
+    client: &mpsc::Sender<Bytes>,
+    mut working: Working,
+) -> Option<()> {
+    loop {
+        let mut part = parts.recv().await?;
+        let send = async {
+            while part.len() > PIECE_BYTES {
+                client.send_timeout(part.split_to(PIECE_BYTES), STALL_TIMEOUT).await?;
+            }
+            client.send_timeout(part, STALL_TIMEOUT).await
+        };
+        working = working.pause(send).await?;
+    }
 }

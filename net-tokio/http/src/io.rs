@@ -4,6 +4,7 @@
 use std::{
     io::{self, IoSlice},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -25,6 +26,28 @@ const NEEDS_ESCAPE: &[u8] = b"\"<>`";
 
 /// The beginning of a `100 Continue` response.
 const CONTINUE_PREFIX: &[u8] = b"HTTP/1.1 100";
+
+tokio::task_local! {
+    /// Has a further reference for each [`LargeResponse`] on this task's connection.
+    pub(super) static LARGE_RESPONSES: Arc<()>;
+}
+
+/// Marks that a large response is being computed or sent, so that a half-closed connection stays
+/// open beyond [`HALF_CLOSED_TIMEOUT`]. If the client has really gone, the next writes fail.
+#[derive(Debug)]
+pub(super) struct LargeResponse {
+    _counted: Option<Arc<()>>,
+}
+
+impl LargeResponse {
+    pub(super) fn begin() -> Self {
+        Self { _counted: LARGE_RESPONSES.try_with(Arc::clone).ok() }
+    }
+
+    fn is_in_progress() -> bool {
+        LARGE_RESPONSES.try_with(|all| Arc::strong_count(all) > 1).unwrap_or(false)
+    }
+}
 
 /// A client's connection. A write fails if it makes no progress for `limit`.
 #[derive(Debug)]
@@ -83,6 +106,18 @@ impl<'a, T> ClientIo<'a, T> {
         }
     }
 
+    /// Waits until hyper may learn that the client has closed its sending half.
+    fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let is_sending = self.stalled.is_some() || LargeResponse::is_in_progress();
+        if is_sending {
+            self.half_closed = None;
+        } else if !self.unanswered {
+            return Poll::Ready(());
+        }
+        let timer = self.half_closed.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_TIMEOUT)));
+        timer.as_mut().poll(cx)
+    }
+
     /// Applies the write timeout to the `result` of a write. `is_interim` means that the write does
     /// not answer the request yet, as with `100 Continue`.
     fn watch<R>(
@@ -129,10 +164,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<'_, T> {
                 self.rest = all.split_off(buf.remaining().min(all.len()));
                 buf.put_slice(&all);
             }
-        } else if self.unanswered && buf.remaining() > 0 {
-            let timer =
-                self.half_closed.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_TIMEOUT)));
-            ready!(timer.as_mut().poll(cx));
+        } else if buf.remaining() > 0 {
+            ready!(self.poll_end_of_input(cx));
         }
         Poll::Ready(Ok(()))
     }

@@ -1,5 +1,5 @@
 //! The threads for large responses, and the memory that these responses may hold. The event loop
-//! also runs gossip, so it only passes their bytes on.
+//! serves all other requests, so it only passes their bytes on.
 //!
 //! Each class of work (a `Lane`) has its own threads. A request first waits until its client is
 //! below a per-client limit in that class, and then for a free thread. So clients take turns,
@@ -25,11 +25,13 @@ const BUFFERED_BYTES: usize = 32 << 20;
 /// Number of threads for each of the two classes of quick responses, [`Lane::Item`] and
 /// [`Lane::Catalog`].
 const SHORT_THREADS: usize = 2;
-/// Number of threads for slow or streamed responses ([`Lane::Stream`]).
-const STREAM_THREADS: usize = 4;
-/// How many of the `STREAM_THREADS` one client may use. One is left for other clients, because a
-/// client can occupy a thread by reading slowly.
-const STREAMS_PER_CLIENT: usize = STREAM_THREADS - 1;
+/// Number of threads for slow or streamed responses ([`Lane::Stream`]). Most of them only wait for
+/// their clients.
+const STREAM_THREADS: usize = 32;
+/// How many of the `STREAM_THREADS` may compute at the same time.
+const WORKING_STREAMS: usize = 4;
+/// How many of the `STREAM_THREADS` one client may use.
+const STREAMS_PER_CLIENT: usize = WORKING_STREAMS - 1;
 
 tokio::task_local! {
     /// The remote and local address of the TCP connection that this task serves, which identify the
@@ -58,6 +60,7 @@ pub(crate) enum Lane {
 pub(crate) struct Readers {
     lanes: [Arc<Semaphore>; 3],
     shares: Mutex<Shares>,
+    working: Arc<Semaphore>,
     pub(crate) memory: BodyMemory,
 }
 
@@ -65,7 +68,13 @@ impl Readers {
     pub(crate) fn new() -> Self {
         let shared = |permits| Arc::new(Semaphore::new(permits));
         let lanes = [SHORT_THREADS, SHORT_THREADS, STREAM_THREADS].map(shared);
-        Self { lanes, shares: Mutex::default(), memory: BodyMemory(shared(BUFFERED_BYTES)) }
+        let working = shared(WORKING_STREAMS);
+        Self {
+            lanes,
+            working,
+            shares: Mutex::default(),
+            memory: BodyMemory(shared(BUFFERED_BYTES)),
+        }
     }
 
     /// The semaphore that limits how many threads of `lane` this task's client may use.
@@ -91,6 +100,11 @@ impl Readers {
         permit.map(|permit| Turn([permit, share])).map_err(ApiError::internal)
     }
 
+    /// Waits until a thread of [`Lane::Stream`] may compute.
+    pub(crate) async fn working(&self) -> Result<Working, ApiError> {
+        Arc::clone(&self.working).acquire_owned().await.map(Working).map_err(ApiError::internal)
+    }
+
     /// Runs `work` on a body of `bytes` bytes: directly if the body is small, otherwise on a
     /// thread.
     pub(crate) async fn convert<T: Send + 'static>(
@@ -104,6 +118,20 @@ impl Readers {
         let (done, result) = oneshot::channel();
         Box::pin(self.turn(Lane::Item)).await?.start(Box::new(move || drop(done.send(work()))))?;
         result.await.map_err(ApiError::internal)
+    }
+}
+
+/// The permission of a thread of [`Lane::Stream`] to compute.
+#[derive(Debug)]
+pub(crate) struct Working(OwnedSemaphorePermit);
+
+impl Working {
+    /// Lets another thread compute during `wait`. Returns `None` as soon as `wait` fails.
+    pub(crate) async fn pause<E>(self, wait: impl Future<Output = Result<(), E>>) -> Option<Self> {
+        let all = Arc::clone(self.0.semaphore());
+        drop(self);
+        wait.await.ok()?;
+        all.acquire_owned().await.ok().map(Self)
     }
 }
 
@@ -167,16 +195,32 @@ mod tests {
             timeout(Duration::from_secs(1), ENDS.scope(Some(ends), readers.turn(Lane::Stream)))
         };
         let mut held = Vec::new();
-        for (host, is_served) in
-            [(1, true), (1, true), (1, true), (1, false), (2, true), (3, false)]
+        for (host, is_served) in [(1, true), (1, true), (1, true), (1, false), (2, true), (3, true)]
         {
             let got = turn(host).await;
             assert_eq!(got.is_ok(), is_served, "{host}");
             held.push(got);
         }
+        for host in 10..37 {
+            held.push(Ok(turn(host).await.unwrap()));
+        }
+        assert!(turn(4).await.is_err(), "32 streams are open");
         drop(held);
         assert!(turn(4).await.is_ok());
         assert_eq!(readers.shares.locked().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_that_waits_for_its_client_lets_another_one_work() {
+        let readers = Readers::new();
+        let working = || timeout(Duration::from_secs(1), readers.working());
+        let mut held = Vec::new();
+        while let Ok(permit) = working().await {
+            held.push(permit.unwrap());
+        }
+        assert_eq!(held.len(), 4);
+        let resumed = held.pop().unwrap().pause(async { working().await.map(drop) }).await;
+        assert!(resumed.is_some() && working().await.is_err());
     }
 
     #[test]

@@ -45,8 +45,8 @@ use crate::{
     config::HttpConfig,
     error::ApiError,
     forward, gzip,
-    handlers::acme,
-    io::ClientIo,
+    handlers::{acme, kv::MAX_TREE_BYTES},
+    io::{ClientIo, LARGE_RESPONSES},
     memory::{self, HeadMemory},
     path::without_empty_parts,
     readers::ENDS,
@@ -163,6 +163,7 @@ impl HttpStreams {
         };
         // The reply travels in one RPC message, so a streamed body is buffered, up to a limit.
         let (limit, failure) = match reply.is_streamed_json() {
+            true if target.starts_with("/v1/kv/") => (MAX_TREE_BYTES, too_large(MAX_TREE_BYTES)),
             true => (MAX_JSON_BYTES, too_large(MAX_JSON_BYTES)),
             false => (MAX_BUFFERED_SNAPSHOT_BYTES, ApiError::internal(SNAPSHOT_TOO_LARGE)),
         };
@@ -356,7 +357,7 @@ async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -
         head.set_complete(true);
         respond_http1(api, from, &head, &ends_by_closing, request)
     });
-    let result = {
+    let serving = async {
         let connection = http1::Builder::new()
             // Some clients match header names such as `X-Consul-Index` case-sensitively.
             .title_case_headers(true)
@@ -374,6 +375,7 @@ async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -
             }
         }
     };
+    let result = LARGE_RESPONSES.scope(Arc::default(), serving).await;
     if let Some(why) = head.refusal() {
         // Ignore errors, because the client may have gone already.
         let _ = Box::pin(timeout(DRAIN_TIMEOUT, send_refusal(stream, why))).await;

@@ -22,6 +22,9 @@ use tokio::sync::OnceCell;
 /// Time after which TCP keepalive closes a connection to a silent client, for example after a power
 /// cut. Otherwise its blocking queries would hold the connection for up to 20 minutes.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Limit on the bytes that wait in the kernel for a client. With the default of several megabytes,
+/// a client that reads slowly would for minutes look like one that does not read.
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
 /// A Unix socket to listen on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -142,8 +145,9 @@ async fn accept(
     tls: &Option<Arc<Certificates>>,
 ) -> io::Result<(Accepted, IpAddr)> {
     let (stream, from) = listener.accept().await?;
-    // Ignore a failure to enable TCP keepalive, because the connection works without it.
+    // Ignore failures, because the connection works without these options.
     let _ = stream.set_silence_timeout(KEEPALIVE_TIMEOUT);
+    let _ = stream.limit_unsent(MAX_UNSENT_BYTES);
     Ok((Accepted::Tcp(stream, tls.clone()), from.ip()))
 }
 

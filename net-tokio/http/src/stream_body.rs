@@ -9,7 +9,7 @@ use hyper::body::{Body, Bytes, Frame};
 use quorate_base::task::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
-use crate::state::until_stopped;
+use crate::{io::LargeResponse, state::until_stopped};
 
 /// A response body that is streamed from a channel. It ends early if the server stops.
 pub(super) struct StreamBody {
@@ -17,6 +17,8 @@ pub(super) struct StreamBody {
     /// Whether the body counts as truncated unless an empty part marks its end.
     is_file: bool,
     stopped: BoxFuture<'static, ()>,
+    /// `None` for a stream without an end, such as the log.
+    _in_progress: Option<LargeResponse>,
 }
 
 /// A streamed body has stopped before its end marker.
@@ -30,7 +32,12 @@ impl StreamBody {
         is_file: bool,
         stop: watch::Receiver<bool>,
     ) -> Self {
-        Self { parts, is_file, stopped: Box::pin(until_stopped(stop)) }
+        Self {
+            parts,
+            is_file,
+            stopped: Box::pin(until_stopped(stop)),
+            _in_progress: is_file.then(LargeResponse::begin),
+        }
     }
 }
 

@@ -1,6 +1,9 @@
 //! `/v1/kv`: keys and values.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
 use hyper::{StatusCode, body::Bytes};
@@ -17,13 +20,17 @@ use store::{
 
 use crate::{
     blocking::jitter,
+    budget::LOOKUP,
     call::Call,
+    compute::compute,
     error::ApiError,
     reply::{Content, LazyList, ReadMeta, Reply},
+    state::ServerState,
 };
 
-/// Maximum size of the answer to `?recurse`, in bytes. It equals the input limit of `kv import`.
-const MAX_TREE_BYTES: usize = 1 << 30;
+/// Maximum size of the answer to `?recurse` where it cannot be streamed, as to another datacenter.
+/// It equals the input limit of `kv import`.
+pub(crate) const MAX_TREE_BYTES: usize = 1 << 30;
 
 /// An entry in Consul's format.
 #[derive(Debug, Serialize)]
@@ -96,7 +103,7 @@ pub(crate) async fn read_within_max_stale(
 }
 
 /// `GET /v1/kv/KEY`.
-pub(crate) async fn get(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(crate) async fn get(handle: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let key = Key::from(call.param);
     let is_list = call.query.has("recurse") || call.query.has("keys");
     if key.is_empty() && !is_list {
@@ -110,34 +117,49 @@ pub(crate) async fn get(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
         false => Query::Key(key.clone()),
     };
     let (answer, meta) = read(handle, call, query).await?;
-    let reply = match &answer {
+    let reply = match answer {
         Answer::Names(names) if !names.is_empty() || key.is_empty() => {
-            let wanted = call.query.get("containing").unwrap_or_default().to_lowercase();
-            let words: BTreeSet<&str> = wanted.split_whitespace().collect();
-            let has_all = |name: &&String| {
-                let name = name.to_lowercase();
-                words.iter().all(|word| name.contains(word))
-            };
-            let names: Vec<&String> = names.iter().filter(has_all).collect();
-            call.reply(&names)
+            compute(handle, call, Arc::new(move |_, _, call| Ok(list_names(&names, call)))).await?
         }
-        Answer::Entries(entries) if !entries.is_empty() => match &entries[..] {
-            [(_, entry)] if call.query.has("raw") && !is_list => {
+        Answer::Entries(all) if is_list && !all.is_empty() => {
+            compute(handle, call, Arc::new(move |_, _, call| Ok(list_entries(&all, call)))).await?
+        }
+        Answer::Entries(all) => match all.first() {
+            Some((_, entry)) if call.query.has("raw") => {
                 Reply::text(Content::Raw, entry.value.clone())
             }
-            [(key, entry)] if call.query.has("ttl") && !is_list => {
-                let expiration_time = expiration_time(handle, call, key).await?;
-                let entry = EntryJson { expiration_time, ..EntryJson::new(key, entry) };
+            Some((key, entry)) => {
+                let mut entry = EntryJson::new(key, entry);
+                if call.query.has("ttl") {
+                    entry.expiration_time = expiration_time(handle, call, key).await?;
+                }
                 call.reply(&[entry])
             }
-            _ => {
-                let entries = entries.iter().map(|(key, entry)| EntryJson::new(key, entry));
-                Reply::json_up_to(&LazyList(entries), call.layout(), MAX_TREE_BYTES)
-            }
+            None => Reply::empty(StatusCode::NOT_FOUND),
         },
         _ => Reply::empty(StatusCode::NOT_FOUND),
     };
     Ok(Reply { meta, ..reply })
+}
+
+/// The reply to `?keys`.
+fn list_names(names: &[String], call: &Call<'_>) -> Reply {
+    let wanted = call.query.get("containing").unwrap_or_default().to_lowercase();
+    let words: BTreeSet<&str> = wanted.split_whitespace().collect();
+    let has_all = |name: &&String| {
+        let name = name.to_lowercase();
+        words.iter().all(|word| name.contains(word))
+    };
+    let names = names.iter().take_while(|_| call.spend(LOOKUP));
+    call.reply(&LazyList(names.filter(has_all)))
+}
+
+/// The reply to `?recurse`.
+fn list_entries(entries: &[(Key, Entry)], call: &Call<'_>) -> Reply {
+    if !call.spend(entries.len() * LOOKUP) {
+        return Reply::default();
+    }
+    call.reply(&LazyList(entries.iter().map(|(key, entry)| EntryJson::new(key, entry))))
 }
 
 /// When a key expires, if it does.

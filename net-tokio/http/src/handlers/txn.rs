@@ -15,6 +15,7 @@ use quorate_agent::{
     servers::ReadOptions,
 };
 use quorate_catalog::view::View;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use store::{
     access::Caller,
@@ -29,8 +30,9 @@ use crate::{
     error::ApiError,
     handlers::kv::{EntryJson, decode, expire, holder, read_within_max_stale, reading},
     permit::{Permission, Permit},
-    reply::{ReadMeta, Reply},
+    reply::{Layout, ReadMeta, Reply},
     responses::ErrorJson,
+    state::ServerState,
 };
 use catalog::{CatalogOp, Plan};
 use error::InvalidOp;
@@ -206,22 +208,34 @@ struct Transaction {
     catalog: Vec<(u32, CatalogOp)>,
     /// The errors of invalid or failed operations.
     errors: Vec<ErrorJson>,
+    /// The results of the operations in `keys`, once the transaction has succeeded.
+    found: Vec<Found>,
+    /// The results of the operations in `catalog`, once the transaction has succeeded.
+    results: Vec<(u32, Value)>,
     /// Whether any operation writes.
     is_write: bool,
     /// The metadata for the response headers. Set only if all KV operations were reads.
     meta: Option<ReadMeta>,
 }
 
-/// Parses the request body of `/v1/txn` into its operations.
-fn transaction(body: &[u8]) -> Result<Transaction, ApiError> {
-    let failed = |e: BodyError| ApiError::Body(format!("Failed to parse body: {e}"));
-    let value = reader::json(body).map_err(failed)?;
-    let list = Field { name: "the body", value }.list().map_err(failed)?;
-    if list.len() > MAX_OPS {
-        let count = list.len();
+fn check_count(count: usize) -> Result<(), ApiError> {
+    if count > MAX_OPS {
         let what = format!("Transaction contains too many operations ({count} > {MAX_OPS})");
         return Err(ApiError::TransactionTooLarge(what));
     }
+    Ok(())
+}
+
+/// Parses the request body of `/v1/txn` into its operations.
+fn transaction(body: &[u8]) -> Result<Transaction, ApiError> {
+    let failed = |e: BodyError| ApiError::Body(format!("Failed to parse body: {e}"));
+    // Count the elements without building them, so that refusing a long list costs little.
+    check_count(serde_json::from_slice::<Vec<IgnoredAny>>(body).map_or(0, |list| list.len()))?;
+    let value = reader::json(body).map_err(failed)?;
+    let list = Field { name: "the body", value }.list().map_err(failed)?;
+    // Each field of an element is an operation.
+    let fields = list.iter().filter_map(Value::as_object).flat_map(Map::values);
+    check_count(fields.filter(|value| !value.is_null()).count())?;
     let mut all = Transaction::default();
     for (value, place) in list.into_iter().zip(0..) {
         let object = Field { name: "an operation", value }.object().map_err(failed)?;
@@ -273,29 +287,60 @@ impl Transaction {
         Ok((plan, results))
     }
 
-    /// Carries out all operations or none. Returns their results in the order of the request, or
-    /// nothing if there are errors.
-    async fn run(&mut self, handle: &AgentHandle, call: &Call<'_>) -> Result<Vec<Value>, ApiError> {
+    /// Carries out all operations or none, and keeps their results or errors.
+    async fn run(&mut self, handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiError> {
         for left in (0..MAX_ATTEMPTS).rev() {
             let (mut plan, keys) = self.attempt(handle, call).await?;
             self.errors.append(&mut plan.errors);
             match keys {
                 Ok(found) if self.errors.is_empty() => {
-                    let mut results = plan.finish(handle).await?;
-                    for ((op_index, key), found) in self.keys.iter().zip(&found) {
-                        results.extend(key.results(found).into_iter().map(|it| (*op_index, it)));
-                    }
-                    results.sort_by_key(|(op_index, _)| *op_index);
-                    return Ok(results.into_iter().map(|(_, result)| result).collect());
+                    self.results = plan.finish(handle).await?;
+                    self.found = found;
+                    return Ok(());
                 }
                 Ok(_) => {}
                 Err(refused) => self.note_refusals(refused, left > 0),
             }
             if !self.errors.is_empty() {
-                return Ok(Vec::new());
+                return Ok(());
             }
         }
         Err(ApiError::Internal("the leader refuses the transaction without a reason".into()))
+    }
+
+    /// The approximate size of the keys and values that the transaction has read.
+    fn read_bytes(&self) -> usize {
+        let entries = self.found.iter().flat_map(|found| match found {
+            Found::Read(all) => &all[..],
+            Found::Nothing | Found::Changed(..) => &[],
+        });
+        entries.map(|(key, entry)| size_of::<Entry>() + key.len() + entry.value.len()).sum()
+    }
+
+    /// The reply with the results in the order of the request, or with the errors.
+    fn into_reply(self, meta: ReadMeta, layout: Layout) -> Reply {
+        let Self { keys, found, mut results, mut errors, is_write, .. } = self;
+        for ((op_index, key), found) in keys.iter().zip(&found) {
+            results.extend(key.results(found).into_iter().map(|it| (*op_index, it)));
+        }
+        results.sort_by_key(|(op_index, _)| *op_index);
+        errors.sort_by_key(|e| e.op_index);
+        let mut reply = json!({ "Results": null, "Errors": null });
+        let status = if errors.is_empty() {
+            reply["Results"] = results.into_iter().map(|(_, result)| result).collect();
+            StatusCode::OK
+        } else {
+            reply["Errors"] = json!(errors);
+            StatusCode::CONFLICT
+        };
+        if !is_write {
+            reply["Index"] = 0.into();
+            reply["LastContact"] = meta.last_contact_ns().into();
+            reply["KnownLeader"] = meta.known_leader.into();
+            reply["ConsistencyLevel"] = "".into();
+        }
+        let meta = (!is_write).then_some(meta);
+        Reply { status, meta, ..Reply::json(&reply, layout) }
     }
 
     /// Records the errors of KV operations, except for a `get-or-empty` that a retry can fix.
@@ -363,26 +408,15 @@ pub(crate) async fn repeat_in_catalog(
         budget: &Budget::single(),
     };
     let mut own = Transaction { catalog, is_write: true, ..Transaction::default() };
-    own.run(handle, &call).await.map(drop)
+    own.run(handle, &call).await
 }
 
 /// `PUT /v1/txn`.
-pub(crate) async fn run(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(crate) async fn run(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut transaction = transaction(call.body)?;
-    let results = transaction.run(handle, call).await?;
-    let Transaction { mut errors, is_write, meta, .. } = transaction;
-    errors.sort_by_key(|e| e.op_index);
-    let (status, mut reply) = match errors.is_empty() {
-        true => (StatusCode::OK, json!({ "Results": results, "Errors": null })),
-        false => (StatusCode::CONFLICT, json!({ "Results": null, "Errors": errors })),
-    };
-    let meta = meta.unwrap_or_else(|| ReadMeta::new(0, &handle.view()));
-    if !is_write {
-        reply["Index"] = 0.into();
-        reply["LastContact"] = meta.last_contact_ns().into();
-        reply["KnownLeader"] = meta.known_leader.into();
-        reply["ConsistencyLevel"] = "".into();
-    }
-    let meta = (!is_write).then_some(meta);
-    Ok(Reply { status, meta, ..call.reply(&reply) })
+    transaction.run(server, call).await?;
+    let meta = transaction.meta.unwrap_or_else(|| ReadMeta::new(0, &server.view()));
+    let layout = call.layout();
+    let bytes = transaction.read_bytes();
+    server.readers.convert(bytes, move || transaction.into_reply(meta, layout)).await
 }
