@@ -10,14 +10,14 @@ use tokio::task::AbortHandle;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    conditions::Conditions,
-    instances::Instances,
+    conditions::{Conditions, Migration},
+    instances::{Instances, Maintenance},
     known::{KnownFailure, known_failures},
     scenario::Step,
 };
 
 /// All invariants. docs/internals/simulator.md says what they mean.
-pub const INVARIANTS: [&str; 59] = [
+pub const INVARIANTS: [&str; 62] = [
     "foreign-instance",
     "empty-answer",
     "healthy-service",
@@ -39,6 +39,8 @@ pub const INVARIANTS: [&str; 59] = [
     "lost-write",
     "key-cas",
     "unavailable",
+    "failover-time",
+    "overload",
     "no-quorum",
     "stale-read",
     "key-ttl",
@@ -51,6 +53,7 @@ pub const INVARIANTS: [&str; 59] = [
     "instance",
     "external-node",
     "dead-instance",
+    "stays-empty",
     "ttl-check",
     "lookup-fails",
     "query-index",
@@ -84,6 +87,8 @@ const EXPECTED_LOGS: [&str; 3] = ["[INFO]", "[WARN] check critical", "[WARN] ser
 /// Part of the warning that a snapshot setting is set twice. It is expected in scenarios with the
 /// feature `snapshots`, whose configuration file overrides the schedule from `quorate init`.
 const SET_TWICE: &str = "has no effect: snapshots.";
+/// For this long after an election, a candidate that stood at the same time may still take over.
+const ELECTION_AFTERMATH: Duration = Duration::from_secs(2);
 
 /// One entry in the trace of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,6 +160,16 @@ pub(crate) struct Checks {
     pub(crate) outcome: Outcome,
     pub(crate) keeps_events: bool,
     pub(crate) expects_quiet_logs: bool,
+    pub(crate) expects_stable_leader: bool,
+    /// The highest Raft term for which a server of the first datacenter has logged a leader.
+    term: u64,
+    /// The host of that leader, and when it was elected. `None` once it is asked to hand over.
+    pub(crate) leader: Option<(usize, Duration)>,
+    pub(crate) migration: Migration,
+    /// The hosts whose nodes an operator has ever put into maintenance mode.
+    pub(crate) maintenance: BTreeMap<usize, Maintenance>,
+    /// Whether the step `empty` has started the service `batch`.
+    pub(crate) has_run_batch: bool,
     /// The log lines, each after the name of its process. `None` until a drill (a scripted test of
     /// one situation) begins to collect them.
     pub(crate) logs: Option<Vec<(String, String)>>,
@@ -235,7 +250,9 @@ impl Checks {
         let is_expected = |start| line.starts_with(start);
         let is_agent = self.expects_quiet_logs && !source.contains('-');
         if is_agent && self.conditions.calm_since().is_some() {
-            let holds = EXPECTED_LOGS.into_iter().any(is_expected) || line.contains(SET_TWICE);
+            let holds = EXPECTED_LOGS.into_iter().any(is_expected)
+                || line.contains(SET_TWICE)
+                || self.migration.explains(&line, self.now());
             self.check("quiet-log", holds, || {
                 format!("nothing is wrong, but {source} logs {line}")
             });
@@ -245,10 +262,33 @@ impl Checks {
         if line.contains("store leader elected") && !self.conditions.remark().is_empty() {
             self.transferred_at = self.now();
         }
+        if self.expects_stable_leader {
+            self.hear_election(&line);
+        }
         if let Some(logs) = &mut self.logs {
             logs.push((source.into(), line.clone()));
         }
         self.log(source, line);
+    }
+
+    /// If a log line announces a new Raft term, checks that a fault has hit the previous leader.
+    /// Polling for the leader would miss an election that the same server wins.
+    fn hear_election(&mut self, line: &str) -> Option<()> {
+        let (number, term) =
+            line.strip_prefix("[INFO] store leader elected: n")?.split_once(" term=")?;
+        let host = number.parse::<usize>().ok()? - 1;
+        let term = term.parse().ok()?;
+        if term <= self.term || !self.conditions.is_server(host) {
+            return None;
+        }
+        self.term = term;
+        let now = self.now();
+        let (old, elected_at) = self.leader.replace((host, now))?;
+        let is_spared = self.conditions.spared_since(old).is_some();
+        self.check("stable-leader", !is_spared || now < elected_at + ELECTION_AFTERMATH, || {
+            format!("n{number} is elected in term {term}, although the leader n{} works", old + 1)
+        });
+        Some(())
     }
 
     /// Adds something that a user has observed to the trace and to the hash of the run.
@@ -310,6 +350,8 @@ impl Checks {
 
     pub(crate) fn begin_restore(&mut self) {
         self.epoch += 1;
+        self.term = 0;
+        self.leader = None;
         self.is_restoring = true;
         self.holder = None;
         self.registers.clear();

@@ -9,7 +9,11 @@ use std::time::Duration;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::{network::PUBLISHED_PORT, random::Random, scenario::Scenario};
+use crate::{
+    network::PUBLISHED_PORT,
+    random::Random,
+    scenario::{Kind, Scenario},
+};
 
 pub(crate) const CONFIG_FILE: &str = "/etc/quorate.d/quorate.json";
 /// The file with the `init` or `join` command that a host repeats at boot until it is set up. The
@@ -52,8 +56,9 @@ pub(crate) const COPIES: [&str; 5] =
 
 /// Whether the simulated clients may keep changing ACLs and intentions. They may not during a
 /// migration from Consul, or in scenarios that test `doctor`, which would report problems then.
+/// Nor do their models know that a node in maintenance mode hides its instances.
 fn has_administrators(scenario: &Scenario) -> bool {
-    !scenario.has("doctor") && !scenario.has("consul")
+    !scenario.has("doctor") && !scenario.has("consul") && !scenario.has_step(Kind::Maintain)
 }
 
 /// Whether the ACL workload runs, which generates tokens and checks what they may do.

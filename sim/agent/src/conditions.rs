@@ -2,7 +2,11 @@
 //!
 //! A request may fail or be slow during a fault, and for a while after it. Each change of a host
 //! therefore sets a deadline by which the cluster must have adapted. A client checks a time bound
-//! only if the deadlines of all hosts involved had passed before its request began.
+//! only if the deadlines of all hosts involved had passed before its request began. Until then, the
+//! bounds of `incident` apply.
+
+mod incident;
+mod migration;
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -10,6 +14,8 @@ use crate::{
     instances::PROPAGATION,
     network::{Faults, TICK},
 };
+use incident::Incident;
+pub(crate) use migration::{CONSUL_DELAY, Migration};
 
 /// Time within which the other agents must notice that an agent has stopped or started, and elect a
 /// new leader if necessary.
@@ -28,8 +34,12 @@ const WAN_PORT: u16 = 8302;
 /// The true state of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostState {
-    /// When the host's agent was started. `None` if the agent does not run, or was told to exit.
+    /// When the host's agent was started or continued. `None` if the agent does not run, is frozen,
+    /// or was told to exit.
     pub(crate) started_at: Option<Duration>,
+    /// Whether the agent is frozen. Other agents wait much longer for it than for a dead one.
+    pub(crate) is_frozen: bool,
+    pub(crate) has_slow_disk: bool,
     /// Whether the agent was told to exit but still runs. Other agents then expect it to restart.
     pub(crate) is_stopping: bool,
     pub(crate) address: Option<IpAddr>,
@@ -46,13 +56,22 @@ impl HostState {
 
     /// Whether the host has a fault under which the manual promises no time bound.
     const fn is_degraded(&self) -> bool {
+        self.has_bad_link() || self.has_slow_disk
+    }
+
+    /// Whether some of the host's packets or TLS handshakes fail.
+    const fn has_bad_link(&self) -> bool {
         self.faults.loss_percent > 0 || self.faults.has_small_mtu || self.has_wrong_clock
     }
 
     /// The time that the cluster may need for a change from this state to another one.
     fn time_to_settle(&self, next: &Self) -> Duration {
-        let rest =
-            |state: &Self| Self { started_at: None, faults: Faults::default(), ..state.clone() };
+        let rest = |state: &Self| Self {
+            started_at: None,
+            is_frozen: false,
+            faults: Faults::default(),
+            ..state.clone()
+        };
         let is_repaired = self.faults != next.faults && self.faults != Faults::default();
         if rest(self) == rest(next) && !is_repaired { DETECTION } else { RECOVERY }
     }
@@ -84,6 +103,14 @@ pub(crate) struct Conditions {
     known_healthy: BTreeSet<(usize, usize)>,
     /// The last time at which a port, or the traffic between a pair of hosts, was blocked.
     blocked_at: Option<Duration>,
+    /// When the servers must have worked off the last burst of writes.
+    overloaded_until: Duration,
+    /// `None` if the faults since the cluster was last calm are too many or too intricate.
+    incident: Option<Incident>,
+    /// The host of a calm cluster whose agent the latest step has killed, and when.
+    crash: Option<(usize, Duration)>,
+    /// The last time at which any server had a process.
+    server_ran_at: Option<Duration>,
     now: Duration,
     /// Whether no time bound applies for now, because a snapshot is being restored or a second host
     /// runs from a copy of a member's disk.
@@ -125,9 +152,14 @@ impl Conditions {
                 if state.address != old.address || state.started_at != old.started_at {
                     self.known_healthy.retain(|(_, owner)| *owner != host);
                 }
+                self.extend_incident(host, &state);
                 self.hosts[host] = state;
                 has_changed = true;
             }
+        }
+        let runs = |s: &HostState| s.started_at.is_some() || s.is_stopping || s.is_frozen;
+        if self.hosts[..self.servers].iter().any(runs) {
+            self.server_ran_at = Some(now);
         }
         if self.partial_faults() > 0 {
             self.blocked_at = Some(now);
@@ -145,9 +177,10 @@ impl Conditions {
                 self.healthy_from[host] = now + RECOVERY;
             }
         }
-        // `known_healthy` can change only when a host changes or a deadline passes, so skip the
-        // work in all other ticks.
-        if has_changed || self.settles_at.contains(&now) {
+        // The rest can change only when a host changes or a deadline passes, so skip the work in
+        // all other ticks.
+        if has_changed || self.settles_at.contains(&now) || self.overloaded_until == now {
+            self.close_incident();
             self.update_known_healthy();
         }
     }
@@ -211,6 +244,7 @@ impl Conditions {
     /// connections.
     pub(crate) fn disturb(&mut self, host: usize) {
         if let Some(at) = self.settles_at.get_mut(host) {
+            self.incident = None;
             *at = (self.now + RECOVERY).max(*at);
         }
     }
@@ -220,10 +254,21 @@ impl Conditions {
     }
 
     pub(crate) fn disturb_all_for(&mut self, time: Duration) {
+        self.incident = None;
         self.known_healthy.clear();
         for at in self.settles_at.iter_mut().chain(&mut self.healthy_from) {
             *at = (self.now + time).max(*at);
         }
+    }
+
+    /// Notes the start or the end of a burst of writes, which may slow all requests to the servers.
+    pub(crate) fn set_overloaded(&mut self, is_overloaded: bool) {
+        self.overloaded_until = if is_overloaded { Duration::MAX } else { self.now + DETECTION };
+    }
+
+    /// Whether the cluster has had servers, but none has run since `time`.
+    pub(crate) fn has_lacked_servers_since(&self, time: Duration) -> bool {
+        self.server_ran_at.is_some_and(|at| at < time)
     }
 
     /// Brings forward the times by which the cluster must have recovered from each host's faults,
@@ -233,6 +278,13 @@ impl Conditions {
         self.settles_at.iter_mut().for_each(|at| *at = (self.now + PROPAGATION).min(*at));
         self.healthy_from.iter_mut().for_each(|at| *at = self.now.min(*at));
         self.down_for.fill(Duration::ZERO);
+        self.overloaded_until = self.overloaded_until.min(self.now + PROPAGATION);
+    }
+
+    /// Like [`Self::since`], for a guarantee that also needs servers which are not overloaded.
+    fn unloaded_since(&self, hosts: impl IntoIterator<Item = usize>) -> Option<Duration> {
+        let latest = self.since(hosts)?.max(self.overloaded_until);
+        (latest <= self.now).then_some(latest)
     }
 
     fn since(&self, hosts: impl IntoIterator<Item = usize>) -> Option<Duration> {
@@ -287,6 +339,10 @@ impl Conditions {
         self.healthy_from.get(host).copied().filter(|at| *at <= self.now && !self.is_suspended)
     }
 
+    pub(crate) const fn is_server(&self, host: usize) -> bool {
+        host < self.servers
+    }
+
     /// When the agent that runs now was started.
     pub(crate) fn started_at(&self, host: usize) -> Option<Duration> {
         self.hosts.get(host)?.started_at
@@ -294,7 +350,9 @@ impl Conditions {
 
     /// Since when each of two agents must have the catalog records of the other one.
     pub(crate) fn linked_since(&self, a: usize, b: usize) -> Option<Duration> {
-        let works = |host: usize| self.hosts.get(host).is_some_and(|state| !state.is_full);
+        let works = |host: usize| {
+            self.hosts.get(host).is_some_and(|state| !state.is_full && !state.has_slow_disk)
+        };
         if !works(a) || !works(b) || !self.are_linked(a, b) {
             return None;
         }
@@ -304,8 +362,9 @@ impl Conditions {
     /// Since when the agent of `host` must have detected that the agent of `gone` does not run.
     pub(crate) fn missed_since(&self, host: usize, gone: usize) -> Option<Duration> {
         let is_sound = self.hosts.iter().all(|state| !state.is_degraded());
-        let HostState { started_at, is_stopping, .. } = self.hosts.get(gone)?;
-        let is_gone = started_at.is_none() && !is_stopping && self.partial_faults() == 0;
+        let HostState { started_at, is_stopping, is_frozen, .. } = self.hosts.get(gone)?;
+        let is_gone =
+            started_at.is_none() && !is_stopping && !is_frozen && self.partial_faults() == 0;
         if !is_sound || !is_gone {
             return None;
         }
@@ -336,7 +395,7 @@ impl Conditions {
         if !is_served {
             return None;
         }
-        self.since(servers.chain([host]))
+        self.unloaded_since(servers.chain([host]))
     }
 
     /// Since when the agent of `host` has reached every running server, with or without a quorum.
@@ -370,7 +429,7 @@ impl Conditions {
         if !is_calm {
             return None;
         }
-        self.since(all)
+        self.unloaded_since(all)
     }
 }
 
@@ -390,6 +449,21 @@ mod tests {
             conditions.update(now, false, states.iter().cloned());
         }
         conditions
+    }
+
+    #[test]
+    fn other_hosts_are_spared_from_the_first_moment_of_a_single_fault() {
+        let spared = |change: fn(&mut [HostState])| {
+            let mut conditions = after(Duration::ZERO, |_| {});
+            let mut states = conditions.hosts.clone();
+            change(&mut states);
+            conditions.update(RECOVERY + TICK, false, states.into_iter());
+            Vec::from_iter((0..4).filter(|host| conditions.spared_since(*host).is_some()))
+        };
+        assert_eq!(spared(|hosts| hosts[0].started_at = None), [1, 2, 3]);
+        assert_eq!(spared(|hosts| hosts[0].has_slow_disk = true), [0, 1, 2, 3]);
+        assert!(spared(|hosts| hosts[0].faults.loss_percent = 5).is_empty());
+        assert!(spared(|hosts| hosts[..2].iter_mut().for_each(|h| h.is_full = true)).is_empty());
     }
 
     #[test]

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     cluster::MANAGEMENT,
+    conditions::CONSUL_DELAY,
     consul_snapshot::{CONFIG_ENTRY, KEY, POLICY, SESSION, TOKEN, archive},
     lock,
     random::Random,
@@ -109,7 +110,10 @@ impl Consul {
     }
 
     fn set_key(&mut self, name: &str, value: &str, session: &str) -> Value {
-        self.set(KEY, name, json!({"Key": name, "Value": value, "Session": session}))
+        let before = self.key(name).and_then(|entry| entry["LockIndex"].as_u64()).unwrap_or(0);
+        let locks = before + u64::from(!session.is_empty());
+        let entry = json!({"Key": name, "Value": value, "Session": session, "LockIndex": locks});
+        self.set(KEY, name, entry)
     }
 
     fn end_session(&mut self, id: &str) -> Value {
@@ -251,7 +255,9 @@ async fn respond(
     let delay = || {
         let Consul { random, slow_percent, .. } = &mut *lock(consul);
         let is_slow = request.method() != "GET" && random.percent(*slow_percent);
-        Duration::from_millis(random.between(0, if is_slow { 3000 } else { 10 }))
+        Duration::from_millis(
+            random.between(0, if is_slow { CONSUL_DELAY.as_millis() as u64 } else { 10 }),
+        )
     };
     sleep(delay()).await;
     let answer = {

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
     path::{Path, PathBuf},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use quorate_host::simulated::{Metadata, WriteOptions};
@@ -62,6 +62,8 @@ pub(crate) struct Disk {
     synced_names: BTreeMap<PathBuf, usize>,
     directories: BTreeSet<PathBuf>,
     pub(crate) is_full: bool,
+    /// The extra time that each piece of blocking work takes, such as a batch of writes and a sync.
+    pub(crate) latency: Duration,
     /// Number of file syncs on this disk so far.
     pub(crate) syncs: u64,
     /// How many writes have found no space.

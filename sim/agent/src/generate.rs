@@ -4,6 +4,7 @@ mod drills;
 mod outages;
 mod procedures;
 mod profile;
+mod stress;
 
 use crate::{
     random::Random,
@@ -13,6 +14,7 @@ pub use drills::{LINK_FAULTS, generate_drills, generate_link_fault};
 pub use outages::{OUTAGE_GOALS, generate_outage};
 pub use procedures::generate_life;
 pub use profile::{FIRST_CONSUL_SEED, Profile};
+pub use stress::STRESS_GOALS;
 
 /// The steps during which a service must stay in DNS.
 pub(crate) const GENTLE: [Kind; 3] = [Kind::Upgrade, Kind::Reload, Kind::RotateKey];
@@ -56,6 +58,9 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
 /// often. A dense scenario has more steps, more churn and shorter pauses: it finds more races, but
 /// fewer timeouts.
 pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Scenario {
+    if profile == Profile::Stress {
+        return stress::generate(seed, is_dense);
+    }
     if profile.has_operations() && seed % 4 == 1 {
         return generate_migration(seed);
     }
@@ -72,6 +77,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
             && !kind.is_drill()
             && !CONSUL_GOALS.contains(&kind.form().0)
             && !OUTAGE_GOALS.contains(&kind.form().0)
+            && !STRESS_GOALS.contains(&kind.form().0)
             && !kind.is_procedure()
     });
     let turn = (seed / 2 % general.clone().count() as u64) as usize;
@@ -347,7 +353,7 @@ pub fn generate_recovery_with_profile(seed: u64, profile: Profile) -> Scenario {
         return scenario;
     }
     // Remove the steps that leave health checks critical, which `doctor` would rightly report.
-    scenario.steps.retain(|step| ![Kind::Toggle, Kind::Register].contains(&step.kind));
+    scenario.steps.retain(|step| ![Kind::Toggle, Kind::Register, Kind::Empty].contains(&step.kind));
     let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 5000;
     scenario.steps.push(Step::new(at_ms, Kind::Heal, 0, 0));
     scenario.features.push("doctor");
@@ -368,6 +374,8 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
         let host = if hosts > 0 { random.bits() as usize % scenario.members() } else { 0 };
         let number = match kind {
             Kind::Outage => random.pick(&[1, 30, 50, 73, 100, 2000]),
+            // The later faults of `aim` belong to the profile `stress`.
+            Kind::Aim => random.between(0, 6) as i64,
             Kind::Age => random.pick(&[8, 40, 80]),
             Kind::Cut => random.pick(&[0, 0, 8300, 8301]),
             Kind::Block => random.pick(&[8300, 8300, 8301, 8302]),
@@ -468,6 +476,7 @@ mod tests {
             .map(|seed| generate(seed, seed % 2 == 1))
             .chain([generate_drills(0), generate_link_fault(0)])
             .chain((0..20).map(generate_outage))
+            .chain((0..30).map(|seed| stress::generate(seed, seed % 2 == 1)))
             .collect();
         for scenario in &all {
             assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));

@@ -39,6 +39,14 @@ pub(crate) enum Durability {
     External,
 }
 
+/// The last change of a node's maintenance mode, with the time at which it was acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Maintenance {
+    Unknown,
+    Began(Duration),
+    Ended(Duration),
+}
+
 /// The expected state of a service instance, according to the last change that an agent has
 /// acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,6 +91,28 @@ impl Instance {
             needs_leader: false,
             remark: "",
         }
+    }
+
+    /// The instance as agents must list it, given the maintenance mode of the nodes on these hosts.
+    /// `None` if that is unknown.
+    pub(crate) fn under(&self, maintenance: &BTreeMap<usize, Maintenance>) -> Option<Self> {
+        let mut instance = self.clone();
+        if self.durability == Durability::External {
+            return Some(instance);
+        }
+        for host in self.source.into_iter().chain([self.host]) {
+            let changed_at = match maintenance.get(&host) {
+                None => continue,
+                Some(Maintenance::Ended(at)) => at,
+                Some(Maintenance::Began(at)) if host == self.host => {
+                    instance.listing.iter_mut().for_each(|own| own.health = Health::Critical);
+                    at
+                }
+                Some(_) => return None,
+            };
+            instance.since = instance.since.max(*changed_at);
+        }
+        Some(instance)
     }
 
     pub(crate) fn is_in_dns(&self) -> bool {

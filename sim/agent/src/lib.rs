@@ -19,7 +19,7 @@
 //! - `cluster` has the configuration files.
 //! - `scenario` is the language of scenario files.
 //! - `process` is a host as one program sees it, and `log` takes its log.
-//! - `socket` has the sockets of a process.
+//! - `socket` has the sockets of a process, and `event_loops` runs the processes.
 //! - `network` and `disk` are the hardware.
 //! - `random` makes all random decisions, and the function `lock` locks a mutex.
 #![forbid(unsafe_code)]
@@ -32,6 +32,7 @@ mod consul;
 mod consul_snapshot;
 mod converge;
 mod disk;
+mod event_loops;
 mod generate;
 mod instances;
 mod known;
@@ -55,7 +56,7 @@ use std::{
 
 pub use checks::{Event, Failure, INVARIANTS, Outcome};
 pub use generate::{
-    CONSUL_GOALS, FIRST_CONSUL_SEED, LINK_FAULTS, OUTAGE_GOALS, Profile, generate,
+    CONSUL_GOALS, FIRST_CONSUL_SEED, LINK_FAULTS, OUTAGE_GOALS, Profile, STRESS_GOALS, generate,
     generate_diagnosis, generate_drills, generate_life, generate_link_fault, generate_outage,
     generate_recovery, generate_recovery_with_profile, generate_with_profile,
 };

@@ -1,7 +1,9 @@
 //! The network between hosts. Packets arrive at the start of a tick.
 //!
-//! The simulation never depends on the length of a TCP segment. TLS signatures vary in length at
-//! random, so runs would not be reproducible otherwise.
+//! The simulation must not depend on the exact length of a TCP segment. TLS signatures vary in
+//! length at random, so runs would not be reproducible otherwise.
+
+mod bandwidth;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,6 +14,7 @@ use std::{
 };
 
 use crate::random::Random;
+pub(crate) use bandwidth::Bandwidth;
 
 /// Virtual time advances in steps of this length.
 pub(crate) const TICK: Duration = Duration::from_millis(10);
@@ -40,6 +43,8 @@ pub(crate) struct Link {
     pub(crate) is_off: bool,
     pub(crate) is_behind_nat: bool,
     pub(crate) faults: Faults,
+    /// `None` if it is unlimited. A limit is not among the `faults`, because it excuses nothing.
+    pub(crate) bandwidth: Option<Bandwidth>,
     pub(crate) traffic: Traffic,
 }
 
@@ -116,6 +121,10 @@ pub(crate) struct End {
     pub(crate) received: VecDeque<Vec<u8>>,
     /// The unacknowledged segments, each with the tick at which it was first sent.
     sent: VecDeque<(u64, Segment)>,
+    /// The send buffer: the segments that wait for bandwidth.
+    unsent: VecDeque<Segment>,
+    /// Wakes the task that waits for room in the send buffer.
+    pub(crate) writer: Option<Waker>,
     next_attempt: u64,
     last_heard: u64,
     pub(crate) is_established: bool,
@@ -137,6 +146,8 @@ impl End {
             address,
             received: VecDeque::new(),
             sent: VecDeque::new(),
+            unsent: VecDeque::new(),
+            writer: None,
             next_attempt: 0,
             last_heard: now,
             is_established: false,
@@ -158,6 +169,8 @@ impl End {
     fn fail(&mut self, kind: ErrorKind) {
         self.error.get_or_insert(kind);
         self.sent.clear();
+        self.unsent.clear();
+        self.writer.take().into_iter().for_each(Waker::wake);
         self.wake();
     }
 }
@@ -212,6 +225,8 @@ pub(crate) struct Network {
     pub(crate) connections: BTreeMap<u64, Connection>,
     /// The connections with unacknowledged segments.
     busy: BTreeSet<u64>,
+    /// The ends of connections that wait for bandwidth, in the order in which they get it.
+    turns: Vec<(u64, usize)>,
     /// The datagrams to deliver in the next tick, each with the host that has sent it.
     pub(crate) datagrams: Vec<(usize, Datagram)>,
     pub(crate) blackout: Blackout,
@@ -238,6 +253,7 @@ impl Network {
             listeners: BTreeMap::new(),
             connections: BTreeMap::new(),
             busy: BTreeSet::new(),
+            turns: Vec::new(),
             datagrams: Vec::new(),
             blackout: Blackout::None,
             next_id: 0,
@@ -332,13 +348,21 @@ impl Network {
 
     pub(crate) fn send(&mut self, id: u64, side: usize, segment: Segment) {
         let now = self.now;
+        let is_throttled = self.throttled_path(id, side).is_some();
         let end = self.end(id, side);
         if end.error.is_none() {
             let host = end.host;
             let is_syn = matches!(segment, Segment::Syn);
             let sender = if end.address.ip().is_loopback() { None } else { host };
-            end.sent.push_back((now, segment));
-            self.busy.insert(id);
+            if is_throttled || !end.unsent.is_empty() {
+                end.unsent.push_back(segment);
+                if !self.turns.contains(&(id, side)) {
+                    self.turns.push((id, side));
+                }
+            } else {
+                end.sent.push_back((now, segment));
+                self.busy.insert(id);
+            }
             if let Some(traffic) = sender.map(|host| &mut self.links[host].traffic) {
                 traffic.segments += 1;
                 traffic.connections += u64::from(is_syn);
@@ -352,6 +376,7 @@ impl Network {
         end.is_closed = true;
         if end.resets || !end.received.is_empty() || !end.is_established {
             end.sent.clear();
+            end.unsent.clear();
             self.send(id, side, Segment::Reset);
         } else if !end.is_shut_down {
             self.send(id, side, Segment::Fin);
@@ -374,6 +399,7 @@ impl Network {
 
     /// Advances the network by one tick of virtual time, and delivers the packets that are due.
     pub(crate) fn advance(&mut self) {
+        self.share_bandwidth();
         self.now += 1;
         for (n, (sender, datagram)) in std::mem::take(&mut self.datagrams).into_iter().enumerate() {
             let Datagram { from, to, .. } = datagram;
@@ -483,8 +509,8 @@ impl Network {
 
     /// Sends keepalive probes, and forgets connections that have ended.
     fn probe_idle_connections(&mut self) {
-        let is_over = |c: &Connection| c.ends.iter().all(|e| e.is_closed && e.sent.is_empty());
-        self.connections.retain(|_, connection| !is_over(connection));
+        let is_over = |end: &End| end.is_closed && end.sent.is_empty() && end.unsent.is_empty();
+        self.connections.retain(|_, connection| !connection.ends.iter().all(is_over));
         self.busy.retain(|id| self.connections.contains_key(id));
         let now = self.now;
         let all: Vec<_> = self.connections.keys().flat_map(|id| [(*id, 0), (*id, 1)]).collect();

@@ -7,10 +7,12 @@ use std::{
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
+    pin::pin,
     sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
+        Arc, Mutex, MutexGuard, OnceLock,
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed},
     },
+    task::{Context, Waker},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -66,6 +68,10 @@ pub(crate) struct Process {
     pending_jump: Mutex<Duration>,
     /// Wakes the task that advances the clock by `pending_jump`.
     jump_requested: Notify,
+    event_loop: OnceLock<Handle>,
+    /// For how many more ticks the process is stopped, as by SIGSTOP. Its kernel still accepts
+    /// connections and data.
+    pub(crate) frozen_ticks: AtomicU64,
     /// Whether the process was killed. Its destructors still run, so this flag keeps them from
     /// writing to the disk.
     pub(crate) is_killed: Arc<AtomicBool>,
@@ -125,6 +131,8 @@ impl Process {
             locals: Locals::default(),
             pending_jump: Mutex::default(),
             jump_requested: Notify::new(),
+            event_loop: OnceLock::new(),
+            frozen_ticks: 0.into(),
             is_killed: Arc::default(),
             printed: Mutex::default(),
             output: Mutex::default(),
@@ -140,6 +148,7 @@ impl Process {
             all.retain(|(_, process)| !process.is_killed.load(Relaxed));
             all.push((Handle::current().id(), Arc::clone(self)));
         });
+        self.event_loop.get_or_init(Handle::current);
         let process = Arc::clone(self);
         tokio::spawn(async move {
             loop {
@@ -154,6 +163,19 @@ impl Process {
     pub(crate) fn jump(&self, time: Duration) {
         *lock(&self.pending_jump) += time;
         self.jump_requested.notify_one();
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.frozen_ticks.load(Relaxed) > 0
+    }
+
+    /// Lets a tick pass on the monotonic clock of a frozen process, without running any task.
+    pub(crate) fn miss_tick(&self) {
+        self.frozen_ticks.fetch_sub(1, Relaxed);
+        let Some(event_loop) = self.event_loop.get() else { return };
+        let _entered = event_loop.enter();
+        // The first poll moves the clock. After that, the future would only yield to other tasks.
+        let _ = pin!(tokio::time::advance(TICK)).poll(&mut Context::from_waker(Waker::noop()));
     }
 
     fn disk(&self) -> io::Result<MutexGuard<'_, Disk>> {
@@ -193,7 +215,7 @@ impl Host for Process {
         // was acknowledged too early is still unfinished when the power fails.
         let is_slow = lock(&self.machine.stack.network).blackout != Blackout::None;
         let most = if is_slow || random.percent(2) { 200 } else { 5 };
-        Duration::from_millis(random.between(1, most))
+        Duration::from_millis(random.between(1, most)) + lock(&self.machine.disk).latency
     }
 
     fn name(&self) -> String {

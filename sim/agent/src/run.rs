@@ -23,7 +23,6 @@ use std::{
 
 use quorate_host::{fs, net::TcpListener};
 use tokio::sync::{mpsc, oneshot};
-use turmoil::Sim;
 
 use crate::{
     checks::{Checks, Outcome},
@@ -32,6 +31,7 @@ use crate::{
     conditions::{Conditions, HostState},
     consul::Consul,
     disk::Disk,
+    event_loops::EventLoops,
     generate::GENTLE,
     lock,
     log::Log,
@@ -70,8 +70,10 @@ pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     // These features and steps give agents reasons to warn that `Conditions` does not track, so the
     // logs are not checked with them.
     lock(&checks).expects_quiet_logs =
-        ["wan", "consul", "operator", "drills"].iter().all(|f| !scenario.has(f))
+        ["wan", "operator", "drills"].iter().all(|f| !scenario.has(f))
             && [Kind::Clock, Kind::Tear].into_iter().all(|kind| !scenario.has_step(kind));
+    // Drills and the simulated operator move the leadership in ways that `Checks` does not track.
+    lock(&checks).expects_stable_leader = !scenario.has("operator") && !scenario.has("drills");
     lock(&checks).conditions = Conditions::new(scenario.servers, scenario.primary());
     let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
     lock(&checks).check("panic", cfg!(tokio_unstable), why);
@@ -94,11 +96,12 @@ struct Program {
     process: Rc<RefCell<Option<Arc<Process>>>>,
     /// When the program starts again, if it was told to exit.
     returns_at: Option<Duration>,
+    /// When the process was started, or was last frozen.
     started_at: Duration,
 }
 
 struct World {
-    sim: Sim<'static>,
+    sim: EventLoops,
     scenario: Arc<Scenario>,
     checks: Arc<Mutex<Checks>>,
     network: Arc<Mutex<Network>>,
@@ -152,9 +155,7 @@ impl World {
         let nobody = Process::new(&machines[0], "world".into(), scenario.seed);
         nobody.is_killed.store(true, Relaxed);
         let _installed = Installed::new(nobody);
-        let mut builder = turmoil::Builder::new();
-        builder.tick_duration(TICK).rng_seed(scenario.seed).simulation_duration(Duration::MAX);
-        let mut sim = builder.build();
+        let mut sim = EventLoops::new(scenario.seed);
         let (tasks, mut waiting) = mpsc::unbounded_channel::<Task>();
         sim.client("users", async move {
             while let Some(task) = waiting.recv().await {
@@ -265,7 +266,7 @@ impl World {
         lock(&self.network).advance();
         lock(&self.checks).outcome.elapsed += TICK;
         self.update_conditions();
-        self.sim.step().expect("no process returns");
+        self.run_programs();
         if lock(&self.network).blackout == Blackout::Due {
             lock(&self.network).blackout = Blackout::None;
             lock(&self.checks).see("world", "all hosts lose power".into());
@@ -315,6 +316,20 @@ impl World {
         lock(&self.checks).outcome.failure.is_none().then_some(())
     }
 
+    /// Runs each program that is not frozen for one tick.
+    fn run_programs(&mut self) {
+        let now = self.now();
+        let mut frozen = Vec::new();
+        for Program { name, process, started_at, .. } in &mut self.programs {
+            if let Some(process) = process.borrow().as_ref().filter(|p| p.is_frozen()) {
+                process.miss_tick();
+                *started_at = now;
+                frozen.push(name.as_str());
+            }
+        }
+        self.sim.step(&frozen);
+    }
+
     fn update_conditions(&self) {
         let state = |host: usize| {
             let program = &self.programs[host];
@@ -322,17 +337,23 @@ impl World {
             let is_running = program.process.borrow().is_some() && program.returns_at.is_none();
             let Link { address, faults, .. } = lock(&self.network).links[host].clone();
             let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
+            let is_frozen = program.process.borrow().as_ref().is_some_and(|p| p.is_frozen());
+            let disk = lock(&machine.disk);
             HostState {
-                started_at: is_running.then_some(program.started_at),
+                started_at: (is_running && !is_frozen).then_some(program.started_at),
+                is_frozen,
                 is_stopping: program.returns_at.is_some() && program.process.borrow().is_some(),
                 address,
                 faults,
-                is_full: lock(&machine.disk).is_full,
+                is_full: disk.is_full,
+                has_slow_disk: !disk.latency.is_zero(),
                 has_wrong_clock: skew_ms.abs() > MAX_SKEW_MS && self.scenario.has("tls"),
             }
         };
         let mut checks = lock(&self.checks);
         let now = checks.now();
+        let consul = lock(&self.consul);
+        checks.migration.update(now, consul.has_leader, consul.slow_percent > 0);
         let is_suspended = checks.is_restoring || checks.has_clone;
         checks.conditions.update(now, is_suspended, (0..self.scenario.primary()).map(state));
     }
@@ -429,11 +450,16 @@ impl World {
         lock(&self.consul).slow_percent = 0;
         for (link, lease) in lock(&self.network).links.iter_mut().zip(&self.leases) {
             link.faults = Faults::default();
+            link.bandwidth = None;
             link.address = Some(*lease);
+        }
+        for process in self.programs.iter().filter_map(|p| p.process.borrow().clone()) {
+            process.frozen_ticks.store(0, Relaxed);
         }
         for machine in &self.machines {
             let mut disk = lock(&machine.disk);
             disk.is_full = false;
+            disk.latency = Duration::ZERO;
             disk.operations_left = None;
             machine.clock_offset_ms.store(self.skipped_ms, Relaxed);
         }
@@ -512,7 +538,7 @@ impl World {
 
 impl Program {
     /// Registers a program with turmoil, the simulation runtime, without starting the program.
-    fn new(sim: &mut Sim<'_>, host: usize, name: String, arguments: &str) -> Self {
+    fn new(sim: &mut EventLoops, host: usize, name: String, arguments: &str) -> Self {
         let process: Rc<RefCell<Option<Arc<Process>>>> = Rc::default();
         let slot = Rc::clone(&process);
         let words: Vec<_> = arguments.split(' ').map(Into::into).collect();

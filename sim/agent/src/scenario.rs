@@ -11,6 +11,23 @@ const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
 pub(crate) const DRILL_COUNT: usize = 40;
+/// The faults that the step `aim` can inject at the leader, each with its numeric argument.
+pub(crate) const LEADER_FAULTS: [(Kind, i64); 14] = [
+    (Kind::Crash, 0),
+    (Kind::Poweroff, 0),
+    (Kind::Isolate, 0),
+    (Kind::Block, 8300),
+    (Kind::Block, 8301),
+    (Kind::Cut, 0),
+    (Kind::Sever, 0),
+    (Kind::Freeze, 700),
+    (Kind::Freeze, 3000),
+    (Kind::Freeze, 12_000),
+    (Kind::SlowDisk, 300),
+    (Kind::SlowDisk, 1000),
+    (Kind::Fill, 0),
+    (Kind::Upgrade, 1),
+];
 
 macro_rules! steps {
     ($($kind:ident $word:literal $hosts:literal $range:expr, $about:literal;)+) => {
@@ -50,7 +67,7 @@ steps! {
     Block "block" 1 Some(1..=65535), "HOST PORT: a firewall drops packets to the port";
     Cut "cut" 2 Some(0..=65535), "HOST HOST PORT: the first cannot send to that port (0: to any)";
     Sever "sever" 2 None, "HOST HOST: their link fails in both directions";
-    Aim "aim" 1 Some(0..=6), "HOST N: the Nth fault hits the leader, or its link to the host";
+    Aim "aim" 1 Some(0..=13), "HOST N: the Nth fault hits the leader, or its link to the host";
     Lose "lose" 1 Some(1..=100), "HOST PERCENT: its link loses packets";
     Narrow "narrow" 1 None, "HOST: its link drops large datagrams";
     Forget "forget" 1 None, "HOST: a firewall forgets its open connections";
@@ -61,7 +78,14 @@ steps! {
     Fill "fill" 1 None, "HOST: its disk is full";
     Damage "damage" 1 Some(0..=9), "HOST N: kill the agent, and damage the Nth of its copies";
     Clock "clock" 1 Some(-3600..=3600), "HOST SECONDS: its wall clock steps";
-    Heal "heal" 0 None, "end all faults of links, disks and clocks";
+    Freeze "freeze" 1 Some(10..=30_000), "HOST MS: its agent is stopped, as by SIGSTOP";
+    SlowDisk "slow-disk" 1 Some(1..=1000), "HOST MS: each access to its disk takes that long";
+    Throttle "throttle" 1 Some(1..=10_000), "HOST MBITS: its link carries that much per second";
+    Heal "heal" 0 None, "end all faults of links, disks and clocks, and continue frozen agents";
+    Settle "settle" 0 None, "`heal` and `up`; later steps wait until the cluster has converged";
+    Burst "burst" 1 Some(1..=512), "HOST KIB: 40 values of that size are written there at once";
+    Maintain "maintain" 1 Some(0..=30), "HOST SECONDS: its node is in maintenance mode";
+    Empty "empty" 1 Some(0..=2), "HOST N: a last instance goes (0), fails (1), is maintained (2)";
     Toggle "toggle" 1 None, "HOST: its instance of web stops or starts listening";
     Register "register" 1 Some(0..=2), "HOST N: 0 removes api, 1 adds it, 2 abandons it";
     Leave "leave" 1 Some(0..=20), "HOST SECONDS: the agent leaves, and starts this much later";
@@ -281,8 +305,11 @@ impl Scenario {
         }
     }
 
+    /// Whether a step has this kind, or aims such a fault at the leader.
     pub(crate) fn has_step(&self, kind: Kind) -> bool {
-        self.steps.iter().any(|step| step.kind == kind)
+        let aims =
+            |step: &Step| step.kind == Kind::Aim && LEADER_FAULTS[step.number as usize].0 == kind;
+        self.steps.iter().any(|step| step.kind == kind || aims(step))
     }
 
     /// Whether no step gives a host an empty disk.

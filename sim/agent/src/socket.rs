@@ -164,8 +164,9 @@ impl Stream for TcpSocket {
         }
     }
 
-    fn poll_write(&self, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut network = lock(&self.stack.network);
+        let room = network.room(self.id, self.side);
         let end = network.end(self.id, self.side);
         if let Some(kind) = end.error {
             return Poll::Ready(Err(kind.into()));
@@ -173,6 +174,11 @@ impl Stream for TcpSocket {
         if end.is_shut_down {
             return Poll::Ready(Err(ErrorKind::BrokenPipe.into()));
         }
+        if room == 0 {
+            end.writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let bytes = &bytes[..bytes.len().min(room)];
         if !bytes.is_empty() {
             network.send(self.id, self.side, Segment::Data(bytes.to_vec()));
         }

@@ -2,6 +2,7 @@
 
 mod access;
 mod deployments;
+mod drains;
 mod external;
 mod keys;
 mod leaves;
@@ -9,6 +10,7 @@ mod locks;
 mod lookups;
 mod mesh;
 mod outages;
+mod overload;
 mod pipeline;
 mod servers;
 mod sessions;
@@ -153,6 +155,10 @@ impl User {
         self.start("deploy more", async |user, random| user.deploy(1, random).await);
         self.start("jobs", async |user, random| user.run_jobs(random).await);
         self.start("keys", async |user, random| user.probe_keys(random).await);
+        if scenario.has_step(Kind::Empty) {
+            self.start("batch", async |user, random| user.discover_batch(random).await);
+            self.start("empty", async |user, random| user.expect_empty_service(random).await);
+        }
         if host < 2 {
             self.start("external", async |user, random| user.manage_external_nodes(random).await);
         }

@@ -14,7 +14,7 @@ use std::{
 use clap::{Args, ValueEnum};
 use sim_agent::{
     CONSUL_GOALS, Failure, INVARIANTS, OPERATOR_INVARIANTS, OUTAGE_GOALS, Outcome, Profile,
-    SCENARIOS, STEPS, Scenario, generate_diagnosis, generate_drills, generate_life,
+    SCENARIOS, STEPS, STRESS_GOALS, Scenario, generate_diagnosis, generate_drills, generate_life,
     generate_link_fault, generate_outage, generate_recovery_with_profile, generate_with_profile,
     known_failures,
 };
@@ -208,9 +208,11 @@ fn missed_goals(all: &[(u64, Outcome)], profile: Profile) -> Vec<&'static str> {
         .map(|(word, _)| *word)
         .filter(|word| !["drill", "lead", "endure"].contains(word))
         .chain(INVARIANTS)
-        .filter(|goal| !OUTAGE_GOALS.contains(goal))
+        .filter(|goal| !OUTAGE_GOALS.contains(goal) && !STRESS_GOALS.contains(goal))
         .collect();
-    if profile.has_operations() {
+    if profile == Profile::Stress {
+        goals = [STRESS_GOALS, &["failover-time", "stable-leader"]].concat();
+    } else if profile.has_operations() {
         goals.extend(OPERATOR_INVARIANTS);
     } else {
         goals.retain(|goal| !CONSUL_GOALS.contains(goal) && !sim_agent::is_procedure(goal));
@@ -264,10 +266,12 @@ pub(super) fn shrink(path: &Path, keep: Option<PathBuf>, budget: usize) -> Resul
     let scenario = read(path)?;
     let failure = sim_agent::run(&scenario, false).all_failures().next().cloned();
     let failure = failure.ok_or_else(|| format!("{}: it passes", path.display()))?;
+    let folder = keep.unwrap_or_else(|| SCENARIOS.into());
+    fs::create_dir_all(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
     let small = sim_agent::shrink(scenario, failure.invariant, budget);
     let hash = xxhash_rust::xxh3::xxh3_64(small.to_string().as_bytes()) as u32;
     let name = format!("{}-{hash:08x}.agent", failure.invariant);
-    let saved = keep.unwrap_or_else(|| SCENARIOS.into()).join(name);
+    let saved = folder.join(name);
     write(&saved, &format!("# Broke {}.\n{small}", failure.invariant))?;
     println!("{small}saved as {}", shown(&saved));
     Ok(true)

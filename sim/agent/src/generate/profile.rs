@@ -11,6 +11,9 @@ pub enum Profile {
     /// Of four consecutive seeds, one imports a Consul snapshot, one migrates live from Consul, one
     /// runs an operator's procedures, and one is as in `basic`.
     Operations,
+    /// Slow links and disks, frozen agents, bursts of large writes, failovers and maintenance, one
+    /// at a time. Three consecutive seeds have every kind of episode.
+    Stress,
 }
 
 /// The first seed that has [`Profile::Operations`] if the caller names no profile.

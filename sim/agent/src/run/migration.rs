@@ -20,6 +20,7 @@ const MAX_LOOKS: usize = 10;
 
 impl World {
     pub(super) fn start_migration(&mut self) -> Option<()> {
+        lock(&self.checks).migration.forwards_until = Duration::MAX;
         for (host, machine) in self.machines.iter().enumerate() {
             let listener = machine.stack.listen(SocketAddr::from(([0; 4], CONSUL_PORT)));
             let listener = TcpListener::Simulated(listener.expect("the port is free"));
@@ -75,6 +76,8 @@ impl World {
             }
             Some(())
         })??;
+        let now = self.now();
+        lock(&self.checks).migration.forwards_until = now;
         lock(&self.consul).has_leader = false;
         self.wait(LAST_STEP)?;
         self.converge(CONVERGENCE)
@@ -123,6 +126,7 @@ impl User {
     /// (`accept=catalog`). They always do, because the simulated Consul has no services.
     pub(super) async fn ask_for_handover(&self, parameters: &str) {
         self.checks().accepts_catalog = true;
+        self.checks().migration.may_hand_over = true;
         let asked = self.client.ask(&format!("{FINISH}?accept=catalog{parameters}"), "").await;
         self.see(asked.map_or_else(|why| why, |_| "the handover begins".into()));
     }
@@ -133,6 +137,7 @@ impl User {
         if number == 1 {
             return self.ask_for_handover("&timeout=1s").await;
         }
+        self.checks().migration.may_hand_over = true;
         // `accept=ca` only permits finishing without Consul's CA, so the differing catalogs must
         // still prevent the migration from finishing.
         let asked = self.client.ask(&format!("{FINISH}?accept=ca"), "").await;

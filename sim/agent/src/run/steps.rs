@@ -21,8 +21,8 @@ use crate::{
     cluster::{COPIES, DATA_DIR, SNAPSHOT_INTERVAL, WEB_PORT},
     instances::{Health, Instance, Listing},
     lock,
-    network::{Blackout, Firewall, TICK},
-    scenario::{Kind, Scenario, Step},
+    network::{Bandwidth, Blackout, Firewall, TICK, ticks},
+    scenario::{Kind, LEADER_FAULTS, Scenario, Step},
     snapshots,
     workload::echo,
 };
@@ -42,16 +42,6 @@ const WRITES: [&str; 7] = [
     "/v1/acl",
     "/v1/config",
     "/v1/agent/check/fail",
-];
-/// The faults that the step `aim` can inject at the leader, each with its numeric argument.
-const LEADER_FAULTS: [(Kind, i64); 7] = [
-    (Kind::Crash, 0),
-    (Kind::Poweroff, 0),
-    (Kind::Isolate, 0),
-    (Kind::Block, 8300),
-    (Kind::Block, 8301),
-    (Kind::Cut, 0),
-    (Kind::Sever, 0),
 ];
 /// Time in which client agents must find a server that was rebuilt with `init -restore`.
 const NEW_CLUSTER_TIME: Duration = Duration::from_secs(60);
@@ -129,10 +119,19 @@ impl World {
         let Step { kind, host, number, .. } = step;
         let user = self.users[host].clone();
         let has_acls = self.scenario.has("acl");
+        lock(&self.checks).conditions.set_crash(None);
         match kind {
             Kind::Drill | Kind::Lead | Kind::Endure => self.drill(step)?,
             Kind::Toggle => self.toggle(host),
             Kind::Register => self.operate(|_| async move { user.register(number).await }),
+            Kind::Settle => self.recover()?,
+            Kind::Burst => self.operate(|_| async move { _ = user.burst(number as usize).await }),
+            Kind::Maintain => self.operate(|_| async move {
+                user.maintain_node(Duration::from_secs(number as u64)).await;
+            }),
+            Kind::Empty => {
+                self.operate(|_| async move { _ = user.empty_service(number as usize).await });
+            }
             Kind::Leave => self.leave(host, Duration::from_secs(number as u64)),
             Kind::Age => self.age(Duration::from_secs(number as u64 * 3600))?,
             Kind::Replace => self.replace(host)?,
@@ -196,7 +195,20 @@ impl World {
         let may_move = !self.scenario.is_behind_nat(host);
         let is_client = (self.scenario.servers..self.scenario.primary()).contains(&host);
         match kind {
-            Kind::Crash => self.kill(host),
+            Kind::Crash => {
+                lock(&self.checks).conditions.set_crash(Some(host));
+                self.kill(host);
+            }
+            Kind::Freeze => {
+                if let Some(process) = &*self.programs[host].process.borrow() {
+                    let time = Duration::from_millis(number as u64);
+                    process.frozen_ticks.store(ticks(time), Relaxed);
+                }
+            }
+            Kind::SlowDisk => lock(&machine.disk).latency = Duration::from_millis(number as u64),
+            Kind::Throttle => {
+                lock(&network).links[host].bandwidth = Some(Bandwidth::from_mbits(number));
+            }
             Kind::Restart => {
                 self.kill(host);
                 self.start(host);

@@ -31,6 +31,18 @@ struct Deployment<'a> {
 }
 
 impl User {
+    /// When a check status that was acknowledged at `time` is on disk. The agent saves it in the
+    /// background, which has no bound with a full or slow disk, or with a frozen agent.
+    pub(super) fn status_saved_at(&self, time: Duration) -> Duration {
+        if self.may_save_late() { Duration::MAX } else { time + STATUS_SAVE_TIME }
+    }
+
+    fn may_save_late(&self) -> bool {
+        [Kind::Fill, Kind::SlowDisk, Kind::Freeze]
+            .into_iter()
+            .any(|kind| self.scenario.has_step(kind))
+    }
+
     /// Deploys one instance of `app` after the other on this host. Concurrent calls need different
     /// values of `lane` (0 or 1), which give them separate ports.
     pub(super) async fn deploy(&self, lane: u16, mut random: Random) {
@@ -131,12 +143,9 @@ impl Deployment<'_> {
         checks.instances.0.insert(self.port, instance);
     }
 
-    /// Records that a new check status is not yet on disk when it is acknowledged: the agent saves
-    /// it in the background, and perhaps never if the scenario fills a disk.
+    /// Records that a new check status is not yet on disk when it is acknowledged.
     fn save_later(&self, instance: &mut Instance) {
-        let may_fail = self.user.scenario.has_step(Kind::Fill);
-        let at = if may_fail { Duration::MAX } else { instance.since + STATUS_SAVE_TIME };
-        instance.durability = Durability::SavedAt(at);
+        instance.durability = Durability::SavedAt(self.user.status_saved_at(instance.since));
     }
 
     fn definition(&mut self, ttl: &str) -> Value {
@@ -187,7 +196,7 @@ impl Deployment<'_> {
         // expects the whole instance to survive a crash. But a request that changes nothing does
         // not make the agent write to disk.
         sleep(STATUS_SAVE_TIME).await;
-        (!self.user.scenario.has_step(Kind::Fill)).then_some(())
+        (!self.user.may_save_late()).then_some(())
     }
 
     async fn maintain(&mut self) -> Option<()> {
@@ -220,6 +229,9 @@ impl Deployment<'_> {
             let is_same_agent = self.user.agent_started_at() == life;
             let mut checks = self.user.checks();
             if !is_same_agent || checks.has_clone || checks.monotonic() >= began + 2 * SHORT_TTL {
+                return None;
+            }
+            if checks.maintenance.contains_key(&self.user.host()) {
                 return None;
             }
             checks.check("ttl-check", got == Some(health), || {

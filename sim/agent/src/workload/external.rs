@@ -52,7 +52,12 @@ impl User {
                 _ => ("PUT /v1/catalog/register", body, Some(listing)),
             };
             self.checks().instances.0.remove(&port);
+            let began = self.now();
             client.ask(line, body.to_string()).await.ok()?;
+            let is_uncommitted = self.checks().conditions.has_lacked_servers_since(began);
+            self.check_in(epoch, "external-node", !is_uncommitted, || {
+                format!("{line} succeeds at n{} while all servers are down", client.stack.host + 1)
+            });
             if !self.is_in(epoch) {
                 return None;
             }

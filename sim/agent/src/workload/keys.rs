@@ -11,6 +11,8 @@ use crate::{client::Client, cluster::MANAGEMENT, random::Random, scenario::Kind}
 
 /// Time in which a request that needs the leader must be answered, if the agent can reach a quorum.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// Time in which such a request must succeed during a failover or an overload.
+const FAILOVER_TIME: Duration = Duration::from_secs(7);
 /// Time in which a key must be deleted after its TTL has ended.
 const EXPIRY_TIME: Duration = Duration::from_secs(1);
 /// Time after an election in which an expired key must be deleted. A new leader deletes no keys for
@@ -34,28 +36,44 @@ pub(super) async fn get(client: &Client, path: &str) -> Result<Version, String> 
 
 impl User {
     /// Runs a request that needs the Raft leader. Checks that it soon succeeds if the agent has
-    /// reached a quorum all along, and soon fails if the agent has lacked one all along.
+    /// reached a quorum all along, and soon fails if the agent has lacked one all along. A fault
+    /// of one other host may delay the request, but must not fail it.
     pub(super) async fn expect_service<T>(
         &self,
         request: impl Future<Output = Result<T, String>>,
     ) -> Option<T> {
         let began = self.now();
         let here = self.host();
-        let result = request.await;
+        let (result, allowance) = self.with_allowance(request).await;
+        let Some(allowance) = allowance else { return result.ok() };
         let mut checks = self.checks();
         let time = checks.now() - began;
+        let is_within = |bound: Duration| time <= bound + allowance;
         let remark = checks.conditions.remark();
         let outcome = result.as_ref().err().map_or("a success", String::as_str);
         let why = || format!("at n{}, after {time:?}{remark}: {outcome}", here + 1);
-        let is_due = |since: Option<Duration>| {
-            since.is_some_and(|since| since <= began) && !self.scenario.has("consul")
-        };
+        let is_due = |since: Option<Duration>| since.is_some_and(|since| since <= began);
         if is_due(checks.conditions.served_since(here)) {
-            checks.check("unavailable", result.is_ok() && time <= ANSWER_TIME, why);
+            checks.check("unavailable", result.is_ok() && is_within(ANSWER_TIME), why);
         } else if is_due(checks.conditions.lacks_quorum_since(here)) {
-            checks.check("no-quorum", result.is_err() && time <= ANSWER_TIME, why);
+            checks.check("no-quorum", result.is_err() && is_within(ANSWER_TIME), why);
+        } else if is_due(checks.conditions.spared_since(here)) {
+            checks.check("failover-time", result.is_ok() && is_within(FAILOVER_TIME), why);
         }
         result.ok()
+    }
+
+    /// Runs a KV request. Also returns the extra time that a live migration allows it, or `None` if
+    /// quorate is not to blame for a failure: this host still uses Consul, or Consul is down.
+    async fn with_allowance<T>(&self, request: impl Future<Output = T>) -> (T, Option<Duration>) {
+        let began = self.now();
+        let uses_quorate = || self.store().port == self.client.port;
+        let went_to_quorate = uses_quorate();
+        let result = request.await;
+        if !went_to_quorate || !uses_quorate() {
+            return (result, None);
+        }
+        (result, self.checks().migration.allowance(began))
     }
 
     /// Keeps reading and writing the keys `a` and `b`, which all hosts share, and creating keys
@@ -113,15 +131,31 @@ impl User {
     }
 
     /// Reads a key with `?stale`, and checks that this succeeds if the servers are reachable, even
-    /// without a leader.
+    /// without a leader. Only a read that is forwarded to Consul needs the leader, which confirms
+    /// that Consul still owns the data.
     async fn read_stale(&self, key: &str) -> Option<Version> {
         let began = self.now();
         let here = self.host();
-        let result = get(&self.store(), &format!("{key}?dc=dc1&stale")).await;
-        let since = self.checks().conditions.reaches_server_since(here);
-        if since.is_some_and(|since| since <= began) && !self.scenario.has("consul") {
+        let path = format!("{key}?dc=dc1&stale");
+        let (result, allowance) = self.with_allowance(get(&self.store(), &path)).await;
+        let mut checks = self.checks();
+        let since = match began < checks.migration.forwards_until {
+            true => checks.conditions.served_since(here),
+            false => checks.conditions.reaches_server_since(here),
+        };
+        if since.is_some_and(|since| since <= began) && allowance.is_some() {
             let why = || format!("at n{}: {result:?}", here + 1);
-            self.checks().check("stale-read", result.is_ok(), why);
+            checks.check("stale-read", result.is_ok(), why);
+        }
+        if let Some(allowance) = allowance
+            && checks.conditions.spared_since(here).is_some_and(|since| since <= began)
+        {
+            let time = checks.now() - began;
+            checks.check(
+                "failover-time",
+                result.is_ok() && time <= FAILOVER_TIME + allowance,
+                || format!("at n{}, a stale read ends after {time:?}: {result:?}", here + 1),
+            );
         }
         result.ok()
     }

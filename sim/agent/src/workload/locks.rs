@@ -60,11 +60,8 @@ impl User {
     /// `highest` is the previous `LockIndex`, with the epoch (the period between two snapshot
     /// restores) in which it was seen.
     async fn fencing_token(&self, session: &str, highest: (u64, u32)) -> Option<u64> {
-        if self.scenario.has("consul") {
-            return None;
-        }
         let epoch = self.checks().begin()?;
-        let entry = self.client.ask("GET /v1/kv/lock", "").await.ok()?.json()[0].take();
+        let entry = self.ask_store("GET /v1/kv/lock", "").await.ok()?.json()[0].take();
         if entry["Session"] != session {
             return None;
         }

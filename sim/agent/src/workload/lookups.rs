@@ -9,7 +9,7 @@ use std::{
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::User;
+use super::{User, drains::BATCH};
 use crate::{
     client::Response,
     instances::{Durability, Health, Instance, Listing, PROPAGATION},
@@ -48,6 +48,8 @@ enum Due {
     Listed(Instance),
     /// The instance must not be in DNS, because its agent is dead. The value is that agent's host.
     NotInDns(usize),
+    /// The instance's agent is known to have exited, so DNS must not even have it as a last resort.
+    Exited(usize),
 }
 
 impl User {
@@ -59,6 +61,9 @@ impl User {
         let now = checks.now();
         let due = |instance: &Instance| {
             let is_owned = instance.durability != Durability::External;
+            if is_owned && conditions.has_seen_exit(here, instance.host) {
+                return Some(Due::Exited(instance.host));
+            }
             if is_owned && conditions.missed_since(here, instance.host).is_some() {
                 return Some(Due::NotInDns(instance.host));
             }
@@ -78,7 +83,10 @@ impl User {
             (is_own || has_arrived()?).then(|| Due::Listed(instance.clone()))
         };
         let all = checks.instances.0.iter().filter(|(_, instance)| instance.service == service);
-        all.filter_map(|(port, instance)| Some((*port, due(instance)?))).collect()
+        all.filter_map(|(port, instance)| {
+            Some((*port, due(&instance.under(&checks.maintenance)?)?))
+        })
+        .collect()
     }
 
     /// Runs a lookup of `service`. Returns its result, and what it must say about each instance, by
@@ -138,9 +146,15 @@ impl User {
                     self.compare(port, &instance, is_found == instance.is_in_dns(), got);
                 }
                 Due::NotInDns(host) if is_last_resort(host) => {}
-                Due::NotInDns(host) => self.checks().check("dead-instance", !is_found, || {
-                    format!("DNS of n{} has {service} of the dead n{}", self.host() + 1, host + 1)
-                }),
+                Due::NotInDns(host) | Due::Exited(host) => {
+                    self.checks().check("dead-instance", !is_found, || {
+                        format!(
+                            "DNS of n{} has {service} of the dead n{}",
+                            self.host() + 1,
+                            host + 1
+                        )
+                    })
+                }
             }
         }
         Some(ports)
@@ -174,11 +188,20 @@ impl User {
     /// Looks up the services that come and go, and follows one of them with blocking queries.
     pub(super) async fn discover(&self, mut random: Random) {
         let followed = random.pick(&["app", "app", "far"]);
+        self.compare_lookups(&["app", "app", "far", "web"], followed, random).await;
+    }
+
+    /// Looks up and follows the service that loses its last instance.
+    pub(super) async fn discover_batch(&self, random: Random) {
+        self.compare_lookups(&[BATCH], BATCH, random).await;
+    }
+
+    async fn compare_lookups(&self, services: &[&str], followed: &str, mut random: Random) {
         let watched = RefCell::new(None);
         let look = async {
             loop {
                 sleep(Duration::from_millis(random.between(50, 1000))).await;
-                let service = random.pick(&["app", "app", "far", "web"]);
+                let service = random.pick(services);
                 if random.percent(50) {
                     self.compare_dns(service).await;
                 } else if let Some(response) = self.compare_http(service).await

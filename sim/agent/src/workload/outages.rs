@@ -35,7 +35,8 @@ impl User {
         let has_third_member = (0..self.scenario.primary())
             .any(|host| host != here && host != owner && !may_leave(host));
         let mut checks = self.checks();
-        if has_third_member && checks.conditions.is_known_healthy(here, owner) {
+        let may_be_drained = checks.maintenance.contains_key(&owner);
+        if has_third_member && !may_be_drained && checks.conditions.is_known_healthy(here, owner) {
             checks.check("healthy-service", has_instance, || {
                 format!("n{} finds no instance on the healthy n{}: {lookup}", here + 1, owner + 1)
             });

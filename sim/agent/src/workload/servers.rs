@@ -65,6 +65,7 @@ impl User {
     /// Transfers the leadership, and checks that another server leads unless a fault has
     /// intervened. `calm` is the time since which the cluster has had no fault.
     async fn transfer_leadership(&self, client: &Client, calm: Duration, old: &Value) {
+        self.checks().leader = None;
         let result = client.ask("POST /v1/operator/raft/transfer-leader", "").await.map(drop);
         let now = self.now();
         self.checks().transferred_at = now;

@@ -166,7 +166,18 @@ impl User {
     /// Whether every step so far that could affect `hosts` is harmless, or is one of `kinds`.
     pub(super) fn has_had_only(&self, hosts: &[usize], kinds: &[Kind]) -> bool {
         use Kind::{Expire, Heal, Intention, Register, Reload, Revoke, RotateKey, Toggle};
-        let harmless = [Expire, Heal, Intention, Register, Reload, Revoke, RotateKey, Toggle];
+        let harmless = [
+            Kind::Empty,
+            Kind::Settle,
+            Expire,
+            Heal,
+            Intention,
+            Register,
+            Reload,
+            Revoke,
+            RotateKey,
+            Toggle,
+        ];
         let leader_faults = self.checks().leader_faults.clone();
         let steps = self.scenario.steps.iter().filter(|step| self.has_had(step.kind));
         steps.chain(&leader_faults).all(|step| {
