@@ -138,7 +138,7 @@ const BENCHMARKS: [&str; 17] = [
 ];
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.
-const HELPERS: [(&str, &str); 9] = [
+const HELPERS: [(&str, &str); 10] = [
     ("compare-with-consul", "tests/compatibility/recorded_answers.rs"),
     ("debian-packages", "scripts/image"),
     ("harness.py", "scripts/agent-memory"),
@@ -147,6 +147,7 @@ const HELPERS: [(&str, &str); 9] = [
     ("recipe-stand-ins", "scripts/try-recipes"),
     ("many-envoys", "scripts/try-envoy"),
     ("screenshot", "tests/ui/readme_picture.rs"),
+    ("systemd_lab.py", "scripts/try-boot"),
     ("two-hosts", "tests/manual/tours.rs"),
 ];
 
