@@ -3,7 +3,7 @@
 //! - [`quorate_catalog::services`] has their definitions.
 //! - `registry` has the services and checks in memory.
 //! - [`endpoints`] says which ports belong to them.
-//! - `store` keeps them in the data directory.
+//! - `store` keeps them in the data directory, and `downtime` says how old they are at a start.
 //! - `runner` decides when checks run, and `probe` runs them.
 //!
 //! [`Local`] connects these modules. After each change, one task publishes it through gossip, and
@@ -12,6 +12,7 @@
 
 mod adopt;
 mod catalog_requests;
+mod downtime;
 pub mod endpoints;
 pub mod listening;
 mod probe;
@@ -523,7 +524,7 @@ async fn reached(
 #[derive(Debug)]
 pub struct LocalTasks {
     local: Arc<Local>,
-    _tasks: [Task; 3],
+    _tasks: [Task; 4],
 }
 
 /// Restores the saved services and checks, adds those from the configuration, and starts all
@@ -550,9 +551,10 @@ pub fn start(
         return Err(e);
     }
     let publisher = Task::start(publish(Arc::clone(local), node.clone(), parts.published));
+    let clock = Task::start(downtime::record(Arc::clone(local), dir.clone()));
     let saver = Task::start(store::save(Arc::clone(local), dir, parts.saved));
     let remover = Task::start(obey(Arc::clone(local), node.clone()));
-    Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover] })
+    Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover, clock] })
 }
 
 /// Reads the saved services and checks. An unreadable file is set aside under another name.

@@ -16,8 +16,8 @@ use quorate_host::random;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Check, CheckDefinition, Local, Outcome, Probe, ProbeContext, Registry, Source, probe,
-    registry::log_status,
+    Check, CheckDefinition, Local, Outcome, Probe, ProbeContext, Registry, Source,
+    downtime::Downtime, probe, registry::log_status,
 };
 
 /// Lower bound on `deregister_critical_service_after`, as in Consul. A shorter time could remove
@@ -39,7 +39,7 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
             Probe::Ttl(_) => Some(Task::start(expire(local, definition))),
             Probe::Alias { .. } => Some(Task::start(follow(local, definition))),
             Probe::Maintenance | Probe::Copied | Probe::Later(_) => None,
-            _ => Some(Task::start(repeat(local, definition, check.latest.output.is_empty()))),
+            _ => Some(Task::start(repeat(local, definition, check.latest.clone()))),
         };
     }
     let service = Some(&definition.service_id).filter(|id| !id.is_empty());
@@ -69,9 +69,38 @@ pub(super) fn time_left(check: &Check) -> Option<Duration> {
     Some(ttl.saturating_sub(check.reported.elapsed()))
 }
 
+/// Makes a restored check critical if its result has become too old while the agent was down.
+/// `ttl_left` is known after a clean stop. `downtime` is unknown after a run of version 0.6.
+pub(super) fn resume(
+    registry: &mut Registry,
+    id: &str,
+    ttl_left: Option<Duration>,
+    downtime: Option<Downtime>,
+) {
+    let Some(check) = registry.checks().get(id) else { return };
+    match check.definition.probe {
+        Probe::Ttl(ttl) => {
+            let left = ttl_left.or(downtime.map(|downtime| downtime.rest_of(ttl)));
+            resume_ttl(registry, id, left.unwrap_or(ttl));
+        }
+        // This agent does not run these checks, so their results follow their own sources.
+        Probe::Alias { .. } | Probe::Maintenance | Probe::Copied | Probe::Later(_) => {}
+        _ if check.latest.status == CheckStatus::Critical => {}
+        _ if downtime.is_some_and(Downtime::is_long) => {
+            // Without an output, the check counts as new, so its first result sets its status.
+            registry.report(id, Outcome { status: CheckStatus::Critical, output: String::new() });
+            tracing::info!(
+                check_id = id,
+                "saved result too old: {id} is critical until it has run"
+            );
+        }
+        _ => {}
+    }
+}
+
 /// Restores the time that a TTL check had left in an earlier run. It is capped at one full TTL, in
 /// case the clock has gone back.
-pub(super) fn resume(registry: &mut Registry, id: &str, left: Duration) {
+fn resume_ttl(registry: &mut Registry, id: &str, left: Duration) {
     let Some(check) = registry.check_mut(id) else { return };
     let Probe::Ttl(ttl) = check.definition.probe else { return };
     let now = Instant::now();
@@ -115,15 +144,16 @@ async fn expire(local: Weak<Local>, check: CheckDefinition) {
     }
 }
 
-/// Runs a check repeatedly at its interval. `is_fresh` says that the check has no result yet.
-async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
+/// Runs a check repeatedly at its interval. `latest` has no output if the check has not run yet.
+async fn repeat(local: Weak<Local>, check: CheckDefinition, latest: Outcome) {
+    let is_fresh = latest.output.is_empty();
     // A random offset keeps checks that were registered together from always running together.
     let random = f64::from(random::u32().unwrap_or(0)) / f64::from(u32::MAX);
     let mut next = Instant::now() + check.interval.mul_f64(random);
     let mut streak = if is_fresh { Streak::complete(&check) } else { Streak::default() };
     // Delay the first run, as Consul does, because a program that registers itself as passing may
     // not be listening yet.
-    if is_fresh && check.status == CheckStatus::Passing {
+    if is_fresh && check.status == CheckStatus::Passing && latest.status != CheckStatus::Critical {
         sleep_until(next).await;
         next += check.interval;
     }

@@ -1,5 +1,5 @@
 //! Persists the services and checks that were registered over HTTP, and the last result of every
-//! check, so that a restart changes no DNS answer.
+//! check, so that a quick restart changes no DNS answer.
 //!
 //! `files` does the IO. [`Stored`] is the whole content, and [`JournalEntry`] a line of the
 //! journal.
@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Check, CheckDefinition, Probe, Registry, ServiceDefinition,
+    downtime::{self, Downtime},
     registry::{Outcome, Service, Source},
     runner,
 };
@@ -42,6 +43,10 @@ pub(super) struct Stored {
     /// with another ID in its header is ignored. Versions without a journal leave the field out.
     #[serde(default)]
     journal: u64,
+    /// When the results were last known to be current, in milliseconds since 1970. Version 0.6 does
+    /// not save it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    alive: Option<u64>,
     /// Services by ID.
     services: BTreeMap<String, ServiceRecord>,
     checks: Vec<CheckDefinition>,
@@ -163,6 +168,7 @@ impl Stored {
         Self {
             version: VERSION,
             journal: 0,
+            alive: Some(now_ms()),
             services: services.map(|(id, s)| (id.clone(), s.record.clone())).collect(),
             checks: registered.map(|c| c.definition.clone()).collect(),
             results: results.collect(),
@@ -191,6 +197,9 @@ impl Stored {
             return Ok(downgrade::complete(dir, &bytes, stored));
         }
         stored.apply(files::read_journal(dir, stored.journal));
+        if stored.alive.is_some() {
+            stored.alive = stored.alive.max(downtime::last_alive(dir));
+        }
         Ok(stored)
     }
 
@@ -259,13 +268,15 @@ impl Stored {
             }
             registry.restore(&id, last.shown, last.since);
             registry.restore_stamp(&id, last.stamp.unwrap_or(0));
-            ends.extend(last.expires.map(|end| (id, end)));
+            ends.push((id, last.expires));
         }
-        // Resume TTL timers only after all results are restored. A check that expires now must get
+        // Resume the checks only after all results are restored. A check that fails now must get
         // a higher stamp (the number that orders failures) than every restored check, because
         // sessions are invalidated when the highest stamp of their checks rises.
+        let downtime = self.alive.map(Downtime::after);
         for (id, end) in ends {
-            runner::resume(registry, &id, Duration::from_millis(end.saturating_sub(now_ms())));
+            let left = end.map(|end| Duration::from_millis(end.saturating_sub(now_ms())));
+            runner::resume(registry, &id, left, downtime);
         }
         errors
     }

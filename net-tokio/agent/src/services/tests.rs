@@ -138,7 +138,7 @@ async fn a_restart_keeps_only_what_is_left_of_a_ttl() {
         (Some(now - MINUTE_MS), CheckStatus::Critical, 0..=0),
         // If the clock has gone back, the check gets at most one full TTL.
         (Some(u64::MAX), CheckStatus::Passing, 50..=60),
-        // After a crash no deadline is saved, so the check gets a full TTL.
+        // After a crash no deadline is saved, so the TTL counts from the crash.
         (None, CheckStatus::Passing, 50..=60),
     ] {
         saved["results"]["a"]["expires"] = end.into();

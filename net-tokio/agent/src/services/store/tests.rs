@@ -65,3 +65,29 @@ fn the_copy_takes_no_space() {
     let inode = |name| fs::metadata(dir.path().join(name)).unwrap().inode;
     assert_eq!(inode(downgrade::COPY), inode(FILE));
 }
+
+#[test]
+fn a_result_counts_only_if_the_agent_has_run_recently() {
+    use CheckStatus::{Critical, Passing};
+    const MINUTE_MS: u64 = 60_000;
+    let hour = Some(Duration::from_secs(3600));
+    let passing = CheckFields { status: Some("passing".into()), ..CheckFields::default() };
+    let tcp = Some("127.0.0.1:1".into());
+    let checks = vec![
+        CheckFields { id: Some("tcp".into()), tcp, interval: hour, ..passing.clone() },
+        CheckFields { id: Some("ttl".into()), ttl: hour, ..passing },
+    ];
+    let web = ServiceFields { name: Some("web".into()), checks, ..Default::default() };
+    let mut registry = Registry::new("one");
+    registry.put_service(ServiceDefinition::new(web).unwrap(), Source::Api, false).unwrap();
+    for (what, alive, want) in [
+        ("a restart", Some(now_ms()), [Passing, Passing]),
+        ("a reboot", Some(now_ms() - MINUTE_MS), [Critical, Passing]),
+        ("longer than the TTL", Some(now_ms() - 61 * MINUTE_MS), [Critical, Critical]),
+        ("the clock has gone back", Some(u64::MAX), [Critical, Passing]),
+        ("an upgrade from 0.6", None, [Passing, Passing]),
+    ] {
+        let after = restored(Stored { alive, ..Stored::of(&registry, false) });
+        assert_eq!(["tcp", "ttl"].map(|id| after.checks()[id].shown.status), want, "{what}");
+    }
+}

@@ -121,7 +121,8 @@ pub(super) fn lapse(w: &mut World, host: usize) -> Checked {
     w.within(3000, |w| has_status(w, other, "of-node", "critical", "has failed"))?;
     w.deregister(other, "alias")?;
     w.bring_up(host)?;
-    lapse_across_restart(w, host)
+    lapse_across_restart(w, host)?;
+    outdate_results(w, host)
 }
 
 /// Checks that an agent restart neither expires a TTL check early nor resets its timer.
@@ -136,4 +137,37 @@ fn lapse_across_restart(w: &mut World, host: usize) -> Checked {
     w.pass(end.saturating_sub(w.ms()))?;
     has_status(w, host, "service:silent", "critical", "TTL expired")?;
     w.deregister(host, "silent")
+}
+
+/// Checks that the results of checks outlast a quick restart after a crash, but no long downtime.
+/// The service hangs, so no new result hides the restored one.
+fn outdate_results(w: &mut World, host: usize) -> Checked {
+    let hangs = Rc::new(Cell::new(false));
+    let shared = Rc::clone(&hangs);
+    let _server = w.serve(host, PORT, async move |_, mut stream| {
+        if shared.get() {
+            std::future::pending::<()>().await;
+        }
+        drop(stream.write_all(&response(200, "")).await);
+    })?;
+    let url = format!("http://127.0.0.1:{PORT}/");
+    let checks = json!([
+        {"CheckID": "probed", "HTTP": url, "Interval": "60s", "Timeout": "50s"},
+        {"CheckID": "beating", "TTL": "12s", "Status": "passing"},
+    ]);
+    w.put(host, "agent/service/register", json!({"Name": "hanging", "Checks": checks}))?;
+    // Run for longer than the TTL without a change, so that the saved results are old.
+    for _ in 0..3 {
+        w.pass(6000)?;
+        w.put(host, "agent/check/pass/beating", Value::Null)?;
+    }
+    hangs.set(true);
+    for (downtime, status) in [(2000, "passing"), (15_000, "critical")] {
+        w.kill(host);
+        w.pass(downtime)?;
+        w.bring_up(host)?;
+        has_status(w, host, "probed", status, "")?;
+        has_status(w, host, "beating", status, "")?;
+    }
+    w.deregister(host, "hanging")
 }
