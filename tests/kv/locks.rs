@@ -103,6 +103,29 @@ fn a_program_stops_with_its_lock() {
     eventually("the program has ended", SOON, || !exists(child));
 }
 
+#[test]
+fn a_program_outlasts_a_restart_of_its_agent() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("agent-one", "127.0.0.11").server();
+    let mut a = spec.start();
+    let go = lab.path("go");
+    let program = format!("until [ -e {} ]; do sleep 0.1; done", go.display());
+    let mut holder = lock(&a, &[], &program);
+    let address = format!("-http-addr={}", a.http());
+    let words = ["lock", &address, "-verbose", "-monitor-retry=4", "other", &program];
+    let impatient = Process::start(binary::path(), &words);
+    holder.line("Starting handler", SOON);
+    impatient.line("Starting handler", SOON);
+    a.kill();
+    impatient.line("Lock lost", SOON);
+    // The program ends while the agent is still away, so the release has to wait, too.
+    fs::write(&go, "").expect("a file");
+    holder.line("Child terminated, releasing lock", SOON);
+    let a = spec.start();
+    assert_eq!(holder.wait(SOON), Some(0), "{}", holder.tail());
+    assert_eq!(a.get("/v1/kv/job?keys").status, 404);
+}
+
 /// Simulates a firewall that has lost its state: it drops the packets of the client agent's
 /// existing connections to the server, but lets new connections through.
 #[test]

@@ -32,8 +32,6 @@ use slot::{Settings, Slot};
 
 /// Exit code for `-child-exit-code` if the program fails.
 const EXIT_CHILD: u8 = 2;
-/// Default of `-monitor-retry`.
-const RETRIES: u32 = 3;
 
 /// What the flags say.
 struct Options<'a> {
@@ -75,7 +73,7 @@ impl<'a> Options<'a> {
         let name = p.given("name").map(String::from);
         let name = name
             .unwrap_or_else(|| format!("Consul lock for '{}' at '{prefix}'", program.join(" ")));
-        let retries = number("monitor-retry", RETRIES)?;
+        let retries = p.one("monitor-retry").map(|_| number("monitor-retry", 0)).transpose()?;
         Ok(Self {
             settings: Settings { prefix, name, limit, retries },
             program: program.to_vec(),
@@ -120,7 +118,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let lost = async {
         tokio::select! { () = slot.lost() => {}, () = expired => {} }
     };
-    let code = run(p, &options.program, lost, &mut signals, &say).await;
+    let code = run(p, &options.program, &slot, lost, &mut signals, &say).await;
     say(give_back(&slot).await?);
     Ok(code)
 }
@@ -160,6 +158,7 @@ async fn give_back(slot: &Slot<'_>) -> CommandResult<&'static str> {
 async fn run(
     p: &Parsed,
     program: &[&str],
+    slot: &Slot<'_>,
     lost: impl Future<Output = ()>,
     signals: &mut Signals,
     say: &impl Fn(&str),
@@ -180,16 +179,23 @@ async fn run(
             return failed;
         }
     };
+    let mut lost = pin!(lost);
     let (code, signal) = tokio::select! {
         ended = child.ended() => {
             if let Err(why) = &ended {
                 output::fail(&format!("Error running handler: {why}"));
             }
             say("Child terminated, releasing lock");
+            // The agent may be restarting. Without it, the lock would stay until its session ends.
+            tokio::select! {
+                () = slot.await_agent() => {}
+                () = &mut lost => {}
+                _ = signals.next() => {}
+            }
             return if ended.is_ok() { ExitCode::SUCCESS } else { failed };
         }
         // Another process may have the lock now.
-        () = lost => (output::fail("Lock lost, killing child"), Stop::Terminate),
+        () = &mut lost => (output::fail("Lock lost, killing child"), Stop::Terminate),
         signal = signals.next() => {
             say("Shutdown triggered, killing child");
             (ExitCode::SUCCESS, signal)

@@ -309,7 +309,7 @@ const LOCK: &[Flag] = &[
         "monitor-retry",
         "count",
         "Consecutive failed requests, one per second, after which the lock counts as lost. \
-         Default 3.",
+         Default: a lock lasts as long as its session, and a semaphore tolerates 9.",
     ),
     switch("verbose", "Print what happens to the lock."),
 ];

@@ -24,6 +24,14 @@ use crate::{
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// A session ends if it is not renewed for this time.
 const SESSION_TTL: Duration = Duration::from_secs(15);
+/// Time between two renewals. The rest of the TTL is how long the agent can be away, and exceeds
+/// the 10 seconds for which the leader keeps the sessions of a failed node.
+const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+/// How often a read is repeated by default if the agent refuses it, as with a deleted ACL token.
+const REFUSAL_RETRIES: u32 = 3;
+/// How often a semaphore repeats a read by default during an outage. No lock delay protects its
+/// slots, so a holder must give up before the leader ends the sessions of its failed node.
+const SEMAPHORE_RETRIES: u32 = 9;
 /// Time to wait after a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two attempts during the lock delay that follows the expiry of a session.
@@ -38,8 +46,8 @@ pub(super) struct Settings {
     pub(super) name: String,
     /// How many processes may hold the lock at the same time.
     pub(super) limit: u32,
-    /// Number of consecutive failed requests that are tolerated (`-monitor-retry`).
-    pub(super) retries: u32,
+    /// Number of consecutive failed requests that are tolerated (`-monitor-retry`), if given.
+    pub(super) retries: Option<u32>,
 }
 
 impl fmt::Display for Settings {
@@ -95,7 +103,7 @@ impl<'a> Slot<'a> {
     /// process therefore gives up no later than the leader could expire the session.
     pub(super) async fn keep_session(&self) {
         let mut renewed = Instant::now();
-        let mut pause = SESSION_TTL / 2;
+        let mut pause = RENEW_INTERVAL;
         loop {
             sleep(pause).await;
             let sent = Instant::now();
@@ -103,11 +111,11 @@ impl<'a> Slot<'a> {
             match self.change_session("renew", rest).await {
                 Ok(()) => {
                     renewed = sent;
-                    pause = SESSION_TTL / 2;
+                    pause = RENEW_INTERVAL;
                 }
                 Err(HttpError::Status { code: 404, .. }) => return,
                 Err(_) if renewed.elapsed() >= SESSION_TTL => return,
-                Err(_) => pause = RETRY_INTERVAL,
+                Err(_) => pause = RETRY_INTERVAL.min(SESSION_TTL.saturating_sub(renewed.elapsed())),
             }
         }
     }
@@ -140,6 +148,27 @@ impl<'a> Slot<'a> {
         }
     }
 
+    /// How many consecutive failed reads are tolerated, if the last one has this error.
+    fn retries(&self, error: &HttpError) -> u32 {
+        let is_outage = matches!(
+            error,
+            HttpError::Transport { .. } | HttpError::Status { code: 429 | 500.., .. }
+        );
+        match self.settings.retries {
+            Some(given) => given,
+            None if !is_outage => REFUSAL_RETRIES,
+            None if self.is_semaphore() => SEMAPHORE_RETRIES,
+            // `keep_session` gives up within the TTL. Even if the session ends earlier, the lock
+            // delay keeps others from the lock for that long.
+            None => u32::MAX,
+        }
+    }
+
+    /// Waits until the agent and the servers answer, or would have to be given up.
+    pub(super) async fn await_agent(&self) {
+        let _ = self.changed(&mut 0).await;
+    }
+
     /// Waits for a change after the `known` index, updates that index, and returns the keys.
     async fn changed(&self, known: &mut u64) -> Result<Vec<Entry>, HttpError> {
         let mut failures = 0;
@@ -151,7 +180,7 @@ impl<'a> Slot<'a> {
                     *known = if index < *known { 0 } else { index };
                     return Ok(entries);
                 }
-                Err(e) if failures >= self.settings.retries => return Err(e),
+                Err(e) if failures >= self.retries(&e) => return Err(e),
                 Err(_) => {
                     failures += 1;
                     *known = 0;
