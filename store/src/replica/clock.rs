@@ -9,8 +9,10 @@
 //! - Followers take the leader's time from the timestamps of writes with a TTL. So a new leader
 //!   continues with the time of the previous one, whatever its own wall clock says.
 //! - A snapshot may hide a rebase from its receiver, so its parts carry the leader's time.
+//! - A server may start with a wrong wall clock, and no write may follow. So heartbeats carry the
+//!   leader's time, too, in the field `log_term`, which the `raft` crate ignores in them.
 
-use super::{Replica, Ticket};
+use super::{Replica, Ticket, convert::RaftMessage};
 use crate::state::{Command, Op, Verb};
 
 /// Smallest difference between two clocks that counts as a step, in milliseconds.
@@ -53,6 +55,10 @@ pub(super) struct ExpiryClock {
     is_rebase_skipped: bool,
     /// The latest timestamp from another leader, until `advance` has adjusted the offset to it.
     timestamp: Option<LeaderTimestamp>,
+    /// The leader's time in the latest heartbeat, until `advance` has adjusted the offset to it.
+    heartbeat: Option<u64>,
+    /// Whether a heartbeat has replaced the time that the wall clock showed at the server's start.
+    has_leader_time: bool,
     ticks_without_leader: u64,
     /// Ticks since this server was last disconnected or paused.
     connected_ticks: u64,
@@ -91,6 +97,7 @@ impl ExpiryClock {
         if self.offset.is_none() && wall >= EARLIEST_WALL_MS {
             self.set(wall);
         }
+        self.follow_heartbeat();
         let Some(LeaderTimestamp { timestamp, is_recent }) = self.timestamp.take() else { return };
         let now = self.now();
         if !is_recent || self.connected_ticks == 0 {
@@ -104,6 +111,19 @@ impl ExpiryClock {
         }
     }
 
+    /// Only the first heartbeat sets this clock back, because a later one that shows an earlier
+    /// time was merely delayed. If the first one was delayed, a later one corrects that.
+    fn follow_heartbeat(&mut self) {
+        let Some(time) = self.heartbeat.take() else { return };
+        if self.connected_ticks <= RECONNECTED_TICKS {
+            return;
+        }
+        if !self.has_leader_time || time > self.now() {
+            self.install(time);
+        }
+        self.has_leader_time = true;
+    }
+
     /// Takes the leader's time from the TTL operations in an entry that another leader has written,
     /// so that this clock can follow it.
     pub(super) fn observe(&mut self, index: u64, command: &Command) {
@@ -113,6 +133,7 @@ impl ExpiryClock {
             _ => None,
         });
         let Some(first) = timestamps.next() else { return };
+        self.heartbeat = None;
         // The first and last timestamp differ only in an entry that rewrites all deadlines after a
         // step of the leader's clock. Their difference is then the size of the step.
         let last = timestamps.next_back().unwrap_or(first);
@@ -142,9 +163,10 @@ impl ExpiryClock {
         self.monotonic.wrapping_add(offset)
     }
 
-    /// Sets this clock to the leader's time, which was sent along with a snapshot.
+    /// Sets this clock to the leader's time, which was sent along with a snapshot or a heartbeat.
     pub(super) fn install(&mut self, now: u64) {
         self.timestamp = None;
+        self.heartbeat = None;
         if self.now().abs_diff(now) >= MIN_STEP_MS {
             self.set(now);
         }
@@ -165,6 +187,26 @@ impl Replica {
     pub(crate) fn set_clocks(&mut self, wall: u64, monotonic: u64) -> u64 {
         self.clock.advance(wall, monotonic);
         self.clock.now()
+    }
+
+    /// The time that fits the deadlines at this leader's commit index. `None` if no key has a
+    /// deadline, or if a committed entry may still move the clock.
+    pub(super) fn time_for_heartbeat(&self) -> Option<u64> {
+        let applied = self.state.index();
+        let is_settled = applied == self.committed() && self.clock.timestamp.is_none();
+        if !is_settled || self.state.keys().expiry().is_empty() {
+            return None;
+        }
+        Some(self.clock.now_by(self.clock.offset_at(applied)?))
+    }
+
+    /// Takes the leader's time from a heartbeat, if this server has the same state as the leader
+    /// had. Otherwise a rebase could lie between the two.
+    pub(super) fn note_time_of_heartbeat(&mut self, heartbeat: &RaftMessage) {
+        let is_current = heartbeat.term == self.term() && heartbeat.index == self.state.index();
+        if is_current && heartbeat.log_term > 0 && self.clock.timestamp.is_none() {
+            self.clock.heartbeat = Some(heartbeat.log_term);
+        }
     }
 
     /// Whether this leader has not adjusted the deadlines of keys to a step of the wall clock,
@@ -278,6 +320,18 @@ mod tests {
             clock.observe(7, &entry(timestamps));
             clock.advance(wall, 0);
             assert_eq!(clock.now(), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_heartbeat_sets_the_clock_back() {
+        let mut clock = follower(true);
+        let leader = START - HOUR;
+        let delayed = leader - 5000;
+        for (time, expected) in [(delayed, delayed), (leader, leader), (delayed, leader)] {
+            clock.heartbeat = Some(time);
+            clock.advance(START, 0);
+            assert_eq!(clock.now(), expected);
         }
     }
 

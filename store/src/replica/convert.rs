@@ -62,7 +62,7 @@ pub struct RaftMessage {
     pub(super) to: u64,
     pub(super) from: u64,
     pub(super) term: u64,
-    log_term: u64,
+    pub(super) log_term: u64,
     pub(super) index: u64,
     entries: Vec<LogEntry>,
     pub(super) commit: u64,

@@ -232,6 +232,7 @@ impl Replica {
         }
         if message.is_heartbeat() {
             self.leader_commit = self.leader_commit.max(message.index);
+            self.note_time_of_heartbeat(message);
         }
         self.known_commit = self.known_commit.max(message.commit);
         let Some(raft) = &mut self.raft else { return };

@@ -213,6 +213,7 @@ impl Replica {
                 // follower that it lags.
                 if message.is_heartbeat() {
                     message.index = self.committed();
+                    message.log_term = self.time_for_heartbeat().unwrap_or(0);
                 }
                 self.send(node, Body::Raft(Box::new(message)));
             }

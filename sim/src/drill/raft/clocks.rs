@@ -34,7 +34,7 @@ enum Past {
     /// The server is cut off, so it receives a write with a TTL seconds late.
     Cut,
     Paused,
-    /// The server starts with a wrong clock, and then receives a write with a TTL.
+    /// The server starts with a wrong clock, and may then receive a write with a TTL.
     WrongClock,
     /// The server's clock is behind, which only the time in an old log entry reveals.
     EarlyClock,
@@ -67,7 +67,11 @@ fn prepare(c: &mut Cluster, past: Past, step: i64) -> Checked<usize> {
             c.restart(n);
             if past == Past::WrongClock {
                 settle(c)?;
-                put(c, "other", TTL)?;
+                if c.draws.percent(50) {
+                    put(c, "other", TTL)?;
+                } else {
+                    c.wait(1500)?;
+                }
             }
         }
         Past::Deposed => {
