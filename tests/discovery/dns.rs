@@ -1,8 +1,8 @@
 //! Tests of DNS replies: flags, sections, names and TTLs, compared with those of Consul.
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
 
-use crate::support::{Agent, Lab, dns, lab};
+use crate::support::{Agent, Lab, dns, eventually, lab};
 use hickory_proto::{
     op::{OpCode, ResponseCode},
     rr::RecordType::{self, A, AAAA, ANY, AXFR, CNAME, MX, NS, PTR, SOA, SRV, TXT},
@@ -206,4 +206,22 @@ fn names_without_secrets_are_answered_before_the_tokens_are_known() {
     assert_eq!(found, ["c0000201.addr.consul. 0 IN A 192.0.2.1"]);
     assert_eq!(agent.dig("example.com.", RecordType::A).code(), ResponseCode::Refused);
     assert_eq!(agent.dig("one.node.consul.", RecordType::A).code(), ResponseCode::ServFail);
+}
+
+/// A second agent, with the domain `site`, stands in for the DNS server of the host.
+#[test]
+#[ignore = "needs namespaces"]
+fn the_servers_of_the_host_resolve_the_host_name_of_a_service() {
+    let Some(lab) = lab!(private) else { return };
+    let servers = lab.write("resolv.conf", "nameserver 127.0.0.10\n");
+    let mount = Command::new("mount").arg("--bind").arg(servers).arg("/etc/resolv.conf").status();
+    assert!(mount.unwrap().success());
+    let site = lab.agent("db", "127.0.0.10").arg("-domain=site").arg("-dns-port=53");
+    let mut site = site.server().start();
+    let service = r#"-hcl=service { name = "rds" address = "db.node.site" }"#;
+    let one = lab.agent("one", "127.0.0.11").server().arg(service).start();
+    let answers = || one.dig("rds.service.consul", A).answers().join(", ");
+    eventually("the address follows the CNAME", SOON, || answers().contains("A 127.0.0.10"));
+    site.kill();
+    assert!(answers().ends_with("CNAME db.node.site."), "{}", answers());
 }

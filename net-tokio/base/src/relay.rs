@@ -4,7 +4,8 @@
 //! names as before, so queries and replies are passed on byte by byte, except for their ID. The
 //! file is read for each query, because DHCP clients and others change it at any time.
 //!
-//! Servers on this host are not asked. They may read the same file, and ask the agent in turn.
+//! Nothing is passed on to servers on this host. They may read the same file, and ask the agent in
+//! turn.
 //!
 //! Invariant: at most [`MAX_FORWARDS`] queries wait for a reply. Further ones fail immediately.
 
@@ -83,14 +84,33 @@ impl Relay {
         self.ask(query, is_tcp).await.unwrap_or(ours)
     }
 
+    /// Resolves the host name of a service. The agent itself asks this query, so it cannot have
+    /// come from a server on this host, and those are asked as well. With `stays_here`, only those
+    /// are asked.
+    pub async fn resolve(&self, query: &[u8], stays_here: bool) -> Option<Vec<u8>> {
+        let is_wanted = |server| !stays_here || is_here(server);
+        let reply = self.ask_some(query, false, is_wanted).await?;
+        let is_truncated = reply.get(2).is_some_and(|flags| flags & 0x02 != 0);
+        if is_truncated { self.ask_some(query, true, is_wanted).await } else { Some(reply) }
+    }
+
     /// Relays a query, and returns the first usable reply, or else an error reply. Returns `None`
     /// if no server replies or too many queries are waiting.
     async fn ask(&self, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
+        self.ask_some(query, is_tcp, |server| !is_here(server)).await
+    }
+
+    async fn ask_some(
+        &self,
+        query: &[u8],
+        is_tcp: bool,
+        is_wanted: impl Fn(SocketAddr) -> bool,
+    ) -> Option<Vec<u8>> {
         let _slot = self.slots.try_acquire().ok()?;
         let text = resolver_config().map(String::into_bytes);
         let text = text.unwrap_or_else(|| fs::read(&self.file).unwrap_or_default());
         let mut servers = servers(&String::from_utf8_lossy(&text));
-        servers.retain(|server| !is_here(*server));
+        servers.retain(|server| is_wanted(*server));
         first_reply(servers, query, is_tcp).await
     }
 }

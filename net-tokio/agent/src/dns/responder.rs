@@ -20,7 +20,11 @@ use hickory_proto::{
     },
 };
 use hickory_server::{net::xfer::Protocol, server::Request};
-use quorate_base::{counters::DnsCounters, forward::Forwarder};
+use quorate_base::{
+    counters::DnsCounters,
+    forward::Forwarder,
+    relay::{self, Relay},
+};
 use quorate_catalog::{
     dns::{
         answer::{Answer, Context, Outcome, Question, address, answer, wants},
@@ -53,6 +57,8 @@ const EXTENDED_ERROR: EdnsCode = EdnsCode::Unknown(15);
 const MAX_CNAME_DEPTH: usize = 4;
 /// Time that a DNS query waits for the leader to assign a virtual IP to a service.
 const LEADER_TIME: Duration = Duration::from_secs(2);
+/// Time that a DNS query waits for the host's DNS servers to resolve the host name of a service.
+const HOST_NAME_TIME: Duration = Duration::from_secs(2);
 
 /// The context of a query that another datacenter has forwarded.
 #[derive(Debug)]
@@ -84,6 +90,8 @@ pub struct Responder {
     zone: Zone,
     forwarder: Forwarder,
     elsewhere: RemoteDatacenters,
+    /// The host's DNS servers, which resolve the host names of services if there is no recursor.
+    pub(super) host_servers: Option<Relay>,
     seed: AtomicU64,
     /// The DNS server's counters.
     pub counters: Arc<DnsCounters>,
@@ -138,7 +146,15 @@ impl Responder {
         let forwarder = Forwarder::new(recursors, zone.config.recursor_timeout);
         let elsewhere = RemoteDatacenters::default();
         let seed = AtomicU64::new(seed);
-        Self { handle, zone, forwarder, elsewhere, seed, counters: Arc::default() }
+        Self {
+            handle,
+            zone,
+            forwarder,
+            elsewhere,
+            host_servers: None,
+            seed,
+            counters: Arc::default(),
+        }
     }
 
     fn context(&self, view: &View, max_bytes: u16, other: Option<&Other>) -> Context {
@@ -327,10 +343,24 @@ impl Responder {
         for _ in 0..MAX_CNAME_DEPTH {
             let Some(question) = next else { break };
             let found = self.direct(&question, max_bytes, None).await;
+            // Without recursors, the agent refuses the names outside of its domain.
+            if found.code == ResponseCode::Refused && self.recursors().is_empty() {
+                reply.answers.extend(Box::pin(self.ask_host(&question)).await.unwrap_or_default());
+                break;
+            }
             next = followed(&question, &found);
             reply.answers.extend(found.answers);
         }
         reply
+    }
+
+    /// Asks the host's DNS servers, if programs may depend on this agent for a complete answer:
+    /// because it listens on port 53, or through a forwarder on this host, such as dnsmasq.
+    async fn ask_host(&self, question: &Request) -> Option<Vec<Record>> {
+        let is_resolver = self.handle.info.dns_addrs.iter().any(|addr| addr.port() == relay::PORT);
+        let asked = self.host_servers.as_ref()?.resolve(question.as_slice(), !is_resolver);
+        let reply = timeout(HOST_NAME_TIME, asked).await.ok()??;
+        Some(Message::from_vec(&reply).ok()?.answers)
     }
 }
 

@@ -109,7 +109,9 @@ impl DnsServer {
         }
         let zone = Zone::new(&handle.info, config)?;
         let seed = random::u64().map_err(DnsError::Random)?;
-        let responder = Arc::new(Responder::new(handle, zone, seed));
+        let mut responder = Responder::new(handle, zone, seed);
+        responder.host_servers = Some(Relay::new(Path::new(relay::SERVERS)));
+        let responder = Arc::new(responder);
         let limit = ConnectionLimit::new(max_connections);
         let mut tasks = JoinSet::new();
         for socket in udp {
