@@ -61,7 +61,8 @@ case $1 in
     # The route and the kernel program for virtual addresses outlive the proxy.
     if [ -e /run/quorate-proxy ]; then "$to/bin/quorate" connect prepare -remove || true; fi
     if [ -x "$to/lib/quorate/names" ]; then "$to/lib/quorate/names" remove; fi
-    rm -f "$units/quorate.service" "$units/quorate-proxy.service" "$units/quorate-wait.service" "$units"/quorate-names.*
+    rm -f "$units/quorate.service" "$units/quorate-proxy.service" "$units/quorate-rules.service" \
+        "$units/quorate-wait.service" "$units"/quorate-names.*
     if has_systemd; then systemctl daemon-reload; fi
     rm -rf "$to/bin/quorate" "$to/lib/quorate" "$to/share/quorate" "$to/share/man/man1/quorate.1" \
         "$to/share/bash-completion/completions/quorate" \
@@ -108,7 +109,8 @@ if [ -f /etc/quorate.d/cluster/ca.pem ] && [ ! -s /etc/quorate-ca.pem ]; then
 fi
 "$to/lib/quorate/names" upgrade
 if has_systemd; then
-    for unit in quorate.service quorate-proxy.service quorate-wait.service quorate-names.service quorate-names.path; do
+    for unit in quorate.service quorate-proxy.service quorate-rules.service \
+        quorate-wait.service quorate-names.service quorate-names.path; do
         sed "s|/usr/bin/quorate|$to/bin/quorate|; s|/usr/lib/quorate|$to/lib/quorate|" "$unit" >"$units/$unit"
     done
     systemctl daemon-reload

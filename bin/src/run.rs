@@ -140,6 +140,7 @@ fn dispatch(p: &Parsed) -> ExitCode {
         Action::Man => print(&man::page()),
         Action::MayRemove => block_on(client::migrate::packages::may_remove()),
         Action::Validate => validate(p),
+        Action::Prepare if p.is_on("keep-rules") => block_on(proxy::keep_rules(p)),
         Action::Prepare => proxy::prepare(p),
         Action::Proxy => proxy::command(p),
         Action::Version => version_command(p),

@@ -449,6 +449,28 @@ fn a_published_port_takes_no_virtual_address() {
 
 #[test]
 #[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
+fn flushed_rules_come_back() {
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
+    assert_eq!(quorate(&["connect", "prepare", "-user=7009"]).code, Some(0));
+    let tables = || ["ip", "ip6"].map(|family| sh(&format!("nft list table {family} quorate")));
+    let before = tables();
+    let flush = |what: &str| {
+        sh(&format!("nft flush {what}")).unwrap();
+        eventually("the rules are back", SOON, || tables() == before);
+    };
+    let mut keeper = Process::start(binary::path(), &["connect", "prepare", "-keep-rules"]);
+    flush("ruleset");
+    flush("chain ip quorate sources");
+    keeper.kill();
+    let agent = agent(&lab, SERVICES);
+    let _proxy = proxy(&agent, "");
+    flush("ruleset");
+    flush("table ip quorate");
+}
+
+#[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn prepare_leaves_a_range_in_use_alone_and_can_be_undone() {
     let Some(_lab) = lab!(private) else { return };
     require_virtual_addresses();

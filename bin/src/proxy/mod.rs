@@ -64,10 +64,27 @@ pub(crate) fn as_envoy(words: &[String]) -> Option<ExitCode> {
 }
 
 fn start(level: &str, log_json: bool, options: Result<Options, ProxyError>) -> ExitCode {
+    output::finish(init_log(level, log_json).and(options).and_then(run::run))
+}
+
+fn init_log(level: &str, log_json: bool) -> Result<(), ProxyError> {
     let settings = Settings { log_level: Some(level.into()), log_json, ..Settings::default() };
     let plan = LogPlan::new(&settings).map_err(ProxyError::Log);
-    let log = plan.and_then(|plan| agent::init_log(&plan).map(drop).map_err(ProxyError::Io));
-    output::finish(log.and(options).and_then(run::run))
+    plan.and_then(|plan| agent::init_log(&plan).map(drop).map_err(ProxyError::Io))
+}
+
+/// `connect prepare -keep-rules`: restores the nftables rules for a proxy that is not root.
+/// It is a process of its own, so that the proxy, which faces the network, cannot change the
+/// firewall.
+pub(crate) async fn keep_rules(p: &Parsed) -> ExitCode {
+    if p.is_on("remove") || p.given("user").is_some() {
+        return output::fail(&p.spec.wrong_usage("-keep-rules takes no other flag."));
+    }
+    let log = init_log("info", false);
+    if log.is_ok() {
+        kernel::keep_rules().await;
+    }
+    output::finish(log)
 }
 
 /// `connect prepare`: sets up the host's network for virtual IPs, which needs root.

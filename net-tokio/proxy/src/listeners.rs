@@ -261,6 +261,8 @@ pub struct Listeners {
     pub has_prepared: bool,
     /// When this process last checked that no real network overlaps the virtual addresses.
     range_checked: Option<Instant>,
+    /// The task that restores the nftables rules, if this process runs as root.
+    rules: Option<Task>,
 }
 
 impl Listeners {
@@ -312,6 +314,7 @@ impl Listeners {
     fn check_host(&mut self, address: &Address) {
         if self.range_checked.is_none() && is_privileged() {
             kernel::prepare_extras().iter().for_each(|line| tracing::warn!("{line}"));
+            self.rules = Some(Task::start(kernel::keep_rules()));
         }
         if self.range_checked.is_some_and(|at| at.elapsed() < RANGE_CHECK_INTERVAL) {
             return;

@@ -121,6 +121,11 @@ const CA_FLAGS: &[Flag] = &[
 const PREPARE: &[Flag] = &[
     one("user", "name", "User that runs the proxy."),
     switch("remove", "Remove the virtual addresses from this host. A reboot removes them, too."),
+    switch(
+        "keep-rules",
+        "Keep running on a prepared host, and restore the nftables rules whenever a firewall has \
+         deleted them. A proxy that runs as root does that itself.",
+    ),
 ];
 
 const PAIR: Operands = Any("<source> <destination>");

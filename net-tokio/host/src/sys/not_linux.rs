@@ -100,6 +100,14 @@ pub mod kernel {
         Vec::new()
     }
 
+    pub fn restore_rules() -> io::Result<bool> {
+        none()
+    }
+
+    pub fn has_listener() -> bool {
+        false
+    }
+
     pub fn check_addresses() -> io::Result<()> {
         Ok(())
     }

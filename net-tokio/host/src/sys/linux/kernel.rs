@@ -15,8 +15,8 @@ mod openers;
 mod routes;
 
 pub use self::{
-    bpf::{attach, may_use_sources, prepare},
-    extras::{prepare_extras, remove},
+    bpf::{attach, has_listener, may_use_sources, prepare},
+    extras::{prepare_extras, remove, restore_rules},
     netlink::owner,
     openers::opener,
     routes::{check_addresses, local_interface},

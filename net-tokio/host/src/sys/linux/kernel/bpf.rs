@@ -280,6 +280,13 @@ pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
     unsafe { call(MAP_UPDATE_ELEM, &attributes) }.map(drop)
 }
 
+/// Whether a running proxy has [`attach`]ed its listener. False if this process may not know.
+pub fn has_listener() -> bool {
+    let Ok(map) = pins().and_then(|pins| open(&pins.map)) else { return false };
+    // SAFETY: key and value have the sizes with which the map was created.
+    unsafe { lookup(&map, &[0; 4], &mut [0; 8]) }.is_ok()
+}
+
 /// Undoes [`prepare`]. `PIN_DIR` itself stays, because deleting it would also detach what other
 /// mount namespaces have mounted there.
 ///

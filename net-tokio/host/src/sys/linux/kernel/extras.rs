@@ -5,7 +5,7 @@ use std::{
     net::{Ipv6Addr, UdpSocket},
 };
 
-use super::{bpf, nftables, openers, routes};
+use super::{SOURCES_V6, bpf, nftables, openers, routes};
 
 /// Adds the optional firewall rules, filter and routes after [`prepare`](bpf::prepare), or restores
 /// them if they were removed. Returns a warning for each part that the kernel refuses.
@@ -39,6 +39,24 @@ pub fn prepare_extras() -> Vec<String> {
         done.err().map(|e| format!("{what} not added: {e} ({effect})"))
     });
     failed.collect()
+}
+
+/// Adds the nftables rules again if they are gone, as after a firewall's `flush ruleset`. Returns
+/// whether they were gone. Does nothing on a host that is not prepared for virtual addresses.
+///
+/// # Errors
+/// Fails without `CAP_NET_ADMIN`, or if the kernel lacks nftables.
+pub fn restore_rules() -> io::Result<bool> {
+    let Ok(user) = bpf::proxy_user() else { return Ok(false) };
+    let lacks_v6 = routes::local_interface(SOURCES_V6.into()).is_some() && !nftables::has_v6();
+    if lacks_v6 {
+        nftables::add_v6(user)?;
+    }
+    let lacks_v4 = !nftables::has_v4();
+    if lacks_v4 {
+        nftables::add_v4(user)?;
+    }
+    Ok(lacks_v4 || lacks_v6)
 }
 
 /// Takes back what [`prepare`](bpf::prepare) and [`prepare_extras`] have done.

@@ -7,14 +7,14 @@
 //!
 //! The numbers are those of `linux/netfilter/nf_tables.h`.
 
-use std::io;
+use std::{cell::RefCell, io};
 
 use nix::libc;
 use rustix::net::netlink::NETFILTER;
 
 use super::{
     SOURCES_V6,
-    netlink::{ask, attribute, message, nested, open},
+    netlink::{ThreadSocket, ask, ask_kept, attribute, find, message, nested, open},
 };
 use crate::types::NETWORK;
 
@@ -25,6 +25,7 @@ const BATCH_END: u16 = 17;
 const NEW_TABLE: u8 = 0;
 const DELETE_TABLE: u8 = 2;
 const NEW_CHAIN: u8 = 3;
+const GET_CHAIN: u8 = 4;
 const NEW_RULE: u8 = 6;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
@@ -33,6 +34,8 @@ const OUTPUT: u32 = 3;
 /// The earliest priority that NAT may have. Container engines use -100.
 const PRIORITY: i32 = -199;
 const REGISTER: u32 = 1;
+/// The attribute of a chain that counts its rules.
+const CHAIN_USE: u16 = 6;
 
 /// The kind of a message, and its attributes.
 type Command = (u8, Vec<Vec<u8>>);
@@ -124,6 +127,27 @@ pub(super) fn add_v4(user: u32) -> io::Result<()> {
 /// Adds the table for IPv6, which only reserves the source addresses for the proxy's `user`.
 pub(super) fn add_v6(user: u32) -> io::Result<()> {
     replace(IPV6, &[reserve_sources(8, &SOURCES_V6.octets()[..12], user)])
+}
+
+/// Whether each of these chains exists and has a rule.
+fn has_rules(family: u8, chains: &[&str]) -> bool {
+    thread_local!(static SOCKET: ThreadSocket = const { RefCell::new(None) });
+    chains.iter().all(|name| {
+        let content = [vec![family, 0, 0, 0], text(1, NAME), text(3, name)].concat();
+        let request = message(u16::from_be_bytes([SUBSYSTEM, GET_CHAIN]), 0, &content);
+        let Ok(chain) = ask_kept(&SOCKET, Some(NETFILTER), &request) else { return false };
+        find(&chain, 4, CHAIN_USE).map_or(0, u32::from_be_bytes) > 0
+    })
+}
+
+/// Whether the rules of [`add_v4`] are in place.
+pub(super) fn has_v4() -> bool {
+    has_rules(IPV4, &["prerouting", "output", "sources"])
+}
+
+/// Whether the rule of [`add_v6`] is in place.
+pub(super) fn has_v6() -> bool {
+    has_rules(IPV6, &["sources"])
 }
 
 /// Removes the IPv4 and IPv6 tables.
