@@ -9,6 +9,7 @@
 //! - `packets` checks the sender of each packet, `convert` translates to the types of `raft`.
 //! - `flow` limits the entries on their way to a follower.
 //! - `transfer` sends snapshots, in parts.
+//! - `keepalive` has the packets that stand for heartbeats during a long step.
 //! - `clock` is the time by which keys expire.
 //! - `locks` has what a leader writes for sessions and fencing tokens.
 //! - `report` says how a server is doing.
@@ -26,6 +27,7 @@ mod clock;
 mod convert;
 mod flow;
 mod image;
+mod keepalive;
 mod leader;
 mod locks;
 mod log;

@@ -5,3 +5,4 @@ mod failover;
 mod operator;
 mod scheduled_snapshots;
 mod snapshots;
+mod stalls;

@@ -117,7 +117,7 @@ fn all_injected_bugs_apply() {
 }
 
 /// Benchmark scripts, which CI need not run.
-const BENCHMARKS: [&str; 17] = [
+const BENCHMARKS: [&str; 18] = [
     "access-cost",
     "agent-memory",
     "build-cost",
@@ -133,6 +133,7 @@ const BENCHMARKS: [&str; 17] = [
     "new-agent",
     "register-many",
     "request-cost",
+    "route-costs",
     "tls-cost",
     "write-stalls",
 ];

@@ -9,6 +9,7 @@
 //! - `reconnect` spreads out the connections of a large cluster's agents to a new leader.
 //! - `leader_transfer` transfers Raft leadership before a shutdown and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
+//! - `outbox` sends that server's packets, and keeps its heartbeats going during long steps.
 //! - `sessions` decides whether a session's node and health checks invalidate it.
 //! - `disk` writes in the background, many changes at a time.
 //! - `datacenters` forwards requests to other datacenters.
@@ -35,6 +36,7 @@ mod leader_transfer;
 pub mod leaves;
 mod listener;
 pub mod login;
+mod outbox;
 mod reads;
 mod reconnect;
 mod replication;
@@ -60,7 +62,7 @@ use quorate_base::task::BoxFuture;
 use quorate_catalog::view::View;
 use quorate_certificates::service;
 use quorate_core::{ClusterId, NodeId};
-use quorate_host::{random, sync::Lock as _};
+use quorate_host::{random, standby::Standby, sync::Lock as _};
 use store::{
     access::Caller,
     client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
@@ -170,6 +172,8 @@ pub struct Store {
     sessions_request: Mutex<Option<oneshot::Sender<Vec<Session>>>>,
     /// The rate limits, which the local server reads before each request.
     request_limits: Mutex<RequestLimits>,
+    /// The tasks of the local Raft server, which go on while the event loop is stalled.
+    standby: Standby,
     links: Links,
     detour: Mutex<Option<detour::Detour>>,
     /// The WAN pool, if this agent is a server in it.
@@ -205,6 +209,7 @@ impl Store {
             leaves: leaves::Leaves::default(),
             view: Arc::clone(&links.view),
             links,
+            standby: Standby::default(),
             detour: Mutex::default(),
             is_reading: AtomicBool::new(server.is_some()),
             server,

@@ -237,6 +237,13 @@ impl World {
         });
         let tick = host.tick;
         self.after(tick, Event::Tick(n, boot));
+        if self.has_congestion && self.draws.below(20) == 0 {
+            // The agent sends these during a long step, so before the outputs of that step.
+            let replica = self.hosts[n].server.as_ref().and_then(Server::replica);
+            for (to, packet) in replica.map(|replica| replica.keepalives()).unwrap_or_default() {
+                self.transmit(n, to, *packet);
+            }
+        }
         self.drain(n);
     }
 

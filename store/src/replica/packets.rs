@@ -1,7 +1,7 @@
 //! Packets between servers, and the checks that keep a server with an outdated disk out of Raft.
 
 use quorate_core::NodeId;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::MessageType;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -256,13 +256,8 @@ impl Replica {
         if !message.is_heartbeat() || message.term != self.term() {
             return;
         }
-        let mut answer = Message::default();
-        answer.set_msg_type(MessageType::MsgHeartbeatResponse);
-        answer.from = message.to;
-        answer.to = message.from;
-        answer.term = message.term;
-        answer.context = message.context.clone();
-        if let Some(answer) = RaftMessage::from_raft(&answer) {
+        if let Some(mut answer) = self.bare_message(MessageType::MsgHeartbeatResponse, from.id) {
+            answer.context = message.context.clone();
             self.send(from.node, Body::Raft(Box::new(answer)));
         }
     }

@@ -13,8 +13,12 @@ use arc_swap::ArcSwap;
 use quorate_base::task;
 use quorate_catalog::view::View;
 use quorate_core::NodeId;
+use quorate_host::standby::Standby;
 use store::replica::{Packet, TICK};
-use tokio::{sync::mpsc, time::sleep};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::sleep,
+};
 
 use crate::rpc::{
     keys::Keys,
@@ -32,17 +36,21 @@ type Queue = mpsc::Receiver<Box<Packet>>;
 struct Queues {
     control: mpsc::Sender<Box<Packet>>,
     bulk: mpsc::Sender<Box<Packet>>,
+    /// Opens the connections although no packet waits.
+    wanted: Arc<Notify>,
 }
 
 /// The connections to all other servers.
 pub(crate) struct Peers {
     links: Links,
     queues: BTreeMap<NodeId, Queues>,
+    /// Polls the connections while the event loop is stalled.
+    pub(crate) standby: Standby,
 }
 
 impl Peers {
     pub(crate) fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
-        Self { links: Links::new(view, keys), queues: BTreeMap::new() }
+        Self { links: Links::new(view, keys), queues: BTreeMap::new(), standby: Standby::default() }
     }
 
     /// Closes the connections to all nodes for which `is_server` is false.
@@ -50,27 +58,42 @@ impl Peers {
         self.queues.retain(|id, _| is_server(id));
     }
 
-    /// Sends a packet. It is lost if the connection is slow or broken.
-    pub(crate) fn send(&mut self, to: NodeId, packet: Box<Packet>) {
-        let queues = self.queues.entry(to).or_insert_with(|| {
+    fn queues(&mut self, to: NodeId) -> &Queues {
+        self.queues.entry(to).or_insert_with(|| {
             let (control, control_queue) = mpsc::channel(MAX_QUEUED_PACKETS);
             let (bulk, bulk_queue) = mpsc::channel(MAX_QUEUED_PACKETS);
-            task::spawn(feed(self.links.clone(), to, control_queue, bulk_queue));
-            Queues { control, bulk }
-        });
+            let wanted = Arc::default();
+            let feed = feed(self.links.clone(), to, control_queue, bulk_queue, Arc::clone(&wanted));
+            task::spawn(self.standby.clone().connection(feed));
+            Queues { control, bulk, wanted }
+        })
+    }
+
+    /// Asks for the connections to a server to be opened, if they are closed. Call it regularly,
+    /// because the request can get lost.
+    pub(crate) fn connect(&mut self, to: NodeId) {
+        self.queues(to).wanted.notify_waiters();
+    }
+
+    /// Sends a packet. It is lost if the connection is slow or broken.
+    pub(crate) fn send(&mut self, to: NodeId, packet: Box<Packet>) {
+        let queues = self.queues(to);
         let queue = if packet.is_bulk() { &queues.bulk } else { &queues.control };
         let _ = queue.try_send(packet);
     }
 }
 
 /// Sends packets to a server. Opens the connections again if one breaks.
-async fn feed(links: Links, to: NodeId, mut control: Queue, mut bulk: Queue) {
+async fn feed(links: Links, to: NodeId, mut control: Queue, mut bulk: Queue, wanted: Arc<Notify>) {
     loop {
         let (first_control, first_bulk) = tokio::select! {
             biased;
-            Some(packet) = control.recv() => (Some(packet), None),
+            packet = control.recv() => match packet {
+                Some(packet) => (Some(packet), None),
+                None => return,
+            },
             Some(packet) = bulk.recv() => (None, Some(packet)),
-            else => return,
+            () = wanted.notified() => (None, None),
         };
         let Some(route) = Route::of(&links.view.load(), to) else { continue };
         let connect = || Box::pin(links.connect(route, Purpose::Raft));

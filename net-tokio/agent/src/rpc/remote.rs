@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    future::poll_fn,
     io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
@@ -16,6 +17,7 @@ use quorate_core::NodeId;
 use quorate_host::{net::TcpStream, sync::Lock as _};
 use store::server;
 use tokio::{
+    runtime::Handle,
     sync::{OnceCell, mpsc, oneshot},
     time::{Instant, sleep, timeout},
 };
@@ -102,11 +104,20 @@ pub(crate) struct Links {
     pub(crate) keys: Keys,
     open: Arc<Mutex<BTreeMap<NodeId, Link>>>,
     opening: Arc<Mutex<BTreeMap<NodeId, Attempt>>>,
+    /// The event loop that runs the connections for requests, whichever task opens them. Otherwise
+    /// the DNS server's event loop could end up decoding the responses for all HTTP clients.
+    event_loop: Option<Handle>,
 }
 
 impl Links {
     pub(crate) fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
-        Self { view, keys, open: Arc::default(), opening: Arc::default() }
+        Self {
+            view,
+            keys,
+            open: Arc::default(),
+            opening: Arc::default(),
+            event_loop: Handle::try_current().ok(),
+        }
     }
 
     /// Whether a server speaks this protocol version.
@@ -211,7 +222,12 @@ impl Links {
             all.retain(|_, (began, end)| !end.initialized() && began.elapsed() < time);
             Arc::clone(&all.entry(server).or_insert_with(|| (Instant::now(), Arc::default())).1)
         };
-        let is_open = *attempt.get_or_init(|| self.add(server)).await;
+        let mut add = Box::pin(self.add(server));
+        let add = poll_fn(|cx| {
+            let _on_its_loop = self.event_loop.as_ref().map(Handle::enter);
+            add.as_mut().poll(cx)
+        });
+        let is_open = *attempt.get_or_init(|| add).await;
         if is_open { self.existing(server) } else { None }
     }
 

@@ -29,7 +29,7 @@ use store::{
 };
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     task::yield_now,
     time::{Instant, sleep, timeout},
 };
@@ -48,8 +48,8 @@ use crate::{
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a connection from an unknown agent waits for gossip to make that agent a member.
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of connections accepted before yielding. It is small because Raft and gossip share this
-/// thread, and would be delayed by a long run of TLS handshakes.
+/// Number of connections accepted before yielding. It is small because Raft shares this thread,
+/// and would be delayed by a long run of TLS handshakes.
 const ACCEPT_BATCH: u64 = 4;
 
 /// The state that all connections on the server port share.
@@ -136,6 +136,8 @@ struct Accepted {
     /// Whether the agent on the other side is in this datacenter.
     is_near: bool,
     may_replicate: bool,
+    /// Whether the agent on the other side is a server of this datacenter.
+    is_from_server: bool,
 }
 
 /// Whether a connecting agent is a member of `pool`. `named` is the node ID that it claims. Agents
@@ -245,22 +247,41 @@ async fn begin(
     if let Some((view, keys)) = &others {
         pools.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
     }
-    let admit = |label, named| admit(port, from, label == own, named);
+    let mut peer = None;
+    let admit = |label, named| {
+        peer = named;
+        admit(port, from, label == own, named)
+    };
     let (rd, wr, label, purpose) = link::answer(connection, &pools, purpose, admit).await?;
     if purpose == Purpose::Stream {
         // Allow more time, because the receiver of a snapshot stream may read slowly.
         socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
     }
-    Ok(Some(Accepted { rd, wr, purpose, is_near: label == own, may_replicate }))
+    let is_from_server = node.view().servers().any(|m| Some(m.record.id) == peer);
+    Ok(Some(Accepted { rd, wr, purpose, is_near: label == own, may_replicate, is_from_server }))
 }
 
 async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     let Some(accepted) = begin(port, stream, from).await? else { return Ok(()) };
-    let Accepted { mut rd, mut wr, purpose, is_near, may_replicate } = accepted;
-    if purpose == Purpose::Stream {
-        stream::answer(&port.answers, rd, wr, is_near).await;
+    if accepted.purpose == Purpose::Stream {
+        stream::answer(&port.answers, accepted.rd, accepted.wr, accepted.is_near).await;
         return Ok(());
     }
+    if !accepted.is_from_server || !accepted.may_replicate {
+        return receive(port, accepted, from).await;
+    }
+    // Raft packets may arrive here, which must be read even while the event loop is stalled.
+    let (ended, result) = oneshot::channel();
+    let standby = port.store.standby.clone();
+    let port = Arc::clone(port);
+    let receiving = async move { drop(ended.send(receive(&port, accepted, from).await)) };
+    standby.connection(receiving).await;
+    result.await.unwrap_or(Ok(()))
+}
+
+/// Reads messages until the connection ends, and starts a task for each request.
+async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -> io::Result<()> {
+    let Accepted { mut rd, mut wr, purpose, is_near, may_replicate, .. } = accepted;
     let (answers, mut waiting) = mpsc::channel(64);
     let sender = tokio::spawn(async move {
         let encode = |(number, response)| encode_response(number, &response);

@@ -4,7 +4,7 @@
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -22,7 +22,7 @@ use quorate_catalog::{
     view::{Member, MembersVersion, Status, View},
 };
 use quorate_core::CommandError;
-use quorate_host::{clock::now_ms, fs, net::TcpListener, random, sync::Lock as _};
+use quorate_host::{clock::now_ms, fs, net::TcpListener, random, standby, sync::Lock as _};
 use store::{
     disk::DiskError,
     manage::ops::BootstrapAcls,
@@ -41,6 +41,7 @@ use super::{
     disk::{Found, Writer},
     leader_transfer::{older_leader, unseen_leader},
     listener::{ServerPort, listen},
+    outbox::{self, Outbox},
     sessions::judge,
 };
 use crate::{
@@ -63,6 +64,8 @@ const CLEANUP_TICKS: u64 = 200;
 /// Time before this server tries again to gossip who the Raft leader is, after the local gossip
 /// node has refused that record.
 const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
+/// Ticks between attempts to open missing connections to other servers.
+const CONNECT_TICKS: u64 = 40;
 /// Ticks between checks of whether the leader runs an older version than this server.
 const LEADER_VERSION_TICKS: u64 = 60;
 /// Minimum ticks between two requests that a leader step down because gossip lists it as failed.
@@ -192,7 +195,9 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
                     else => {}
                 }
                 let driver = Driver::new(driver_node, driver_store, image, control, reset, writer);
-                driver.run(packets, requests, stopped).await;
+                let standby = driver.store.standby.clone();
+                let _watch = outbox::watch(&standby, Arc::clone(&driver.outbox));
+                standby.driver(driver.run(packets, requests, stopped)).await;
             }
             Err(e) => drop(opened_tx.send(Err(e))),
         }
@@ -218,7 +223,7 @@ struct Driver {
     store: Arc<Store>,
     server: Server<Client>,
     writer: Writer,
-    peers: Peers,
+    outbox: Arc<Mutex<Outbox>>,
     /// The version of the member list that was last given to the server.
     members: MembersVersion,
     is_announcing: Arc<AtomicBool>,
@@ -242,11 +247,13 @@ impl Driver {
         let view = node.view();
         // The seed randomizes election timeouts, so that servers do not keep splitting the vote.
         let settings = Settings::new(random::u64().unwrap_or(1));
+        let mut peers = Peers::new(Arc::clone(&store.view), store.keys().clone());
+        peers.standby = store.standby.clone();
         Self {
             server: Server::new(image, lead::members(&view), settings).with_control(control),
             reset,
             writer,
-            peers: Peers::new(Arc::clone(&store.view), store.keys().clone()),
+            outbox: Outbox::new(peers),
             members: view.members_version(),
             is_announcing: Arc::default(),
             has_skipped_rebase: false,
@@ -270,12 +277,22 @@ impl Driver {
         // up, and stretch each session's lock-delay.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.drain();
+        let mut next_tick = Instant::now();
         loop {
+            let leader = self.server.replica().and_then(Replica::leader);
             tokio::select! {
                 biased;
                 _ = &mut stop => break,
                 // Ticks come before other inputs, so that a flood of requests cannot starve them.
-                _ = ticks.tick() => self.tick(),
+                _ = ticks.tick() => {
+                    next_tick = Instant::now() + TICK;
+                    self.tick();
+                }
+                () = standby::until(next_tick) => {
+                    ticks.reset();
+                    next_tick = Instant::now() + TICK;
+                    self.tick();
+                }
                 Some(token) = self.writer.done.recv() => self.server.written(token),
                 Some(packet) = packets.recv() => self.server.receive(packet),
                 Some(request) = requests.recv() => self.on_request(request),
@@ -289,8 +306,12 @@ impl Driver {
                     break;
                 }
             }
+            if self.server.replica().and_then(Replica::leader) != leader {
+                self.outbox.locked().renew(self.server.replica());
+            }
             self.drain();
         }
+        self.outbox.locked().renew(None);
         self.writer.finish().await;
     }
 
@@ -300,7 +321,10 @@ impl Driver {
         let version = view.members_version();
         if self.members != version {
             let members = lead::members(&view);
-            self.peers.retain(|id| members.all.get(id).is_some_and(|m| m.is_server));
+            self.outbox
+                .locked()
+                .peers
+                .retain(|id| members.all.get(id).is_some_and(|m| m.is_server));
             self.server.set_members(members);
             self.members = version;
         }
@@ -318,6 +342,7 @@ impl Driver {
 
     fn tick(&mut self) {
         self.ticks += 1;
+        self.outbox.locked().renew(self.server.replica());
         let view = self.look();
         self.store.stats.look(self.server.replica());
         self.report_overload();
@@ -360,6 +385,9 @@ impl Driver {
             self.relieves_from = self.ticks + UNSEEN_LEADER_TICKS;
             self.store.relieve(leader);
         }
+        if self.ticks.is_multiple_of(CONNECT_TICKS) {
+            self.connect_to_voters(&view);
+        }
         if self.ticks.is_multiple_of(CLEANUP_TICKS) {
             self.server.forget_clients(|client| client.reply.is_closed());
             self.remove_replaced(&view);
@@ -376,6 +404,18 @@ impl Driver {
                 "store: rate limit exceeded by {count} requests since the start; slow the clients \
                  down, or raise limits.request_limits"
             );
+        }
+    }
+
+    /// Connects followers with each other before an election needs that, because a server with a
+    /// stalled event loop can vote only over connections that are already open.
+    fn connect_to_voters(&self, view: &View) {
+        let Some(replica) = self.server.replica() else { return };
+        let is_up = |m: &Member| m.status == Status::Alive && !m.suspect;
+        for voter in replica.kept_voters() {
+            if *voter != view.local_id && view.by_id(*voter).is_some_and(is_up) {
+                self.outbox.locked().peers.connect(*voter);
+            }
         }
     }
 
@@ -457,7 +497,7 @@ impl Driver {
             // that reads them after its write sees that write included.
             self.store.stats.set_progress(self.server.replica());
             match output {
-                Output::Send(to, packet) => self.peers.send(to, packet),
+                Output::Send(to, packet) => self.outbox.locked().peers.send(to, packet),
                 Output::Write(write) => self.writer.write(*write),
                 Output::Snapshot(snapshot) => self.writer.keep(snapshot),
                 Output::Reply(client, response) => self.reply(client, response),

@@ -52,3 +52,25 @@ fn a_new_leader_informs_the_former_one_without_waiting_for_a_heartbeat() {
         assert_eq!(told.contains(&node(1)), !is_informed);
     }
 }
+
+#[test]
+fn keepalives_of_busy_servers_keep_the_leader_and_confirm_no_read() {
+    for busy in [&[1][..], &[2, 3]] {
+        let mut cluster = Cluster::led_by_first(3);
+        let busy = busy.iter().map(|n| cluster.nodes.remove(&node(*n)).unwrap());
+        let keepalives = Vec::from_iter(busy.flat_map(|replica| replica.keepalives()));
+        if let Some(leader) = cluster.nodes.get_mut(&node(1)) {
+            leader.confirm_read(Ticket(7), None);
+        }
+        let is_in_office = |c: &Cluster| c.nodes.values().all(|r| r.leader() == Some(node(1)));
+        for _ in 0..100 {
+            for (to, packet) in keepalives.clone() {
+                cluster.transmit(packet.from.node, to, *packet);
+            }
+            cluster.run(2);
+            assert!(is_in_office(&cluster) && cluster.replies.is_empty());
+        }
+        cluster.run(60);
+        assert!(!is_in_office(&cluster), "without keepalives, the leader is lost");
+    }
+}
