@@ -8,7 +8,7 @@ use std::{
 };
 
 use net_tokio::{
-    certificates::tls::TlsError,
+    certificates::tls::{TlsError, names_in},
     services::LocalError,
     start::{AgentConfig, adoption_warnings, is_settled},
 };
@@ -24,7 +24,7 @@ use super::{
     datacenter,
     error::ConfigError,
     files::Format,
-    layout::{AGENT_USER, CONFIG_DIR, HOST_TOKEN, SETTINGS},
+    layout::{AGENT_USER, CONFIG_DIR, HOST_TOKEN, SETTINGS, read_text},
     plan::{Mode, Plan},
     settings::{Settings, Watch},
 };
@@ -130,13 +130,40 @@ pub(crate) fn check_certificates(
     let needs_name = agent.role.is_server() && agent.tls.servers.verify_server_hostname;
     let mut told = Vec::new();
     for tls in in_use {
-        match tls.check(needs_name.then_some(&*name)) {
+        // A certificate from the cluster is renewed if it lacks the name.
+        let name = if needs_name && tls.cert_file.is_some() { Some(&*name) } else { None };
+        match tls.check(name) {
             Ok(warning) => told.extend(warning),
             Err(e) => told.push(or_else(e)?),
         }
     }
     told.dedup();
+    told.extend(other_domain(agent));
     Ok(told)
+}
+
+/// A warning if a client's `cert_file` was made for another DNS domain. Its servers' certificates
+/// then probably lack the name that this client demands.
+fn other_domain(agent: &AgentConfig) -> Option<String> {
+    let tls = &agent.tls.servers;
+    if agent.role.is_server() || !tls.verify_server_hostname {
+        return None;
+    }
+    let file = tls.cert_file.as_ref()?;
+    let names = names_in(&read_text(file).ok()?);
+    let prefix = format!("client.{}.", agent.label);
+    let domains = Vec::from_iter(names.iter().filter_map(|name| name.strip_prefix(&prefix)));
+    if domains.contains(&agent.domain.as_str()) {
+        return None;
+    }
+    Some(format!(
+        "the certificate in {} is for the domain {}, but this agent accepts only servers with a \
+         certificate for server.{}.{}; give them that name first, or set alt_domain instead",
+        file.display(),
+        domains.first()?,
+        agent.label,
+        agent.domain
+    ))
 }
 
 /// Checks the settings even if this host lacks the configured addresses, by using loopback instead.

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::tls::system::now;
 use crate::{
-    names::is_reserved,
-    tls::{Authority, CaError},
+    names::{is_reserved, stable_server_name},
+    tls::{Authority, CaError, check_signed},
 };
 
 /// How a server issues certificates.
@@ -107,7 +107,16 @@ impl Issuer {
         let mut names = vec![name.clone()];
         names.extend(application.names.iter().filter(is_free).cloned());
         let key = SubjectPublicKeyInfo::from_der(&application.key)?;
-        let mut pem = signer.sign(&key, names, &name, self.settings.lifetime)?;
+        let sign = |names| signer.sign(&key, names, &name, self.settings.lifetime);
+        let mut pem = sign(names.clone())?;
+        if let Some(stable) = stable_server_name(&name).filter(|stable| *stable != name) {
+            names.push(stable);
+            let with_stable_name = sign(names)?;
+            // The name constraints of an operator's own CA may allow only the configured domain.
+            if check_signed(signer.certificate(), &with_stable_name).is_ok() {
+                pem = with_stable_name;
+            }
+        }
         known.iter().for_each(|(_, ca)| pem.push_str(ca.certificate()));
         Ok(pem)
     }
@@ -118,7 +127,7 @@ mod tests {
     use rcgen::PublicKeyData as _;
 
     use super::*;
-    use crate::tls::{check_signed, new_key};
+    use crate::tls::new_key;
 
     fn application(names: &[&str], is_server: bool) -> Application {
         let key = new_key().unwrap().subject_public_key_info();

@@ -6,8 +6,8 @@
 //! - `service` signs certificates for services.
 //! - [`issuer`] signs certificates for agents.
 //! - `succession` lets an agent CA vouch for the next one.
-//! - [`names`] says which names agents cannot have.
 //! - [`tls`] has the certificates for HTTPS and the server port.
+//! - [`names`] says which names agents cannot have.
 //! - `fuzzing` has helpers for fuzzing parsers. The agent is built without it.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]

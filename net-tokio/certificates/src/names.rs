@@ -1,7 +1,18 @@
-//! The names that an agent cannot have in a certificate from `auto_encrypt`.
+//! The names in certificates from `auto_encrypt` that an agent cannot choose itself.
 
 /// The DNS labels that mark the name of a service, as in `web.service.consul`.
 const SERVICE_LABELS: [&str; 4] = ["service", "connect", "virtual", "query"];
+
+/// Converts `server.DATACENTER.DOMAIN` into the name that the datacenter's servers have under every
+/// DNS domain. Returns `None` for other names.
+///
+/// An operator changes `domain` host by host, so agents with different domains must recognize each
+/// other's servers. Each certificate that the cluster issues to a server therefore has this second
+/// name. It uses the default domain, so that most certificates need no second name at all.
+pub fn stable_server_name(name: &str) -> Option<String> {
+    let (datacenter, _) = name.strip_prefix("server.")?.split_once('.')?;
+    Some(format!("server.{datacenter}.consul"))
+}
 
 /// Whether a certificate for `name` would let an agent impersonate a server or a service. Such
 /// names are never issued, because an agent needs no token to get its certificate. `zones` are the

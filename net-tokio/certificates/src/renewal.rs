@@ -63,6 +63,8 @@ pub struct Renewal<N, A> {
     /// The names in the last successful request. The cluster omits reserved names from the
     /// certificate, and asking for the same names again would not change that.
     asked: Vec<String>,
+    /// The names that the issuer adds by itself, such as `server.dc1.consul`.
+    expected: Vec<String>,
 }
 
 impl<N, A, F, E> Renewal<N, A>
@@ -87,7 +89,15 @@ where
             unsaved: None,
             is_damaged: false,
             asked: Vec::new(),
+            expected: Vec::new(),
         }
+    }
+
+    /// Also renews a saved certificate that lacks one of these names, which the issuer adds by
+    /// itself. That happens after a change of the DNS domain.
+    #[must_use]
+    pub fn expecting(self, expected: Vec<String>) -> Self {
+        Self { expected, ..self }
     }
 
     /// Renews the certificate forever. `meets_unknown_ca` forces a renewal by reporting that a
@@ -161,7 +171,8 @@ where
         }
         let names = (self.names)();
         let known_names = names_in(&self.saved);
-        let has_all = self.asked == names || names.iter().all(|name| known_names.contains(name));
+        let mut wanted = names.iter().chain(&self.expected);
+        let has_all = self.asked == names || wanted.all(|name| known_names.contains(name));
         if !is_outdated && has_all && !is_due(&self.saved) {
             return Ok(());
         }

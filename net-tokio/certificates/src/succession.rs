@@ -7,7 +7,10 @@ use std::time::Duration;
 use rcgen::SubjectPublicKeyInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::tls::{Authority, check_signed, names_in, pem, public_key, read_authority};
+use crate::{
+    names::stable_server_name,
+    tls::{Authority, check_signed, names_in, pem, public_key, read_authority},
+};
 
 /// The validity of the certificate by which a CA vouches for its successor. It can be short,
 /// because a new one is signed whenever a host asks.
@@ -31,10 +34,11 @@ impl Endorsement {
     }
 
     /// The certificate of the successor CA, if one of the `trusted` CAs has signed its key for
-    /// `name`, the servers' TLS name.
+    /// `name`, the servers' TLS name. The signing server may have another DNS domain.
     fn verify(&self, trusted: &str, name: &str) -> Option<String> {
         check_signed(trusted, &self.certificate).ok()?;
-        let is_right = names_in(&self.certificate) == [name]
+        let [endorsed] = <[String; 1]>::try_from(names_in(&self.certificate)).ok()?;
+        let is_right = stable_server_name(&endorsed)? == stable_server_name(name)?
             && public_key(&self.certificate)? == public_key(&self.successor)?;
         if !is_right {
             return None;
@@ -72,6 +76,8 @@ mod tests {
         // A certificate with a client's name must not make a CA trusted, because any client can get
         // one for a key of its choice.
         assert_eq!(found(&[Endorsement::new(&a, &other, "client.dc1.consul").unwrap()]), "");
+        assert_eq!(found(&[Endorsement::new(&a, &b, "server.dc2.consul").unwrap()]), "");
+        assert_eq!(found(&[Endorsement::new(&a, &b, "server.dc1.lon").unwrap()]), b.certificate());
         let with = |successor: String| [Endorsement { successor, ..endorse(&a, &b) }];
         assert_eq!(found(&with(other.certificate().into())), "");
         assert_eq!(found(&with([b.certificate(), other.certificate()].concat())), b.certificate());

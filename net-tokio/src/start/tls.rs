@@ -124,11 +124,21 @@ impl Tls {
             };
             let is_server = handle.info.role.is_server();
             let renewal = Renewal::new(dir, has_own, is_server, names, apply);
+            let renewal = renewal.expecting(role_names(handle));
             let store = Arc::clone(handle.store());
             let has_other_cas = move || store.meets_unknown_ca() || store.is_distrusted();
             tasks.push(Task::start(renewal.run(has_other_cas)));
         }
         tasks
+    }
+}
+
+/// The names by which a certificate from the cluster shows this agent's role.
+fn role_names(handle: &AgentHandle) -> Vec<String> {
+    let info = &handle.info;
+    match handle.store().keys().tls() {
+        Some(tls) if info.role.is_server() => tls.issued_server_names(info.label.as_str()),
+        _ => vec![format!("client.{}.{}", info.label, info.domain)],
     }
 }
 

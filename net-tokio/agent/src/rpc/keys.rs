@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use quorate_certificates::{issuer::Issuer, tls::Certificates};
+use quorate_certificates::{issuer::Issuer, names::stable_server_name, tls::Certificates};
 use quorate_core::wire::Keyring;
 
 use crate::rpc::failures::Failures;
@@ -38,6 +38,13 @@ impl ServerTls {
     /// The name for which the servers of a datacenter need a certificate.
     pub fn server_name(&self, datacenter: &str) -> String {
         format!("server.{datacenter}.{}", self.domain)
+    }
+
+    /// The names in a certificate that the cluster issues to a server of `datacenter`. One of them
+    /// does not depend on the DNS domain.
+    pub fn issued_server_names(&self, datacenter: &str) -> Vec<String> {
+        let name = self.server_name(datacenter);
+        stable_server_name(&name).into_iter().chain([name]).collect()
     }
 }
 

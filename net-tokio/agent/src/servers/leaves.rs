@@ -14,7 +14,7 @@ use std::{
 };
 
 use quorate_base::persist::{read_sealed, write_sealed};
-use quorate_certificates::tls::{IssuedAuthority, chains_to, new_key, read_authority};
+use quorate_certificates::tls::{IssuedAuthority, chains_to, names_in, new_key, read_authority};
 use quorate_host::{clock::now_ms, random, sync::Lock as _, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use store::{
@@ -71,6 +71,10 @@ pub struct Leaf {
     received: u64,
     /// Caches the CA, in PEM, against which the certificate's chain has been verified.
     anchor: OnceLock<String>,
+    /// The DNS names in the certificate.
+    names: Vec<String>,
+    /// The Raft term in which the certificate was requested, or 0 if that is unknown.
+    term: u64,
 }
 
 /// Omits the private key.
@@ -95,6 +99,16 @@ impl Leaf {
         let may_repeat = now.abs_diff(self.received) > MIN_RENEWAL_SECONDS.min(life / 3);
         let is_not_yet_valid = self.content.begin > now;
         root != self.root || (may_repeat && (is_old || is_not_yet_valid))
+    }
+
+    /// Whether a renewal may give the certificate the names of the DNS domain `domain`, which it
+    /// lacks. The leader chooses the names by its own domain, which changes only with a restart, so
+    /// one attempt in each Raft term is enough.
+    fn may_gain_domain(&self, domain: &str, term: u64) -> bool {
+        let is_inside = |name: &String| {
+            name.strip_suffix(domain).is_some_and(|rest| rest.ends_with("service."))
+        };
+        term > self.term && !self.names.is_empty() && !self.names.iter().any(is_inside)
     }
 
     /// Whether the certificate chains to none of `roots`, so that peers would refuse it. The leader
@@ -215,7 +229,9 @@ impl Leaves {
             let content = read_authority(&certificate).filter(|content| content.end > now)?;
             let received = now.min(index / 1000);
             let anchor = OnceLock::new();
-            let leaf = Leaf { key, certificate, content, index, root, received, anchor };
+            let names = names_in(&certificate);
+            let leaf =
+                Leaf { key, certificate, content, index, root, received, anchor, names, term: 0 };
             Some((service, Arc::new(leaf)))
         });
         self.known.locked().leaves = leaves.collect();
@@ -247,8 +263,8 @@ impl Leaves {
         }
     }
 
-    /// Like [`Leaves::get`], but also renews a certificate that chains to none of `roots`. These
-    /// are the CAs that this agent knows, with the active CA last.
+    /// Like [`Leaves::get`], but also renews a certificate that is for another DNS domain, or
+    /// chains to none of `roots`. These are the CAs that this agent knows, with the active CA last.
     ///
     /// # Errors
     /// Fails if the request is denied, or if no valid certificate is cached and the leader cannot
@@ -268,7 +284,7 @@ impl Leaves {
         if let Some(leaf) = known
             && !leaf.root.is_empty()
             && is_settled(&leaf)
-            && leaf.is_foreign(roots)
+            && (leaf.is_foreign(roots) || leaf.may_gain_domain(&store.domain, leader_term(store)))
         {
             self.keep(service, &Arc::new(Leaf { root: String::new(), ..Leaf::clone(&leaf) }));
         }
@@ -380,6 +396,11 @@ impl Store {
 /// Time between checks of whether a certificate that a client is watching needs renewal.
 pub const LEAF_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The Raft term of the current leader, or 0 without a leader.
+fn leader_term(store: &Store) -> u64 {
+    store.view.load().lead().map_or(0, |(_, lead)| lead.term)
+}
+
 async fn request_leaf(
     store: &Store,
     service: &str,
@@ -390,6 +411,7 @@ async fn request_leaf(
     let key = new_key().map_err(|e| broken(e.to_string()))?;
     let host = store.host.tag.get().map(u64::to_string);
     let sign = SignLeaf { service: service.into(), key: key.subject_public_key_info(), host };
+    let term = leader_term(store);
     let certificate = match store.run(caller, sign).await? {
         Ok(signed) => signed.pem,
         Err(Refusal::Denied(why)) => return Err(StoreError::Denied(why)),
@@ -402,7 +424,8 @@ async fn request_leaf(
     let now = now_ms();
     let received = now / 1000;
     let anchor = OnceLock::new();
-    Ok(Leaf { key, certificate, content, index: now, root, received, anchor })
+    let names = names_in(&certificate);
+    Ok(Leaf { key, certificate, content, index: now, root, received, anchor, names, term })
 }
 
 /// Random bytes for new IDs.

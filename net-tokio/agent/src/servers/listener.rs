@@ -211,7 +211,8 @@ async fn secure(
     let _ = stream.set_silence_timeout(link::DEAD_PEER_TIMEOUT);
     let (stream, peer) = tls.certificates.accept_peer(stream).await?;
     if let Some(peer) = peer {
-        let is_server = peer.has_name(&tls.server_name(port.node.info.label.as_str()));
+        let names = tls.issued_server_names(port.node.info.label.as_str());
+        let is_server = names.iter().any(|name| peer.has_name(name));
         return Ok(Some(Secured {
             connection: Connection::Tls(stream),
             purpose: Purpose::Everything,

@@ -96,7 +96,7 @@ impl Authority {
         let key = new_key()?;
         let id = clock::since_epoch().as_secs();
         // The timestamp sets the subject apart from earlier CAs: verifiers look up issuers by name.
-        let name = format!("Quorate Agent CA {id} {domain}");
+        let name = format!("{GENERATED_NAME}{id} {domain}");
         let mut params = for_authority(&name, Duration::ZERO)?;
         params.not_before = validity.start.into();
         params.not_after = validity.end.into();
@@ -174,6 +174,16 @@ impl Authority {
             .and_then(|signer| signer.sign(&params, &key.subject_public_key_info()))
             .map_err(|e| Error::X509(e.to_string()))
     }
+}
+
+/// How the name of an agent CA from [`Authority::create`] begins. An ID and a domain follow.
+const GENERATED_NAME: &str = "Quorate Agent CA ";
+
+/// Whether a cluster has generated this CA, in DER, for its own agents.
+pub(super) fn is_generated(ca: &[u8]) -> bool {
+    let Ok(ca) = super::signer::parse(ca) else { return false };
+    let name = ca.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+    name.and_then(|name| name.strip_prefix(GENERATED_NAME)).is_some_and(|rest| rest.contains(' '))
 }
 
 /// The details of a certificate that the API shows to clients.

@@ -21,6 +21,7 @@ use tokio_rustls::rustls::{
 
 use super::{
     EARLY, RemoteCas, TlsSettings, UNSAVED,
+    ca::is_generated,
     diagnosis::about,
     direct::Direct,
     keys, now,
@@ -114,6 +115,9 @@ pub(super) struct Files {
     /// changes.
     pub(super) bytes: Vec<Vec<u8>>,
     pub(super) cas: Vec<CertificateDer<'static>>,
+    /// How many of `cas`, from the first, come from `ca_file` or `ca_path`. The cluster has sent the
+    /// others.
+    configured_cas: usize,
     /// The certificate of this agent, with its key.
     pub(super) own: Option<Arc<CertifiedKey>>,
     /// When this agent's certificate expires.
@@ -183,12 +187,14 @@ impl Files {
             cas.sort();
             cas.retain(|path| !fs::is_dir(path));
         }
-        let mut files = Self { bytes: vec![], cas: vec![], own: None, expires: None };
+        let mut files =
+            Self { bytes: vec![], cas: vec![], configured_cas: 0, own: None, expires: None };
         for path in &cas {
             let bytes = read(path)?;
             files.cas.extend(certificates(path, &bytes)?);
             files.bytes.push(bytes);
         }
+        files.configured_cas = files.cas.len();
         for cas in others.values().chain(&settings.ca_text) {
             // Parse each certificate separately, so that a damaged one does not discard the rest.
             let read = cas.split_inclusive("END CERTIFICATE-----").map(pem::certificates);
@@ -281,6 +287,12 @@ impl Files {
         self.roots()
             .map(|roots| server_verifier(roots, self.cas.clone(), provider, names))
             .transpose()
+    }
+
+    /// The trusted CAs with which servers issue certificates to agents.
+    fn cluster_cas(&self) -> Vec<CertificateDer<'static>> {
+        let (configured, sent) = self.cas.split_at(self.configured_cas);
+        configured.iter().filter(|ca| is_generated(ca)).chain(sent).cloned().collect()
     }
 
     /// The trusted CAs as a root store, or `None` if none is usable.
@@ -404,7 +416,14 @@ pub(super) fn client(
     }
     let builder =
         client_builder(Arc::clone(&provider)).with_protocol_versions(versions(settings))?;
-    let names = if settings.verify_server_hostname { Names::Dialed } else { Names::Any };
+    let names = if !settings.verify_server_hostname {
+        Names::Any
+    } else if settings.issued.is_some() {
+        let algorithms = provider.signature_verification_algorithms;
+        Names::DialedOrStable(Arc::new(Direct { cas: files.cluster_cas(), algorithms }))
+    } else {
+        Names::Dialed
+    };
     let verifier: Verifier = match files.roots() {
         _ if settings.skip_verify => Arc::new(Anybody(provider)),
         Some(roots) => server_verifier(roots, files.cas.clone(), provider, names)?,

@@ -14,6 +14,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::direct::{Direct, Side, has_name};
+use crate::names::stable_server_name;
 
 /// Implements a verifier's methods for handshake signatures by delegating to rustls. The optional
 /// argument names a field with a [`Direct`] verifier, which checks the signature if rustls rejects
@@ -109,6 +110,10 @@ pub(super) enum Names {
     Dialed,
     /// The name that was dialed, or the given one.
     DialedOr(ServerName<'static>),
+    /// The name that was dialed, or its [`stable_server_name`] in a certificate from one of these
+    /// CAs. They must be the cluster's own, because another CA may serve several clusters whose
+    /// names differ only in the domain.
+    DialedOrStable(Arc<Direct>),
 }
 
 /// Verifies server certificates with rustls. One that rustls rejects, such as X.509 version 1,
@@ -146,6 +151,11 @@ impl ServerCertVerifier for ServerVerifier {
             Names::Any => true,
             Names::Dialed => has_name(certificate, name),
             Names::DialedOr(other) => has_name(certificate, name) || has_name(certificate, other),
+            Names::DialedOrStable(cluster) => {
+                has_name(certificate, name)
+                    || has_stable_name(certificate, name)
+                        && cluster.accepts(certificate, Side::Server, now)
+            }
         };
         if is_named {
             return Ok(ServerCertVerified::assertion());
@@ -157,6 +167,12 @@ impl ServerCertVerifier for ServerVerifier {
     }
 
     signatures!(direct);
+}
+
+/// Whether a certificate is valid for the [`stable_server_name`] of `name`.
+fn has_stable_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+    let Some(stable) = stable_server_name(&name.to_str()) else { return false };
+    ServerName::try_from(stable).is_ok_and(|stable| has_name(certificate, &stable))
 }
 
 /// Verifies client certificates with rustls. One that rustls rejects, such as X.509 version 1,

@@ -43,6 +43,8 @@ fn leaf(age: u64, rest: u64) -> Arc<Leaf> {
         root,
         received: index / 1000,
         anchor: OnceLock::new(),
+        names: Vec::new(),
+        term: 0,
     })
 }
 
@@ -112,8 +114,17 @@ fn half_of_its_life_is_enough_for_a_certificate() {
         // A certificate's index is a timestamp in milliseconds. Take it from a clock that was a
         // year ahead, which must not affect the time of renewal.
         let index = (NOW + 365 * 86_400) * 1000;
-        let leaf =
-            Leaf { key, certificate, content, index, root, received: NOW, anchor: OnceLock::new() };
+        let leaf = Leaf {
+            key,
+            certificate,
+            content,
+            index,
+            root,
+            received: NOW,
+            anchor: OnceLock::new(),
+            names: Vec::new(),
+            term: 0,
+        };
         assert!(leaf.is_due("one", NOW - 2 * 86_400), "not valid yet: {life}");
         assert!(!leaf.is_due("one", NOW + life / 2), "{life}");
         assert!(leaf.is_due("one", NOW + life / 2 + 1), "{life}");
