@@ -12,12 +12,13 @@
 //! - `log` writes the log to each of these places:
 //! - `log_file`, `log_queue`, `monitor`, `syslog`
 //! - `log_line` formats the log lines.
-//! - `files`, `image`, `pid_file` and `systemd` are about the system around the agent.
+//! - `files`, `image`, `listening`, `pid_file` and `systemd` are about the system around the agent.
 
 mod enrollment;
 pub(crate) mod files;
 mod follow;
 pub(crate) mod image;
+mod listening;
 mod log;
 #[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod log_file;

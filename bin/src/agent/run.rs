@@ -24,6 +24,7 @@ use tracing::{error, info, warn};
 
 use super::{
     enrollment, files, follow,
+    listening::AddressFile,
     log::Sink,
     pid_file::PidFile,
     reload::{Reloader, Replan},
@@ -283,13 +284,18 @@ async fn run_once(
     reloader: &mut Reloader,
     pid_file: Option<&PidFile>,
 ) -> RunEnd {
-    let (mut agent, early) = match start(plan.agent.clone(), requests, reloader).await {
+    let mut config = plan.agent.clone();
+    let mut address_file = AddressFile::prepare(plan, &mut config);
+    let (mut agent, early) = match start(config, requests, reloader).await {
         Ok(started) => started,
         Err(code) => return RunEnd::Exit(code),
     };
     pid_file.into_iter().for_each(PidFile::write);
     let config = plan.agent.clone();
     let _ = spawn_blocking(move || datacenter::save(&config)).await;
+    if let Some(file) = &mut address_file {
+        file.write(&plan.agent);
+    }
     let handle = agent.handle().clone();
     let mut tasks = Vec::new();
     let end = if let Some(request) = early {

@@ -3,7 +3,10 @@
 
 use std::path::PathBuf;
 
-use crate::text::escape;
+use crate::{
+    config::layout::listening::{LocalApi, SOCKET},
+    text::escape,
+};
 
 /// Used if the address has no port.
 const DEFAULT_PORT: u16 = 8500;
@@ -30,6 +33,15 @@ pub(crate) enum EndpointError {
     /// No host, or no port after the colon.
     #[error("'{0}' is not an address; use host:port or http://host:port")]
     Form(String),
+}
+
+impl From<LocalApi> for Endpoint {
+    fn from(api: LocalApi) -> Self {
+        match api {
+            LocalApi::Tcp(at) => Self::Tcp { host: at.ip().to_string(), port: at.port() },
+            LocalApi::Socket => Self::Unix(SOCKET.into()),
+        }
+    }
 }
 
 impl Endpoint {

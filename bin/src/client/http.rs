@@ -45,7 +45,7 @@ use tokio::{
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError};
 
 use super::{addr::Endpoint, user_file};
-use crate::text::printable;
+use crate::{config::layout::listening::LocalApi, text::printable};
 
 /// Largest accepted answer. Snapshots are not limited.
 const MAX_BODY_BYTES: usize = 1 << 30;
@@ -114,10 +114,22 @@ enum AgentRoute {
     Own(Arc<HttpStreams>),
 }
 
+impl AgentRoute {
+    /// The host in URLs and headers.
+    fn authority(&self) -> String {
+        match self {
+            Self::Endpoint(endpoint) => endpoint.authority(),
+            Self::Own(_) => "localhost".into(),
+        }
+    }
+}
+
 /// Sends requests to one agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     route: AgentRoute,
+    /// Whether the address that the host's agent publishes takes the place of `route`.
+    follows_agent: bool,
     /// Sent with each request, with names in lower case.
     headers: Vec<(&'static str, String)>,
     /// For HTTPS: the certificates to trust, and the name to verify in the agent's certificate if
@@ -138,7 +150,30 @@ impl Client {
     }
 
     fn over(route: AgentRoute, headers: Vec<(&'static str, String)>) -> Self {
-        Self { route, headers, tls: None, port_owners: None, is_filtered: Arc::default() }
+        Self {
+            route,
+            follows_agent: false,
+            headers,
+            tls: None,
+            port_owners: None,
+            is_filtered: Arc::default(),
+        }
+    }
+
+    /// Makes the client look up the address of the host's agent for each request, so that a
+    /// long-running process follows an agent that restarts with other settings.
+    pub(super) fn following_agent(self) -> Self {
+        Self { follows_agent: true, ..self }
+    }
+
+    /// Where the next request goes.
+    fn route(&self) -> AgentRoute {
+        if self.follows_agent
+            && let Some(api) = LocalApi::published()
+        {
+            return AgentRoute::Endpoint(api.into());
+        }
+        self.route.clone()
     }
 
     /// Makes the client use HTTPS. `name` is verified in the agent's certificate, instead of the
@@ -272,18 +307,10 @@ impl Client {
         HttpError::Transport { verb, url: self.url(path), cause }
     }
 
-    /// The host in URLs and headers.
-    fn authority(&self) -> String {
-        match &self.route {
-            AgentRoute::Endpoint(endpoint) => endpoint.authority(),
-            AgentRoute::Own(_) => "localhost".into(),
-        }
-    }
-
     /// The whole URL of a path.
     pub(crate) fn url(&self, path: &str) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}{path}", self.authority())
+        format!("{scheme}://{}{path}", self.route().authority())
     }
 
     /// Like [`Client::read`], but a 404 with an `X-Consul-Index` is no error. Its body is `None`,
@@ -351,8 +378,9 @@ impl Client {
         path: &str,
         body: Content,
     ) -> Result<Response<Incoming>, TransportError> {
-        let mut authority = self.authority();
-        let stream: Box<dyn Duplex> = match &self.route {
+        let route = self.route();
+        let mut authority = route.authority();
+        let stream: Box<dyn Duplex> = match &route {
             AgentRoute::Endpoint(Endpoint::Tcp { host, port }) => {
                 let stream = connect(host, *port).await?;
                 if let (Some(owners), None) = (&self.port_owners, &self.tls) {

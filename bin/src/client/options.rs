@@ -1,7 +1,12 @@
 //! How to reach the agent: flags and environment variables. Flags win. `QUORATE_X` wins over
 //! `CONSUL_X`.
 
-use std::{io, net::IpAddr, path::PathBuf, sync::Arc};
+use std::{
+    io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::certificates::tls::{Certificates, TlsError, TlsSettings};
@@ -50,6 +55,9 @@ pub(crate) fn client(
     let addr = filled("http-addr", "ADDR");
     let is_https = |addr: &String| addr.to_ascii_lowercase().starts_with("https://");
     let is_tls = flag("SSL") == Some(true) || addr.as_ref().is_some_and(is_https);
+    let names_other_agent = env(layout::DIR_VARIABLE)
+        .is_some_and(|dir| !dir.is_empty() && Path::new(&dir) != Path::new(layout::CONFIG_DIR));
+    let follows_agent = addr.is_none() && !is_tls && !names_other_agent;
     let (addr, login) = without_login(addr.as_deref().unwrap_or("127.0.0.1:8500"));
     let endpoint = Endpoint::parse(&addr)?;
     let is_socket = matches!(endpoint, Endpoint::Unix(_));
@@ -75,6 +83,7 @@ pub(crate) fn client(
     ];
     let headers = headers.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let client = Client::new(endpoint, headers.collect());
+    let client = if follows_agent { client.following_agent() } else { client };
     let client = if own.is_some() { client.with_port_owners(Arc::default()) } else { client };
     // An agent's Unix socket never has TLS.
     if !is_tls || is_socket {

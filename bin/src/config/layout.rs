@@ -1,6 +1,7 @@
 //! Where `init`, `join` and `migrate prepare` keep the files of a host.
 
 pub(crate) mod addresses;
+pub(crate) mod listening;
 
 use std::{
     io,

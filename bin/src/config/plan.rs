@@ -3,7 +3,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `enrollment`, `grpc`
+//! - `enrollment`, `grpc`, `local_api`
 //! - `dns`, `exposure`, `http`, `log`, `rendezvous`, `pool`, `registration`, `server`, `tls`
 //! - `values` checks ports, addresses and networks for the other modules.
 
@@ -12,6 +12,7 @@ mod enrollment;
 mod exposure;
 mod grpc;
 mod http;
+mod local_api;
 pub(crate) mod log;
 mod pool;
 mod registration;
@@ -38,6 +39,7 @@ use super::{
     addr::Host,
     error::ConfigError,
     keys,
+    layout::listening::LocalApi,
     settings::{ConfigPath, Settings, Watch},
     value::{Secret, is_plain_name},
 };
@@ -62,6 +64,8 @@ pub(crate) struct Plan {
     pub(crate) leave_on: LeaveOn,
     pub(crate) log: LogPlan,
     pub(crate) pid_file: Option<PathBuf>,
+    /// The address for commands and the proxy. `None` unless this is the host's own agent.
+    pub(crate) local_api: Option<LocalApi>,
     pub(crate) watches: Vec<Watch>,
     /// The ACL tokens in service definitions. They are used only on a host that was enrolled with
     /// `quorate init` or an invitation.
@@ -146,6 +150,7 @@ impl Plan {
             ));
         }
         rendezvous::plan(&s, &mut cx, &mut agent)?;
+        let local_api = local_api::plan(&s, &mut cx, &agent);
         let is_server = agent.role.is_server();
         let leave_on = LeaveOn {
             interrupt: !s.skip_leave_on_interrupt.unwrap_or(is_server),
@@ -161,6 +166,7 @@ impl Plan {
             leave_on,
             log,
             pid_file: s.pid_file,
+            local_api,
             watches: if s.disable_watches { Vec::new() } else { s.watches },
             service_tokens: s.service_tokens,
             invitation: (s.invitation, s.invitation_file),
