@@ -5,6 +5,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `reconfigure` changes the settings of a running agent.
 //! - `sockets` binds all sockets.
 //! - `wan` is the WAN gossip pool, and `server` starts the other parts that only servers have.
 //! - `migration` follows the Consul agent of this host during a live migration.
@@ -25,6 +26,7 @@ mod join;
 mod join_tests;
 mod migration;
 mod pool;
+mod reconfigure;
 mod server;
 #[cfg(test)]
 mod service_tests;
@@ -80,6 +82,7 @@ pub use pool::PoolConfig;
 pub use quorate_agent::snapshots::SnapshotName;
 pub use quorate_agent::snapshots::{FILE_PLACEHOLDER, SnapshotConfig};
 pub use quorate_certificates::renewal::AutoEncrypt;
+pub use reconfigure::{Reconfiguration, ReconfigureError, Reconfigurer};
 pub use tls::TlsConfig;
 
 /// How long a stopping agent waits for gossip to tell the other members that it stops.
@@ -99,6 +102,7 @@ pub struct Agent {
     /// The Raft server, if this agent is a server.
     store: Option<StoreServer>,
     hooks: ShutdownHooks,
+    reconfigurer: Reconfigurer,
 }
 
 /// The futures that stop each part of the agent. Dropping them drops the parts, which they own.
@@ -200,7 +204,7 @@ impl Agent {
         let certificates = tls.all();
         let io = Arc::clone(&pool.driver.io);
         let mut metrics = Sources { certificates, io, ..Sources::default() };
-        let mut tasks = tls.start(&handle, dir.clone(), config.pool.choose_addrs.clone());
+        let mut tasks = tls.clone().start(&handle, dir.clone(), config.pool.choose_addrs.clone());
         tasks.extend(expectation);
         tasks.push(start_doctor(&handle, &pool, wan.as_ref(), &metrics, &mut config));
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
@@ -209,7 +213,9 @@ impl Agent {
         let mut hooks = ShutdownHooks::default();
         hooks.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
         adopt::services(consul, &handle, &config).await?;
-        let store = server::start(&handle, &config, sockets.server, store).await?;
+        let forwarded_dns = server::dns_responder(&handle, &config)?;
+        let mut responders = Vec::from_iter(forwarded_dns.clone());
+        let store = server::start(&handle, &config, sockets.server, forwarded_dns, store).await?;
         tasks.extend(migration::tasks(&handle, &config).into_iter().flatten());
         tasks.extend(server::start_tasks(&handle, &config));
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));
@@ -227,6 +233,7 @@ impl Agent {
         // Serve clients last. Until then, their requests wait in the bound sockets.
         until_started(&handle).await;
         let dns = sockets.dns.start(&handle, config.dns, config.http.max_connections)?;
+        responders.extend(dns.as_ref().map(|dns| dns.server.responder()));
         metrics.dns = dns.as_ref().map(|dns| dns.server.counters());
         hooks.add(dns, RunningDns::shutdown);
         if config.telemetry.is_on() {
@@ -239,8 +246,10 @@ impl Agent {
         let http = HttpConfig { data_dir: dir, metrics, ..config.http };
         let http = HttpServer::start_on(handle.clone(), sockets.http.listeners, http);
         tasks.extend(envoy::start(&handle, sockets.grpc.listeners, http.streams()));
+        let http_limit = http.connection_limit();
+        let reconfigurer = Reconfigurer { handle: handle.clone(), tls, responders, http_limit };
         hooks.add(Some(http), HttpServer::shutdown);
-        Ok(Self { handle, stopped, tasks, store, hooks })
+        Ok(Self { handle, stopped, tasks, store, hooks, reconfigurer })
     }
 
     /// Waits until a server has loaded its Raft data. Gossip already runs meanwhile. Cancel safe.
@@ -258,6 +267,11 @@ impl Agent {
     /// or leave.
     pub const fn handle(&self) -> &AgentHandle {
         &self.handle
+    }
+
+    /// The handle through which callers change the agent's settings while it runs.
+    pub const fn reconfigurer(&self) -> &Reconfigurer {
+        &self.reconfigurer
     }
 
     /// Waits until the agent stops by itself or cannot continue, and returns the reason. Call

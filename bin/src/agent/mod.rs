@@ -8,6 +8,7 @@
 //! - `run` runs the agent.
 //! - `enrollment` decides when the agent of an enrolled host stops, and starts again.
 //! - `reload` applies a changed configuration, and `follow` notices that its files have changed.
+//! - `pending` compares the files with the configuration in effect.
 //! - `watches` runs programs after changes.
 //! - `log` writes the log to each of these places:
 //! - `log_file`, `log_queue`, `monitor`, `syslog`
@@ -27,6 +28,7 @@ mod log_line;
 #[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod log_queue;
 mod monitor;
+mod pending;
 mod pid_file;
 mod reload;
 pub(crate) mod run;

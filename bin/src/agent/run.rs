@@ -144,7 +144,7 @@ impl Requests {
         loop {
             match self.next().await {
                 Request::Reload => {
-                    let has_started = reloader.handle.is_some();
+                    let has_started = reloader.running.is_some();
                     if has_started {
                         notify(&[NotifyState::Reloading]);
                     }
@@ -227,7 +227,7 @@ pub(super) async fn run(
         replan,
         plan: plan.clone(),
         sink,
-        handle: None,
+        running: None,
         watches: Watches::default(),
         refusal: None,
         reloaded: watch::Sender::new(Vec::new()),
@@ -265,7 +265,7 @@ pub(super) async fn run(
 /// Stops the agent, but not the process. `next` is the configuration to restart with after the host
 /// has received new credentials. It is `None` if the cluster has removed the host.
 async fn suspend(agent: Agent, reloader: &mut Reloader, next: Option<Box<Plan>>) -> RunEnd {
-    reloader.handle = None;
+    reloader.running = None;
     let handlers = std::mem::take(&mut reloader.watches).finish();
     match next {
         Some(_) => info!("this host has enrolled again: the agent restarts with its new secrets"),
@@ -301,7 +301,7 @@ async fn run_once(
     let end = if let Some(request) = early {
         Ok(request)
     } else {
-        reloader.attach(agent.handle());
+        reloader.attach(agent.reconfigurer());
         reloader.watches.set(agent.handle(), &reloader.plan.watches);
         reloader.sink.flush();
         output::print(&banner(&agent.handle().info));

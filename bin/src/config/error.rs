@@ -160,6 +160,12 @@ pub(crate) enum ConfigError {
         "recursors: '{text}' is not the address of a DNS server: {cause}; use one such as 192.0.2.1"
     )]
     Recursor { text: String, cause: io::Error },
+    /// The running agent cannot take the new settings.
+    #[error(transparent)]
+    Reload(net_tokio::start::ReconfigureError),
+    /// A recursor is the agent's own DNS address.
+    #[error("recursors: {0}")]
+    DnsLoop(net_tokio::dns::DnsError),
     #[error("{key}: {cause}")]
     Addr { key: &'static str, cause: AddrError },
     #[error("{key} cannot be {ip}; other agents need an address at which they can reach this host")]

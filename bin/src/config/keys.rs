@@ -62,6 +62,26 @@ pub(crate) fn examples() -> impl Iterator<Item = (&'static str, &'static str)> {
     })
 }
 
+/// A copy of the settings in which `key` is not set.
+#[cfg(test)]
+pub(crate) fn without(with: &Settings, key: &Key<Settings>) -> Settings {
+    let mut without = with.clone();
+    match key.target {
+        KeyBinding::List(field) => field(&mut without).clear(),
+        KeyBinding::Map(field) => field(&mut without).clear(),
+        KeyBinding::Durations(field) => field(&mut without).clear(),
+        KeyBinding::Objects(_) => {
+            without.services = Vec::new();
+            without.checks = Vec::new();
+            without.watches.clear();
+            without.agent.server.entries.clear();
+            without.ca = Default::default();
+        }
+        target => target.unset(&mut without),
+    }
+    without
+}
+
 /// The known key that was probably meant: a similar one in the same section, or one with the same
 /// name in another section. `path` is the full name, and an empty section is the top level.
 pub(crate) fn nearest(section: &str, path: &str) -> Option<&'static str> {
@@ -78,6 +98,8 @@ pub(super) fn values_until_restart(s: &mut Settings) -> Vec<(&'static str, Strin
         KeyBinding::List(at) => Some(format!("{:?}", at(s))),
         KeyBinding::Map(at) => Some(format!("{:?}", at(s))),
         KeyBinding::Durations(at) => Some(format!("{:?}", at(s))),
+        // `connect.ca_config` is the only block that a reload does not apply.
+        KeyBinding::Objects(_) => Some(format!("{:?}", (&s.ca, &s.agent.server.cluster_id))),
         _ => None,
     };
     let restart_only = settings().filter(|key| !key.is_reloadable);

@@ -3,7 +3,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `validate` checks files for a command.
+//! - `validate` checks files for a command, and `changes` compares two configurations.
 //! - `plan` computes the configuration of the agent.
 //! - `files` reads files, and merges them with flags.
 //! - `keys` finds keys by their names, and `precedence` decides between two values of one.
@@ -23,6 +23,7 @@ pub(crate) mod addr;
 mod ca;
 mod certificate;
 pub(crate) mod datacenter;
+mod changes;
 mod entries;
 pub(crate) mod error;
 pub(crate) mod files;

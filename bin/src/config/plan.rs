@@ -26,6 +26,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 use net_tokio::catalog::locality::Locality;
 use net_tokio::{
     base::text::key_bytes,
+    dns::check_recursors,
     services::{CheckSettings, OUTPUT_LIMIT, Scripts},
     start::AgentConfig,
 };
@@ -305,6 +306,9 @@ fn client_addrs(s: &Settings, host: &Host, agent: &mut AgentConfig) -> Result {
     agent.http.https_addrs = listen(("addresses.https", &s.https_addr), ("ports.https", https))?;
     let dns = s.dns_port.unwrap_or(8600);
     agent.dns.addrs = listen(("addresses.dns", &s.dns_addr), ("ports.dns", dns))?;
+    for addr in &agent.dns.addrs {
+        check_recursors(*addr, &agent.dns.recursors).map_err(ConfigError::DnsLoop)?;
+    }
     Ok(())
 }
 

@@ -113,16 +113,16 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("acl.enabled", One(|s| &mut s.acl_enabled)),
     setting("acl_datacenter", One(|s| &mut s.acl_datacenter)),
     setting("acl.default_policy", One(|s| &mut s.acl_default_policy)),
-    setting("config_entries.bootstrap", Objects(entries::add_entries)),
+    setting("config_entries.bootstrap", Objects(entries::add_entries)).reloadable(),
     setting("default_intention_policy", One(|s| &mut s.default_intention_policy)),
     setting("acl.enable_key_list_policy", One(|s| &mut s.lists_need_rule)),
     setting("acl.tokens.initial_management", One(|s| &mut s.agent.access.management)),
-    setting("acl.tokens.default", One(|s| &mut s.agent.access.tokens.default)),
-    setting("acl.tokens.dns", One(|s| &mut s.agent.access.tokens.dns)),
-    setting("acl.tokens.agent_recovery", One(|s| &mut s.agent.access.tokens.recovery)),
-    setting("acl.tokens.replication", One(|s| &mut s.agent.access.tokens.replication)),
+    setting("acl.tokens.default", One(|s| &mut s.agent.access.tokens.default)).reloadable(),
+    setting("acl.tokens.dns", One(|s| &mut s.agent.access.tokens.dns)).reloadable(),
+    setting("acl.tokens.agent_recovery", One(|s| &mut s.agent.access.tokens.recovery)).reloadable(),
+    setting("acl.tokens.replication", One(|s| &mut s.agent.access.tokens.replication)).reloadable(),
     setting("primary_datacenter", One(|s| &mut s.primary_datacenter)),
-    setting("acl.enable_token_persistence", One(|s| &mut s.agent.access.keeps_tokens)),
+    setting("acl.enable_token_persistence", One(|s| &mut s.agent.access.keeps_tokens)).reloadable(),
     setting("auto_encrypt.allow_tls", One(|s| &mut s.issues_certificates)),
     setting("auto_encrypt.tls", One(|s| &mut s.wants_certificate)),
     setting("auto_encrypt.dns_san", List(|s| &mut s.dns_san)),
@@ -132,8 +132,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("enrollment.host_token", One(|s| &mut s.agent.enrollment.host_token)),
     setting("enrollment.servers", List(|s| &mut s.agent.enrollment.servers)),
     setting("connect.ca_config", Objects(ca::add_ca)),
-    setting("enable_agent_tls_for_checks", One(|s| &mut s.has_tls_for_checks)),
-    setting("server_name", One(|s| &mut s.server_name)),
+    setting("enable_agent_tls_for_checks", One(|s| &mut s.has_tls_for_checks)).reloadable(),
+    setting("server_name", One(|s| &mut s.server_name)).reloadable(),
     setting("unix_sockets.group", One(|s| &mut s.socket_group)),
     setting("unix_sockets.mode", One(|s| &mut s.socket_mode)),
     setting("unix_sockets.user", One(|s| &mut s.socket_user)),
@@ -159,7 +159,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("ports.grpc_tls", One(|s| &mut s.grpc_tls_port))
         .flag("grpc-tls-port", "port")
         .help("gRPC port with TLS, usually 8503. It needs cert_file and key_file. Default -1."),
-    setting("tls.grpc.use_auto_cert", One(|s| &mut s.grpc_has_issued)),
+    setting("tls.grpc.use_auto_cert", One(|s| &mut s.grpc_has_issued)).reloadable(),
     setting("ports.dns", One(|s| &mut s.dns_port))
         .flag("dns-port", "port")
         .help("DNS port, UDP and TCP, or -1 to disable it. Default 8600."),
@@ -171,23 +171,26 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .flag("alt-domain", "name")
         .help("Alternative DNS domain."),
     setting("recursors", List(|s| &mut s.recursors))
+        .reloadable()
         .flag("recursor", "address")
         .help("Upstream DNS server for queries outside the domain. May be repeated."),
-    setting("dns_config.a_record_limit", One(|s| &mut s.agent.dns.a_record_limit)),
-    setting("dns_config.enable_additional_node_meta_txt", One(|s| &mut s.agent.dns.node_meta_txt)),
-    setting("dns_config.enable_truncate", One(|s| &mut s.agent.dns.enable_truncate)),
-    setting("dns_config.allow_stale", One(|s| &mut s.agent.dns.allow_stale)),
-    setting("dns_config.fallback_datacenters", List(|s| &mut s.agent.dns.fallback_datacenters)),
-    setting("dns_config.max_stale", One(|s| &mut s.agent.dns.max_stale)),
-    setting("dns_config.node_ttl", One(|s| &mut s.node_ttl)),
-    setting("dns_config.only_passing", One(|s| &mut s.agent.dns.only_passing)),
-    setting("dns_config.recursor_timeout", One(|s| &mut s.agent.dns.recursor_timeout)),
-    setting("dns_config.service_ttl", Durations(|s| &mut s.service_ttl)),
-    setting("dns_config.soa.expire", One(|s| &mut s.agent.dns.soa.expire_s)),
-    setting("dns_config.soa.min_ttl", One(|s| &mut s.agent.dns.soa.min_ttl_s)),
-    setting("dns_config.soa.refresh", One(|s| &mut s.agent.dns.soa.refresh_s)),
-    setting("dns_config.soa.retry", One(|s| &mut s.agent.dns.soa.retry_s)),
-    setting("dns_config.udp_answer_limit", One(|s| &mut s.agent.dns.udp_answer_limit)),
+    setting("dns_config.a_record_limit", One(|s| &mut s.agent.dns.a_record_limit)).reloadable(),
+    setting("dns_config.enable_additional_node_meta_txt", One(|s| &mut s.agent.dns.node_meta_txt))
+        .reloadable(),
+    setting("dns_config.enable_truncate", One(|s| &mut s.agent.dns.enable_truncate)).reloadable(),
+    setting("dns_config.allow_stale", One(|s| &mut s.agent.dns.allow_stale)).reloadable(),
+    setting("dns_config.fallback_datacenters", List(|s| &mut s.agent.dns.fallback_datacenters))
+        .reloadable(),
+    setting("dns_config.max_stale", One(|s| &mut s.agent.dns.max_stale)).reloadable(),
+    setting("dns_config.node_ttl", One(|s| &mut s.node_ttl)).reloadable(),
+    setting("dns_config.only_passing", One(|s| &mut s.agent.dns.only_passing)).reloadable(),
+    setting("dns_config.recursor_timeout", One(|s| &mut s.agent.dns.recursor_timeout)).reloadable(),
+    setting("dns_config.service_ttl", Durations(|s| &mut s.service_ttl)).reloadable(),
+    setting("dns_config.soa.expire", One(|s| &mut s.agent.dns.soa.expire_s)).reloadable(),
+    setting("dns_config.soa.min_ttl", One(|s| &mut s.agent.dns.soa.min_ttl_s)).reloadable(),
+    setting("dns_config.soa.refresh", One(|s| &mut s.agent.dns.soa.refresh_s)).reloadable(),
+    setting("dns_config.soa.retry", One(|s| &mut s.agent.dns.soa.retry_s)).reloadable(),
+    setting("dns_config.udp_answer_limit", One(|s| &mut s.agent.dns.udp_answer_limit)).reloadable(),
     // HTTP.
     setting("http_config.allow_write_http_from", List(|s| &mut s.writers))
         .flag("allow-write-http-from", "network")
@@ -199,7 +202,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("http_config.block_endpoints", List(|s| &mut s.agent.http.blocked)),
     setting("http_config.response_headers", Map(|s| &mut s.response_headers)),
     setting("limits.catalog_max_size", One(|s| &mut s.agent.limits.catalog_bytes)),
-    setting("limits.http_max_conns_per_client", One(|s| &mut s.max_per_address)),
+    setting("limits.http_max_conns_per_client", One(|s| &mut s.max_per_address)).reloadable(),
     setting("limits.kv_max_total_size", One(|s| &mut s.agent.server.quotas.kv_bytes)),
     setting("limits.kv_max_value_size", One(|s| &mut s.agent.http.body_bytes)),
     setting("limits.max_members", One(|s| &mut s.agent.limits.members)),
@@ -394,19 +397,33 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("disable_watches", One(|s| &mut s.disable_watches)).reloadable(),
 ];
 
+/// A key in one of the `tls` sections.
+const fn tls_setting(path: &'static str, target: KeyBinding<Settings>) -> Key<Settings> {
+    setting(path, target).reloadable()
+}
+
 /// The rows of `tls.defaults`, `tls.grpc`, `tls.https` and `tls.internal_rpc`.
 macro_rules! tls {
     ($section:literal, $layer:ident) => {
         [
-            setting(concat!($section, ".ca_file"), One(|s| &mut s.$layer.ca_file)),
-            setting(concat!($section, ".ca_path"), One(|s| &mut s.$layer.ca_path)),
-            setting(concat!($section, ".cert_file"), One(|s| &mut s.$layer.cert_file)),
-            setting(concat!($section, ".key_file"), One(|s| &mut s.$layer.key_file)),
-            setting(concat!($section, ".tls_cipher_suites"), One(|s| &mut s.$layer.cipher_suites)),
-            setting(concat!($section, ".tls_min_version"), One(|s| &mut s.$layer.min_version)),
-            setting(concat!($section, ".verify_incoming"), One(|s| &mut s.$layer.verify_incoming)),
-            setting(concat!($section, ".verify_outgoing"), One(|s| &mut s.$layer.verify_outgoing)),
-            setting(
+            tls_setting(concat!($section, ".ca_file"), One(|s| &mut s.$layer.ca_file)),
+            tls_setting(concat!($section, ".ca_path"), One(|s| &mut s.$layer.ca_path)),
+            tls_setting(concat!($section, ".cert_file"), One(|s| &mut s.$layer.cert_file)),
+            tls_setting(concat!($section, ".key_file"), One(|s| &mut s.$layer.key_file)),
+            tls_setting(
+                concat!($section, ".tls_cipher_suites"),
+                One(|s| &mut s.$layer.cipher_suites),
+            ),
+            tls_setting(concat!($section, ".tls_min_version"), One(|s| &mut s.$layer.min_version)),
+            tls_setting(
+                concat!($section, ".verify_incoming"),
+                One(|s| &mut s.$layer.verify_incoming),
+            ),
+            tls_setting(
+                concat!($section, ".verify_outgoing"),
+                One(|s| &mut s.$layer.verify_outgoing),
+            ),
+            tls_setting(
                 concat!($section, ".verify_server_hostname"),
                 One(|s| &mut s.$layer.verify_server_hostname),
             ),

@@ -34,5 +34,5 @@ pub use quorate_catalog::dns::{
 pub use self::{
     packet::{reply_to_other, reply_to_packet},
     responder::{Other, Responder},
-    server::{DnsError, DnsServer, MAX_CONNECTIONS},
+    server::{DnsError, DnsServer, MAX_CONNECTIONS, check_recursors},
 };

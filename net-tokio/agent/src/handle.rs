@@ -50,6 +50,14 @@ pub(crate) struct Proxies {
     pub authorities: watch::Sender<(Option<Instant>, BTreeMap<String, String>)>,
     /// The cached instances of each service that a proxy connects to.
     pub found: Mutex<BTreeMap<String, Weak<CachedEndpoints>>>,
+    pub(crate) host_streams: Mutex<HostStreams>,
+}
+
+/// The streams on which the host's proxy follows its configuration.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HostStreams {
+    pub(crate) open: usize,
+    pub(crate) last_closed: Option<Instant>,
 }
 
 /// The cached addresses at which proxies can reach the instances of one service.

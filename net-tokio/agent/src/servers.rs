@@ -174,6 +174,8 @@ pub struct Store {
     request_limits: Mutex<RequestLimits>,
     /// The tasks of the local Raft server, which go on while the event loop is stalled.
     standby: Standby,
+    /// A change of `config_entries.bootstrap`, which the local server takes on a tick.
+    entries_change: Mutex<Option<EntriesChange>>,
     links: Links,
     detour: Mutex<Option<detour::Detour>>,
     /// The WAN pool, if this agent is a server in it.
@@ -193,7 +195,20 @@ pub struct Store {
 
 store::shows!(Store {});
 
+/// The config entries in `config_entries.bootstrap` before and after a reload, in JSON.
+struct EntriesChange {
+    old: Vec<Vec<u8>>,
+    new: Vec<Vec<u8>>,
+}
+
 impl Store {
+    /// Tells the local server that a reload has changed `config_entries.bootstrap`.
+    pub fn reload_initial_entries(&self, old: &[Vec<u8>], new: &[Vec<u8>]) {
+        let mut pending = self.entries_change.locked();
+        let old = pending.take().map_or_else(|| old.to_vec(), |earlier| earlier.old);
+        *pending = Some(EntriesChange { old, new: new.to_vec() });
+    }
+
     /// Creates the store. On a server, `server` is the sending end of [`channel`], and [`start`]
     /// gets the receiving end.
     pub(crate) fn new(
@@ -219,6 +234,7 @@ impl Store {
             freshness: Mutex::default(),
             is_left_behind: watch::Sender::new(false),
             copy_request: Mutex::default(),
+            entries_change: Mutex::default(),
             sessions_request: Mutex::default(),
             request_limits: Mutex::default(),
             logins: Logins::default(),

@@ -123,10 +123,15 @@ pub struct Local {
     view: Arc<ArcSwap<View>>,
     view_changes: Arc<Changes>,
     /// The agent's TLS certificates, if health checks are configured to use them.
-    tls: Option<CheckTls>,
+    tls: Mutex<Option<CheckTls>>,
 }
 
 impl Local {
+    /// Replaces the agent's certificates for health checks, from each check's next run.
+    pub fn set_tls(&self, tls: Option<CheckTls>) {
+        *self.tls.locked() = tls;
+    }
+
     /// Creates an empty registry. [`start`] fills it and starts the tasks.
     pub fn new(
         node: &str,
@@ -147,7 +152,7 @@ impl Local {
             saved,
             view,
             view_changes,
-            tls,
+            tls: Mutex::new(tls),
         };
         (Arc::new(local), LocalParts { published: published_tx, saved: saved_tx })
     }

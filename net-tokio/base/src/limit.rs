@@ -31,7 +31,7 @@ pub struct ConnectionLimit {
     /// Maximum number of open connections in total.
     total: usize,
     /// Maximum number of open connections from one remote address.
-    per_address: usize,
+    per_address: Arc<AtomicUsize>,
     open: Arc<Mutex<Open>>,
 }
 
@@ -73,13 +73,18 @@ pub struct Permit {
 impl ConnectionLimit {
     /// Allows `total` connections, and [`MAX_PER_ADDRESS`] of them per remote address.
     pub fn new(total: usize) -> Self {
-        Self { total, per_address: MAX_PER_ADDRESS, open: Arc::default() }
+        Self { total, per_address: Arc::new(MAX_PER_ADDRESS.into()), open: Arc::default() }
     }
 
     /// Sets the maximum number of open connections from one remote address.
     #[must_use]
     pub fn per_address(self, per_address: usize) -> Self {
-        Self { per_address, ..self }
+        Self { per_address: Arc::new(per_address.into()), ..self }
+    }
+
+    /// Changes the maximum per remote address, also for all clones. Open connections stay.
+    pub fn set_per_address(&self, per_address: usize) {
+        self.per_address.store(per_address, SeqCst);
     }
 
     /// Admits a connection from this address. `None` if a limit is reached: the connection should
@@ -119,7 +124,7 @@ impl ConnectionLimit {
             && !holder.and_then(|holder| open.by_holder.get(&holder)).is_some_and(is_heavy);
         let total = self.total.saturating_add(if has_reserve { reserve } else { 0 });
         let here = open.by_address.get(&from).copied().unwrap_or(0);
-        if open.total >= total || (here >= self.per_address && !from.is_loopback()) {
+        if open.total >= total || (here >= self.per_address.load(SeqCst) && !from.is_loopback()) {
             return None;
         }
         open.total += 1;

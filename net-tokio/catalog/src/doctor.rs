@@ -7,6 +7,7 @@
 //!
 //! - `rebuild` corrects the findings of the other modules after `init -restore`.
 //! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
+//! - `settings` has the rules for changes that have not taken effect.
 //! - `records` compares the records of enrolled hosts with the members and voters.
 //! - `finding` has the result of the rules.
 //! - [`report`] has the input of the rules.
@@ -21,6 +22,7 @@ mod records;
 pub mod report;
 mod servers;
 mod services;
+mod settings;
 mod setup;
 
 use std::collections::BTreeMap;
@@ -67,6 +69,7 @@ pub fn diagnose_hosts(
     found.extend(network::doubts(survey));
     hosts::configuration(survey, &mut found);
     servers::failed_snapshots(survey, &mut found);
+    settings::examine(survey, &mut found);
     setup::examine(survey, &mut found);
     // Do not report `dns-denied` for a host that is already reported for its missing ACL token. DNS
     // uses that token, so replacing it with `quorate join` fixes both problems.

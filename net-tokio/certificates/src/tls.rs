@@ -146,6 +146,7 @@ impl TlsSettings {
 
 /// The certificate files as last read, and the TLS configurations built from them.
 struct Loaded {
+    settings: Arc<TlsSettings>,
     files: Files,
     server: Option<Arc<ServerConfig>>,
     client: Option<Arc<ClientConfig>>,
@@ -156,7 +157,20 @@ impl Loaded {
         let files = Files::read(settings, others)?;
         let server = server(settings, &files)?;
         let client = client(settings, &files, false)?;
-        Ok(Self { files, server: server.map(Arc::new), client: client.map(Arc::new) })
+        let settings = Arc::new(settings.clone());
+        Ok(Self { settings, files, server: server.map(Arc::new), client: client.map(Arc::new) })
+    }
+
+    /// Reads the files that are to replace these. Fails if they are invalid, or if other agents
+    /// accept the present certificate and would reject the new one.
+    fn successor(&self, settings: &TlsSettings, others: &RemoteCas) -> Result<Self, String> {
+        let new = Self::new(settings, others).map_err(|e| e.to_string())?;
+        if self.files.problem(None).is_none()
+            && let Some(problem) = new.files.problem(None)
+        {
+            return Err(problem);
+        }
+        Ok(new)
     }
 
     /// If the certificate expires soon, returns the smallest number of days in [`WARNINGS`] within
@@ -233,6 +247,23 @@ pub struct Certificates {
 
 store::shows!(Certificates { settings });
 
+/// Other settings for [`Certificates`], whose files are read and checked but not in use yet.
+pub struct Replacement {
+    of: Arc<Certificates>,
+    loaded: Loaded,
+}
+
+store::shows!(Replacement { of });
+
+impl Replacement {
+    /// Puts the settings to use for new connections.
+    pub fn apply(self) {
+        self.of.loaded.store(Arc::new(self.loaded));
+        // The cluster may have sent certificates since the files were read.
+        reread();
+    }
+}
+
 impl Certificates {
     /// Loads the certificate, key and CA files that `settings` names.
     ///
@@ -251,10 +282,12 @@ impl Certificates {
         self.others.locked().insert(datacenter.to_owned(), cas);
         let this = Arc::clone(self);
         let others = self.others.locked().clone();
-        let new = spawn_blocking(move || Loaded::new(&this.settings, &others));
+        let new = spawn_blocking(move || Loaded::new(&this.current(), &others));
         // A failure can be ignored, because the task in `follow` reloads the certificates
         // periodically.
-        if let Ok(Ok(new)) = new.await {
+        if let Ok(Ok(new)) = new.await
+            && new.settings == self.current()
+        {
             self.loaded.store(Arc::new(new));
         }
     }
@@ -265,7 +298,24 @@ impl Certificates {
         pem::bundle(&self.loaded.load().files.cas)
     }
 
-    /// The settings from which the certificates were loaded.
+    /// Reads the files that `settings` names, to replace the present ones. Blocks on disk IO.
+    ///
+    /// # Errors
+    /// Fails if the files are invalid, or if they would replace a working certificate with one that
+    /// other agents reject.
+    pub fn prepare(self: &Arc<Self>, settings: &TlsSettings) -> Result<Replacement, String> {
+        let others = self.others.locked().clone();
+        let loaded = self.loaded.load_full().successor(settings, &others)?;
+        Ok(Replacement { of: Arc::clone(self), loaded })
+    }
+
+    /// The settings in effect.
+    pub fn current(&self) -> Arc<TlsSettings> {
+        Arc::clone(&self.loaded.load().settings)
+    }
+
+    /// The settings from which the certificates were first loaded. A [`Replacement`] changes only
+    /// [`Self::current`].
     pub const fn settings(&self) -> &TlsSettings {
         &self.settings
     }
@@ -320,23 +370,15 @@ impl Certificates {
             let this = Arc::clone(&self);
             let others = self.others.locked().clone();
             let known = others.clone();
-            let read = move || Files::read(&this.settings, &known).map(|files| files.bytes);
+            let read = move || Files::read(&this.current(), &known).map(|files| files.bytes);
             let Ok(read) = spawn_blocking(read).await else { continue };
+            // A reload may have replaced the settings during the wait.
+            let loaded = self.loaded.load_full();
             if read.as_ref().is_ok_and(|bytes| *bytes == loaded.files.bytes) {
                 refused = None;
                 continue;
             }
-            // Never replace a working certificate with one that other agents would reject.
-            let refuse_worse = |new: Loaded| {
-                if loaded.files.problem(None).is_none()
-                    && let Some(problem) = new.files.problem(None)
-                {
-                    return Err(problem);
-                }
-                Ok(new)
-            };
-            let new = Loaded::new(&self.settings, &others).map_err(|e| e.to_string());
-            match new.and_then(refuse_worse) {
+            match loaded.successor(&loaded.settings, &others) {
                 Ok(new) => {
                     let is_lost = loaded.files.own.is_some() && new.files.own.is_none();
                     self.loaded.store(Arc::new(new));
@@ -362,7 +404,7 @@ impl Certificates {
 
     /// Whether this agent still waits for the servers to issue it a certificate (`auto_encrypt`).
     pub fn are_awaited(&self) -> bool {
-        self.settings.issued.is_some() && self.loaded.load().server.is_none()
+        self.current().issued.is_some() && self.loaded.load().server.is_none()
     }
 
     /// Runs the server side of a TLS handshake. The flag is true if the peer has a verified
@@ -373,7 +415,7 @@ impl Certificates {
     /// Fails if this agent has no certificate, or if the handshake fails or times out.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, bool)> {
         let (stream, peer) = self.accept_peer(stream).await?;
-        Ok((stream, peer.is_some() || !self.settings.verify_incoming))
+        Ok((stream, peer.is_some() || !self.current().verify_incoming))
     }
 
     /// Like [`Self::accept`], but returns the peer's verified certificate.
@@ -433,7 +475,7 @@ impl Certificates {
         stream: TcpStream,
         name: &str,
     ) -> io::Result<Box<dyn Duplex>> {
-        let client = client(&self.settings, &self.loaded.load().files, true);
+        let client = client(&self.current(), &self.loaded.load().files, true);
         self.begin(client.map_err(io::Error::other)?.map(Arc::new), stream, name).await
     }
 

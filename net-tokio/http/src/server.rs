@@ -80,6 +80,7 @@ const MIN_HEAD_BYTES: usize = 8192;
 pub struct HttpServer {
     tasks: Vec<JoinHandle<()>>,
     streams: HttpStreams,
+    limit: ConnectionLimit,
 }
 
 impl HttpServer {
@@ -94,7 +95,12 @@ impl HttpServer {
             ConnectionLimit::new(config.max_connections).per_address(config.max_per_address);
         let streams = HttpStreams::new(handle, config);
         let start = |on| task::spawn(listen(on, Arc::clone(&streams.api), limit.clone()));
-        Self { tasks: listeners.into_iter().map(start).collect(), streams }
+        Self { tasks: listeners.into_iter().map(start).collect(), streams, limit }
+    }
+
+    /// The limit that the server's listeners share.
+    pub fn connection_limit(&self) -> ConnectionLimit {
+        self.limit.clone()
     }
 
     /// The server's counters of connections, requests and errors since it started.

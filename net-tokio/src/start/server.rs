@@ -31,9 +31,10 @@ pub(super) async fn start(
     handle: &AgentHandle,
     config: &AgentConfig,
     listener: Option<TcpListener>,
+    dns: Option<Arc<dns::Responder>>,
     requests: mpsc::Receiver<LocalRequest>,
 ) -> Result<Option<StoreServer>, StartError> {
-    let Some(listener) = listener else { return Ok(None) };
+    let Some((listener, dns)) = listener.zip(dns) else { return Ok(None) };
     let shortest_ttl = config.server.session_ttl_min.as_millis();
     let control = Control {
         seen: Arc::clone(handle.access().seen()),
@@ -55,7 +56,7 @@ pub(super) async fn start(
         max_connections: config.server.max_connections,
         data_dir: config.data_dir.clone(),
         control,
-        answers: answers(config, handle)?,
+        answers: answers(config, handle, dns),
     })
     .map_err(StartError::Store)?;
     if let Ok(opened) = timeout(STORE_OPEN_WAIT, store.opened()).await {
@@ -85,17 +86,29 @@ struct ForwardedRequests {
     dns: Arc<dns::Responder>,
 }
 
-/// Creates the handler for HTTP and DNS requests that other agents forward to this server.
-fn answers(config: &AgentConfig, handle: &AgentHandle) -> Result<Arc<dyn Answers>, StartError> {
+/// Creates the responder for DNS queries that other agents forward. A client has none.
+pub(super) fn dns_responder(
+    handle: &AgentHandle,
+    config: &AgentConfig,
+) -> Result<Option<Arc<dns::Responder>>, StartError> {
+    if !config.role.is_server() {
+        return Ok(None);
+    }
     let failed =
         |e: dns::ZoneError| StartError::Server { service: Service::DnsUdp, reason: e.to_string() };
     let zone = Zone::new(&handle.info, config.dns.clone()).map_err(failed)?;
     let seed = random::u64().map_err(StartError::Random)?;
+    Ok(Some(Arc::new(dns::Responder::new(handle.clone(), zone, seed))))
+}
+
+/// Creates the handler for HTTP and DNS requests that other agents forward to this server.
+fn answers(
+    config: &AgentConfig,
+    handle: &AgentHandle,
+    dns: Arc<dns::Responder>,
+) -> Arc<dyn Answers> {
     let http = HttpConfig { ui: false, reload: None, ..config.http.clone() };
-    Ok(Arc::new(ForwardedRequests {
-        http: HttpStreams::new(handle.clone(), http),
-        dns: Arc::new(dns::Responder::new(handle.clone(), zone, seed)),
-    }))
+    Arc::new(ForwardedRequests { http: HttpStreams::new(handle.clone(), http), dns })
 }
 
 impl Answers for ForwardedRequests {

@@ -31,17 +31,34 @@ pub struct TlsConfig {
     pub auto_encrypt: Option<AutoEncrypt>,
 }
 
+impl TlsConfig {
+    /// Whether a running agent can switch to `new`. Only a restart gives it its first TLS settings
+    /// for the server port, or changes where one of its certificates comes from.
+    pub fn can_become(&self, new: &Self) -> bool {
+        let is_off = |config: &Self| config.servers == TlsSettings::default();
+        let has_file = |config: &Self| config.servers.cert_file.is_some();
+        let has_certificate = |tls: &TlsSettings| tls.cert_file.is_some() || tls.issued.is_some();
+        is_off(self) == is_off(new)
+            && has_file(self) == has_file(new)
+            && self.servers.issued == new.servers.issued
+            && self.servers.admits_applicants == new.servers.admits_applicants
+            && has_certificate(&self.https) == has_certificate(&new.https)
+            && has_certificate(&self.grpc) == has_certificate(&new.grpc)
+    }
+}
+
 /// The certificates that this agent has read.
+#[derive(Clone, Debug)]
 pub(super) struct Tls {
     config: TlsConfig,
     pub(super) https: Option<Arc<Certificates>>,
     pub(super) grpc: Option<Arc<Certificates>>,
-    servers: Option<Arc<Certificates>>,
+    pub(super) servers: Option<Arc<Certificates>>,
 }
 
 impl Tls {
-    /// Loads the certificates, sharing them between ports with equal settings. `has_https` and
-    /// `has_grpc` say whether the agent has such TLS listeners.
+    /// Loads the certificates. Each port gets its own, because a reload can change the settings of
+    /// one port. `has_https` and `has_grpc` say whether the agent has such TLS listeners.
     pub(super) fn new(
         config: TlsConfig,
         has_https: bool,
@@ -54,27 +71,14 @@ impl Tls {
             Certificates::new(settings.clone()).map(Some).map_err(StartError::Tls)
         };
         let https = read(&config.https, has_https)?;
-        let servers = match &https {
-            Some(same) if config.https == config.servers => Some(Arc::clone(same)),
-            _ => read(&config.servers, true)?,
-        };
-        let mut known = https.iter().chain(&servers);
-        let grpc = match known.find(|same| has_grpc && *same.settings() == config.grpc) {
-            Some(same) => Some(Arc::clone(same)),
-            None => read(&config.grpc, has_grpc)?,
-        };
+        let servers = read(&config.servers, true)?;
+        let grpc = read(&config.grpc, has_grpc)?;
         Ok(Self { config, https, grpc, servers })
     }
 
-    /// The certificates of all ports. Those that several ports share are listed once.
+    /// The certificates of all ports.
     pub(super) fn all(&self) -> Vec<Arc<Certificates>> {
-        let mut all = Vec::new();
-        for tls in [&self.https, &self.servers, &self.grpc].into_iter().flatten() {
-            if !all.iter().any(|known| Arc::ptr_eq(known, tls)) {
-                all.push(Arc::clone(tls));
-            }
-        }
-        all
+        [&self.https, &self.servers, &self.grpc].into_iter().flatten().cloned().collect()
     }
 
     /// The certificates for health checks, if `enable_agent_tls_for_checks` is set.

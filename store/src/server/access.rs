@@ -325,6 +325,13 @@ impl<C> Server<C> {
         !self.ledger.acls.is_on() && self.control.switch.is_some_and(|switch| switch.is_on)
     }
 
+    /// Follows a change of the config entries in this server's configuration from `old` to `new`.
+    /// An unchanged entry is not created a second time, because an operator may have deleted it.
+    pub fn reload_initial_entries(&mut self, old: &[Vec<u8>], mut new: Vec<Vec<u8>>) {
+        new.retain(|entry| !old.contains(entry) || self.control.entries.contains(entry));
+        self.control.entries = new;
+    }
+
     /// The operations that create the missing config entries from this server's configuration. Once
     /// all exist, the list is cleared, so an entry that an operator deletes stays deleted until
     /// this server restarts.

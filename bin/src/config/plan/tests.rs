@@ -1,7 +1,7 @@
 //! Tests of the defaults, and of every error.
 
 use super::{
-    super::{addr, files::Format, key::KeyBinding, keys},
+    super::{addr, files::Format, keys},
     *,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -520,20 +520,7 @@ fn each_key_takes_effect() {
         let key = keys::find(name).unwrap_or_else(|| panic!("there is no key {name}"));
         let mut with = settings("{}");
         with.add_text("example".as_ref(), Format::Hcl, text).unwrap();
-        let mut without = with.clone();
-        match key.target {
-            KeyBinding::List(field) => field(&mut without).clear(),
-            KeyBinding::Map(field) => field(&mut without).clear(),
-            KeyBinding::Durations(field) => field(&mut without).clear(),
-            KeyBinding::Objects(_) => {
-                without.services = Vec::new();
-                without.checks = Vec::new();
-                without.watches.clear();
-                without.agent.server.entries.clear();
-                without.ca = Default::default();
-            }
-            target => target.unset(&mut without),
-        }
+        let without = keys::without(&with, &key);
         let with = Plan::new(Mode::Normal, with, &host()).unwrap();
         assert!(with.warnings.is_empty(), "{text}: {:?}", with.warnings);
         let without = Plan::new(Mode::Normal, without, &host());

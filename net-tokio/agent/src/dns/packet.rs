@@ -97,7 +97,9 @@ pub(super) fn reply_to(
     let responder = Arc::clone(state.responder);
     let ours = async move { responder.respond(&request, None).await };
     let mut reply: PendingReply = match relay {
-        Some(relay) if from.ip().to_canonical().is_loopback() => {
+        Some(relay)
+            if from.ip().to_canonical().is_loopback() && !state.responder.has_recursors() =>
+        {
             let relay = Arc::clone(relay);
             let packet = packet.to_vec();
             Box::pin(async move { relay.reply(&packet, protocol == Protocol::Tcp, ours).await })

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use hickory_proto::{
     ProtoError,
     op::{Edns, Message, Metadata, OpCode, Query, ResponseCode},
@@ -83,12 +84,25 @@ impl Other {
     }
 }
 
+/// What a responder has from the DNS settings. A reload replaces it as a whole.
+#[derive(Debug)]
+struct Configured {
+    zone: Zone,
+    forwarder: Forwarder,
+}
+
+impl Configured {
+    fn new(zone: Zone) -> Arc<Self> {
+        let forwarder = Forwarder::new(zone.config.recursors.clone(), zone.config.recursor_timeout);
+        Arc::new(Self { zone, forwarder })
+    }
+}
+
 /// Answers queries from the agent's view.
 #[derive(Debug)]
 pub struct Responder {
     handle: AgentHandle,
-    zone: Zone,
-    forwarder: Forwarder,
+    configured: ArcSwap<Configured>,
     elsewhere: RemoteDatacenters,
     /// The host's DNS servers, which resolve the host names of services if there is no recursor.
     pub(super) host_servers: Option<Relay>,
@@ -101,6 +115,7 @@ pub struct Responder {
 /// received queries.
 pub(super) struct ResponderState<'a> {
     pub responder: &'a Arc<Responder>,
+    configured: Arc<Configured>,
     view: Arc<View>,
     /// The permissions of the DNS token. `None` if the token is unknown.
     who: Option<Who>,
@@ -121,7 +136,7 @@ impl ResponderState<'_> {
         let limit = |protocol| limit_bytes(protocol, from.ip(), query.edns_bytes);
         let cx = Context { max_bytes: limit(protocol), ..self.next_context.get() };
         self.next_context.set(Context { seed: cx.seed.wrapping_add(1), ..cx });
-        let source = (&self.responder.zone, &*self.view, self.who.as_ref()?);
+        let source = (&self.configured.zone, &*self.view, self.who.as_ref()?);
         query.reply(source, cx, limit(Protocol::Udp), out)
     }
 }
@@ -132,29 +147,31 @@ impl Responder {
         let access = self.handle.access();
         let who = access.somebody(&access.dns_caller());
         let next_context = Cell::new(self.context(&view, 0, None));
-        ResponderState { responder: self, view, who, next_context }
+        let configured = self.configured.load_full();
+        ResponderState { responder: self, configured, view, who, next_context }
     }
 
     /// The DNS servers for other domains.
-    pub(super) fn recursors(&self) -> &[SocketAddr] {
-        &self.zone.config.recursors
+    pub(super) fn recursors(&self) -> Vec<SocketAddr> {
+        self.configured.load().zone.config.recursors.clone()
+    }
+
+    /// Whether there are DNS servers for other domains.
+    pub(super) fn has_recursors(&self) -> bool {
+        !self.configured.load().zone.config.recursors.is_empty()
+    }
+
+    /// Replaces the DNS settings for all further queries.
+    pub fn set_zone(&self, zone: Zone) {
+        self.configured.store(Configured::new(zone));
     }
 
     /// Creates a responder. `seed` determines the random order of service instances.
     pub fn new(handle: AgentHandle, zone: Zone, seed: u64) -> Self {
-        let recursors = zone.config.recursors.clone();
-        let forwarder = Forwarder::new(recursors, zone.config.recursor_timeout);
+        let configured = ArcSwap::new(Configured::new(zone));
         let elsewhere = RemoteDatacenters::default();
         let seed = AtomicU64::new(seed);
-        Self {
-            handle,
-            zone,
-            forwarder,
-            elsewhere,
-            host_servers: None,
-            seed,
-            counters: Arc::default(),
-        }
+        Self { handle, configured, elsewhere, host_servers: None, seed, counters: Arc::default() }
     }
 
     fn context(&self, view: &View, max_bytes: u16, other: Option<&Other>) -> Context {
@@ -187,9 +204,10 @@ impl Responder {
             Question { name: query.name(), kind: query.query_type(), class: query.query_class() };
         let view = self.handle.view();
         let cx = self.context(&view, max_bytes, other);
-        let theirs = other.and_then(|o| self.zone.with_settings(o.settings.as_ref()?));
+        let configured = self.configured.load_full();
+        let theirs = other.and_then(|o| configured.zone.with_settings(o.settings.as_ref()?));
         let theirs = theirs.map(Box::new);
-        let zone = theirs.as_deref().unwrap_or(&self.zone);
+        let zone = theirs.as_deref().unwrap_or(&configured.zone);
         let access = self.handle.access();
         let caller = other.map_or_else(|| access.dns_caller(), |other| other.caller.clone());
         // Names outside of the agent's domain and `addr` lookups reveal nothing about the cluster,
@@ -209,7 +227,7 @@ impl Responder {
         match answer(zone, &view, question, cx, &who, prepared) {
             Outcome::Reply(reply) => reply,
             Outcome::Forward => {
-                let reply = Box::pin(self.forwarder.forward(request.as_slice(), query)).await;
+                let reply = Box::pin(configured.forwarder.forward(request.as_slice(), query)).await;
                 reply.map_or_else(|| Answer::bare(ResponseCode::ServFail), forwarded)
             }
             Outcome::Datacenter(name, unknown) => {
@@ -233,7 +251,9 @@ impl Responder {
             Outcome::Virtual(name, unknown) => {
                 Box::pin(self.virtual_address(question, &name, unknown)).await
             }
-            Outcome::FallBack(reply) => Box::pin(self.fall_back(request)).await.unwrap_or(reply),
+            Outcome::FallBack(reply) => {
+                Box::pin(self.fall_back(zone, request)).await.unwrap_or(reply)
+            }
         }
     }
 
@@ -298,7 +318,7 @@ impl Responder {
         let found = timeout(LEADER_TIME, self.handle.access().address(service, exists)).await;
         match found.map(|found| found.map(|ip| ip.map(IpAddr::from))) {
             Ok(Ok(Some(ip))) if wants(q.kind, ip) => {
-                let ttl_s = self.zone.config.service_ttl.of(service);
+                let ttl_s = self.configured.load().zone.config.service_ttl.of(service);
                 Answer { answers: vec![address(q.name.clone(), ttl_s, ip)], ..Answer::found() }
             }
             Ok(Ok(Some(_))) => Answer { code: ResponseCode::NoError, ..unknown },
@@ -308,9 +328,9 @@ impl Responder {
     }
 
     /// The answer of the nearest datacenter that has a healthy instance.
-    async fn fall_back(&self, request: &Request) -> Option<Answer> {
-        let all = &self.zone.config.fallback_datacenters;
-        self.first_of(&self.zone, request, self.handle.store().nearest_first(all).await, None).await
+    async fn fall_back(&self, zone: &Zone, request: &Request) -> Option<Answer> {
+        let all = &zone.config.fallback_datacenters;
+        self.first_of(zone, request, self.handle.store().nearest_first(all).await, None).await
     }
 
     /// Asks `datacenters` in order, and returns the first NOERROR answer, even if it has no
@@ -436,7 +456,7 @@ impl Responder {
             reply = Answer::bare(ResponseCode::ServFail);
         }
         let mut metadata = Metadata::response_from_request(&request.metadata);
-        metadata.recursion_available = !self.zone.config.recursors.is_empty();
+        metadata.recursion_available = self.has_recursors();
         metadata.authentic_data = reply.authentic;
         let log = |error: &ProtoError| debug!(text.error = %error, "cannot encode DNS reply");
         if let Err(error) = fit(&mut reply, &metadata, &request.queries, edns.as_ref(), limit) {

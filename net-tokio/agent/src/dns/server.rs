@@ -115,11 +115,11 @@ impl DnsServer {
         let limit = ConnectionLimit::new(max_connections);
         let mut tasks = JoinSet::new();
         for socket in udp {
-            let relay = relay(&responder, socket.local_addr()?);
+            let relay = relay(socket.local_addr()?);
             tasks.spawn(serve_udp(socket, Arc::clone(&responder), relay));
         }
         for listener in tcp {
-            let relay = relay(&responder, listener.local_addr()?);
+            let relay = relay(listener.local_addr()?);
             tasks.spawn(serve_tcp(listener, Arc::clone(&responder), relay, limit.clone()));
         }
         Ok(Self { tasks, responder, limit })
@@ -130,8 +130,8 @@ impl DnsServer {
     /// # Errors
     /// Fails if `addr` is also a recursor, which would forward queries in a loop.
     pub fn add_busy(&mut self, addr: SocketAddr) -> Result<(), DnsError> {
-        check_recursors(addr, self.responder.recursors())?;
-        let relay = relay(&self.responder, addr);
+        check_recursors(addr, &self.responder.recursors())?;
+        let relay = relay(addr);
         let responder = Arc::clone(&self.responder);
         let passing = relay.clone();
         self.tasks.spawn(async move {
@@ -153,6 +153,11 @@ impl DnsServer {
         Arc::clone(&self.responder.counters)
     }
 
+    /// The responder that answers this server's queries.
+    pub fn responder(&self) -> Arc<Responder> {
+        Arc::clone(&self.responder)
+    }
+
     /// Stops the server and closes its sockets. Open queries get no reply.
     pub async fn shutdown(mut self) {
         self.tasks.shutdown().await;
@@ -160,7 +165,8 @@ impl DnsServer {
 }
 
 /// Fails if one of the `recursors` is this server's own address, which would cause a loop.
-fn check_recursors(listen: SocketAddr, recursors: &[SocketAddr]) -> Result<(), DnsError> {
+#[doc(hidden)]
+pub fn check_recursors(listen: SocketAddr, recursors: &[SocketAddr]) -> Result<(), DnsError> {
     let is_own = |r: &&SocketAddr| {
         r.port() == listen.port()
             && (r.ip() == listen.ip() || listen.ip().is_unspecified() && is_local(r.ip()))
@@ -173,8 +179,8 @@ fn check_recursors(listen: SocketAddr, recursors: &[SocketAddr]) -> Result<(), D
 
 /// The relay that forwards local programs' queries for other domains to the system's DNS servers.
 /// It is used only on port 53, and only without recursors.
-fn relay(responder: &Responder, listen: SocketAddr) -> Option<Arc<Relay>> {
-    let is_on = listen.port() == relay::PORT && responder.recursors().is_empty();
+fn relay(listen: SocketAddr) -> Option<Arc<Relay>> {
+    let is_on = listen.port() == relay::PORT;
     is_on.then(|| Arc::new(Relay::new(Path::new(relay::SERVERS))))
 }
 

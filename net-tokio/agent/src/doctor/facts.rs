@@ -7,11 +7,12 @@ use quorate_catalog::{
     doctor::report::{
         Notice, NoticeKind, Report, Snapshots, shortened,
         subject::{
-            CERTIFICATE_EARLY, CONFIG_INVALID, DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, STARTING,
+            CERTIFICATE_EARLY, CERTIFICATE_NOT_LOADED, CONFIG_INVALID, CONFIG_NOT_LOADED,
+            DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, PROXY_DETACHED, RESTART_REQUIRED, STARTING,
             TOKEN_UNREADABLE, USER_UNKNOWN,
         },
     },
-    record::HOST_PROXY,
+    record::{CheckStatus, HOST_PROXY},
     view::{SERVER_SERVICE, ServiceListing},
 };
 use quorate_certificates::tls::Certificates;
@@ -20,6 +21,7 @@ use quorate_host::{
     net::lookup_host,
     process::user_id,
     simulated::require_os,
+    sync::Lock as _,
     system::{Feature, lacks},
     thread::spawn_blocking,
 };
@@ -38,6 +40,21 @@ use crate::{
 /// For this long after its start, an agent that was enrolled by invitation tells `quorate doctor`
 /// that it is still starting, because it may not have its certificate yet.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
+
+/// For this long, the host's proxy may listen without following its configuration. The time covers
+/// two runs of the health check that notices a stopped proxy.
+const PROXY_PATIENCE: Duration = Duration::from_secs(20);
+
+/// The subjects of the notices that [`measure`] creates.
+const MEASURED: &[&str] = &[
+    CERTIFICATE_NOT_LOADED,
+    CONFIG_INVALID,
+    CONFIG_NOT_LOADED,
+    DATA_REMOVED,
+    RESTART_REQUIRED,
+    TOKEN_UNREADABLE,
+    USER_UNKNOWN,
+];
 
 /// The parts of an agent's configuration that its report for `quorate doctor` needs.
 #[derive(Clone, Debug, Default)]
@@ -87,15 +104,16 @@ pub(super) fn read(
     let mut notices = history.notices.all();
     // `measured` may be a complete earlier report. Keep only the problems that `measure` detects,
     // because all others are determined afresh here.
-    let is_measured = |n: &&Notice| {
-        n.kind == NoticeKind::Unknown
-            && [CONFIG_INVALID, DATA_REMOVED, TOKEN_UNREADABLE, USER_UNKNOWN].contains(&&*n.subject)
-    };
+    let is_measured =
+        |n: &&Notice| n.kind == NoticeKind::Unknown && MEASURED.contains(&&*n.subject);
     notices.extend(measured.notices.iter().filter(is_measured).cloned());
     if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
         notices.insert(Notice::about(STARTING, ""));
     }
     notices.extend(handle.view().explain_doubt().map(|text| Notice::about(IN_DOUBT, text)));
+    if is_proxy_detached(handle, started) {
+        notices.insert(Notice::about(PROXY_DETACHED, ""));
+    }
     let own_keys = gossip_key_ids(handle);
     if resolver.with_book(|acls| !acls.revoked().key_holders(&own_keys).is_empty()) {
         notices.insert(Notice::about(KEY_EXPOSED, ""));
@@ -108,7 +126,7 @@ pub(super) fn read(
     let silent = |name: String| Notice::new(NoticeKind::SilentDatacenter, &name, "");
     notices.extend(history.silent().into_keys().map(silent));
     let requires_tls = |tls: &ServerTls| {
-        let settings = tls.certificates.settings();
+        let settings = tls.certificates.current();
         settings.verify_outgoing && (settings.verify_incoming || !handle.info.role.is_server())
     };
     let expiry = |tls: &Arc<Certificates>| Some((tls.time_left()?, shortened(&tls.warning()?)));
@@ -133,6 +151,17 @@ pub(super) fn read(
         hidden_from_dns: anonymous.map(|_| hidden_from_dns(handle)).unwrap_or_default(),
         ..measured
     }
+}
+
+/// Whether the host's proxy passes its health check, but has not followed its configuration lately.
+fn is_proxy_detached(handle: &AgentHandle, started: Instant) -> bool {
+    let streams = *handle.proxies().host_streams.locked();
+    if streams.open > 0 || streams.last_closed.unwrap_or(started).elapsed() < PROXY_PATIENCE {
+        return false;
+    }
+    let view = handle.view();
+    let Some(node) = view.services.of_node(view.local_id) else { return false };
+    node.instance(HOST_PROXY).is_some_and(|proxy| proxy.status != CheckStatus::Critical)
 }
 
 /// Returns the agent's DNS domain if the system resolver fails to resolve a test name in it. The

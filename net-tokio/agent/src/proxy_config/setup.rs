@@ -11,6 +11,7 @@ use quorate_catalog::{
     record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
     topics::Topic,
 };
+use quorate_host::sync::Lock as _;
 use quorate_proxy::plan::{FullSetup, Instance, PATIENCE_MS, Service, Setup, Sidecar};
 use serde_json::Value;
 use store::{
@@ -18,7 +19,7 @@ use store::{
     authority::Root,
     consul::why_held,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     error::ProxyConfigError,
@@ -85,6 +86,9 @@ impl WatchedState for FullSetupWatch {
 }
 
 fn setup_watch(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> SetupWatch {
+    if let Wanted::Host(_) = wanted {
+        handle.proxies().host_streams.locked().open += 1;
+    }
     SetupWatch {
         local: handle.local().changes(),
         claims: handle.proxies().claims.subscribe(),
@@ -303,6 +307,11 @@ impl SetupWatch {
 
 impl Drop for SetupWatch {
     fn drop(&mut self) {
+        if let Wanted::Host(_) = self.wanted {
+            let mut streams = self.handle.proxies().host_streams.locked();
+            streams.open -= 1;
+            streams.last_closed = Some(Instant::now());
+        }
         if !self.has_begun {
             return;
         }

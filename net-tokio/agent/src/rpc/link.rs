@@ -194,7 +194,7 @@ pub(crate) async fn open(
     let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
     let certificates = &tls.certificates;
     let name = &tls.server_name(datacenter);
-    let settings = certificates.settings();
+    let settings = certificates.current();
     let opened = match purpose {
         // A certificate request uses TLS only if a CA is configured. Otherwise the gossip key
         // protects it.
@@ -229,7 +229,7 @@ pub(crate) async fn accept(
     let _ = stream.set_silence_timeout(DEAD_PEER_TIMEOUT);
     let everything = |stream| Ok((Connection::Plain(stream), Purpose::Everything));
     let Some(ServerTls { certificates, .. }) = tls else { return everything(stream) };
-    let settings = certificates.settings();
+    let settings = certificates.current();
     if is_tls(&stream).await? {
         let (stream, is_known) = certificates.accept(stream).await?;
         let purpose = if is_known { Purpose::Everything } else { Purpose::Certificate };

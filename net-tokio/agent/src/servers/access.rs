@@ -109,6 +109,8 @@ pub struct AclResolver {
     tokens: RwLock<AgentTokens>,
     /// The directory in which agent tokens that were set over HTTP are saved.
     dir: Option<PathBuf>,
+    /// Whether those tokens are saved (`acl.enable_token_persistence`).
+    keeps_tokens: AtomicBool,
     /// The agent tokens that were set over HTTP. The lock is held while they are written to disk.
     kept: Mutex<AgentTokens>,
     /// Wakes [`Self::keep_tokens`] when saving the agent tokens has failed.
@@ -139,12 +141,12 @@ impl AclResolver {
         copy.book = AclState::new(&datacenter);
         copy.book.set_seen(Arc::clone(&seen));
         copy.book.set_default_for_connections(config.connections);
-        let dir = if config.keeps_tokens { data_dir } else { None };
-        let kept = dir.as_deref().map(AgentTokens::kept).unwrap_or_default();
+        let kept = config.kept_tokens(data_dir.as_deref());
         let tokens = kept.clone().or(config.tokens.clone());
         Self {
             tokens: RwLock::new(tokens),
-            dir,
+            dir: data_dir,
+            keeps_tokens: AtomicBool::new(config.keeps_tokens),
             kept: Mutex::new(kept),
             unsaved: Notify::new(),
             config,
@@ -372,9 +374,28 @@ impl AclResolver {
     pub fn set_token(&self, change: impl Fn(&mut AgentTokens)) -> Result<(), PersistError> {
         change(&mut self.tokens.write().unwrap_or_else(PoisonError::into_inner));
         let Some(dir) = &self.dir else { return Ok(()) };
+        if !self.keeps_tokens.load(Ordering::Acquire) {
+            return Ok(());
+        }
         let mut kept = self.kept.locked();
         change(&mut kept);
         kept.save(dir).inspect_err(|_| self.unsaved.notify_one())
+    }
+
+    /// Applies the agent tokens that differ between two configurations. A token that was set over
+    /// HTTP therefore survives a reload that does not change it. As at a start, a saved token
+    /// overrides the configuration.
+    pub fn reload_tokens(&self, old: &AccessConfig, new: &AccessConfig) {
+        if old == new {
+            return;
+        }
+        let mut kept = self.kept.locked();
+        let before = kept.clone().or(old.tokens.clone());
+        if self.keeps_tokens.swap(new.keeps_tokens, Ordering::AcqRel) != new.keeps_tokens {
+            *kept = new.kept_tokens(self.dir.as_deref());
+        }
+        let after = kept.clone().or(new.tokens.clone());
+        self.tokens.write().unwrap_or_else(PoisonError::into_inner).apply_changes(before, after);
     }
 
     /// Retries saving the agent tokens to disk whenever a save has failed.

@@ -176,7 +176,7 @@ impl Store {
         let at = View::server_addr(member)?;
         let cause = self.keys().failures.with(at.ip())?;
         let mut why = cause.to_string();
-        let uses_tls = |tls: &ServerTls| tls.certificates.settings().verify_outgoing;
+        let uses_tls = |tls: &ServerTls| tls.certificates.current().verify_outgoing;
         if cause == LinkError::Closed && !self.keys().tls().is_some_and(uses_tls) {
             why += ", and whether it requires TLS, which this agent does not use (auto_encrypt)";
         }

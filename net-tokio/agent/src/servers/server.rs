@@ -363,6 +363,9 @@ impl Driver {
         }
         self.answer_copy_request(&view);
         self.answer_sessions_request();
+        if let Some(change) = self.store.entries_change.locked().take() {
+            self.server.reload_initial_entries(&change.old, change.new);
+        }
         let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);
         let was_skipped = std::mem::replace(&mut self.has_skipped_rebase, is_skipped);
         if is_skipped && !was_skipped {

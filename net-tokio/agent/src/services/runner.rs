@@ -12,7 +12,7 @@ use quorate_catalog::{
     view::{Status, View},
 };
 use quorate_core::{Knowledge, Standing};
-use quorate_host::random;
+use quorate_host::{random, sync::Lock as _};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -161,7 +161,8 @@ async fn repeat(local: Weak<Local>, check: CheckDefinition, latest: Outcome) {
         let Some((output_bytes, tls, source)) = local.upgrade().and_then(|local| {
             let registry = local.registry();
             let source = registry.checks().get(&check.id)?.source;
-            Some((registry.output_bytes(&check), local.tls.clone(), source))
+            let tls = local.tls.locked().clone();
+            Some((registry.output_bytes(&check), tls, source))
         }) else {
             return;
         };

@@ -130,6 +130,14 @@ pub mod subject {
     /// The agent would not start with its present configuration files. The notice's detail is the
     /// error, without the values of settings.
     pub const CONFIG_INVALID: &str = "config-invalid";
+    /// A reload would change the agent's settings. The notice's detail names the changed files.
+    pub const CONFIG_NOT_LOADED: &str = "config-not-loaded";
+    /// Settings have changed that a reload does not apply. The notice's detail names them.
+    pub const RESTART_REQUIRED: &str = "restart-required";
+    /// The agent refuses the new content of its certificate files. The notice's detail says why.
+    pub const CERTIFICATE_NOT_LOADED: &str = "certificate-not-loaded";
+    /// The host's proxy listens, but does not follow its configuration from the agent.
+    pub const PROXY_DETACHED: &str = "proxy-detached";
     /// The files in the agent's data directory are gone.
     pub const DATA_REMOVED: &str = "data-removed";
     /// The Unix user in a service's `connect.user` does not exist. The notice's detail has one line

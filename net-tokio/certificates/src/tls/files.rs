@@ -115,8 +115,8 @@ pub(super) struct Files {
     /// changes.
     pub(super) bytes: Vec<Vec<u8>>,
     pub(super) cas: Vec<CertificateDer<'static>>,
-    /// How many of `cas`, from the first, come from `ca_file` or `ca_path`. The cluster has sent the
-    /// others.
+    /// How many of `cas`, from the first, come from `ca_file` or `ca_path`. The cluster has sent
+    /// the others.
     configured_cas: usize,
     /// The certificate of this agent, with its key.
     pub(super) own: Option<Arc<CertifiedKey>>,

@@ -33,6 +33,16 @@ pub struct AccessConfig {
     pub keeps_tokens: bool,
 }
 
+impl AccessConfig {
+    /// Loads the tokens that were saved in the data directory `dir`, if they count.
+    pub(super) fn kept_tokens(&self, dir: Option<&Path>) -> AgentTokens {
+        match dir {
+            Some(dir) if self.keeps_tokens => AgentTokens::kept(dir),
+            _ => AgentTokens::default(),
+        }
+    }
+}
+
 /// The secrets that an agent uses itself.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -67,6 +77,20 @@ impl AgentTokens {
     /// Saves the agent tokens that were set over HTTP.
     pub(super) fn save(&self, dir: &Path) -> Result<(), PersistError> {
         replace_file_with(dir, TOKENS_FILE, true, |file| write_json(file, self))
+    }
+
+    /// Takes those tokens from `after` that differ from `before`.
+    pub(super) fn apply_changes(&mut self, before: Self, after: Self) {
+        for (token, before, after) in [
+            (&mut self.default, before.default, after.default),
+            (&mut self.dns, before.dns, after.dns),
+            (&mut self.recovery, before.recovery, after.recovery),
+            (&mut self.replication, before.replication, after.replication),
+        ] {
+            if before != after {
+                *token = after;
+            }
+        }
     }
 
     /// Fills each unset token from `other`.
