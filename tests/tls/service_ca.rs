@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     mesh::intentions::{ask, get, is_accepted},
-    support::{Agent, Lab, eventually, lab, quorate, require},
+    support::{Agent, Lab, binary, eventually, lab, quorate, require},
 };
 
 const SOON: Duration = Duration::from_secs(30);
@@ -323,4 +323,26 @@ fn no_files_are_written_through_a_link_of_another_user() {
         assert!(write_files(&lab, &agent, dir).contains("user 1001 controls"), "{dir}");
     }
     assert_eq!(fs::read_dir(lab.path("other")).unwrap().count(), 0);
+}
+
+#[test]
+fn an_operators_own_ca_is_not_replaced_by_accident() {
+    const PATH: &str = "/v1/connect/ca/configuration";
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab, "");
+    let mut create = Command::new(binary::path());
+    create.current_dir(lab.path(".")).args(["tls", "ca", "create"]).output().unwrap();
+    let own = read(&lab, "consul-agent-ca.pem");
+    fs::create_dir(lab.path("tls")).unwrap();
+    lab.write("tls/ca.crt", &own);
+    assert!(write_files(&lab, &agent, "tls").contains("ca.crt stays as it is"));
+    assert_eq!(read(&lab, "tls/ca.crt"), own);
+
+    let mut outdated = get(&agent, PATH).1;
+    assert_eq!(set_ca(&agent, &own, &read(&lab, "consul-agent-ca-key.pem")).0, 200);
+    assert_eq!(ask(&agent, "PUT", PATH, &outdated).0, 500);
+    let current = get(&agent, PATH).1;
+    assert!(current["Config"]["RootCert"].as_str().unwrap().contains("CERTIFICATE"));
+    outdated["ModifyIndex"] = current["ModifyIndex"].clone();
+    assert_eq!(ask(&agent, "PUT", PATH, &outdated).0, 200);
 }

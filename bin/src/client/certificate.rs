@@ -31,7 +31,14 @@ use super::{
     request::READ_TIMEOUT,
     watch::{States, WAIT},
 };
-use crate::{cli::parse::Parsed, config::settings::CertificateFiles, output, program};
+use crate::{
+    cli::parse::Parsed,
+    config::{layout::read_own, settings::CertificateFiles},
+    output, program,
+};
+
+/// The file with the service CAs, which all services in a directory share.
+const CA_FILE: &str = "ca.crt";
 
 /// The certificate and the private key in the agent's answer.
 #[derive(Debug, Deserialize)]
@@ -98,7 +105,7 @@ impl CertificateFiles {
             (name("key"), leaf.key.clone().into_bytes(), true),
             (name("pem"), both.into_bytes(), true),
             (name("p12"), self.keystore(leaf, roots)?, true),
-            ("ca.crt".to_owned(), roots.as_bytes().to_vec(), false),
+            (CA_FILE.to_owned(), roots.as_bytes().to_vec(), false),
         ])
     }
 
@@ -154,6 +161,17 @@ impl CertificateFiles {
         replaced
     }
 
+    /// Whether the operator has put a [`CA_FILE`] here with a CA that `roots` lacks. Replacing that
+    /// file would lose the CA, and make its readers trust every service instead.
+    fn has_foreign_ca(&self, dir: &Directory, roots: &[u8]) -> bool {
+        if dir.read_link(CA_FILE).is_some() {
+            return false;
+        }
+        let known = ders(&String::from_utf8_lossy(roots));
+        let present = read_own(&self.dir.join(CA_FILE)).unwrap_or_default();
+        ders(&present).iter().any(|ca| !known.contains(ca))
+    }
+
     fn cannot_write(&self, e: &io::Error) -> String {
         format!("cannot write to {}: {e}", self.dir.display())
     }
@@ -183,7 +201,15 @@ impl CertificateFiles {
         let link = format!(".{}", self.service);
         let temporary = format!("{fresh_name}.link");
         dir.set_link(&link, fresh_name, &temporary).map_err(here)?;
-        for (name, ..) in contents {
+        for (name, bytes, _) in contents {
+            if name == CA_FILE && self.has_foreign_ca(dir, bytes) {
+                output::note(&format!(
+                    "Warning: {} stays as it is, because it has another CA; the service CAs are in \
+                     {link}/{CA_FILE} beside it\n",
+                    self.dir.join(name).display()
+                ));
+                continue;
+            }
             dir.set_link(name, &format!("{link}/{name}"), &temporary)
                 .context(format!("cannot replace {}", self.dir.join(name).display()))?;
         }

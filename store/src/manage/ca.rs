@@ -403,9 +403,11 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let mut ops = vec![cx.put("ca", "", &wanted)];
     let order = order(cx, request, &wanted, None);
     // As in Consul, an outdated `ModifyIndex` fails the update, unless the update rotates the CA.
+    // Unlike there, it never replaces the operator's own CA, which its sender may not know of.
+    let replaces_generated = order.replaces && settings(cx).given().certificate.is_empty();
     let is_outdated = modify_index > 0
         && cx.entry("ca", "").is_some_and(|entry| entry.modify_index != modify_index);
-    if is_outdated && !order.replaces && wanted != settings(cx) {
+    if is_outdated && !replaces_generated && wanted != settings(cx) {
         return Err(Managed::failed(
             "ModifyIndex did not match existing; read the configuration again, or remove the field",
         ));
