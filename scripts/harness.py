@@ -186,6 +186,7 @@ class Endpoint:
     address: str
     # The file descriptor of its network namespace, if that is not the script's.
     namespace: int | None = None
+    dns_port: int = 8600
 
     def open_socket(self, kind: int = socket.SOCK_STREAM, uid: int = 0) -> socket.socket:
         """Makes a socket in the agent's namespace. In another one, `uid` owns it."""
@@ -237,7 +238,8 @@ class Endpoint:
         query = struct.pack(">6H", 1, 0x100, 1, 0, 0, 0 if tcp else 1)
         query += b"".join(bytes([len(label)]) + label for label in labels)
         query += struct.pack(">BHH", 0, _DNS_TYPES[kind], 1)
-        with self._dial(socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM, 8600, timeout) as sock:
+        transport = socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM
+        with self._dial(transport, self.dns_port, timeout) as sock:
             if not tcp:
                 sock.send(query + struct.pack(">BHHIH", 0, 41, 1232, 0, 0))
                 return _dns_reply(sock.recv(4096))

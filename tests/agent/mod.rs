@@ -7,5 +7,6 @@ mod hostile_input;
 mod http_server;
 mod log_destinations;
 mod reload;
+mod settings;
 mod signals;
 mod watches;

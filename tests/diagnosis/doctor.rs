@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_secs(60);
 const JOIN: &str = "-retry-join=127.0.0.11";
 
 /// Waits until a command prints a text, and returns all of its output.
-fn prints(agent: &Agent, words: &[&str], text: &str) -> String {
+pub(crate) fn prints(agent: &Agent, words: &[&str], text: &str) -> String {
     let found = until(text, SOON, || match agent.run(words) {
         out if out.stdout.contains(text) => Ok(out.stdout),
         out => Err(format!("{out:?}")),

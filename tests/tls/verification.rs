@@ -16,7 +16,7 @@ use crate::support::{Agent, Lab, Spec, binary, eventually, lab, quorate, until};
 const SOON: Duration = Duration::from_secs(20);
 
 /// Runs a command that writes certificates into a directory.
-fn make(dir: &Path, words: &str) -> String {
+pub(crate) fn make(dir: &Path, words: &str) -> String {
     let out = Command::new(binary::path()).current_dir(dir).args(words.split(' ')).output();
     let out = out.unwrap();
     assert!(out.status.success(), "{words}: {}", String::from_utf8_lossy(&out.stderr));

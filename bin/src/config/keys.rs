@@ -130,6 +130,15 @@ mod tests {
     }
 
     #[test]
+    fn each_setting_has_a_change_to_try() {
+        let lines = include_str!("../../../tests/setting-changes.txt").lines();
+        let tried = BTreeSet::from_iter(lines.filter_map(|line| Some(line.split_once(" | ")?.0)));
+        let known = BTreeSet::from_iter(settings().map(|key| key.path));
+        let unmatched = Vec::from_iter(known.symmetric_difference(&tried));
+        assert!(unmatched.is_empty(), "add or remove in tests/setting-changes.txt: {unmatched:?}");
+    }
+
+    #[test]
     fn the_nearest_key() {
         for (section, path, want) in [
             ("", "node_nme", Some("node_name")),

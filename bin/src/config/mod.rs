@@ -22,8 +22,8 @@
 pub(crate) mod addr;
 mod ca;
 mod certificate;
-pub(crate) mod datacenter;
 mod changes;
+pub(crate) mod datacenter;
 mod entries;
 pub(crate) mod error;
 pub(crate) mod files;
