@@ -13,7 +13,8 @@ pub(super) const CLIENT: &[Flag] = &[
         "http-addr",
         "address",
         "HTTP address of the agent: host:port, http://host:port or unix:///path. Can also be set \
-         with QUORATE_HTTP_ADDR or CONSUL_HTTP_ADDR. Default http://127.0.0.1:8500.",
+         with QUORATE_HTTP_ADDR or CONSUL_HTTP_ADDR. Default: the address of this host's agent, \
+         usually http://127.0.0.1:8500.",
     ),
     one("token", "token", "ACL token. Can also be set with CONSUL_HTTP_TOKEN."),
     one(
