@@ -54,6 +54,14 @@ fn long_simulation_of_agents_that_decide_with_whole_rules() {
 }
 
 #[test]
+fn congested_links_that_reorder_replies_break_no_rule() {
+    for seed in [6, 17] {
+        let result = run_with_profile(seed, Profile::Congestion, &mut |_, _| {});
+        assert!(result.is_ok(), "seed {seed}: {result:?}");
+    }
+}
+
+#[test]
 fn a_clock_step_changes_no_ttl() {
     for seed in (130_000_000_000..130_000_000_030).filter(|seed| matches!(seed % 10, 3 | 7)) {
         let result = run_with_profile(seed, Profile::ClockSteps, &mut |_, _| {});
@@ -92,7 +100,7 @@ fn a_released_seed_has_the_same_trace_with_and_without_its_profile() {
 
 #[test]
 fn each_profile_gives_a_small_seed_another_trace() {
-    let profiles = ["basic", "intentions", "ttl", "clock-steps"];
+    let profiles = ["basic", "intentions", "ttl", "clock-steps", "congestion"];
     let traces = profiles.map(|profile| trace(&["--first", "3", "--profile", profile]));
     assert_eq!(BTreeSet::from(traces).len(), profiles.len());
 }

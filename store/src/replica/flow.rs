@@ -104,6 +104,9 @@ impl Flow {
     }
 
     fn on_append_response(&mut self, raft: &mut RawNode<Log>, message: Message) {
+        if is_stale_rejection(raft, &message) {
+            return;
+        }
         let from = message.from;
         let Some(progress) = raft.raft.mut_prs().get_mut(from) else { return };
         // The crate ends probing only when a follower acknowledges something new, which the answer
@@ -120,6 +123,20 @@ impl Flow {
             "the leader goes back to entries that {from} has acknowledged"
         );
     }
+}
+
+/// Whether a follower has sent this rejection before an acknowledgement that has overtaken it.
+///
+/// Unless it is replicating, `raft` 0.7 believes such a rejection, and goes back to entries that
+/// the follower already has. If those are compacted, it sends a whole snapshot.
+fn is_stale_rejection(raft: &RawNode<Log>, message: &Message) -> bool {
+    let Some(progress) = raft.raft.prs().get(message.from) else { return false };
+    if !message.reject || progress.state == ProgressState::Replicate {
+        return false;
+    }
+    let matched = progress.matched;
+    let matched_term = raft.raft.raft_log.term(matched).unwrap_or(0);
+    message.index <= matched || message.reject_hint < matched || message.log_term < matched_term
 }
 
 fn deliver(raft: &mut RawNode<Log>, message: Message) {
