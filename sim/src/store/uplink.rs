@@ -18,6 +18,8 @@ struct Queued {
 pub(crate) struct Uplink {
     /// The bandwidth in bytes per millisecond. `None`: no limit.
     pub(crate) rate: Option<usize>,
+    /// Whether all packets for a host share one connection, as in version 0.6.
+    pub(crate) has_one_connection: bool,
     /// The queue of each busy connection, by the receiving host and [`Packet::is_bulk`].
     connections: BTreeMap<(usize, bool), VecDeque<Queued>>,
 }
@@ -32,7 +34,8 @@ impl Uplink {
     }
 
     pub(crate) fn push(&mut self, to: usize, packet: Packet) {
-        let queue = self.connections.entry((to, packet.is_bulk())).or_default();
+        let is_separate = packet.is_bulk() && !self.has_one_connection;
+        let queue = self.connections.entry((to, is_separate)).or_default();
         queue.push_back(Queued { unsent_bytes: size_of(&packet), packet });
     }
 

@@ -135,6 +135,7 @@ const SEPARATE: &[Drill<Draws>] = &[
 /// Like [`SEPARATE`], but these move megabytes, so only some runs have one of them.
 const COSTLY: &[Drill<Draws>] = &[
     ("overload", overload::flood),
+    ("overload", overload::burst),
     ("overload", overload::catch_up),
     ("overload", overload::hold_back),
     ("overload", overload::stall),

@@ -116,6 +116,25 @@ pub(super) fn flood(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
+/// Checks that a burst on a slow link keeps the leader. As a control, the same burst must unseat it
+/// if heartbeats share a connection with the entries.
+pub(super) fn burst(draws: &mut Draws) -> Checked {
+    for has_one_connection in [false, true] {
+        let c = &mut production(draws, 3)?;
+        let leader = c.leader()?;
+        let term = c.term()?;
+        c.hosts[leader].uplink.rate = Some(2 * MBIT);
+        c.hosts[leader].uplink.has_one_connection = has_one_connection;
+        let write = Request::Write(put("large", &vec![1; LARGE_BYTES].into()));
+        for _ in 0..40 {
+            c.send(leader, write.clone())?;
+        }
+        c.wait(3000)?;
+        ensure_eq!(c.term() != Ok(term), has_one_connection, "the leader is unseated");
+    }
+    Ok(())
+}
+
 /// Checks that a follower catches up over a slow link, from the log or from a snapshot, and that
 /// the leader sends the data only once.
 pub(super) fn catch_up(draws: &mut Draws) -> Checked {
