@@ -117,12 +117,13 @@ fn all_injected_bugs_apply() {
 }
 
 /// Benchmark scripts, which CI need not run.
-const BENCHMARKS: [&str; 18] = [
+const BENCHMARKS: [&str; 19] = [
     "access-cost",
     "agent-memory",
     "build-cost",
     "compare-dns",
     "compare-outages",
+    "compare-overload",
     "compare-proxies",
     "compare-speed",
     "compare-writes",
