@@ -3,6 +3,7 @@
 
 mod cluster;
 mod network;
+mod overload;
 mod quotas;
 
 use std::{fs::File, io::Write as _, net::TcpStream, time::Duration};

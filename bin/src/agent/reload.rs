@@ -53,8 +53,9 @@ pub(super) struct Reloader {
 
 impl Reloader {
     /// Connects the reloader to the started agent. From now on, `doctor` also compares the present
-    /// files with the configuration in effect.
+    /// files with the configuration in effect, and its rate limits apply.
     pub(super) fn attach(&mut self, reconfigurer: &Reconfigurer) {
+        reconfigurer.handle().store().set_request_limits(self.plan.request_limits);
         let running = Arc::new(Running {
             replan: Arc::clone(&self.replan),
             plan: self.plan.clone(),

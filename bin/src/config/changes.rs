@@ -18,6 +18,7 @@ impl Plan {
     pub(crate) fn adopt(&mut self, new: &Self) {
         self.paths.clone_from(&new.paths);
         self.log.level = new.log.level;
+        self.request_limits = new.request_limits;
         self.watches.clone_from(&new.watches);
         self.service_tokens.clone_from(&new.service_tokens);
         let agent = &mut self.agent;

@@ -133,7 +133,7 @@ pub(crate) const IGNORED: &[Ignored] = &[
     on("limit requests and connections", &[
         "limits.grpc_max_conns_per_client", "limits.http_max_request_body_size",
         "limits.rpc_max_header_bytes",
-        "limits.https_handshake_timeout", "limits.request_limits", "limits.rpc_client_timeout",
+        "limits.https_handshake_timeout", "limits.rpc_client_timeout",
         "limits.rpc_handshake_timeout", "limits.rpc_max_burst", "limits.rpc_max_conns_per_client",
         "limits.rpc_rate", "limits.txn_max_req_len",
     ]),

@@ -35,6 +35,7 @@ use quorate_core::{
     wire::{Key, Keyring},
 };
 use quorate_host::system::{Feature, lacks};
+use store::server::RequestLimits;
 
 use super::{
     addr::Host,
@@ -68,6 +69,7 @@ pub(crate) struct Plan {
     /// The address for commands and the proxy. `None` unless this is the host's own agent.
     pub(crate) local_api: Option<LocalApi>,
     pub(crate) watches: Vec<Watch>,
+    pub(crate) request_limits: RequestLimits,
     /// The ACL tokens in service definitions. They are used only on a host that was enrolled with
     /// `quorate init` or an invitation.
     pub(crate) service_tokens: Vec<Secret>,
@@ -169,6 +171,7 @@ impl Plan {
             pid_file: s.pid_file,
             local_api,
             watches: if s.disable_watches { Vec::new() } else { s.watches },
+            request_limits: s.request_limits,
             service_tokens: s.service_tokens,
             invitation: (s.invitation, s.invitation_file),
             paths: s.paths.clone(),
@@ -192,6 +195,7 @@ impl Plan {
             && self.agent.enrollment.host_token == other.agent.enrollment.host_token
             && self.invitation == other.invitation
             && self.watches == other.watches
+            && self.request_limits == other.request_limits
             && self.followed.is_some() == other.followed.is_some()
             && shown(self) == shown(other)
     }

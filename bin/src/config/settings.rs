@@ -10,7 +10,7 @@ use net_tokio::{
 };
 use quorate_core::Tuning;
 use quorate_host::{fs::Metadata, process};
-use store::text::Tree;
+use store::{server::RequestLimits, text::Tree};
 
 use super::{
     addr::LOOPBACK,
@@ -136,6 +136,7 @@ pub(crate) struct Settings {
     /// Where services and checks are defined.
     pub(crate) defined: Defined,
     pub(crate) watches: Vec<Watch>,
+    pub(crate) request_limits: RequestLimits,
     /// Security settings of Consul that quorate lacks. Each has the place where it is turned on, or
     /// `None` if its last value turns it off.
     pub(crate) protections: BTreeMap<&'static str, Option<String>>,

@@ -206,6 +206,11 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("limits.kv_max_total_size", One(|s| &mut s.agent.server.quotas.kv_bytes)),
     setting("limits.kv_max_value_size", One(|s| &mut s.agent.http.body_bytes)),
     setting("limits.max_members", One(|s| &mut s.agent.limits.members)),
+    setting("limits.request_limits.mode", One(|s| &mut s.request_limits.mode)).reloadable(),
+    setting("limits.request_limits.read_rate", One(|s| &mut s.request_limits.read_rate))
+        .reloadable(),
+    setting("limits.request_limits.write_rate", One(|s| &mut s.request_limits.write_rate))
+        .reloadable(),
     setting("limits.rpc_max_conns", One(|s| &mut s.agent.server.max_connections)),
     setting("limits.session_max_total_size", One(|s| &mut s.agent.server.quotas.session_bytes)),
     setting("telemetry.disable_hostname", One(|s| &mut s.agent.telemetry.without_host)),

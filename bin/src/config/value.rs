@@ -6,7 +6,10 @@ use std::{
 };
 
 use net_tokio::registration::Address;
-use store::text::{Entry, Tree, duration::parse_duration};
+use store::{
+    server::LimitMode,
+    text::{Entry, Tree, duration::parse_duration},
+};
 
 use super::error::{ConfigError, Place};
 use crate::text;
@@ -120,6 +123,34 @@ impl Kind for NonZeroUsize {
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         Self::new(usize::read(value)?).ok_or_else(|| "0".into())
+    }
+}
+
+impl Kind for f64 {
+    const EXPECTS: &'static str = "a number";
+    const TYPE_NAME: &'static str = "number";
+
+    fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
+        let number = match value {
+            Tree::Int(value) => value as Self,
+            Tree::Float(value) => value,
+            Tree::Text(text) => text.parse::<Self>().map_err(|_| "a string")?,
+            other => return Err(other.kind().into()),
+        };
+        if number.is_finite() { Ok(number) } else { Err(number.to_string().into()) }
+    }
+}
+
+impl Kind for LimitMode {
+    const EXPECTS: &'static str = "disabled, permissive or enforcing";
+
+    fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
+        match String::read(value)?.to_ascii_lowercase().as_str() {
+            "" | "disabled" => Ok(Self::Disabled),
+            "permissive" => Ok(Self::Permissive),
+            "enforcing" => Ok(Self::Enforcing),
+            _ => Err("another string".into()),
+        }
     }
 }
 

@@ -305,6 +305,7 @@ impl ApiError {
             | Self::Event(CommandError::EventTooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::NeedsTls | Self::Event(CommandError::EventName(_)) => StatusCode::BAD_REQUEST,
             Self::Connections | Self::RequestMemory(_) | Self::Event(EventsBusy(_)) => BUSY,
+            Self::Store(StoreError::Busy) => BUSY,
             Self::UnknownSession(_)
             | Self::NotPrepared(NotPrepared::Unknown)
             | Self::NoToken(_)

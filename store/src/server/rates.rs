@@ -33,9 +33,9 @@ pub enum LimitMode {
 pub struct RequestLimits {
     /// Whether the rates are enforced.
     pub mode: LimitMode,
-    /// Reads per second. `None`: no limit.
+    /// Reads per second. `None` or negative: no limit.
     pub read_rate: Option<f64>,
-    /// Writes per second. `None`: no limit.
+    /// Writes per second. `None` or negative: no limit.
     pub write_rate: Option<f64>,
 }
 
@@ -62,7 +62,7 @@ impl Rates {
             Some(_) => (&mut self.writes, self.limits.write_rate),
             None => (&mut self.reads, self.limits.read_rate),
         };
-        rate.is_some_and(|rate| !bucket.take(now, rate, call.origin()))
+        rate.is_some_and(|rate| rate >= 0.0 && !bucket.take(now, rate, call.origin()))
     }
 }
 
@@ -73,7 +73,10 @@ fn is_exempt(call: &Call) -> bool {
         return true;
     }
     match &call.request {
-        Request::Query { query, .. } => matches!(query, Query::Access(_) | Query::Servers),
+        // The response to a renewal contains the session, which the agent reads separately.
+        Request::Query { query, .. } => {
+            matches!(query, Query::Access(_) | Query::Servers | Query::Session(_))
+        }
         Request::Manage(request) => request.is_about(Subject::Servers),
         // A restore is one request of the client, so its parts must not each count as a write.
         Request::Write(command) => matches!(command, Command::Restore { .. }),
