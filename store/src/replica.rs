@@ -409,8 +409,10 @@ impl Replica {
         // further writes of those kinds.
         let has = |start: &str| self.state.own().tree(start).next().is_some();
         let needed = || crate::state::own::needed_version(has);
-        let is_outdated =
-            |id: &NodeId| self.versions.get(id).copied().unwrap_or_else(needed) < since;
+        let is_outdated = |id: &NodeId| match self.versions.get(id) {
+            Some(version) => *version < since,
+            None => needed() < since && self.state.reported_version(*id) < Some(since),
+        };
         all.into_iter().filter(is_outdated).collect()
     }
 

@@ -6,6 +6,7 @@
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
 //! - `restore` decides which records a snapshot from before the ACL bootstrap replaces.
+//! - `restored_hosts` keeps the enrolled hosts in a restore.
 //! - `locks` has the records that tie sessions to hosts, and the minimum of fencing tokens.
 //! - `import` is the format in which the data of Consul enters the log.
 //! - `appendix` carries the external nodes of a restore.
@@ -34,6 +35,7 @@ pub(crate) mod own;
 mod parts;
 mod query;
 mod restore;
+mod restored_hosts;
 mod servers;
 mod sessions;
 mod sized;
@@ -54,6 +56,7 @@ pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
 #[doc(hidden)]
 pub use restore::KEEPS_ACLS;
+pub(crate) use restored_hosts::{ADDS_HOSTS, KEEPS_HOSTS};
 pub use servers::{Server, ServerChange, Servers};
 pub use sessions::{Behavior, Session, SessionId, Sessions};
 pub(crate) use sized::QuotaSize;

@@ -18,5 +18,5 @@ pub(crate) const IMPORTS: u8 = 5;
 #[doc(hidden)]
 pub const FORWARDING: u8 = 6;
 /// The version in which a restore replaces the external nodes in the same log entry as all other
-/// data.
+/// data, and keeps the enrolled hosts.
 pub(crate) const WHOLE_RESTORES: u8 = 7;

@@ -37,6 +37,15 @@ fn has_voters(at: &Host<'_>, count: usize) -> bool {
     at.ok("operator raft list-peers").matches("true").count() == count
 }
 
+/// Lets the only server lose its Raft log, and restores a snapshot, so that the cluster forgets the
+/// hosts that are newer.
+fn lose_log(host: &Host<'_>, agent: &mut Agent, snapshot: &str) {
+    agent.kill();
+    fs::remove_file(host.dir.join("data/store.redb")).unwrap();
+    *agent = host.start();
+    host.ok(&format!("snapshot restore {snapshot}"));
+}
+
 #[test]
 fn an_evicted_live_server_stays_out_until_it_joins_again() {
     let Some(lab) = lab!() else { return };
@@ -64,7 +73,7 @@ fn an_evicted_live_server_stays_out_until_it_joins_again() {
     assert!(!s1.ok("members").contains("s2") && !s1.ok("catalog services").contains("db"));
     s1.ok(&format!("snapshot restore {snapshot}"));
     old.iter().for_each(|secret| is_revoked(&s1, secret));
-    eventually("its record is gone again", SOON, || !s1.ok("hosts").contains("s2"));
+    assert!(!s1.ok("hosts").contains("s2"));
     second.kill();
     let second = s2.start();
     second.line("s2 was removed or replaced, so its agent waits", SOON);
@@ -230,10 +239,10 @@ fn a_file_of_a_limited_host_may_have_a_token_of_its_own() {
 }
 
 #[test]
-fn a_host_that_is_newer_than_a_restored_snapshot_keeps_its_services_and_its_limit() {
+fn a_host_that_the_cluster_has_forgotten_keeps_its_services_and_its_limit() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
+    let mut server = s1.set_up("init");
     let snapshot = lab.path("backup.snap").display().to_string();
     s1.ok(&format!("snapshot save {snapshot}"));
     let mut client = c1.set_up(&s1.invite("-service=shop"));
@@ -247,7 +256,7 @@ fn a_host_that_is_newer_than_a_restored_snapshot_keeps_its_services_and_its_limi
     define("old");
     c1.ok("reload");
     eventually("shop is announced", SOON, || listed() == "consul shop old");
-    s1.ok(&format!("snapshot restore {snapshot}"));
+    lose_log(&s1, &mut server, &snapshot);
     client.line("this host is not enrolled", SOON);
     client.kill();
     define("new");
@@ -375,16 +384,16 @@ fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
     };
     let _first = s1.set_up("init");
     let mut second = s2.set_up(&s1.invite("-server"));
-    let snapshot = lab.path("backup.snap").display().to_string();
-    s1.ok(&format!("snapshot save {snapshot}"));
     // The old VM enrolls under another name and is then renamed to s3, so that the enrollment of
     // its successor does not revoke it.
     old.ok(&format!("{} {}", s1.invite("-server"), old.flags()));
     fs::write(old.file("renamed.hcl"), r#"node_name = "s3""#).unwrap();
     let mut former = old.start();
     eventually("all vote", SOON, || votes(12) && votes(13));
-    s1.ok(&format!("snapshot restore {snapshot}"));
     former.kill();
+    // From now on, it has a token that the cluster has forgotten.
+    let unknown = r#"enrollment { host_token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903" }"#;
+    fs::write(old.file("token.hcl"), unknown).unwrap();
     s1.sees("s3", "failed");
     let mut successor = new.set_up(&s1.invite("-server"));
     eventually("the successor votes", SOON, || votes(14));
@@ -429,27 +438,26 @@ fn hosts_that_are_evicted_or_replaced_between_two_restores_stay_revoked() {
 }
 
 #[test]
-fn a_host_does_not_replace_itself_after_a_restore_was_undone() {
+fn no_host_needs_join_after_a_restore() {
     let Some(lab) = lab!() else { return };
-    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
-    let [early, late] = ["early", "late"].map(|name| lab.path(name).display().to_string());
-    eventually("it has its token", SOON, || s1.ok("hosts").contains("s1"));
-    s1.ok(&format!("snapshot save {early}"));
-    let mut client = c1.set_up(&s1.invite(""));
-    s1.ok(&format!("snapshot save {late}"));
-    c1.ok("leave");
-    s1.sees("c1", "left");
-    client.kill();
-    let mut former = Vec::new();
-    for snapshot in [early, late] {
-        let old = secret(&c1, "host");
-        s1.ok(&format!("snapshot restore {snapshot}"));
-        former.iter().for_each(|secret: &String| is_revoked(&s1, secret));
-        let said = c1.ok(&s1.invite(""));
-        assert!(!said.contains("replaced") && secret(&c1, "host") != old, "{said}");
-        former.push(old);
-    }
+    let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _first = s1.set_up("init");
+    let client = c1.set_up(&s1.invite(""));
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok("kv put a old");
+    s1.ok(&format!("snapshot save {snapshot}"));
+    s1.ok("kv put a new");
+    let _second = s2.set_up(&s1.invite("-server"));
+    let old = secret(&c1, "host");
+    c1.ok(&format!("{} -rotate", s1.invite("-service=shop")));
+    client.line("the agent restarts with its new secrets", SOON);
+
+    s2.ok(&format!("snapshot restore {snapshot}"));
+    assert_eq!(s2.ok("kv get a"), "old");
+    is_revoked(&s1, &old);
+    c1.ok("services register -name=shop");
+    c1.fails("services register -name=db", "403");
+    assert!(c1.ok(&s1.invite("")).contains("has not used the invitation"));
 }
 
 #[test]

@@ -9,12 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::records::hash;
+pub(crate) use crate::state::own::{REVOKED as PREFIX, REVOKED_COPIES as SAVED};
 use crate::{encoding::to_json, state::Key};
 
-/// The key prefix of revocations. The accessor ID of the revoked token follows.
-pub(crate) const PREFIX: &str = "revoked/";
-/// The key prefix of the copies of revocations that saved snapshots contain.
-pub(crate) const SAVED: &str = "acl/revoked/";
 /// Maximum number of revocations, counted separately for ephemeral hosts and for other hosts. The
 /// oldest are dropped first.
 pub(crate) const MAX_REVOCATIONS: usize = 4096;

@@ -2,7 +2,13 @@
 //! to their hosts, and keep the fencing tokens of locks from repeating.
 
 use super::{Replica, Ticket};
-use crate::state::{Anchor, Command, Op, Servers, State, delete, raise_floor};
+use crate::{
+    state::{
+        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, delete, own::HOSTS,
+        raise_floor,
+    },
+    versions::WHOLE_RESTORES,
+};
 
 /// Maximum number of anchors, the records that tie sessions to hosts, that one log entry writes or
 /// deletes.
@@ -13,7 +19,9 @@ impl Replica {
     /// session, that is its anchor, which ties it to its host. For the restore of a snapshot from
     /// another Raft log, it is a higher minimum for fencing tokens, so that none repeats. `wall` is
     /// in milliseconds since 1970.
-    pub(crate) fn prepare(&mut self, command: &Command, wall: u64) {
+    ///
+    /// A restore also gets the flags that say what happens to the enrolled hosts.
+    pub(crate) fn prepare(&mut self, command: &mut Command, wall: u64) {
         match command {
             Command::CreateSession(session) => {
                 self.write_own(Anchor::attached(session).map(|anchor| anchor.write(session.id)));
@@ -23,12 +31,21 @@ impl Replica {
                 let is_known = |(index, servers): &(u64, Servers)| {
                     *index <= self.last().index && servers.share_log(&self.servers_with_disks())
                 };
-                if origin.is_some_and(|origin| !is_known(&origin)) {
+                let is_foreign = origin.is_some_and(|origin| !is_known(&origin));
+                if is_foreign {
                     self.skip_lost_tokens(wall);
+                }
+                if self.keeps_hosts() {
+                    *offset |= if is_foreign { KEEPS_HOSTS | ADDS_HOSTS } else { KEEPS_HOSTS };
                 }
             }
             _ => {}
         }
+    }
+
+    /// Whether the cluster has enrolled hosts, and all servers can keep them in a restore.
+    pub(crate) fn keeps_hosts(&self) -> bool {
+        self.state.own().tree(HOSTS).next().is_some() && self.outdated(WHOLE_RESTORES).is_empty()
     }
 
     /// Raises the minimum value of future fencing tokens after log entries were lost, so that no

@@ -257,12 +257,15 @@ impl<C> Server<C> {
         }
     }
 
-    /// Called before a snapshot restore, which replaces the records of enrolled hosts. If this
-    /// server leads, it first saves a proof of each host's token and its allowed services, so that
-    /// a host that the snapshot lacks can still be recognized.
+    /// Called before a snapshot restore. While a server has version 0.6 or older, a restore
+    /// replaces the records of enrolled hosts. The leader then first saves a note on each host's
+    /// tokens, so that a host which the snapshot lacks can still be revoked.
     pub(super) fn remember_hosts(&mut self) {
         self.learn();
         let Some(leader) = self.replica().filter(|replica| replica.is_serving()) else { return };
+        if leader.keeps_hosts() {
+            return;
+        }
         let ops = manage::remember_hosts(leader.state(), &self.ledger.acls);
         let Some(replica) = self.running() else { return };
         ops.chunks(MAX_REMEMBERED_TOKENS).for_each(|some| replica.write_own(some.to_vec()));

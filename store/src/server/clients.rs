@@ -127,7 +127,7 @@ impl<C> Server<C> {
             }
             Request::Write(mut command) => {
                 command.set_time(replica.set_clocks(wall, monotonic));
-                replica.prepare(&command, wall);
+                replica.prepare(&mut command, wall);
                 let pending = Pending::Write(client, who, weight_of(&command));
                 return self.await_write(pending, &command);
             }

@@ -17,6 +17,7 @@ use super::{
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
     restore::{self, KEEPS_ACLS},
+    restored_hosts::{self, KEEPS_HOSTS},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
     write_ids::{Answered, Name, Named, WriteStatus},
@@ -174,9 +175,19 @@ impl State {
 
     /// Whether a server with this node ID has an enrollment record.
     pub(crate) fn is_enrolled_server(&self, id: quorate_core::NodeId) -> bool {
+        self.record_of_server(id).is_some()
+    }
+
+    /// The protocol version that an enrolled server has last reported.
+    pub(crate) fn reported_version(&self, id: quorate_core::NodeId) -> Option<u8> {
+        let record: serde_json::Value = super::keys::content(self.record_of_server(id)?);
+        record["protocol"].as_u64()?.try_into().ok()
+    }
+
+    fn record_of_server(&self, id: quorate_core::NodeId) -> Option<&Entry> {
         let field = format!(r#""node_id":"{id}""#);
         let has_it = |record: &[u8]| str::from_utf8(record).is_ok_and(|r| r.contains(&field));
-        self.own.tree(HOSTS).any(|(_, entry)| has_it(&entry.value))
+        self.own.tree(HOSTS).map(|(_, entry)| entry).find(|entry| has_it(&entry.value))
     }
 
     /// The log index of the last snapshot restore that this process has applied, or 0.
@@ -342,7 +353,7 @@ impl State {
     fn install(&mut self, parts: Vec<Bytes>, flags: u64, own: &mut Vec<Key>) -> Outcome {
         let keeps_acls = flags & KEEPS_ACLS != 0;
         if parts.first().is_some_and(|part| part.first() == Some(&IMPORT)) {
-            return self.import(parts, own);
+            return self.import(parts, flags, own);
         }
         if self.is_migrating() || Self::contents(parts.iter().cloned()).is_none() {
             return Outcome::BadSnapshot;
@@ -352,10 +363,11 @@ impl State {
         self.keys.drop_values();
         let Some(old) = Self::from_parts(parts.into_iter()) else { return Outcome::BadSnapshot };
         if old.own != Table::default() {
-            let ops = match keeps_acls {
+            let mut ops = match keeps_acls {
                 true => self.own.towards(&old.own, restore::replaces(&old.own)),
                 false => self.own.towards(&old.own, is_saved),
             };
+            restored_hosts::adjust(&mut ops, &self.own, &old.own, flags);
             // The result can be ignored, because plain sets and deletes cannot fail.
             let _ = self.run_own(ops, own);
         }
@@ -370,7 +382,7 @@ impl State {
     /// During a live migration, an upload may arrive after the migration has moved on. So the
     /// import must then begin and end with the same fencing token (`Fence`), which must equal the
     /// modify index of the migration record. Outside a migration, it must have no such token.
-    fn import(&mut self, parts: Vec<Bytes>, changed: &mut Vec<Key>) -> Outcome {
+    fn import(&mut self, parts: Vec<Bytes>, flags: u64, changed: &mut Vec<Key>) -> Outcome {
         let mut fences = Vec::new();
         let last = import::read(parts.iter().cloned(), |record| {
             if let Record::Fence(fence) = record {
@@ -401,6 +413,7 @@ impl State {
         let outlasts_copies = |key: &str| is_for_logins(key) || key.starts_with("acl/initial");
         let is_meant = |key: &str| replaces(key) && (current.is_none() || !outlasts_copies(key));
         let mut ops = self.own.towards(&own, is_meant);
+        restored_hosts::adjust(&mut ops, &self.own, &own, flags);
         if is_handover {
             ops.push(Op { key: RUNNING.into(), verb: Verb::DeleteTree });
             ops.push(set(FINISHED.into(), "true"));
@@ -574,7 +587,9 @@ impl Command {
     /// floor of lock indexes. A higher format makes them stop instead.
     fn format(&self) -> u8 {
         match self {
-            Self::Restore { offset, .. } if offset & HAS_APPENDIX != 0 => FORMAT + 2,
+            Self::Restore { offset, .. } if offset & (HAS_APPENDIX | KEEPS_HOSTS) != 0 => {
+                FORMAT + 2
+            }
             Self::Restore { offset: KEEPS_ACLS.., .. } => FORMAT + 1,
             Self::Keys(ops) if ops.iter().any(is_change) => FORMAT + 1,
             Self::Own(ops) if ops.iter().any(|op| &*op.key == LOCK_FLOOR) => FORMAT + 1,

@@ -21,6 +21,13 @@ pub(crate) const PAIRS: &str = "acl/pair/";
 pub const AGENT_CAS: &str = "authority/";
 /// The keys of the records of enrolled hosts begin with this.
 pub const HOSTS: &str = "acl/host/";
+/// The key prefix of the revocations of hosts' tokens. The accessor of the token follows.
+pub(crate) const REVOKED: &str = "revoked/";
+/// The key prefix of the copies of revocations that saved snapshots contain.
+pub(crate) const REVOKED_COPIES: &str = "acl/revoked/";
+/// The key prefix of the notes on tokens whose hosts have lost their records without a removal.
+/// `NODE/ACCESSOR` follows.
+pub(crate) const LAPSED_TOKENS: &str = "enrolled/";
 /// The key of the record that says whether ACLs are enabled. Its flags hold a random number that
 /// identifies the Raft log.
 pub(crate) const SWITCH: &str = "acl/switch/";

@@ -5,6 +5,7 @@ use super::{
     appendix::HAS_APPENDIX,
     keys::Table,
     own::{ACL_PREFIX, FIRST, is_saved},
+    restored_hosts::{ADDS_HOSTS, KEEPS_HOSTS},
 };
 
 /// A flag bit in the `offset` of the last `Command::Restore`: keep the cluster's current ACLs. It
@@ -12,7 +13,7 @@ use super::{
 /// [`FORWARDING`](crate::versions::FORWARDING) would delete the tokens, and must stop instead.
 pub const KEEPS_ACLS: u64 = 1 << 63;
 /// All flag bits in the `offset` of a `Command::Restore`.
-pub(super) const FLAGS: u64 = KEEPS_ACLS | HAS_APPENDIX;
+pub(super) const FLAGS: u64 = KEEPS_ACLS | HAS_APPENDIX | KEEPS_HOSTS | ADDS_HOSTS;
 
 /// Which internal records a restore with [`KEEPS_ACLS`] replaces. `new` has those of the snapshot.
 pub(super) fn replaces(new: &Table) -> impl Fn(&str) -> bool {

@@ -18,7 +18,7 @@ use quorate_catalog::{
     view::{Status, View},
 };
 use quorate_certificates::{issuer::Application, succession::Endorsement, tls::Authority};
-use quorate_core::NodeId;
+use quorate_core::{NodeId, PROTOCOL_VERSIONS};
 use store::{
     access::Caller,
     manage::{
@@ -181,8 +181,13 @@ impl Store {
     pub(crate) async fn confirm_server(&self, caller: &Caller, initial: Option<String>) -> bool {
         let Some(ca) = self.enrollment_ca().map(|ca| proof_of(&ca.to_pem())) else { return false };
         let cluster = lead::cluster(&self.view.load()).map(|cluster| cluster.to_string());
-        let report =
-            ServerReport { node_id: self.view.load().local_id.to_string(), cluster, ca, initial };
+        let report = ServerReport {
+            node_id: self.view.load().local_id.to_string(),
+            cluster,
+            ca,
+            initial,
+            protocol: Some(PROTOCOL_VERSIONS.1),
+        };
         matches!(self.run(caller, ConfirmServer { report }).await, Ok(Ok(_)))
     }
 

@@ -367,7 +367,7 @@ impl Operator {
                 (0..2).try_for_each(|_| self.world.age(LOOK_INTERVAL))?;
             }
             if is_due || !self.is_valid(&token)? {
-                self.model.remove(&name, model::REAPED);
+                self.model.expire(&name);
             }
         }
         Some(())

@@ -85,7 +85,13 @@ fn confirm(
 ) -> Checked {
     let cluster = cluster.map(str::to_owned);
     let initial = initial.map(str::to_owned);
-    let report = ServerReport { node_id: node(n).to_string(), cluster, ca: proof_of(CA), initial };
+    let report = ServerReport {
+        node_id: node(n).to_string(),
+        cluster,
+        ca: proof_of(CA),
+        initial,
+        protocol: None,
+    };
     c.run(&host.token, ConfirmServer { report })?.map(drop).map_err(|e| e.to_string())
 }
 

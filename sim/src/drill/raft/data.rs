@@ -202,11 +202,7 @@ fn outnumber(c: &mut Cluster) -> Checked {
 /// lost, and retries.
 fn send_part(c: &mut Cluster, command: Command) -> Checked {
     let first = first_attempt(c)?;
-    // If the cluster has enrolled hosts, the leader writes an extra Raft entry about them before
-    // the last part of the snapshot, which shifts the expected index by one.
-    let remembers = matches!(command, Command::Restore { is_last: true, .. })
-        && c.state()?.own().tree(store::manage::HOSTS).next().is_some();
-    let index = first.known + 1 + u64::from(remembers);
+    let index = first.known + 1;
     for doubts in choose(&mut c.draws, &[0..1, 0..2, 1..2]) {
         let attempt = Some(Attempt { doubts, ..first });
         let response = c.ask(Call { attempt, ..c.call(Request::Write(command.clone())) })?;

@@ -77,7 +77,8 @@ fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
     let report = |c: &mut Cluster, ca: &str| {
         let node_id = id.clone();
         let initial = Some(initial.clone());
-        let report = ServerReport { node_id, cluster: None, ca: proof_of(ca), initial };
+        let report =
+            ServerReport { node_id, cluster: None, ca: proof_of(ca), initial, protocol: None };
         Checked::Ok(c.run(&host.token, ConfirmServer { report })?.is_ok())
     };
     ensure_eq!([report(c, "another")?, report(c, CA)?], [false, is_server], "its reports");
@@ -156,7 +157,7 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
 }
 
 /// Checks that a host's tokens stop working when it is removed, replaced or enrolled again, and
-/// that no snapshot restore brings them back.
+/// that a snapshot restore neither brings them back nor harms the next holder of the name.
 pub(super) fn revoke(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());
@@ -201,5 +202,5 @@ pub(super) fn revoke(c: &mut Cluster) -> Checked {
             .map(|kind| own.get(&format!("{kind}/{}", first.id)).is_some());
         ensure_eq!(stored, [false, is_kept, true, true], "token, policy and revocations");
     }
-    heir.map_or(Ok(()), |heir| has_tokens(c, &heir, false))
+    heir.map_or(Ok(()), |heir| has_tokens(c, &heir, true))
 }

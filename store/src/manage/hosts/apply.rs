@@ -45,6 +45,7 @@ pub(super) fn apply(
         is_ephemeral: terms.uses.is_none(),
         node_id: own_record.and_then(|own| own.node_id.clone()),
         cluster: own_record.and_then(|own| own.cluster.clone()),
+        protocol: own_record.and_then(|own| own.protocol),
         ..new_record(cx, request, name, identity, evidence)?
     };
     let inherited = inherited_policy(cx, name, identity);

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use crate::state::own::LAPSED_TOKENS as LAPSED;
 use crate::{
     access::{
         records::hash,
@@ -13,9 +14,6 @@ use crate::{
         own::{HOSTS, key},
     },
 };
-
-/// The key prefix of [`LapsedToken`]s. It is outside `acl/`, so that restores keep them.
-pub(super) const LAPSED: &str = "enrolled/";
 
 /// The key of the record for a node name in lower case.
 pub(super) fn record_key(node: &str) -> Key {
@@ -54,6 +52,10 @@ pub struct EnrolledHost {
     /// The Raft cluster that a server has reported. `init -restore` begins another one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<String>,
+    /// The protocol version that a server has reported. The leader looks for this field by name
+    /// when gossip has forgotten a voter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) protocol: Option<u8>,
     /// The node ID of another member that had the name while this host's agent asked for it. If
     /// that member has no valid token, it is a predecessor which the cluster has forgotten, and
     /// therefore could not revoke.

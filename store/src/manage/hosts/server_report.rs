@@ -31,6 +31,9 @@ pub struct ServerReport {
     pub ca: String,
     /// The secret in the server's `acl.tokens.initial_management`.
     pub initial: Option<String>,
+    /// The server's newest protocol version. Version 0.6 reports none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<u8>,
 }
 
 /// Records the node ID and the Raft cluster of a server, and creates its initial management token
@@ -48,6 +51,7 @@ pub(in crate::manage) fn confirm(
     };
     let mut host = before.clone();
     host.node_id = Some(report.node_id);
+    host.protocol = report.protocol;
     host.cluster = report.cluster.or(host.cluster);
     let mut ops = Vec::new();
     if let Some(secret) = report.initial.filter(|s| cx.acls.revoked().reason(s).is_none()) {

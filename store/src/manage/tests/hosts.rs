@@ -1,5 +1,6 @@
 //! How hosts enroll, and what the cluster keeps about removed ones.
 
+mod restores;
 mod transitions;
 
 use quorate_core::NodeId;
@@ -50,7 +51,8 @@ fn enroll(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> bool {
 fn confirm(c: &mut Cluster, n: u8, id: NodeId, initial: Option<u8>) {
     c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
     let (node_id, initial) = (id.to_string(), initial.map(secret));
-    let report = ServerReport { node_id, cluster: None, ca: proof_of("CA"), initial };
+    let report =
+        ServerReport { node_id, cluster: None, ca: proof_of("CA"), initial, protocol: None };
     assert_eq!(c.run_as(&secret(n), ConfirmServer { report }), Ok(true));
 }
 

@@ -7,11 +7,10 @@ use serde_json::Value;
 
 use super::{
     Operator, PATIENCE, SHORT_PATIENCE,
-    access::REACTION_TIME,
     hosts::BOOT_TIME,
     is_known,
     machines::SERVERS,
-    model::{Defect, Grant, HostModel, REAP_HOURS, Status, Terms},
+    model::{Defect, HostModel, REAP_HOURS, Status},
 };
 use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
@@ -216,9 +215,6 @@ impl Operator {
         defect: Defect,
         is_gone: bool,
     ) -> Option<()> {
-        if host.is_founder && self.has_enrolled_itself(machine, host, defect)? {
-            return Some(());
-        }
         // These defects show only when root runs `doctor` on the affected host.
         let is_only_local = defect == Defect::NoManagementToken
             || defect == Defect::NoToken && self.model.may_be_forgotten(host);
@@ -255,38 +251,6 @@ impl Operator {
             Defect::Cloned if host.is_enrolled() => Some(()),
             _ => self.rejoin(machine),
         }
-    }
-
-    /// Whether the host that ran `init` has recreated its lost token, as it may unless the token
-    /// was revoked. Updates the model if so.
-    fn has_enrolled_itself(
-        &mut self,
-        machine: usize,
-        host: &HostModel,
-        defect: Defect,
-    ) -> Option<bool> {
-        let lost = match (defect, &host.management) {
-            (Defect::NoToken, _) => &host.token,
-            (Defect::NoManagementToken, Some(secret)) => secret,
-            _ => return Some(false),
-        };
-        let mut recorded = self.model.revoked.iter().filter(|revoked| revoked.is_recorded);
-        if recorded.any(|r| host.secrets().any(|s| *s == r.secret)) {
-            return Some(false);
-        }
-        self.world.wait(REACTION_TIME)?;
-        let has_token = self.is_valid(lost)?;
-        if has_token && defect == Defect::NoToken {
-            let terms = Terms { is_limited: false, ..host.terms };
-            self.model.enroll(&HostModel { terms, ..host.clone() });
-            // `enroll` has marked every host with this name as removed, including this one, so undo
-            // that.
-            self.host(machine).status = Status::Enrolled;
-        } else if has_token {
-            let grant = Grant { node: host.name.clone(), kind: "management", terms: host.terms };
-            self.model.state.grants.insert(lost.clone(), grant);
-        }
-        Some(has_token)
     }
 
     /// Carries out the repair that `doctor` advises in `finding`. Returns false if none of the

@@ -115,10 +115,6 @@ impl Operator {
             text.replace("retain = 24", &format!("retain = {RETAINED}"))
         });
         self.model.hosts.remove(&machine);
-        if !self.model.knows(&host) {
-            let ends = |secret: &String| host.secrets().all(|kept| kept != secret);
-            self.model.revoke_dropped(&host.name, ends, "`join` has replaced it");
-        }
         self.model.enroll(&host);
         self.model.hosts.insert(machine, host);
         self.start(machine);
@@ -228,10 +224,8 @@ impl Operator {
         if !self.check("join", !is_copy, why)? {
             return Some(false);
         }
-        // `join` uses up no invitation if the cluster knows the host. That includes the host of
-        // `init` if it has become the leader since a restore, and so has recreated its tokens.
-        let is_known = self.model.knows(&host) || host.is_founder && output.contains("not used");
-        if !is_known || token != host.token {
+        // `join` uses up no invitation if the cluster knows the host.
+        if !self.model.knows(&host) || token != host.token {
             let used = self.model.invitations.iter_mut().filter(|i| i.id == invitation.id);
             used.for_each(|used| used.uses_left = used.uses_left.map(|uses| uses - 1));
         }

@@ -1,5 +1,9 @@
 //! The reference model: what the manual says that a cluster from `init` contains, and what is wrong
-//! with it. It never looks at an agent.
+//! with it. The rules are those of docs/reference/hosts.md, and the model never looks at an agent.
+//!
+//! The manual leaves three outcomes open, so the operator tells the model which one has occurred:
+//! when autopilot removes a dead voter, on which day an ephemeral host expires, and whether a clone
+//! or its original wins a race for their member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +15,7 @@ use std::{
 pub(super) const REAP_HOURS: i64 = 72;
 /// The reason in `Revoked::history` for a token that has expired because gossip has reaped its
 /// host.
-pub(super) const REAPED: &str = "its host has been failed for three days";
+const REAPED: &str = "its host has been failed for three days";
 /// The only services that a host may register if its invitation or policy restricts them.
 pub(super) const ALLOWED_SERVICES: [&str; 2] = ["web", "db"];
 
@@ -219,10 +223,9 @@ pub(super) struct Model {
     /// The installations, by machine. An empty machine has no entry.
     pub(super) hosts: BTreeMap<usize, HostModel>,
     pub(super) state: State,
-    /// The tokens, and the names of the enrolled hosts, that the cluster has dropped in a snapshot
-    /// restore or by expiry. Both are keyed by token secret. They are kept so that a later removal
-    /// of the host can still revoke them.
-    remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
+    /// The names of the hosts that have expired and that nobody has removed or replaced since, by
+    /// the secret of their token.
+    expired: BTreeMap<String, String>,
     /// The host tokens that the cluster has forgotten by losing its Raft log. It cannot revoke the
     /// certificates that were issued for them.
     pub(super) lost: BTreeSet<String>,
@@ -280,9 +283,9 @@ impl Model {
         host.is_enrolled() && self.defect(host).is_none()
     }
 
-    /// Whether, after a snapshot restore, the servers may know `host` neither as an enrolled host
-    /// nor as a gossip member. One cause is that the leader prunes a failed member that has the
-    /// name of a removed host.
+    /// Whether, after a loss of the Raft log, the servers may know `host` neither as an enrolled
+    /// host nor as a gossip member. One cause is that the leader prunes a failed member that has
+    /// the name of a removed host.
     pub(super) fn may_be_forgotten(&self, host: &HostModel) -> bool {
         let may_be_pruned = self.state.ended.values().any(|name| *name == host.name);
         !self.state.records.contains_key(&host.name)
@@ -293,10 +296,7 @@ impl Model {
     /// Whether the cluster has dropped `host` after three days of downtime, as it does with hosts
     /// from an invitation for unlimited uses, and nobody has removed or replaced the host since.
     pub(super) fn has_expired(&self, host: &HostModel) -> bool {
-        let is_reaped = |one: &Revoked| one.secret == host.token && one.history == REAPED;
-        self.remembered.1.contains_key(&host.token)
-            && self.revoked.iter().any(is_reaped)
-            && self.holder(&host.name).is_none()
+        self.expired.contains_key(&host.token)
     }
 
     /// Whether the policy of a host lets it register a service.
@@ -367,7 +367,7 @@ impl Model {
 
     /// Records `host` as enrolled under its name. An earlier host with that name and another token
     /// is marked as replaced.
-    pub(super) fn record(&mut self, host: &HostModel) {
+    fn record(&mut self, host: &HostModel) {
         self.lost.remove(&host.token);
         let old = self.state.records.insert(host.name.clone(), host.token.clone());
         self.state.ended.extend(old.filter(|old| *old != host.token).zip(Some(host.name.clone())));
@@ -377,6 +377,7 @@ impl Model {
     pub(super) fn enroll(&mut self, host: &HostModel) {
         let is_own = |secret: &String| host.secrets().any(|own| own == secret);
         self.revoke(|s, g| g.node == host.name && !is_own(s), "another host has taken its name");
+        self.revoke_expired(&host.name);
         self.record(host);
         let known = self.state.grants.get(&host.token).filter(|_| self.knows(host));
         let terms = known.map_or(host.terms, |grant| grant.terms);
@@ -405,40 +406,33 @@ impl Model {
         }
     }
 
-    /// Revokes those tokens of host `name` that a restore has dropped and that satisfy `matches`.
-    pub(super) fn revoke_dropped(
-        &mut self,
-        name: &str,
-        matches: impl Fn(&String) -> bool,
-        history: &str,
-    ) {
-        let (grants, records) = &mut self.remembered;
-        let ends = |secret: &String| matches(secret) && !self.state.grants.contains_key(secret);
-        self.state
-            .ended
-            .extend(records.extract_if(.., |secret, node| node == name && ends(secret)));
-        for (secret, grant) in grants.extract_if(.., |s, grant| grant.node == name && ends(s)) {
-            let history = format!("{history}, after a restore had dropped its record");
-            self.revoked.retain(|revoked| revoked.secret != secret);
-            self.revoked.push(Revoked { secret, grant, history, is_recorded: true });
+    /// Revokes an expired host for good, because it is removed or another host takes its name.
+    fn revoke_expired(&mut self, name: &str) {
+        for (secret, name) in self.expired.extract_if(.., |_, expired| expired == name) {
+            for revoked in self.revoked.iter_mut().filter(|revoked| revoked.secret == secret) {
+                revoked.is_recorded = true;
+            }
+            self.state.ended.insert(secret, name);
         }
+    }
+
+    /// Lets a host from an invitation for unlimited uses expire.
+    pub(super) fn expire(&mut self, name: &str) {
+        self.expired.extend(self.state.records.remove(name).zip(Some(name.into())));
+        self.end_membership(name, REAPED);
     }
 
     /// Removes the host with a name, with its tokens and its vote.
     pub(super) fn remove(&mut self, name: &str, history: &str) {
-        if history == REAPED {
-            let secret = self.state.records.get(name).cloned().unwrap_or_default();
-            let grant = self.state.grants.get(&secret).cloned();
-            self.remembered.0.extend(grant.map(|grant| (secret.clone(), grant)));
-            self.remembered.1.insert(secret, name.into());
-        } else {
-            self.revoke_dropped(name, |_| true, history);
-        }
+        self.revoke_expired(name);
+        self.state.ended.extend(self.state.records.remove(name).zip(Some(name.into())));
+        self.end_membership(name, history);
+    }
+
+    fn end_membership(&mut self, name: &str, history: &str) {
         self.revoke(|_, grant| grant.node == name, history);
         self.voters.remove(name);
         self.returned.remove(name);
-        let secret = self.state.records.remove(name).filter(|_| history != REAPED);
-        self.state.ended.extend(secret.zip(Some(name.into())));
         let hosts = self.hosts.values_mut().filter(|host| host.name == name);
         hosts.filter(|h| h.is_enrolled()).for_each(|host| host.status = Status::Removed);
     }
@@ -467,7 +461,8 @@ impl Model {
     pub(super) fn lose_log(&mut self) {
         self.invitations.clear();
         self.lost.extend(self.hosts.values().map(|host| host.token.clone()));
-        self.remembered = Default::default();
+        self.expired.clear();
+        self.state.grants.clear();
         self.state.records.clear();
         self.state.ended.clear();
         self.revoked.iter_mut().for_each(|revoked| revoked.is_recorded = false);
@@ -480,22 +475,48 @@ impl Model {
         State { revoked: recorded.map(|r| r.secret.clone()).collect(), ..self.state.clone() }
     }
 
-    /// Restores a snapshot, and returns the deleted tokens that it brings back.
-    pub(super) fn restore(&mut self, state: State) -> Vec<Revoked> {
-        let State { grants, records, mut ended, .. } = std::mem::replace(&mut self.state, state);
-        let has_record = |grant: &Grant| records.contains_key(&grant.node);
-        self.remembered.0.extend(grants.into_iter().filter(|(_, grant)| has_record(grant)));
-        self.remembered.1.extend(records.into_iter().map(|(name, secret)| (secret, name)));
-        self.state.ended.append(&mut ended);
-        self.state.records.retain(|_, secret| !self.state.ended.contains_key(secret));
-        let saved = std::mem::take(&mut self.state.revoked);
-        self.lost
-            .retain(|secret| !saved.contains(secret) && !self.state.grants.contains_key(secret));
-        self.revoked.iter_mut().for_each(|r| r.is_recorded |= saved.contains(&r.secret));
-        for revoked in self.revoked.iter().filter(|revoked| revoked.is_recorded) {
-            self.state.grants.remove(&revoked.secret);
+    /// Restores a snapshot. It changes no host that the cluster knows, and adds the others. Returns
+    /// the tokens that work again because their revocation was lost with the Raft log.
+    pub(super) fn restore(&mut self, mut saved: State) -> Vec<Revoked> {
+        self.state.keys = saved.keys;
+        self.state.is_allowed = saved.is_allowed;
+        self.state.ended.append(&mut saved.ended);
+        self.revoked.iter_mut().for_each(|r| r.is_recorded |= saved.revoked.contains(&r.secret));
+        self.lost.retain(|secret| !saved.revoked.contains(secret));
+        for (name, token) in saved.records {
+            let holder = self.state.records.get(&name).cloned();
+            let is_known = holder.as_ref() == Some(&token)
+                || self.state.ended.contains_key(&token)
+                || self.expired.contains_key(&token);
+            if is_known {
+                continue;
+            }
+            self.lost.remove(&token);
+            let mut grants = saved.grants.clone();
+            grants.retain(|_, grant| grant.node == name);
+            self.state.grants.extend(grants.clone());
+            if holder.is_some() {
+                self.revoke(|secret, _| grants.contains_key(secret), "another host has its name");
+                self.state.ended.insert(token, name);
+            } else {
+                self.state.records.insert(name, token);
+            }
         }
         self.revoked.extract_if(.., |r| self.state.grants.contains_key(&r.secret)).collect()
+    }
+
+    /// The server that has run `init` enrolls itself after a loss of the Raft log. It keeps its
+    /// policy if a restored snapshot has its host token.
+    pub(super) fn refound(&mut self, machine: usize) {
+        let Some(host) = self.hosts.remove(&machine) else { return };
+        let terms = Terms { is_limited: false, ..host.terms };
+        if !self.state.grants.contains_key(&host.token) {
+            self.enroll(&HostModel { terms, ..host.clone() });
+        } else if let Some(secret) = host.management.clone() {
+            let grant = Grant { node: host.name.clone(), kind: "management", terms };
+            self.state.grants.insert(secret, grant);
+        }
+        self.hosts.insert(machine, host);
     }
 
     /// The host's name and special circumstances, for a failure message. `tests/known-failures.txt`
@@ -547,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_keeps_the_record_of_a_deleted_token_until_its_host_has_a_new_one() {
+    fn a_restore_neither_revives_a_deleted_token_nor_drops_a_newer_host() {
         let mut model = Model::default();
         add(&mut model, 0, "a");
         let saved = model.save();
@@ -556,7 +577,7 @@ mod tests {
         assert!(model.state.grants.is_empty() && model.state.records.contains_key("a"));
         add(&mut model, 1, "a");
         model.restore(saved);
-        assert!(model.state.records.is_empty());
+        assert!(model.works(&model.hosts[&1]));
     }
 
     #[test]

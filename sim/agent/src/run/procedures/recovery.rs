@@ -13,7 +13,7 @@ use super::{
     access::REACTION_TIME,
     enrollment::RETAINED,
     machines::RETRY_INTERVAL,
-    model::{Defect, Grant, HostModel, State, Status, Terms},
+    model::{Defect, HostModel, Revoked, State, Status},
 };
 use crate::cluster::{DATA_DIR, MANAGEMENT, SNAPSHOT_DIR, SNAPSHOT_FILE};
 
@@ -62,7 +62,7 @@ impl Operator {
         let backup = if which == 1 { self.backups.first() } else { self.backups.last() };
         let (snapshot, state) = backup?.clone();
         match which {
-            0 | 1 => self.restore(&snapshot, state, MANAGEMENT),
+            0 | 1 => self.restore(&snapshot, state),
             2 => {
                 let (server, line) = self.stage(&snapshot[..snapshot.len() * 2 / 3], MANAGEMENT)?;
                 self.expect_refusal(server, &line, "Error restoring snapshot: Unexpected response")
@@ -71,39 +71,29 @@ impl Operator {
         }
     }
 
-    /// Restores a snapshot of this cluster. Then removes the former hosts and deleted tokens that
-    /// the snapshot has brought back.
-    fn restore(&mut self, snapshot: &[u8], state: State, token: &str) -> Option<()> {
-        let (server, line) = self.stage(snapshot, token)?;
-        self.interruption.take_if(|_| token != MANAGEMENT);
+    /// Restores a snapshot into the running cluster. No host may need a repair afterwards.
+    fn restore(&mut self, snapshot: &[u8], state: State) -> Option<()> {
+        let (server, line) = self.stage(snapshot, MANAGEMENT)?;
         self.insist(server, &line)?;
-        let before = self.model.state.clone();
         let returned = self.model.restore(state);
-        // The host that ran `init` recreates its own tokens if it is the leader, so ask the cluster
-        // whether it has.
-        for machine in self.model.machines(|host| host.is_founder && host.is_enrolled()) {
-            self.world.wait(REACTION_TIME)?;
-            let host = self.host(machine).clone();
-            for secret in host.secrets() {
-                let is_new = !self.model.state.grants.contains_key(secret);
-                if let Some(grant) = before.grants.get(secret).filter(|_| is_new)
-                    && self.is_valid(secret)?
-                {
-                    let is_replaced = |old: &String| host.secrets().all(|own| own != old);
-                    self.model
-                        .state
-                        .grants
-                        .retain(|old, g| g.node != host.name || !is_replaced(old));
-                    // The host also recreates its policy, without any restriction of services.
-                    let terms = Terms { is_limited: false, ..grant.terms };
-                    self.model
-                        .state
-                        .grants
-                        .insert(secret.clone(), Grant { terms, ..grant.clone() });
-                    self.model.record(&host);
-                }
-            }
-        }
+        self.repeat_removals(returned)
+    }
+
+    /// Restores the latest snapshot at the only server, which has begun a new Raft log.
+    fn restore_lost_log(&mut self, founder: usize) -> Option<()> {
+        let (snapshot, state) = self.backups.last()?.clone();
+        let token = self.host(founder).management.clone()?;
+        let (server, line) = self.stage(&snapshot, &token)?;
+        self.interruption = None;
+        self.insist(server, &line)?;
+        let returned = self.model.restore(state);
+        self.model.refound(founder);
+        self.world.wait(REACTION_TIME)?;
+        self.repeat_removals(returned)
+    }
+
+    /// Removes the hosts and tokens again whose removal was lost with the Raft log.
+    fn repeat_removals(&mut self, returned: Vec<Revoked>) -> Option<()> {
         let is_awaited = |name: &str| {
             let lost = self.model.machines(|host| host.status == Status::Lost && host.name == name);
             self.model.holder(name).is_some() || !lost.is_empty()
@@ -135,27 +125,16 @@ impl Operator {
         self.world.wait(REACTION_TIME)?;
         self.model.state.keys = [("data/foreign".into(), "1".into())].into();
         self.model.state.is_allowed |= has_intention;
-        let opened = self.check_bootstrap("the restore of a snapshot without tokens")?;
-        if !has_intention || self.is_valid(MANAGEMENT)? {
-            return Some(());
-        }
-        // The snapshot has replaced the ACLs, so the operator's token is gone. Restore the last
-        // backup with any management token that still works.
-        let founder = self.model.hosts.values().find(|host| host.is_founder && host.is_enrolled());
-        let token = opened.or(founder.and_then(|host| host.management.clone()))?;
-        self.is_valid(&token)?.then_some(())?;
-        let (snapshot, state) = self.backups.last()?.clone();
-        self.restore(&snapshot, state, &token)
+        self.check_bootstrap("the restore of a snapshot without tokens")
     }
 
-    /// Checks that `acl bootstrap` is refused. If a known bug lets it succeed, returns the secret
-    /// of the new token.
-    fn check_bootstrap(&mut self, after: &str) -> Option<Option<String>> {
+    /// Checks that `acl bootstrap` is refused.
+    fn check_bootstrap(&mut self, after: &str) -> Option<()> {
         let (server, _) = self.console("")?;
         let response = self.request((server, ""), "PUT /v1/acl/bootstrap", "")?;
         let secret = response.ok().and_then(|r| r.json()["SecretID"].as_str().map(String::from));
         let why = || format!("any user gets a management token after {after}");
-        self.check("acl-bootstrap", secret.is_none(), why).map(|_| secret)
+        self.check("acl-bootstrap", secret.is_none(), why).map(drop)
     }
 
     /// Resets `acl bootstrap` to get a management token, as if all others were lost. Checks that
@@ -235,15 +214,11 @@ impl Operator {
         let removed = self.model.machines(|host| host.status == Status::Removed && host.is_running);
         removed.into_iter().for_each(|stray| self.power_off(stray));
         self.wipe(machine);
-        let (snapshot, state) = self.backups.last()?.clone();
-        self.write(machine, SNAPSHOT_FILE, snapshot.clone());
-        self.model.state.grants.clear();
+        let snapshot = self.backups.last()?.0.clone();
+        self.write(machine, SNAPSHOT_FILE, snapshot);
         self.model.lose_log();
         self.init(machine, &format!("-restore={SNAPSHOT_FILE}"))?;
-        let founder = self.host(machine).clone();
-        self.restore(&snapshot, state, founder.management.as_ref()?)?;
-        let why = || "init -restore leaves its own host without tokens".into();
-        self.check("procedure", self.model.knows(&founder), why)?.then_some(())?;
+        self.restore_lost_log(machine)?;
         self.check_bootstrap("init -restore")?;
         self.register_services(machine)?;
         for server in servers.into_iter().filter(|server| *server != machine && removes_others) {
@@ -287,8 +262,7 @@ impl Operator {
             return self.insist(machine, "kv put ready 1").map(drop);
         }
         self.model.lose_log();
-        let (snapshot, state) = self.backups.last()?.clone();
-        self.restore(&snapshot, state, host.management.as_ref()?)?;
+        self.restore_lost_log(machine)?;
         self.world.age(INTERVAL)?;
         let last = old.iter().map(|path| series(path)).collect::<BTreeSet<_>>();
         let new = self.scheduled(machine).into_iter().find(|path| !old.contains(path));
