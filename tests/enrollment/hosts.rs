@@ -68,7 +68,7 @@ fn an_evicted_live_server_stays_out_until_it_joins_again() {
         s2.ok("acl token read -self");
     }
 
-    s1.ok("force-leave -evict s2");
+    assert!(s1.ok("force-leave -evict s2").contains("its disk still has the secrets"));
     assert!(has_voters(&s1, 1) && key() != old_key);
     assert!(!s1.ok("members").contains("s2") && !s1.ok("catalog services").contains("db"));
     s1.ok(&format!("snapshot restore {snapshot}"));
@@ -460,26 +460,57 @@ fn no_host_needs_join_after_a_restore() {
     assert!(c1.ok(&s1.invite("")).contains("has not used the invitation"));
 }
 
+fn gossip_keys(at: &Host<'_>) -> Vec<String> {
+    let listed = at.ok("keyring -list -local-only");
+    listed.split_whitespace().filter(|word| word.ends_with('=')).map(String::from).collect()
+}
+
 #[test]
-fn doctor_names_an_eviction_until_the_gossip_key_is_rotated() {
+fn an_evicted_host_that_does_not_leave_gets_no_new_key_and_is_named() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let server = s1.set_up("init");
+    let _server = s1.set_up("init");
     c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
-    // Send only the first request of `force-leave -evict`, as if the command was interrupted.
-    let path = format!("/v1/agent/force-leave/c1?evict&token={}", secret(&s1, "management"));
-    assert_eq!(server.put(&path).status, 200);
-    let is_named = || s1.run("doctor").stdout.contains("fault gossip-key-exposed on s1");
-    eventually("doctor names it", SOON, is_named);
     // Give c1 an unknown token, so that its agent ignores the eviction as version 0.5.0 does.
     let unknown = r#"enrollment { host_token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903" }"#;
     fs::write(c1.file("token.hcl"), unknown).unwrap();
     let mut client = c1.start();
     s1.sees("c1", "alive");
-    s1.fails("keyring -rotate", "c1 was evicted, but is a live member");
+    let old = gossip_keys(&s1);
+    s1.fails("force-leave -evict c1", "its agent does not leave");
+    for line in ["hosts", "doctor"] {
+        let obstacle = "c1 was evicted, but is a live member";
+        eventually(line, SOON, || s1.run(line).stdout.contains(obstacle));
+    }
+    assert!(s1.run("doctor").stdout.contains("fault gossip-key-exposed on"));
+    assert_eq!(gossip_keys(&s1), old);
     client.kill();
-    s1.ok("keyring -rotate");
-    eventually("it is repaired", SOON, || !is_named());
+    eventually("the leader finishes", SOON, || !s1.ok("hosts").contains("\nc1 "));
+    assert!(!gossip_keys(&s1).contains(&old[0]) && !s1.ok("members").contains("\nc1 "));
+}
+
+#[test]
+fn the_next_leader_finishes_an_eviction_when_a_voter_returns() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, s3, c1] =
+        [("s1", 11), ("s2", 12), ("s3", 13), ("c1", 14)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _first = s1.set_up("init");
+    let join = s1.invite("-server -uses=2");
+    let [_second, mut third] = [s2.set_up(&join), s3.set_up(&join)];
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    eventually("all vote", SOON, || has_voters(&s1, 3));
+    let old = gossip_keys(&s1);
+    third.kill();
+    s1.sees("s3", "failed");
+    s1.ok("kv put leader 1");
+    s1.fails("force-leave -evict c1", "the leader rotates the key as soon as it can");
+    is_revoked(&s1, &secret(&c1, "host"));
+    s1.ok("operator raft transfer-leader");
+    let listed = s2.ok("hosts");
+    assert!(listed.contains("evicting") && listed.contains("failed members: s3"), "{listed}");
+    let _third = s3.start();
+    eventually("the eviction ends", SOON, || !s1.ok("hosts").contains("\nc1 "));
+    assert!(!gossip_keys(&s3).contains(&old[0]));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::{
 
 use hyper::Method;
 use serde_json::json;
-use store::manage::ops::HostSummary;
+use store::manage::ops::{HostSummary, Rotation};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     cli::parse::Parsed,
     output,
-    text::{escape, table},
+    text::{escape, printable, table},
 };
 
 const PATH: &str = "/v1/quorate/hosts";
@@ -38,8 +38,11 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
     let mut hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
     members.sort_by_key(|m| m.status() == "alive");
     let members: BTreeMap<_, _> = members.iter().map(|m| (m.name.to_lowercase(), m)).collect();
+    let mut rotation = Rotation::default();
     // A cluster without `init` has no records at all.
     if !hosts.is_empty() {
+        rotation = read_rotation(client).await;
+        hosts.extend(being_evicted(&rotation, &hosts));
         hosts.extend(without_record(&members, &hosts));
         hosts.sort_by(|a, b| a.node.cmp(&b.node));
     }
@@ -48,11 +51,15 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
     let mut objects = Vec::new();
     for host in hosts {
         let member = members.get(&host.node);
-        let status = member.map_or(absent, |m| m.status());
+        let is_evicting = host.id.is_empty() && rotation.eviction(&host.node).is_some();
+        let status = if is_evicting { "evicting" } else { member.map_or(absent, |m| m.status()) };
         let version = member.and_then(|m| m.tag("build").split(':').next());
         let mut object = json!(host);
         object["Status"] = json!(status);
         object["Version"] = json!(version);
+        if is_evicting {
+            object["WaitsFor"] = json!(rotation.obstacle);
+        }
         objects.push(object);
         let role = if host.server { "server" } else { "client" };
         let state = host.lacks.iter().fold(status.to_owned(), |all, part| all + ", no " + part);
@@ -61,11 +68,38 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
         let id = if host.id.is_empty() { "-".into() } else { host.id };
         rows.push(vec![host.node, role.into(), state, version, services, id]);
     }
-    let text = if format == "json" { format!("{:#}\n", json!(objects)) } else { table(&rows) };
+    let text = if format == "json" {
+        format!("{:#}\n", json!(objects))
+    } else {
+        table(&rows) + &progress(&rotation)
+    };
     Ok(output::print(&text))
 }
 
-/// The live members that are not enrolled, as after the restore of an older snapshot.
+/// The leader's unfinished work. It is empty for a token without `keyring:read`, and with version
+/// 0.6, whose leader does no such work.
+async fn read_rotation(client: &Client) -> Rotation {
+    client.get("/v1/quorate/rotation").await.unwrap_or_default()
+}
+
+fn progress(rotation: &Rotation) -> String {
+    match &rotation.obstacle {
+        Some(obstacle) => {
+            format!("\nThe rotation of the gossip key waits: {}\n", printable(obstacle, &[]))
+        }
+        None if rotation.is_pending() => "\nThe leader is rotating the gossip key.\n".into(),
+        None => String::new(),
+    }
+}
+
+/// The hosts that are being evicted, unless a new host has their name.
+fn being_evicted(rotation: &Rotation, hosts: &[HostSummary]) -> Vec<HostSummary> {
+    let gone = rotation.evictions.iter().filter(|one| hosts.iter().all(|h| h.node != one.node));
+    gone.map(|one| HostSummary { node: one.node.clone(), server: one.server, ..Default::default() })
+        .collect()
+}
+
+/// The live members that are not enrolled, such as renamed copies of a host.
 fn without_record(members: &BTreeMap<String, &Member>, hosts: &[HostSummary]) -> Vec<HostSummary> {
     let enrolled = BTreeSet::from_iter(hosts.iter().map(|host| &host.node));
     let others =
@@ -79,7 +113,7 @@ fn without_record(members: &BTreeMap<String, &Member>, hosts: &[HostSummary]) ->
     others.map(summary).collect()
 }
 
-/// Removes a host, and then replaces the gossip key that it knows.
+/// Removes a host, and waits until the gossip key that it knows is replaced.
 pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     // An agent or a leader of version 0.5.0 would do only a part of it, and report success.
     let known = client.get::<Vec<HostSummary>>(&format!("{PATH}?node={}", escape(name))).await;
@@ -98,9 +132,18 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     if !said.is_empty() {
         return refuse(format!("Error: {}", String::from_utf8_lossy(&said)));
     }
+    let eviction = read_rotation(client).await.eviction(name).cloned();
+    if known.iter().any(|host| host.server) || eviction.is_some_and(|one| one.server) {
+        output::print(&format!(
+            "Warning: {name} was a server, so its disk still has the secrets of the cluster: the \
+             keys of the CAs, and all tokens. Erase it. If it has leaked, see \
+             docs/guides/leaked-server.md.\n"
+        ));
+    }
+    let rotate = format!("/v1/operator/keyring/rotate?evicted={}", escape(name));
     let end = Instant::now() + BUSY_TIMEOUT;
     let rotated = loop {
-        match client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await {
+        match client.send(Method::PUT, &rotate, ROTATE_TIMEOUT).await {
             Err(e) if Refusal::of(&e) == Refusal::KeyringBusy && Instant::now() < end => {
                 sleep(RETRY_INTERVAL).await
             }
@@ -108,7 +151,7 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
         }
     };
     rotated.context(format!(
-        "Error: {name} is removed, but keeps the gossip key until 'keyring -rotate' succeeds"
+        "Error: {name} is removed, but keeps the gossip key until that is rotated"
     ))?;
     let mut text = match known.is_empty() {
         true => format!(

@@ -37,8 +37,12 @@ use store::{
 };
 use tokio::{sync::watch, time::sleep};
 
+#[doc(hidden)]
+pub use crate::keyring::gossip_key_ids;
 use crate::{
+    eviction,
     handle::AgentHandle,
+    keyring::key_id,
     pool::node::NodeHandle,
     rpc::{enroll::Candidate, keys::Keys},
     servers::access::AccessConfig,
@@ -103,6 +107,7 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     if handle.info.role.is_server() {
         tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
         tasks.push(Task::start(members::prune_removed(handle.clone())));
+        tasks.push(Task::start(eviction::finish_pending(handle.clone())));
         tasks.push(Task::start(follow_lan_keys(handle.clone())));
         let own = |secret| Task::start(enroll_self(handle.clone(), host.clone(), secret));
         tasks.extend(access.management.clone().map(own));
@@ -119,19 +124,6 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
 #[doc(hidden)]
 pub fn standing(handle: &AgentHandle) -> watch::Receiver<Standing> {
     handle.store().host.standing.subscribe()
-}
-
-/// The IDs of the gossip keys that this agent accepts, in either pool.
-#[doc(hidden)]
-pub fn gossip_key_ids(handle: &AgentHandle) -> BTreeSet<u32> {
-    let wan = handle.datacenters().and_then(|wan| wan.keys().get());
-    let rings = [handle.store().keys().get(), wan];
-    let keys = rings.iter().flatten().flat_map(|ring| ring.keys());
-    keys.map(key_id).collect()
-}
-
-fn key_id(key: &Key) -> u32 {
-    u32::from_be_bytes(key.id().0)
 }
 
 fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {

@@ -8,6 +8,8 @@
 //! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
 //! - [`proxy_config`] computes the configuration of service mesh proxies.
 //! - [`enrollment`] admits hosts by invitation.
+//! - `eviction` removes members and hosts, and rotates the gossip key.
+//! - `keyring` lists and changes the gossip keys of all datacenters.
 //! - `migration` takes over the data of a running Consul cluster.
 //! - [`snapshots`] saves scheduled snapshots.
 //! - `external` writes external nodes, and keeps their copies equal to the Raft log.
@@ -25,8 +27,12 @@ pub mod dns;
 pub mod doctor;
 pub mod enrollment;
 #[doc(hidden)]
+pub mod eviction;
+#[doc(hidden)]
 pub mod external;
 pub mod handle;
+#[doc(hidden)]
+pub mod keyring;
 pub mod metrics;
 #[doc(hidden)]
 pub mod migration;

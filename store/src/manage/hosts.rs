@@ -17,7 +17,7 @@
 //! - `guards` refuses ACL changes that would break a host.
 //! - `credentials` writes the tokens and the policy of a host.
 //! - `registry` reads the state of a node name.
-//! - `key_rotation` lets one rotation of the gossip key run at a time.
+//! - `key_rotation` has the evictions and key rotations that the leader must finish.
 //! - `invitation` has the invitations with which hosts enroll.
 //! - `policy` computes the rules of a host's policy.
 //! - `encoding` has the stored records, their keys, and the statuses of refusals.

@@ -45,7 +45,12 @@ use crate::{
 pub use super::{
     ca::Certificate,
     external::Binary,
-    hosts::{encoding::proof_of, server_report::ServerReport, summary::HostSummary},
+    hosts::{
+        encoding::proof_of,
+        key_rotation::{Eviction, Rotation, RotationLease},
+        server_report::ServerReport,
+        summary::HostSummary,
+    },
     operation::{Operation, Refusal},
     primary::{Digests, Followed, Groups, ReadScope, Used},
     route::{Effect, Forwarding, Subject},
@@ -247,6 +252,14 @@ routes! {
     RemoveHost { node: String as item, keys: Option<String> as parameter } -> bool =
     DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
         |cx, _| hosts::remove::remove(cx, &node, &keys.unwrap_or_default()), "";
+    /// Asks the leader to rotate the gossip key. Returns the number of the request.
+    RequestRotation { evicted: Option<String> as parameter } -> u64 =
+    POST "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| key_rotation::request(cx, evicted.as_deref()), "";
+    /// Reads the progress of evictions and of rotations of the gossip key.
+    ReadRotation {} -> Rotation =
+    GET "/v1/quorate/rotation" Token, Shows, Stays, Cluster, Here =>
+        |cx, _| key_rotation::progress(cx), "unfinished evictions and rotations of the gossip key";
     /// Takes or renews the lease for a rotation of the gossip key, unless another rotation has it.
     HoldRotation { holder: u64 as json } -> bool =
     PUT "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>

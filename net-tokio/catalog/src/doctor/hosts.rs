@@ -8,7 +8,7 @@ use super::{
     finding::{CLOCK_SKEW, Finding, blames},
     report::{
         NoticeKind, Report, Response, Survey, is_networked,
-        subject::{CERTIFICATE_EARLY, DATA_REMOVED, KEY_EXPOSED},
+        subject::{CERTIFICATE_EARLY, DATA_REMOVED, KEY_EXPOSED, ROTATION_WAITING},
     },
 };
 use crate::view::{Member, Status};
@@ -175,8 +175,14 @@ fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
         }
     };
     let cause = "an eviction is not finished: the evicted host has a gossip key that works here";
-    let fix = "run 'quorate keyring -rotate' on a server";
+    let fix = "see what it waits for in 'quorate hosts'; if that lists no eviction, run 'quorate \
+               keyring -rotate' on a server";
     add(report.notes(KEY_EXPOSED), Finding::fault(KEY_EXPOSED, cause, fix));
+    for obstacle in report.details(ROTATION_WAITING) {
+        let cause = format!("the leader cannot rotate the gossip key yet: {obstacle}");
+        let fix = "remove that obstacle; the leader then rotates the key by itself";
+        add(true, Finding::fault(ROTATION_WAITING, cause, fix));
+    }
     let is_networked = is_networked(m);
     let cause = "gossip is not encrypted, so every host that reaches it can join";
     let fix =

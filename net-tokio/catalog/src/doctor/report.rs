@@ -160,6 +160,8 @@ pub mod subject {
     pub const WATCH_FAILED: &str = "watch-failed";
     /// The agent accepts a gossip key that an evicted host has.
     pub const KEY_EXPOSED: &str = "gossip-key-exposed";
+    /// The leader cannot finish an eviction or a rotation of the gossip key. The detail says why.
+    pub const ROTATION_WAITING: &str = "rotation-waiting";
     /// A server has refused the token of a running agent. The notice's detail is that agent's node
     /// name, in lower case. `quorate doctor` shows the problem as `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";

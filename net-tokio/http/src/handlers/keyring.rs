@@ -5,13 +5,16 @@ use std::collections::BTreeMap;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
-use quorate_agent::handle::AgentHandle;
+use quorate_agent::{
+    handle::AgentHandle,
+    keyring::{self, KeyringError, PoolReport},
+};
 use quorate_base::text::key_bytes;
 use quorate_core::{
     KeyringReport,
     wire::{Key, KeyOp},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use store::text::filter::parse_bool;
 
 use crate::{
@@ -100,132 +103,53 @@ pub(crate) async fn run(
     // server answers, the operation covers only the LAN pool.
     if !is_lan_only
         && !handle.info.role.is_server()
-        && let Ok(reply) = ask(handle, verb, call, handle.info.label.as_str(), "").await
+        && let Ok(reply) = ask_server(handle, verb, call).await
     {
         return Ok(reply);
     }
-    let all = if is_lan_only { None } else { handle.datacenters() };
-    let others = match all {
-        Some(all) => all.by_distance().await.into_iter().skip(1).map(|d| d.name).collect(),
-        None => Vec::new(),
+    let pools = keyring::run(handle, call.caller, &op, is_lan_only).await?;
+    if verb != Verb::List {
+        return Ok(Reply::empty(StatusCode::OK));
+    }
+    let show = |pool| match pool {
+        PoolReport::Own { is_wan, report } => {
+            json!(Pool::new(handle.info.label.as_str(), is_wan, &report))
+        }
+        PoolReport::Remote(pool) => pool,
+        PoolReport::Failed { datacenter, why } => {
+            let messages = BTreeMap::from([(datacenter.clone(), why)]);
+            json!(Pool { datacenter, messages, ..Pool::default() })
+        }
     };
-    if let KeyOp::Use(key) | KeyOp::Remove(key) = &op {
-        keep_together(handle, call, &others, verb, key).await?;
-    }
-    let mut pools = Vec::new();
-    let mut problems = Vec::new();
-    let nodes = [(false, handle.node())].into_iter().chain(all.map(|all| (true, all.node())));
-    for (wan, node) in nodes {
-        if wan && let KeyOp::Use(key) = &op {
-            // Install the key in the WAN pool first, which lacks it if it was installed through a
-            // server outside that pool.
-            let _ = node.keyring(KeyOp::Install(key.clone())).await;
+    Ok(call.reply(&Vec::from_iter(pools.into_iter().map(show))))
+}
+
+impl From<KeyringError> for ApiError {
+    fn from(e: KeyringError) -> Self {
+        match e {
+            KeyringError::Node(e) => e.into(),
+            KeyringError::Store(e) => e.into(),
+            KeyringError::Incomplete(why) => Self::Keyring(why),
         }
-        let report = node.keyring(op.clone()).await;
-        // Without another datacenter, a failure in the WAN pool does not matter.
-        if wan && others.is_empty() && (verb != Verb::List || report.is_err()) {
-            continue;
-        }
-        let report = report?;
-        if !report.is_complete() {
-            problems.push(report.to_string());
-            // If the LAN pool could not switch or drop the key, stop before the WAN pool and the
-            // other datacenters do.
-            if !wan && matches!(verb, Verb::Use | Verb::Remove) {
-                return Err(ApiError::Keyring(problems.join("; ")));
-            }
-        }
-        let place = if wan { 0 } else { pools.len() };
-        pools.insert(place, json!(Pool::new(handle.info.label.as_str(), wan, &report)));
-    }
-    for datacenter in others {
-        match pass(handle, verb, call, &datacenter).await {
-            Ok(more) => pools.extend(more),
-            Err(e) => {
-                let messages = BTreeMap::from([(datacenter.clone(), e.clone())]);
-                problems.push(format!("{datacenter}: {e}"));
-                pools.push(json!(Pool { datacenter, messages, ..Pool::default() }));
-            }
-        }
-    }
-    match (verb, problems.as_slice()) {
-        (Verb::List, _) => Ok(call.reply(&pools)),
-        (_, []) => Ok(Reply::empty(StatusCode::OK)),
-        _ => Err(ApiError::Keyring(problems.join("; "))),
     }
 }
 
-/// Refuses a keyring change that would leave another datacenter without a gossip key in common with
-/// this one.
-async fn keep_together(
-    handle: &AgentHandle,
-    call: &Call<'_>,
-    others: &[String],
-    verb: Verb,
-    key: &Key,
-) -> Result<(), ApiError> {
-    let key = STANDARD.encode(key.reveal());
-    let has = |pools: &[Value], keys: &str| pools.iter().any(|pool| pool[keys].get(&key).is_some());
-    let mut split = Vec::new();
-    for datacenter in others {
-        match pass(handle, Verb::List, call, datacenter).await {
-            Err(e) => split.push(format!("{datacenter}: {e}")),
-            Ok(pools) if verb == Verb::Use && !has(&pools, "Keys") => {
-                split.push(format!("{datacenter} does not have this key; install it again"));
-            }
-            Ok(pools) if verb == Verb::Remove && has(&pools, "PrimaryKeys") => {
-                split.push(format!("{datacenter} still uses this key"));
-            }
-            Ok(_) => {}
-        }
-    }
-    if split.is_empty() {
-        return Ok(());
-    }
-    Err(ApiError::Keyring(format!(
-        "nothing was changed, because this would cut off other datacenters: {} (if one is gone for \
-         good, first remove its servers with 'force-leave')",
-        split.join("; ")
-    )))
-}
-
-/// Forwards the keyring operation to a server of the given datacenter.
-async fn ask(
-    handle: &AgentHandle,
-    verb: Verb,
-    call: &Call<'_>,
-    datacenter: &str,
-    query: &str,
-) -> Result<Reply, ApiError> {
+/// Forwards the request to a server of this datacenter.
+async fn ask_server(handle: &AgentHandle, verb: Verb, call: &Call<'_>) -> Result<Reply, ApiError> {
     let method = match verb {
         Verb::List => Method::GET,
         Verb::Install => Method::POST,
         Verb::Use => Method::PUT,
         Verb::Remove => Method::DELETE,
     };
-    let uri = format!("/v1/operator/keyring{query}").parse::<Uri>().map_err(ApiError::internal)?;
+    let uri = Uri::from_static("/v1/operator/keyring");
     let request = forward::RemoteRequest {
         method: &method,
         uri: &uri,
         headers: &HeaderMap::new(),
         body: call.body,
     };
-    forward::pass(handle, call.caller, datacenter, request).await
-}
-
-/// Runs the operation in another datacenter. Returns its list of keys, if that was asked for.
-async fn pass(
-    handle: &AgentHandle,
-    verb: Verb,
-    call: &Call<'_>,
-    datacenter: &str,
-) -> Result<Vec<Value>, String> {
-    let only = format!("?dc={datacenter}");
-    let reply = ask(handle, verb, call, datacenter, &only).await.map_err(|e| e.to_string())?;
-    match reply.status.is_success() {
-        true => Ok(serde_json::from_slice(&reply.body).unwrap_or_default()),
-        false => Err(String::from_utf8_lossy(&reply.body).into_owned()),
-    }
+    forward::pass(handle, call.caller, handle.info.label.as_str(), request).await
 }
 
 #[cfg(test)]

@@ -103,9 +103,6 @@ struct Operator {
     may_reuse_invitation: bool,
     /// Whether the next `join` has `-rotate`.
     rotates: bool,
-    /// Whether the gossip key still has to be rotated after an eviction. The rotation is refused
-    /// while a voter is down, so the evicted host then still has a valid key.
-    owes_key: bool,
     /// The number of hosts installed so far, which gives each a unique port.
     installations: u16,
     /// The number of KV writes so far, which gives each a unique value.
@@ -128,7 +125,6 @@ pub(super) fn run(mut world: World) -> Option<()> {
         paste: 0,
         may_reuse_invitation: false,
         rotates: false,
-        owes_key: false,
         installations: 0,
         writes: 0,
     };
@@ -311,6 +307,7 @@ impl Operator {
         if !self.model.has_quorum() {
             return Some(());
         }
+        self.await_rotation()?;
         self.writes += 1;
         let (key, value) = (format!("data/{}", self.writes % KEYS), self.writes.to_string());
         self.administer(&format!("kv put {key} {value}"))?;

@@ -41,19 +41,22 @@ pub(super) struct Admission {
 /// The table of the state machine.
 const fn transition(state: HostState, applicant: Applicant) -> Result<Transition, Rejection> {
     use Applicant::{Founder, Holder, New, Renamed, Returning, Same, Squatter, Stranger};
-    use HostState::{Active, Lapsed, Revoked, TokenDeleted, Unknown};
+    use HostState::{Active, Evicting, Lapsed, Revoked, TokenDeleted, Unknown};
     match (applicant, state) {
         (Applicant::Revoked(Reason::Removed) | Squatter, _) => Err(Rejection::Removed),
         (Applicant::Revoked(Reason::Renewed | Reason::Deleted), _)
-        | (Holder, Unknown | TokenDeleted | Lapsed | Revoked) => Err(Rejection::UnknownToken),
+        | (Holder, Unknown | TokenDeleted | Lapsed | Evicting | Revoked) => {
+            Err(Rejection::UnknownToken)
+        }
         (Holder, Active) => Ok(Transition::Confirm),
         (Same, Active | TokenDeleted) => Ok(Transition::Renew),
         (Founder | Renamed | Stranger | Returning | New, Active | TokenDeleted) => {
             Ok(Transition::Replace)
         }
-        (Founder | Renamed | Same | Stranger | Returning | New, Unknown | Lapsed | Revoked) => {
-            Ok(Transition::Create)
-        }
+        (
+            Founder | Renamed | Same | Stranger | Returning | New,
+            Unknown | Lapsed | Evicting | Revoked,
+        ) => Ok(Transition::Create),
     }
 }
 

@@ -1,6 +1,9 @@
 //! Reads what the cluster has stored about hosts.
 
-use super::encoding::{EnrolledHost, LAPSED, LapsedToken, lapsed_key, record_key, save_revocation};
+use super::{
+    encoding::{EnrolledHost, LAPSED, LapsedToken, lapsed_key, record_key, save_revocation},
+    key_rotation::Rotation,
+};
 use crate::{
     access::{
         AclState,
@@ -25,6 +28,8 @@ pub(crate) enum HostState {
     TokenDeleted,
     /// The host has lost its record without being removed, as an ephemeral host does by expiry.
     Lapsed,
+    /// The host is revoked, but knows the gossip key until the leader has rotated it.
+    Evicting,
     /// The host was removed, and its secrets never work again.
     Revoked,
 }
@@ -54,6 +59,7 @@ impl<'a> Registration<'a> {
             Some(_) if token.is_some() => HostState::Active,
             Some(_) => HostState::TokenDeleted,
             None if !lapsed.is_empty() => HostState::Lapsed,
+            None if Rotation::read(cx.state).eviction(&node).is_some() => HostState::Evicting,
             None if latest_revocation(cx.acls, &node).is_some() => HostState::Revoked,
             None => HostState::Unknown,
         };

@@ -2,12 +2,13 @@
 
 use super::{
     encoding::{EnrolledHost, LapsedToken, lapsed_key, proof_of, save_revocation},
+    key_rotation::begin_eviction,
     policy,
     registry::{HostState, Registration, latest_revocation},
 };
 use crate::{
     access::{
-        Rules,
+        Access, Rules, Whole,
         records::{Policy, Token, hash},
         revocations::{Reason, Revocation},
     },
@@ -21,15 +22,30 @@ use crate::{
 
 /// Revokes all tokens under a node name, and answers whether a host is or was enrolled with it. At
 /// an eviction, `keys` has the IDs of the gossip keys that the host knows, separated by commas.
+/// The same transaction then obliges the leader to replace these keys.
 pub(in crate::manage) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) -> Handled<bool> {
     let keys: Vec<u32> = keys.split(',').filter_map(|id| id.parse().ok()).collect();
     let name = Registration::read(cx, node);
-    let ops = match name.state {
+    let mut ops = match name.state {
         HostState::Unknown => return Ok(Step::Done(Vec::new(), false)),
         HostState::Active | HostState::TokenDeleted | HostState::Lapsed => revoke(cx, &name, &keys),
-        HostState::Revoked => note_gossip_keys(cx, &name, &keys),
+        HostState::Evicting | HostState::Revoked => note_gossip_keys(cx, &name, &keys),
     };
+    if !keys.is_empty() {
+        cx.who.check_whole(Whole::Keyring, Access::Write)?;
+        ops.push(begin_eviction(cx, &name.node, was_server(cx, &name)));
+    }
     commit(ops)
+}
+
+fn was_server(cx: &PlanContext<'_>, name: &Registration<'_>) -> bool {
+    match name.state {
+        HostState::Active | HostState::TokenDeleted => name.record.is_server(),
+        HostState::Lapsed => name.lapsed.iter().any(|(_, note)| note.is_server()),
+        HostState::Unknown | HostState::Evicting | HostState::Revoked => {
+            latest_revocation(cx.acls, &name.node).is_some_and(|(_, one)| one.node_id.is_some())
+        }
+    }
 }
 
 fn revoke(cx: &PlanContext<'_>, name: &Registration<'_>, keys: &[u32]) -> Vec<Op> {

@@ -49,7 +49,7 @@ impl HostSummary {
 }
 
 /// Whether the caller may see a name. With `acl:read`, it finds all names in the policies anyway.
-pub(super) fn may_see(cx: &PlanContext<'_>, kind: Kind, name: &str) -> bool {
+fn may_see(cx: &PlanContext<'_>, kind: Kind, name: &str) -> bool {
     cx.who.may_whole(Whole::Acl, Access::Read) || cx.who.may(kind, name, Access::Read)
 }
 

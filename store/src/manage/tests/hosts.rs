@@ -9,8 +9,9 @@ use super::*;
 use crate::{
     access::revocations::{self, MAX_REVOCATIONS, PREFIX, Reason, Revocation, SAVED},
     manage::ops::{
-        ConfirmServer, CreateInvitation, EnrollHost, FindHost, HoldRotation, ListHosts, Refusal,
-        ReleaseRotation, RemoveHost, ServerReport, proof_of,
+        ConfirmServer, CreateInvitation, EnrollHost, FindHost, HoldRotation, ListHosts,
+        ReadRotation, Refusal, ReleaseRotation, RemoveHost, RequestRotation, ServerReport,
+        proof_of,
     },
     state::{AGENT_CAS, set},
 };
@@ -58,6 +59,10 @@ fn confirm(c: &mut Cluster, n: u8, id: NodeId, initial: Option<u8>) {
 
 fn remove(c: &mut Cluster, node: &str) {
     assert_eq!(c.run(RemoveHost { node: node.into(), keys: None }), Ok(true));
+}
+
+fn evict(c: &mut Cluster, node: &str) {
+    assert_eq!(c.run(RemoveHost { node: node.into(), keys: Some("7".into()) }), Ok(true));
 }
 
 fn accessor(c: &Cluster, n: u8) -> String {
@@ -342,6 +347,30 @@ fn one_rotation_has_the_lease_until_it_releases_it_or_stops_renewing_it() {
         c.apply(vec![set("key-rotation".into(), lease)]);
         assert_eq!(hold(&mut c, 2), is_free);
     }
+}
+
+#[test]
+fn an_eviction_ends_only_with_a_rotation_that_has_begun_after_it() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "db", 1, true);
+    enroll(&mut c, "web", 3, false);
+    let request = |evicted: &str| RequestRotation { evicted: Some(evicted.into()) };
+    assert!(matches!(c.run_as(&secret(3), request("db")), Err(Refusal::Denied(_))));
+    assert!(matches!(c.run_as(&secret(3), ReadRotation {}), Err(Refusal::Denied(_))));
+    evict(&mut c, "db");
+    evict(&mut c, "web");
+    assert_eq!(["DB", "web", "other"].map(|node| c.run(request(node)).unwrap()), [1, 2, 3]);
+
+    let mut rotation = c.run(ReadRotation {}).unwrap();
+    assert_eq!(Vec::from_iter(rotation.evictions.iter().map(|one| one.server)), [true, false]);
+    rotation.complete(1);
+    assert!(rotation.eviction("db").is_none() && rotation.eviction("web").is_some());
+    for (request, obstacle) in [(2, None), (3, Some("a voter"))] {
+        rotation.block(request, "a voter");
+        assert_eq!(rotation.obstacle.as_deref(), obstacle);
+    }
+    rotation.complete(3);
+    assert!(!rotation.is_pending() && rotation.evictions.is_empty() && rotation.obstacle.is_none());
 }
 
 fn expire(c: &mut Cluster, node: &str) {

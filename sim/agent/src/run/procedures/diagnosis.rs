@@ -16,6 +16,8 @@ use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
 /// The ID under which `doctor` reports that an evicted host still knows the gossip key.
 const KEY_EXPOSED: &str = "gossip-key-exposed";
+/// The ID under which `doctor` reports why the leader cannot rotate the gossip key.
+const ROTATION_WAITING: &str = "rotation-waiting";
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// How long `doctor` keeps reporting a refused join or a failed mesh connection.
 const NOTICE_TIME: Duration = Duration::from_secs(100);
@@ -49,7 +51,8 @@ impl Finding {
     fn explains(&self, name: &str, defect: Defect) -> bool {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
-        let is_symptom = ["check-failing", "mesh-failing", KEY_EXPOSED].contains(&self.id.as_str());
+        let is_symptom = ["check-failing", "mesh-failing", KEY_EXPOSED, ROTATION_WAITING]
+            .contains(&self.id.as_str());
         // `doctor` reports a duplicate node ID for a while after the conflict has ended, so accept
         // that report only for a host that is cloned now.
         let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
@@ -126,6 +129,13 @@ impl Operator {
             self.repair_quorum(are_gone)?;
             self.await_votes()?;
             self.settle()?;
+        }
+        // With more voters, autopilot may remove the dead one at any moment.
+        if self.model.doomed_key.is_some() && self.has_dead_voter() && self.model.voters.len() <= 3
+        {
+            let (server, flags) = self.console("")?;
+            let is_it = |finding: &Finding| finding.id == ROTATION_WAITING;
+            self.await_finding((server, &flags), "a rotation that waits for a voter", is_it)?;
         }
         for clone in self.model.machines(HostModel::is_up) {
             self.observe_clone(clone)?;
@@ -338,14 +348,7 @@ impl Operator {
         if self.model.hosts.values().any(|host| self.model.defect(host).is_some()) {
             return Some(());
         }
-        if self.model.has_exposed_key {
-            let (server, flags) = self.console("")?;
-            let is_it = |f: &Finding| f.id == KEY_EXPOSED && f.command("keyring -rotate").is_some();
-            self.await_finding((server, &flags), "the gossip key of an evicted host", is_it)?;
-        }
-        if self.owes_key {
-            self.rotate_key()?;
-        }
+        self.await_rotation()?;
         let is_alone = self.model.machines(HostModel::is_enrolled).len() == 1;
         let size = if is_alone { " in a cluster of one host" } else { "" };
         let (began, mut has_waited) = (self.world.now(), false);

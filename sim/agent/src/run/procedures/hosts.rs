@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{
-    Operator,
+    Operator, PATIENCE,
     machines::{Output, RETRY_INTERVAL, SERVERS},
     model::{Defect, HostModel, Status, Terms},
 };
@@ -182,13 +182,14 @@ impl Operator {
         self.check("procedure", keys.len() == 1, why).map(drop)
     }
 
-    fn has_dead_voter(&self) -> bool {
+    pub(super) fn has_dead_voter(&self) -> bool {
         self.model.live_voters().len() < self.model.voters.len()
     }
 
-    /// Runs a command that rotates the gossip key, and checks that it is refused exactly if a voter
+    /// Runs a command that rotates the gossip key, and checks that it must wait exactly if a voter
     /// is down.
     fn run_rotation(&mut self, (server, line): (usize, &str), may_be_unknown: bool) -> Option<()> {
+        self.model.doomed_key = self.gossip_key(server);
         let may_refuse = self.has_dead_voter();
         let is_over = |o: &Output| o.is_success || may_refuse && o.text.contains("would lock out");
         let is_unknown =
@@ -211,9 +212,44 @@ impl Operator {
         self.observe_voters()?;
         let why = || format!("'{line:.60}' locks out a voter that is down");
         self.check("refusal", !self.has_dead_voter(), why)?;
-        (self.owes_key, self.model.has_exposed_key) = (false, false);
+        self.model.doomed_key = None;
         let removed = self.model.hosts.values_mut().filter(|h| h.status == Status::Removed);
         removed.for_each(|host| host.status = Status::LockedOut);
+        Some(())
+    }
+
+    /// The primary gossip key on the disk of a machine.
+    fn gossip_key(&self, machine: usize) -> Option<String> {
+        self.read(machine, KEYRING)?.split('"').nth(1).map(String::from)
+    }
+
+    /// Checks that the leader finishes an eviction or a rotation by itself if all voters are up.
+    pub(super) fn await_rotation(&mut self) -> Option<()> {
+        let Some(old) = self.model.doomed_key.clone() else { return Some(()) };
+        if self.has_dead_voter() {
+            return Some(());
+        }
+        let end = self.world.now() + PATIENCE;
+        loop {
+            let listed = self.administer("hosts")?;
+            if !listed.contains("the gossip key") {
+                break;
+            }
+            let why = || format!("the leader does not finish a rotation: {listed}");
+            self.check("procedure", self.world.now() < end, why)?.then_some(())?;
+            self.world.wait(RETRY_INTERVAL)?;
+        }
+        self.model.doomed_key = None;
+        for server in self.model.live_voters() {
+            let is_gone = self.read(server, KEYRING).is_some_and(|keys| !keys.contains(&old));
+            let why = || format!("n{} keeps the old gossip key after a rotation", server + 1);
+            self.check("removed-host", is_gone, why)?;
+        }
+        // A host that was only pruned may have been a member during this rotation, if it runs.
+        let is_out = |host: &HostModel| host.status == Status::Removed && !host.is_up();
+        for machine in self.model.machines(is_out) {
+            self.host(machine).status = Status::LockedOut;
+        }
         Some(())
     }
 
@@ -253,18 +289,32 @@ impl Operator {
             self.model.state.records.contains_key(&name) || self.model.has_expired(&host);
         self.model.remove(&name, &format!("its host was removed with '{command}'"));
         let (server, line) = self.console(&command.replace("NODE", &name))?;
-        self.owes_key = true;
-        self.model.has_exposed_key |= has_record;
-        // After a restore, the cluster may have no record of the host. Then only the gossip key
-        // remains to be rotated.
-        self.run_rotation((server, &line), !has_record)?;
-        if !self.owes_key {
+        // After a loss of the Raft log, the cluster may have no record of the host. Then only the
+        // gossip key remains to be rotated.
+        if self.interruption.is_some() && self.abandon_eviction(server, &line, &host)? {
+            self.observe_voters()?;
+            self.await_rotation()?;
+        } else {
+            self.run_rotation((server, &line), !has_record)?;
+        }
+        if self.model.doomed_key.is_none() {
             let [own, current] =
                 [machine, server].map(|m| self.read(m, KEYRING).unwrap_or_default());
             let has_key = current.split('"').nth(1).is_none_or(|key| own.contains(key));
             self.check("removed-host", !has_key, || format!("{name} has the new gossip key"))?;
         }
         self.expect_no_vote(&name)
+    }
+
+    /// Runs an eviction that a power failure interrupts. Returns whether it has revoked the host.
+    /// The operator then does not repeat the command, because the leader must do the rest.
+    fn abandon_eviction(&mut self, server: usize, line: &str, host: &HostModel) -> Option<bool> {
+        if !self.is_valid(&host.token)? {
+            return Some(false);
+        }
+        self.model.doomed_key = self.gossip_key(server);
+        self.run_once(server, line)?;
+        Some(!self.is_valid(&host.token)?)
     }
 
     /// The names that `members` lists on a server.

@@ -249,6 +249,16 @@ impl Operator {
 
     /// Runs a command as root. After a power failure in its middle, the operator repeats it.
     pub(super) fn run(&mut self, machine: usize, line: &str) -> Option<Output> {
+        loop {
+            if let Some(output) = self.run_once(machine, line)? {
+                return Some(output);
+            }
+        }
+    }
+
+    /// Like [`Self::run`], but returns `Some(None)` after a power failure, once the host has
+    /// started again.
+    pub(super) fn run_once(&mut self, machine: usize, line: &str) -> Option<Option<Output>> {
         let (shell, word) = (self.world.programs.len() - 1, line.split(' ').next()?);
         let mut ticks_left = self.interruption.take_if(|_| word != "invite");
         // `init` and `join` write all their files within one tick, so interrupt them after a number
@@ -287,14 +297,14 @@ impl Operator {
         checks.log("shell", format!("{line:.80}: {:.600}", text.replace('\n', " | ")));
         drop(checks);
         if !is_cut {
-            return Some(Output { is_success, text });
+            return Some(Some(Output { is_success, text }));
         }
         if self.model.hosts.get(&machine).is_some_and(|host| host.is_running) {
             self.note_stop(machine);
             self.start(machine);
             self.world.wait(RETRY_INTERVAL)?;
         }
-        self.run(machine, line)
+        Some(None)
     }
 
     /// Repeats a command until its output satisfies the caller's condition, or time runs out.

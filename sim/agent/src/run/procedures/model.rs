@@ -237,8 +237,9 @@ pub(super) struct Model {
     pub(super) voters: BTreeSet<String>,
     /// The names of removed hosts that were started again, and so have become members.
     pub(super) returned: BTreeSet<String>,
-    /// Whether the Raft log has an eviction whose rotation of the gossip key is still due.
-    pub(super) has_exposed_key: bool,
+    /// The gossip key that the leader must replace, without a further command, once all voters are
+    /// up.
+    pub(super) doomed_key: Option<String>,
     /// Counts the rotations of the agent CA.
     pub(super) agent_ca: u32,
     /// The last `LockIndex` that the operator has got for its KV lock. `was_rebuilt` says whether
@@ -466,7 +467,8 @@ impl Model {
         self.state.records.clear();
         self.state.ended.clear();
         self.revoked.iter_mut().for_each(|revoked| revoked.is_recorded = false);
-        (self.was_rebuilt, self.has_exposed_key) = (true, false);
+        self.was_rebuilt = true;
+        self.doomed_key = None;
     }
 
     /// The content of a snapshot that is saved now.

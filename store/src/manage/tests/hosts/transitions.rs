@@ -7,11 +7,12 @@ use crate::manage::hosts::{
     registry::{HostState, Registration},
 };
 
-const STATES: [HostState; 5] = [
+const STATES: [HostState; 6] = [
     HostState::Unknown,
     HostState::Active,
     HostState::TokenDeleted,
     HostState::Lapsed,
+    HostState::Evicting,
     HostState::Revoked,
 ];
 const APPLICANTS: [Applicant; 11] = [
@@ -49,6 +50,7 @@ fn prepare(c: &mut Cluster, root: &str, state: HostState) {
         HostState::Unknown | HostState::Active => {}
         HostState::TokenDeleted => delete_token(c, root, OWNER),
         HostState::Lapsed => expire(c, "web"),
+        HostState::Evicting => evict(c, "web"),
         HostState::Revoked => remove(c, "web"),
     }
 }

@@ -1,0 +1,54 @@
+//! Access to the records in the Raft log that evictions and rotations need.
+
+use std::collections::BTreeSet;
+
+use store::{
+    access::Caller,
+    client::REQUEST_TIMEOUT,
+    manage::{HOSTS, ops::ListHosts},
+    server::{Request, Response},
+    state::{Command, Entry, Op, Outcome},
+};
+
+use crate::{handle::AgentHandle, servers::StoreError};
+
+pub(super) fn leads(handle: &AgentHandle) -> bool {
+    handle.view().lead().is_some_and(|(id, _)| id == handle.info.id)
+}
+
+fn deposed() -> StoreError {
+    StoreError::NoLeader("this server does not lead any more".into())
+}
+
+/// Reads an internal record from the local server. The result may be outdated, so a write that is
+/// based on it must be a check-and-set.
+pub(super) async fn read(handle: &AgentHandle, key: &str) -> Result<Option<Entry>, StoreError> {
+    let all = handle.store().own_entries(key, true, REQUEST_TIMEOUT).await.ok_or_else(deposed)?;
+    Ok(all.into_iter().find(|(found, _)| **found == *key).map(|(_, entry)| entry))
+}
+
+/// Commits an operation if this server leads. Returns `false` if its condition has failed.
+pub(super) async fn write(handle: &AgentHandle, op: Op) -> Result<bool, StoreError> {
+    match handle.store().ask_self(Request::Write(Command::Own(vec![op]))).await {
+        Some(Response::Written(_, outcome)) => Ok(!matches!(outcome, Outcome::Refused(_))),
+        _ => Err(deposed()),
+    }
+}
+
+/// The names of the enrolled hosts in lower case, or at least `node` if it is one of them. The
+/// leader reads them itself, and another agent gets those that `caller` may see.
+pub(super) async fn enrolled_names(
+    handle: &AgentHandle,
+    caller: &Caller,
+    node: Option<&str>,
+) -> Result<BTreeSet<String>, StoreError> {
+    let prefix = format!("{HOSTS}{}", node.unwrap_or_default());
+    if leads(handle)
+        && let Some(all) = handle.store().own_entries(&prefix, false, REQUEST_TIMEOUT).await
+    {
+        return Ok(all.iter().map(|(key, _)| key[HOSTS.len()..].to_owned()).collect());
+    }
+    let hosts = handle.store().run(caller, ListHosts { node: node.map(str::to_owned) }).await?;
+    let hosts = hosts.map_err(|refusal| StoreError::Denied(refusal.to_string()))?;
+    Ok(hosts.into_iter().map(|host| host.node).collect())
+}

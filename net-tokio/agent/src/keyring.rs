@@ -1,0 +1,221 @@
+//! Lists and changes the gossip keys in the LAN pool, the WAN pool and the other datacenters.
+
+use std::collections::BTreeSet;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_base::text::key_bytes;
+use quorate_core::{
+    KeyringReport,
+    wire::{Key, KeyOp},
+};
+use serde_json::{Value, json};
+use store::access::{Caller, NOBODY};
+
+use crate::{
+    handle::AgentHandle,
+    pool::node::RequestError,
+    rpc::message::{Asked, Replied},
+    servers::StoreError,
+};
+
+/// Why an operation on the keyrings has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyringError {
+    /// This agent's gossip node has refused the operation.
+    #[error(transparent)]
+    Node(#[from] RequestError),
+    /// No server has answered.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The operation is unsafe now, or some members have not carried it out.
+    #[error("{0}")]
+    Incomplete(String),
+}
+
+/// What one gossip pool has answered.
+#[derive(Debug)]
+pub enum PoolReport {
+    /// A pool of which this agent is a member.
+    Own {
+        /// Whether it is the WAN pool.
+        is_wan: bool,
+        /// The answers of its members.
+        report: Box<KeyringReport>,
+    },
+    /// A pool in the JSON of the HTTP API, from the server that has asked its members.
+    Remote(Value),
+    /// A datacenter that has not answered.
+    Failed {
+        /// The name of the datacenter.
+        datacenter: String,
+        /// The error.
+        why: String,
+    },
+}
+
+impl PoolReport {
+    /// The keys that some member has installed.
+    pub(crate) fn installed(&self) -> Vec<Key> {
+        match self {
+            Self::Own { report, .. } => report.keys.iter().map(|(key, _)| key.clone()).collect(),
+            Self::Remote(pool) => parse_keys(&pool["Keys"]),
+            Self::Failed { .. } => Vec::new(),
+        }
+    }
+
+    /// The keys with which some member encrypts.
+    pub(crate) fn primary(&self) -> Vec<Key> {
+        match self {
+            Self::Own { report, .. } => report.primary.iter().map(|(key, _)| key.clone()).collect(),
+            Self::Remote(pool) => parse_keys(&pool["PrimaryKeys"]),
+            Self::Failed { .. } => Vec::new(),
+        }
+    }
+}
+
+fn parse_keys(counts: &Value) -> Vec<Key> {
+    let texts = counts.as_object().into_iter().flat_map(|counts| counts.keys());
+    texts.filter_map(|text| Key::new(&key_bytes(text).ok()?).ok()).collect()
+}
+
+/// The IDs of the gossip keys that this agent accepts, in either pool.
+pub fn gossip_key_ids(handle: &AgentHandle) -> BTreeSet<u32> {
+    let wan = handle.datacenters().and_then(|wan| wan.keys().get());
+    let rings = [handle.store().keys().get(), wan];
+    let keys = rings.iter().flatten().flat_map(|ring| ring.keys());
+    keys.map(key_id).collect()
+}
+
+pub(crate) fn key_id(key: &Key) -> u32 {
+    u32::from_be_bytes(key.id().0)
+}
+
+/// Runs an operation in this agent's pools, and in the datacenters that it knows. With
+/// `is_lan_only`, runs it only in the LAN pool. Other datacenters check the token of `caller`.
+///
+/// # Errors
+/// Fails if a change has not reached all live members. A listing reports such members instead.
+pub async fn run(
+    handle: &AgentHandle,
+    caller: &Caller,
+    op: &KeyOp,
+    is_lan_only: bool,
+) -> Result<Vec<PoolReport>, KeyringError> {
+    let is_list = matches!(op, KeyOp::List);
+    let can_split = matches!(op, KeyOp::Use(_) | KeyOp::Remove(_));
+    let all = if is_lan_only { None } else { handle.datacenters() };
+    let others = match all {
+        Some(all) => all.by_distance().await.into_iter().skip(1).map(|d| d.name).collect(),
+        None => Vec::new(),
+    };
+    if can_split {
+        keep_together(handle, caller, &others, op).await?;
+    }
+    let mut pools = Vec::new();
+    let mut problems = Vec::new();
+    let nodes = [(false, handle.node())].into_iter().chain(all.map(|all| (true, all.node())));
+    for (wan, node) in nodes {
+        if wan && let KeyOp::Use(key) = op {
+            // Install the key in the WAN pool first, which lacks it if it was installed through a
+            // server outside that pool.
+            let _ = node.keyring(KeyOp::Install(key.clone())).await;
+        }
+        let report = node.keyring(op.clone()).await;
+        // Without another datacenter, a failure in the WAN pool does not matter.
+        if wan && others.is_empty() && (!is_list || report.is_err()) {
+            continue;
+        }
+        let report = report?;
+        if !report.is_complete() {
+            problems.push(report.to_string());
+            // If the LAN pool could not switch or drop the key, stop before the WAN pool and the
+            // other datacenters do.
+            if !wan && can_split {
+                return Err(KeyringError::Incomplete(problems.join("; ")));
+            }
+        }
+        let place = if wan { 0 } else { pools.len() };
+        pools.insert(place, PoolReport::Own { is_wan: wan, report });
+    }
+    for datacenter in others {
+        match forward(handle, caller, op, Some(&datacenter)).await {
+            Ok(more) => pools.extend(more),
+            Err(e) => {
+                problems.push(format!("{datacenter}: {e}"));
+                pools.push(PoolReport::Failed { datacenter, why: e.to_string() });
+            }
+        }
+    }
+    if is_list || problems.is_empty() {
+        return Ok(pools);
+    }
+    Err(KeyringError::Incomplete(problems.join("; ")))
+}
+
+/// Refuses a keyring change that would leave another datacenter without a gossip key in common with
+/// this one.
+async fn keep_together(
+    handle: &AgentHandle,
+    caller: &Caller,
+    others: &[String],
+    op: &KeyOp,
+) -> Result<(), KeyringError> {
+    let mut split = Vec::new();
+    for datacenter in others {
+        match (forward(handle, caller, &KeyOp::List, Some(datacenter)).await, op) {
+            (Err(e), _) => split.push(format!("{datacenter}: {e}")),
+            (Ok(pools), KeyOp::Use(key)) if !pools.iter().any(|p| p.installed().contains(key)) => {
+                split.push(format!("{datacenter} does not have this key; install it again"));
+            }
+            (Ok(pools), KeyOp::Remove(key)) if pools.iter().any(|p| p.primary().contains(key)) => {
+                split.push(format!("{datacenter} still uses this key"));
+            }
+            (Ok(_), _) => {}
+        }
+    }
+    if split.is_empty() {
+        return Ok(());
+    }
+    Err(KeyringError::Incomplete(format!(
+        "nothing was changed, because this would cut off other datacenters: {} (if one is gone for \
+         good, first remove its servers with 'force-leave')",
+        split.join("; ")
+    )))
+}
+
+/// Lets a server of `datacenter` run the operation in its LAN pool. Without a datacenter, a local
+/// server runs it everywhere. Servers of all versions take that as a request of their HTTP API.
+pub(crate) async fn forward(
+    handle: &AgentHandle,
+    caller: &Caller,
+    op: &KeyOp,
+    datacenter: Option<&str>,
+) -> Result<Vec<PoolReport>, KeyringError> {
+    let (method, key) = match op {
+        KeyOp::List => ("GET", None),
+        KeyOp::Install(key) => ("POST", Some(key)),
+        KeyOp::Use(key) => ("PUT", Some(key)),
+        KeyOp::Remove(key) => ("DELETE", Some(key)),
+    };
+    let body = key.map(|key| json!({ "Key": STANDARD.encode(key.reveal()) }).to_string());
+    let query = datacenter.map(|name| format!("?dc={name}")).unwrap_or_default();
+    let caller = handle.access().elsewhere(caller).await;
+    // Always send a token, or the server would apply its own default token.
+    let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
+    let asked = Asked::Http {
+        method: method.into(),
+        target: format!("/v1/operator/keyring{query}"),
+        headers: vec![("x-consul-token".into(), token.into())],
+        body: body.unwrap_or_default().into(),
+    };
+    let datacenter = datacenter.unwrap_or(handle.info.label.as_str());
+    let why = match handle.store().pass(&caller, datacenter, asked).await? {
+        Replied::Http { status: 200..300, body, .. } => {
+            let pools: Vec<Value> = serde_json::from_slice(&body).unwrap_or_default();
+            return Ok(pools.into_iter().map(PoolReport::Remote).collect());
+        }
+        Replied::Http { body, .. } => String::from_utf8_lossy(&body).into_owned(),
+        _ => "another datacenter has answered something else".into(),
+    };
+    Err(KeyringError::Incomplete(why))
+}
