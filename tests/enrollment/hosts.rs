@@ -460,7 +460,7 @@ fn no_host_needs_join_after_a_restore() {
     assert!(c1.ok(&s1.invite("")).contains("has not used the invitation"));
 }
 
-fn gossip_keys(at: &Host<'_>) -> Vec<String> {
+pub(crate) fn gossip_keys(at: &Host<'_>) -> Vec<String> {
     let listed = at.ok("keyring -list -local-only");
     listed.split_whitespace().filter(|word| word.ends_with('=')).map(String::from).collect()
 }

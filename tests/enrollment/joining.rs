@@ -161,6 +161,7 @@ fn a_bad_invitation_gets_a_clear_error_and_leaves_nothing_behind() {
     Host::new(&lab, "c1", 16).is_refused(&s1.invite(""), "a host that has just enrolled");
     // Remove the settings, as if `join` had crashed before its last step.
     fs::remove_file(c1.file("cluster.hcl")).unwrap();
+    assert!(c1.ok(&format!("{used} {}", c1.flags())).contains("has not used the invitation"));
     let _client = c1.set_up(&used);
 
     let revoked = s1.invite("-uses=unlimited");

@@ -1,5 +1,6 @@
 //! Clusters from `init`, and the life of their hosts.
 
+mod dead_ends;
 pub(crate) mod hosts;
 pub(crate) mod joining;
 mod renamed_hosts;

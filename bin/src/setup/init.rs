@@ -17,7 +17,7 @@ use store::consul;
 use super::{
     error::{Result, SetupError},
     local_state::{LocalState, Origin},
-    service::{Service, end_former_units},
+    service::{Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -44,8 +44,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
         print("This host has created its cluster already.\n");
     } else {
         site.check_unused(true)?;
-        end_former_units(&site.dir).await?;
-        create(&mut site, snapshot)?;
+        check_agent_stopped(&site.dir).await?;
+        create(&mut site, snapshot).await?;
         print(&format!(
             "Created a cluster with gossip encryption, TLS, ACLs and hourly snapshots.\n  \
              Settings:          {}\n  Management token:  {}\n",
@@ -88,7 +88,7 @@ fn check_repetition(site: &Site, origin: Origin, restores: bool) -> Result {
     }))
 }
 
-fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
+async fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
     if LocalState::read(site) == LocalState::Admitted {
         let path = site.dir.join(SERVERS);
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());
@@ -129,6 +129,7 @@ fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
         ca: cas.last().map(Authority::to_pem).as_deref(),
         management: Some(&management),
     });
+    stop_former_proxy(&site.dir).await;
     site.write(SETTINGS, &settings)
 }
 

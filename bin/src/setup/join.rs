@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::{
     error::{Result, SetupError},
     local_state::LocalState,
-    service::{Service, end_former_units},
+    service::{Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -43,6 +43,17 @@ use crate::{
 const MAX_INVITATION_BYTES: u64 = 64 << 10;
 /// Time between two attempts of an agent, plus up to as much at random.
 const RETRY_BACKOFF_MS: u64 = 1500;
+const UNUSED_INVITATION: &str =
+    "This run has not used the invitation. To get its limits and new tokens, add -rotate.";
+
+/// How the cluster has taken a host that was not set up.
+enum Arrival {
+    New,
+    /// Another host had the name, and is revoked now.
+    Replacement,
+    /// The cluster knew the secrets that an earlier run had left on this host.
+    Known,
+}
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let invitation = read_invitation(p)?;
@@ -71,12 +82,19 @@ pub(super) async fn run(p: &Parsed) -> Result {
         if is_unset && site.plan().is_err() {
             site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
         }
-        end_former_units(&site.config_dir).await?;
-        let (node, replaces) = enroll(&mut site, &invitation, &contact).await?;
+        check_agent_stopped(&site.config_dir).await?;
+        let (node, arrival) = enroll(&mut site, &invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
-        if replaces {
-            warn_of_replacement(&node);
+        match arrival {
+            Arrival::New => {}
+            Arrival::Replacement => warn_of_replacement(&node),
+            Arrival::Known => {
+                print(&format!(
+                    "An earlier run has enrolled {node}, so it keeps the tokens and permissions of \
+                 that run.\n  {UNUSED_INVITATION}\n"
+                ));
+            }
         }
     }
     site.share()?;
@@ -152,7 +170,7 @@ fn report_former_name(FormerName { node, is_copy }: &FormerName) {
 fn report_confirmation(site: &Site, node: &str) {
     print(&format!(
         "The cluster knows this host as {node}, so it keeps its tokens and permissions.\n  \
-         This run has not used the invitation. To get its limits and new tokens, add -rotate.\n  \
+         {UNUSED_INVITATION}\n  \
          If this is a copy of {node}, stop its agent, move {} away, and repeat.\n",
         site.own_files()
     ));
@@ -191,13 +209,12 @@ fn first_request(
     })
 }
 
-/// Redeems an invitation, and writes the files. Returns the node name, and whether this host has
-/// replaced another one with that name.
+/// Redeems an invitation, and writes the files. Returns the node name.
 async fn enroll(
     site: &mut Site,
     invitation: &Invitation,
     contact: &Contact,
-) -> Result<(String, bool)> {
+) -> Result<(String, Arrival)> {
     site.set("datacenter", &contact.info.datacenter)?;
     let agent = site.plan()?.agent;
     if agent.domain != contact.info.domain {
@@ -205,7 +222,13 @@ async fn enroll(
     }
     site.set("node_name", agent.name.as_str())?;
     site.prepare()?;
+    let has_old_secrets = LocalState::read(site) != LocalState::Blank;
     let mut host = first_request(site, &agent, invitation)?;
+    // The leader confirms secrets that it knows without looking at the invitation, and its answer
+    // does not tell. So ask without the invitation first.
+    let uninvited = HostRequest { invitation: None, is_returning: true, ..host.clone() };
+    let is_known =
+        has_old_secrets && contact.request(&contact.info.cas, &uninvited, None).await.is_ok();
     let mut answer = contact.request(&contact.info.cas, &host, None).await;
     if matches!(answer, Err(Rejection::Removed(_))) {
         // The secrets are those of an interrupted attempt, and were revoked since.
@@ -235,7 +258,14 @@ async fn enroll(
         ca: grant.ca.as_deref(),
         management: None,
     });
-    site.write(SETTINGS, &settings).map(|()| (host.node, replaces))
+    stop_former_proxy(&site.config_dir).await;
+    site.write(SETTINGS, &settings)?;
+    let arrival = match (replaces, is_known) {
+        (true, _) => Arrival::Replacement,
+        (false, true) => Arrival::Known,
+        (false, false) => Arrival::New,
+    };
+    Ok((host.node, arrival))
 }
 
 /// The gossip and server addresses for the configuration. Host names in an invitation outlast the

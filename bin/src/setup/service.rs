@@ -95,21 +95,26 @@ async fn has_unit(dir: &Path) -> bool {
     has_systemd && systemctl("cat", "quorate").await.is_ok()
 }
 
-/// On a host that begins anew, the units may still run with the former secrets. Only the operator
-/// stops an agent, because it may have the last copy of the data.
-pub(super) async fn end_former_units(dir: &Path) -> Result {
-    if !has_unit(dir).await {
-        return Ok(());
-    } else if systemctl("is-active", "quorate").await.is_ok() {
+/// Refuses to set a host up anew while its agent runs with former secrets. Only the operator stops
+/// that agent, because it may have the last copy of the data.
+pub(super) async fn check_agent_stopped(dir: &Path) -> Result {
+    if has_unit(dir).await && systemctl("is-active", "quorate").await.is_ok() {
         return Err(SetupError::Invalid(
             "the agent of this host still runs without its files; nothing was changed. Run \
              'systemctl stop quorate', and repeat this command"
                 .into(),
         ));
     }
-    // If systemd refuses this, it also refuses the start, which reports it.
-    let _ = systemctl("stop", "quorate-proxy").await;
     Ok(())
+}
+
+/// Stops a proxy that still runs with former secrets. Call this only when nothing can refuse the
+/// host any more, but before its settings are written, which a repeated command would skip.
+pub(super) async fn stop_former_proxy(dir: &Path) {
+    if has_unit(dir).await {
+        // If systemd refuses this, it also refuses the start, which reports it.
+        let _ = systemctl("stop", "quorate-proxy").await;
+    }
 }
 
 /// The commands that start this host. `has_flags`: its agent has enrolled by itself.

@@ -45,6 +45,8 @@ pub(crate) enum Permission {
     ThisNode,
     /// Access to a cluster-wide resource, such as `operator` or `keyring`.
     Whole(Whole, Access),
+    /// `operator:write`, or the recovery token at a server where no other token can work.
+    QuorumRecovery,
     /// Access to the node, service or other resource that the path names.
     Item(Kind, Access),
     /// Permission to use the mesh identity in the path, which is that of a service or a host.
@@ -79,6 +81,8 @@ impl Permission {
             Self::Agent(access) => who.check(Kind::Agent, node, access),
             Self::ThisNode => who.check(Kind::Node, node, Access::Write),
             Self::Whole(what, access) => who.check_whole(what, access),
+            Self::QuorumRecovery if handle.access().may_recover_quorum(caller) => Ok(()),
+            Self::QuorumRecovery => who.check_whole(Whole::Operator, Access::Write),
             Self::Item(kind, access) => who.check(kind, param, access),
             Self::Identity => who.check_identity(param),
             Self::ServiceId(Access::Read) => permit_read(handle, who, param),

@@ -383,7 +383,7 @@ routes! {
         shared!(raft::remove_peer), "remove one of these servers; `?id=` or `?address=`";
     POST "/v1/operator/raft/transfer-leader" Whole(Operator, Write), Changes, Stays, Dc
         [NoNamespaces] => shared!(raft::transfer), "let another of these servers lead; `?id=`";
-    PUT "/v1/operator/raft/recover" Whole(Operator, Write), Changes, Stays, Dc [NoNamespaces] =>
+    PUT "/v1/operator/raft/recover" QuorumRecovery, Changes, Stays, Dc [NoNamespaces] =>
         shared!(raft::recover),
         "this server continues alone, after most of the others are lost for good";
     PUT "/v1/agent/token/{name}" Agent(Write), Changes, Both, Host => run!(agent::set_token),

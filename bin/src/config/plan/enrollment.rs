@@ -14,7 +14,8 @@ use crate::config::{
     settings::{Settings, Watch},
 };
 
-/// Refuses settings with which the gossip key would be enough to pass for a server.
+/// Refuses settings with which the gossip key would be enough to pass for a server, or with which
+/// the hosts would lose their tokens.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     let wrong = |why| Err(ConfigError::Issuing(why));
     let Some(token) = &agent.enrollment.host_token else {
@@ -34,6 +35,13 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
         return wrong(
             "an enrolled server needs verify_incoming_rpc, and the CA in connect.ca_config; a host \
              gets it only with an invitation from 'quorate invite -server'",
+        );
+    }
+    if agent.role.is_server() && agent.access.primary.is_some() {
+        return wrong(
+            "a cluster from 'quorate init' cannot be a secondary datacenter, because ACL \
+             replication would delete the tokens of its hosts; remove primary_datacenter, or set \
+             this datacenter up by hand",
         );
     }
     let is_lost = |dir: &Path| {

@@ -239,7 +239,7 @@ impl AclResolver {
 
     /// The permissions of the recovery token. It may control this agent, read nodes, and do what
     /// default allow grants to everybody. If no other token works for lack of a copy of the ACLs,
-    /// it also gets `operator` access, so that an operator can diagnose and repair a lost quorum.
+    /// it also gets `operator:read`, so that an operator can diagnose a lost quorum.
     fn recovery(&self, copy: &AclReplica) -> Who {
         let about = "the recovery token of this agent";
         let own = format!(
@@ -249,13 +249,22 @@ impl AclResolver {
         let default_rules = if copy.is_usable() { Some("") } else { self.rules_without_copy() };
         match default_rules {
             Some(more) => copy.book.guest(about, &(own + more)),
-            None => {
-                let view = self.published.view.load();
-                let is_server = view.local().is_some_and(|local| local.record.role.is_server());
-                let access = if is_server && view.lead().is_none() { "write" } else { "read" };
-                Who::limited_to(about, &format!("{own} operator = {access:?}"))
-            }
+            None => Who::limited_to(about, &format!(r#"{own} operator = "read""#)),
         }
+    }
+
+    /// Whether `caller` has the recovery token, at a server that has neither a leader nor a copy
+    /// of the ACLs. No other token could authorize `operator raft recover` there.
+    #[doc(hidden)]
+    pub fn may_recover_quorum(&self, caller: &Caller) -> bool {
+        let view = self.published.view.load();
+        let is_server = view.local().is_some_and(|local| local.record.role.is_server());
+        let has_copy = self.copy().is_usable();
+        self.is_recovery(caller.secret())
+            && is_server
+            && view.lead().is_none()
+            && !has_copy
+            && self.rules_without_copy().is_none()
     }
 
     /// Resolves a secret from the local copy of the ACLs, without asking the leader.

@@ -94,7 +94,9 @@ async fn without_a_copy_the_recovery_token_may_recover_only_a_server_that_has_no
         }
         agent.set_leader(leader, &[LEADER]);
         let who = agent.handle.access().somebody(&Caller::new(SECRET)).unwrap();
-        let may = [Access::Read, Access::Write].map(|how| who.may_whole(Whole::Operator, how));
+        let recovers = |secret| agent.handle.access().may_recover_quorum(&Caller::new(secret));
+        assert!(!who.may_whole(Whole::Operator, Access::Write) && !recovers(OTHER_SECRET));
+        let may = [who.may_whole(Whole::Operator, Access::Read), recovers(SECRET)];
         assert_eq!(may, want, "{is_client} {leader:?} {has_copy}");
     }
 }
