@@ -1,5 +1,6 @@
 //! The record of an enrolled host, from its enrollment to its removal and a restore.
 
+use quorate_core::PROTOCOL_VERSIONS;
 use serde_json::{Value, json};
 use store::{
     manage::{
@@ -11,6 +12,7 @@ use store::{
     },
     server::Response,
     state::{AGENT_CAS, Answer, Command, Query},
+    versions::FORWARDING,
 };
 
 use super::{
@@ -183,9 +185,14 @@ pub(super) fn revoke(c: &mut Cluster) -> Checked {
     let management = if ending == Ending::Deletion { None } else { host.management.clone() };
     let revoked = HostRequest { management, ..host.clone() };
     let is_removed = ending != Ending::Deletion && !(ending == Ending::Rotation && is_server);
+    let has_old_servers = c.draws.percent(40);
     for is_restored in [false, true] {
         if is_restored {
+            if has_old_servers {
+                set_protocol(c, FORWARDING);
+            }
             c.write(Command::Restore { offset: 0, part: saved.to_bytes().into(), is_last: true })?;
+            set_protocol(c, PROTOCOL_VERSIONS.1);
         }
         has_tokens(c, &revoked, false)
             .map_err(|why| format!("{why}, after {ending:?}; restored: {is_restored}"))?;
@@ -202,5 +209,16 @@ pub(super) fn revoke(c: &mut Cluster) -> Checked {
             .map(|kind| own.get(&format!("{kind}/{}", first.id)).is_some());
         ensure_eq!(stored, [false, is_kept, true, true], "token, policy and revocations");
     }
-    heir.map_or(Ok(()), |heir| has_tokens(c, &heir, true))
+    let Some(heir) = heir else { return Ok(()) };
+    // With servers of version 0.6, the restore has dropped the heir. It must still be revocable.
+    has_tokens(c, &heir, !has_old_servers)?;
+    c.run(&operator(c), RemoveHost { node: name, keys: None })?.map_err(|e| e.to_string())?;
+    let status = enroll(c, &heir, None)?.map(|refusal| refusal.status());
+    ensure_eq!(status, Some(410), "the return of the removed heir");
+    Ok(())
+}
+
+fn set_protocol(c: &mut Cluster, version: u8) {
+    c.hosts.iter_mut().for_each(|host| host.protocol = version);
+    c.gossip();
 }
