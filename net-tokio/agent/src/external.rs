@@ -107,9 +107,12 @@ pub type KeyResults = Result<Vec<Found>, Vec<(u32, Refused)>>;
 
 /// Whether the cluster has servers, and all are new enough to store external nodes in the Raft log.
 fn has_log(view: &View) -> bool {
-    let mut servers = view.servers().filter(|m| m.status != Status::Left).peekable();
-    (servers.peek().is_some() || !view.voters().is_empty())
-        && servers.all(|m| m.record.protocol.1 >= FORWARDING)
+    let mut servers = view.servers().filter(|m| m.status != Status::Left);
+    lists_servers(view) && servers.all(|m| m.record.protocol.1 >= FORWARDING)
+}
+
+fn lists_servers(view: &View) -> bool {
+    view.servers().any(|m| m.status != Status::Left) || !view.voters().is_empty()
 }
 
 async fn on_node<T: Send + 'static>(
@@ -187,15 +190,21 @@ async fn merge_at_once(
 }
 
 /// Waits until this agent knows whether its cluster has servers.
-async fn await_cluster(handle: &AgentHandle) -> Result<(), StoreError> {
+///
+/// Clients that restart while the servers are down meet only each other, so their view looks like
+/// that of a cluster without servers. Only the saved identity of the cluster tells them that they
+/// must not acknowledge a write which is not in the Raft log.
+async fn await_cluster(handle: &AgentHandle) -> Result<(), WriteError> {
     let end = Instant::now() + LEADER_TIMEOUT;
-    let is_known = |view: Arc<View>| {
-        handle.history().is_complete(view.is_synced) || view.servers().next().is_some()
-    };
-    while !is_known(handle.view()) {
+    while !lists_servers(&handle.view()) {
+        let has_had_servers = on_node(handle, |node, _| node.cluster().is_bootstrapped()).await?;
+        if !has_had_servers && handle.history().is_complete(handle.view().is_synced) {
+            break;
+        }
         if Instant::now() >= end {
-            let why = || "this agent has not reached its cluster yet; see its log".into();
-            return Err(StoreError::NoLeader(handle.store().trouble().unwrap_or_else(why)));
+            let missing = if has_had_servers { "a server of its cluster" } else { "its cluster" };
+            let why = || format!("this agent has not reached {missing} yet; see its log");
+            return Err(StoreError::NoLeader(handle.store().trouble().unwrap_or_else(why)).into());
         }
         sleep(LEADER_POLL_INTERVAL).await;
     }
