@@ -484,13 +484,14 @@ impl Store {
         }
     }
 
-    /// Picks a server for a stale read: the local server, or else a live one, preferably with an
-    /// open connection.
+    /// Picks a server for a stale read: the local server, or else a live one, preferably
+    /// unsuspected and with an open connection.
     fn any_server(&self) -> Option<NodeId> {
         let view = self.view.load();
         let own = self.server().map(|_| view.local_id);
-        let others = view.live_servers().map(|m| m.record.id);
-        own.or_else(|| others.min_by_key(|id| !self.links.is_open(*id)))
+        let best =
+            || view.live_servers().min_by_key(|m| (m.suspect, !self.links.is_open(m.record.id)));
+        own.or_else(|| Some(best()?.record.id))
     }
 }
 

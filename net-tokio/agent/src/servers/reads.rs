@@ -25,6 +25,8 @@ use crate::rpc::message;
 const MAX_LAG: Duration = Duration::from_secs(1);
 /// Time to wait for the leader before falling back to a lagging server's answer.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+/// How often a waiting stale read checks whether its server is suspected.
+const SUSPICION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The answer to a query.
 #[derive(Debug)]
@@ -156,7 +158,12 @@ impl Store {
         loop {
             let (request, time) = reading.request(query.clone());
             let call = Call { caller: caller.clone(), ..request.into() };
-            let read = self.read_at(self.any_server()?, call, time).await?;
+            let server = self.any_server()?;
+            let read = tokio::select! {
+                biased;
+                read = self.read_at(server, call, time) => read?,
+                () = self.until_replaceable(server) => continue,
+            };
             // If the answering server lags, the leader is asked below for a fresher answer. A stale
             // snapshot is exempt, because operators use it to save that one server's data.
             if !read.lags() || *query == Query::Snapshot || self.known_leader().is_none() {
@@ -169,6 +176,18 @@ impl Store {
                 _ if is_news(&read) => return Some(read),
                 _ => {}
             }
+        }
+    }
+
+    /// Waits until gossip suspects `server`, and a stale read would go to an unsuspected one. A
+    /// frozen server keeps its connections open, and is declared failed only after many seconds.
+    async fn until_replaceable(&self, server: NodeId) {
+        if server == self.view.load().local_id {
+            return std::future::pending().await;
+        }
+        let is_suspect = |id| self.view.load().by_id(id).is_some_and(|m| m.suspect);
+        while !is_suspect(server) || self.any_server().is_none_or(is_suspect) {
+            sleep(SUSPICION_POLL_INTERVAL).await;
         }
     }
 
