@@ -190,6 +190,10 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 self.node.handle_timeout(now);
             }
             self.drain(now);
+            if self.publisher.prepare(&mut self.node, now) {
+                yield_now().await;
+                continue;
+            }
             self.publisher.publish(&mut self.node, now);
             let has_shared = self.publisher.take_shared_news();
             if let Disk::Writer(writer) = &mut self.disk {
@@ -277,9 +281,11 @@ impl<N: Net, C: Clock> Driver<N, C> {
     }
 
     /// Takes the next closure that another task has queued to run on the gossip node. These wait
-    /// during the first catalog sync, because readers could not see their changes yet.
+    /// during the first catalog sync and a large update of the view, because readers could not see
+    /// their changes yet.
     fn next_job(&mut self) -> Option<Job> {
-        if self.node.is_comparing() { None } else { self.jobs.try_recv().ok() }
+        let must_wait = self.node.is_comparing() || self.publisher.is_preparing();
+        if must_wait { None } else { self.jobs.try_recv().ok() }
     }
 
     fn on_job(&mut self, job: Job) {
@@ -361,7 +367,6 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 let changes = meta::entry(&meta).into_iter().collect();
                 let records = Command::SetRecords { changes, replace: false };
                 let done = run(Command::SetMeta(meta)).and_then(|_| run(records));
-                self.tell_all(now);
                 self.replies.confirm(reply, done);
             }
             Request::SetAddr { addr, reply } => {
@@ -383,15 +388,14 @@ impl<N: Net, C: Clock> Driver<N, C> {
                     changes.extend(meta::published(&self.node));
                 }
                 let done = self.node.command(now, Command::SetRecords { changes, replace });
-                self.tell_all(now);
                 if replace {
+                    self.tell_all(now);
                     self.publisher.published().history.know_own();
                 }
                 self.replies.confirm(reply, done);
             }
             Request::SetShared { entries, reply } => {
                 let done = run(Command::SetShared { entries });
-                self.tell_all(now);
                 self.replies.confirm(reply, done);
             }
             Request::Coordinates { reply } => drop(reply.send(Coordinates::of_node(&self.node))),
@@ -415,7 +419,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
     }
 
     /// After a catalog change, sends the pending gossip datagrams and makes the change visible to
-    /// DNS and HTTP. Call this before replying, so that the requester can read its own write.
+    /// DNS and HTTP.
     fn tell_all(&mut self, now: Instant) {
         self.transmit(now);
         self.publisher.publish(&mut self.node, now);

@@ -39,6 +39,10 @@ const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of catalog records moved from the gossip node into the view in one step. Moving
 /// all of a large catalog at once would double its memory use.
 const RECORD_BATCH: usize = 16_384;
+/// Number of catalog records in one step of [`Publisher::prepare`].
+const RECORDS_PER_STEP: usize = 512;
+/// Maximum number of such steps for one view, so that endless changes cannot keep it from readers.
+const MAX_STEPS: usize = 64;
 
 /// A large catalog decodes its services and nodes on demand. The decoded form is freed after one to
 /// two such periods without a read.
@@ -70,6 +74,8 @@ type Changed = BTreeMap<NodeId, (Option<Member>, Standing)>;
 #[derive(Debug)]
 pub struct Publisher {
     view: View,
+    /// What each call of [`Self::prepare`] has changed in `view` since that was last published.
+    prepared: Vec<Touched>,
     /// The value of the gossip node's change counter when `view` was last updated.
     revision: Option<u64>,
     /// The members that this agent cannot reach directly over UDP.
@@ -112,6 +118,7 @@ impl Publisher {
         let mut publisher = Self {
             published: empty.clone().into(),
             view: empty,
+            prepared: Vec::new(),
             origin,
             unix_time: origin,
             revision: None,
@@ -164,6 +171,31 @@ impl Publisher {
         has_news
     }
 
+    /// Applies some changed records to the next view, without publishing it. Returns whether to
+    /// call this again before [`Self::publish`]. A large change thus becomes many short steps,
+    /// between which the driver answers probes, and readers still see all of it or nothing.
+    pub(super) fn prepare(&mut self, node: &mut Node, now: Instant) -> bool {
+        // Before the first sync, `publish` loads records in bulk.
+        if !self.view.is_synced || self.prepared.len() >= MAX_STEPS {
+            return false;
+        }
+        let records =
+            Vec::from_iter(std::iter::from_fn(|| node.poll_record()).take(RECORDS_PER_STEP));
+        if records.is_empty() {
+            return false;
+        }
+        let may_have_more = records.len() == RECORDS_PER_STEP;
+        self.unix_time = self.origin + now.since(Instant::ZERO);
+        let touched = self.apply(records, node, now);
+        self.prepared.push(touched.unwrap_or_default());
+        may_have_more
+    }
+
+    /// Whether [`Self::prepare`] has begun a view that is not published yet.
+    pub(super) const fn is_preparing(&self) -> bool {
+        !self.prepared.is_empty()
+    }
+
     /// Brings the view up to date with the gossip node, and wakes the affected blocking queries.
     pub fn publish(&mut self, node: &mut Node, now: Instant) {
         self.unix_time = self.origin + now.since(Instant::ZERO);
@@ -182,6 +214,9 @@ impl Publisher {
             if self.view.services.release_idle() {
                 all.get_or_insert_default();
             }
+        }
+        for touched in self.prepared.drain(..) {
+            all.get_or_insert_default().extend(touched);
         }
         while let Some(touched) = self.update(node, now) {
             all.get_or_insert_with(Touched::default).extend(touched);
@@ -283,6 +318,16 @@ impl Publisher {
     fn update(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
         let records: Vec<RecordChange> =
             std::iter::from_fn(|| node.poll_record()).take(RECORD_BATCH).collect();
+        self.apply(records, node, now)
+    }
+
+    /// Like [`Self::update`], with catalog changes that were already taken from the node.
+    fn apply(
+        &mut self,
+        records: Vec<RecordChange>,
+        node: &mut Node,
+        now: Instant,
+    ) -> Option<Touched> {
         let (mut records, news) = self.shared.take(records, node.catalog());
         let is_synced = node.catalog().is_synced();
         let mut is_news = std::mem::replace(&mut self.view.is_synced, is_synced) != is_synced;

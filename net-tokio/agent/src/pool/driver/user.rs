@@ -94,11 +94,11 @@ impl UserEvents {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use quorate_core::{Config, Durable, Event, Label, Limits, Name, NodeId, Pairs, Role};
 
-    fn node(events: usize) -> Node {
+    pub(crate) fn node(events: usize) -> Node {
         let config = Config {
             name: Name::new("n1").unwrap(),
             addr: ([127, 0, 0, 1], 8301).into(),

@@ -4,7 +4,7 @@ use quorate_catalog::{
     record::{NodeRecord, ServiceRecord},
     view::steps::steps,
 };
-use quorate_core::{Name, Version, catalog::RecordKey};
+use quorate_core::{Command, Name, Version, catalog::RecordKey};
 
 use super::*;
 
@@ -28,6 +28,7 @@ fn publisher() -> Publisher {
     Publisher {
         published: empty.clone().into(),
         view: empty,
+        prepared: Vec::new(),
         revision: None,
         degraded: BTreeSet::new(),
         origin: Duration::ZERO,
@@ -228,4 +229,24 @@ fn steps_with(others: u32) -> [usize; 4] {
 #[test]
 fn a_change_costs_the_same_however_many_nodes_there_are() {
     assert_eq!(steps_with(40), steps_with(10));
+}
+
+#[test]
+fn a_large_change_is_applied_in_steps_and_published_at_once() {
+    let now = Instant::ZERO;
+    let mut node = crate::pool::driver::user::tests::node(8);
+    let mut p = Publisher::new(&mut node, Label::new("dc1").unwrap(), Duration::ZERO);
+    let body = ServiceRecord { name: "web".into(), ..ServiceRecord::default() }.encode().ok();
+    let changes = (0..1100).map(|n| (RecordKey::service(&n.to_string()).unwrap(), body.clone()));
+    node.command(now, Command::SetRecords { changes: changes.collect(), replace: false }).unwrap();
+    let count = |view: &View| view.services.listing("web").map_or(0, |web| web.instance_count());
+    let index = p.published.changes.index(&Topic::service("web"));
+    for applied in [512, 1024, 1100] {
+        p.view.is_synced = true;
+        assert_eq!(p.prepare(&mut node, now), applied < 1100);
+        assert_eq!([count(&p.view), count(&p.published.view.load())], [applied, 0]);
+    }
+    p.publish(&mut node, now);
+    assert_eq!(count(&p.published.view.load()), 1100);
+    assert!(p.published.changes.index(&Topic::service("web")) > index);
 }
