@@ -252,3 +252,20 @@ fn each_route_needs_exactly_its_permissions() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
+
+#[test]
+fn a_large_registration_without_any_write_permission_is_not_parsed() {
+    let Some(lab) = lab!() else { return };
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
+    let agent = lab.agent("n11", "127.0.0.11").server().arg(acl).start();
+    create(&agent, "PUT /v1/acl/token", "{}");
+    let writer = token(&agent, "web", r#"service "web" { policy = "write" }"#).0;
+    let invalid = "x".repeat(100_000);
+    for request in ["PUT /v1/agent/service/register", "PUT /v1/catalog/register"] {
+        for (secret, status) in [(&*writer, "400"), ("", "403 Permission denied")] {
+            let got = answer(&agent, secret, request, &invalid);
+            assert!(got.starts_with(status), "{request}: {got}");
+        }
+    }
+}

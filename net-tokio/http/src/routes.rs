@@ -105,6 +105,9 @@ pub(crate) enum Flag {
     /// The route has parameters that Consul lacks. They are refused during a live migration from
     /// Consul.
     Extended,
+    /// The request needs write access to a service, node or session that its body names. A caller
+    /// without any such access is refused before a large body is parsed.
+    WritesByBody,
 }
 
 /// An entry of the route table. A row of `routes!` gives these fields in the same order.
@@ -203,7 +206,8 @@ routes! {
         "like `/v1/agent/connect/ca/roots`, but for any datacenter";
     GET "/v1/agent/connect/ca/leaf/{*service}" Identity, ShowsSecret, Stays, Host => run!(ca::leaf),
         "a certificate for a service, with its key; blocking";
-    POST "/v1/agent/connect/authorize" HandlerChecks, Changes, Stays, Host => run!(ca::authorize),
+    POST "/v1/agent/connect/authorize" HandlerChecks, Changes, Stays, Host
+        [WritesByBody] => run!(ca::authorize),
         "whether the owner of a certificate may connect to a service";
     GET "/v1/acme/key" HandlerChecks, ShowsSecret, Stays, Dc => run!(acme::key),
         "what an ACME client has to set to use this token";
@@ -244,8 +248,8 @@ routes! {
         filter list(fields::SERVICE), "the services of this agent";
     GET "/v1/agent/service/{*id}" ServiceId(Read), Shows, Stays, Host => run!(local::service),
         "a service of this agent; `?hash=` waits until it changes";
-    PUT "/v1/agent/service/register" HandlerChecks, Changes, Both, Host [Extended] =>
-        run!(local::register),
+    PUT "/v1/agent/service/register" HandlerChecks, Changes, Both, Host
+        [Extended, WritesByBody] => run!(local::register),
         "register a service with its checks; `?replace-existing-checks`; with `?hold`, it exists \
          as long as the request is open";
     PUT "/v1/agent/service/deregister/{*id}" ServiceId(Write), Changes, Both, Host =>
@@ -256,8 +260,9 @@ routes! {
         "take all services of this agent out of DNS, or back";
     GET "/v1/agent/checks" Filtered, Shows, Stays, Host => run!(local::checks),
         filter list(fields::CHECK), "the checks of this agent";
-    PUT "/v1/agent/check/register" HandlerChecks, Changes, Both, Host =>
-        run!(local::register_check), "register a check";
+    PUT "/v1/agent/check/register" HandlerChecks, Changes, Both, Host
+        [WritesByBody] => run!(local::register_check),
+        "register a check";
     PUT "/v1/agent/check/deregister/{*id}" CheckId, Changes, Both, Host =>
         run!(local::deregister_check), "remove a check";
     PUT "/v1/agent/check/pass/{*id}" CheckId, Changes, Both, Host =>
@@ -273,10 +278,11 @@ routes! {
         "the health of a service on this agent, also as status code; `?format=text`";
     GET "/v1/agent/health/service/id/{*id}" ServiceId(Read), Shows, Stays, Host =>
         run!(local::health_of_id), "the health of one instance on this agent";
-    PUT "/v1/catalog/register" HandlerChecks, Changes, Catalog, DcInBody [Addresses] =>
-        run!(register::register), "register a node without an agent, with a service and checks";
-    PUT "/v1/catalog/deregister" HandlerChecks, Changes, Catalog, DcInBody [Addresses] =>
-        run!(register::deregister),
+    PUT "/v1/catalog/register" HandlerChecks, Changes, Catalog, DcInBody
+        [Addresses, WritesByBody] => run!(register::register),
+        "register a node without an agent, with a service and checks";
+    PUT "/v1/catalog/deregister" HandlerChecks, Changes, Catalog, DcInBody
+        [Addresses, WritesByBody] => run!(register::deregister),
         "remove such a node, or a service or check of any node, even if its agent is down";
     GET "/v1/catalog/datacenters" Public, Shows, Stays, Global [NoNamespaces, Addresses] =>
         run!(datacenters::names), "the datacenters, the nearest first";
@@ -316,8 +322,9 @@ routes! {
         shared!(coordinate::nodes), "the network coordinates that this agent knows";
     GET "/v1/coordinate/node/{*node}" Item(Node, Read), Shows, Stays, Dc [NoNamespaces] =>
         shared!(coordinate::nodes), "the network coordinate of one member";
-    PUT "/v1/coordinate/update" HandlerChecks, Changes, Stays, Dc [NoNamespaces] =>
-        run!(coordinate::update), "the network coordinate of a node without an agent";
+    PUT "/v1/coordinate/update" HandlerChecks, Changes, Stays, Dc
+        [NoNamespaces, WritesByBody] => run!(coordinate::update),
+        "the network coordinate of a node without an agent";
     GET "/v1/health/node/{*node}" Filtered, Shows, Stays, Dc [Addresses] =>
         Handler::Blocking(health::node, Topic::node_checks), filter list(fields::CHECK),
         "the checks of a member";
@@ -356,7 +363,8 @@ routes! {
         "delete all keys; needs `?recurse`";
     PUT "/v1/txn" HandlerChecks, Changes, Catalog, Dc => shared!(txn::run),
         "several operations on keys: all of them or none";
-    PUT "/v1/session/create" HandlerChecks, Changes, Once, Dc => shared!(session::create),
+    PUT "/v1/session/create" HandlerChecks, Changes, Once, Dc
+        [WritesByBody] => shared!(session::create),
         "create a session";
     PUT "/v1/session/destroy/{session}" LeaderChecks, Changes, Once, Dc =>
         shared!(session::destroy), "end a session";

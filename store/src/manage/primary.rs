@@ -221,7 +221,9 @@ fn token_records(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
         NOBODY => Some(ANONYMOUS),
         secret => cx.acls.accessor(secret),
     };
-    let found = secrets.iter().filter_map(accessor).filter_map(|id| token::find(cx, id));
+    // Anybody may send this list, so a repeated secret must not repeat the work for its token.
+    let distinct = BTreeSet::from_iter(secrets);
+    let found = distinct.into_iter().filter_map(accessor).filter_map(|id| token::find(cx, id));
     let mut names = BTreeSet::new();
     for (_, token) in found.filter(|(_, token)| !token.is_local) {
         names.insert(format!("token/{}", token.accessor));
