@@ -39,7 +39,7 @@ mod wan;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_agent::{
-    doctor::{Doctor, DoctorConfig},
+    doctor::{Doctor, DoctorConfig, report_left},
     enrollment,
     handle::{AgentHandle, HandleConfig},
     metrics::{snapshot::Sources, statsd},
@@ -167,6 +167,7 @@ impl Agent {
         let configured = config.keys.take();
         let is_enrolled = config.enrollment.is_on();
         let has_left = stored.durable.left && !config.rejoin_after_leave;
+        let former_member = stored.durable.peers.first().map(|peer| peer.addr);
         let has_run = stored.durable.generation > 0;
         config.keys = stored.keys(configured.clone(), is_enrolled);
 
@@ -206,6 +207,9 @@ impl Agent {
         let mut metrics = Sources { certificates, io, ..Sources::default() };
         let mut tasks = tls.clone().start(&handle, dir.clone(), config.pool.choose_addrs.clone());
         tasks.extend(expectation);
+        if has_left && !must_join(&pool, &config, has_left) {
+            tasks.extend(former_member.map(|addr| Task::start(report_left(handle.clone(), addr))));
+        }
         tasks.push(start_doctor(&handle, &pool, wan.as_ref(), &metrics, &mut config));
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
         tasks.extend(load_history(&handle, dir.clone()).await);

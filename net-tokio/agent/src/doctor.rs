@@ -4,12 +4,14 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `apart` notices that this agent is separated from servers that still run.
 //! - `arrival` warns if this agent has joined but receives no catalog.
 //! - `facts` reads the state of this agent, and `ports` tests the ports of other hosts.
 //! - `scrape` fetches the metrics of other agents over the same connections.
 //! - `wire` has the connections and their messages.
 //! - `latest` shares results between callers.
 
+mod apart;
 mod arrival;
 mod facts;
 mod latest;
@@ -38,6 +40,7 @@ use crate::{
     handle::AgentHandle,
     pool::gossip::{DivertedStream, TestSockets},
 };
+pub use apart::report_left;
 pub use facts::DoctorConfig;
 use latest::{Latest, MAX_AGE, Reuse};
 pub use scrape::{ScrapeError, Scraper};
@@ -114,6 +117,12 @@ impl Doctor {
     /// The scraper, which fetches other agents' metrics and serves this agent's metrics to them.
     pub const fn scraper(&self) -> &Scraper {
         &self.scraper
+    }
+
+    /// The gossip address of a server that answers, although this agent lists it as failed or not
+    /// at all.
+    pub async fn unlisted_server(&self) -> Option<SocketAddr> {
+        apart::running_server(&self.dialer).await
     }
 
     fn serve(self: Arc<Self>, dialer: Dialer) -> BoxFuture<'static, ()> {

@@ -237,6 +237,8 @@ impl Pool {
         let (mut handle, requests) = NodeHandle::new(info, publisher.published().clone());
         handle.join_port = addrs.bind.port();
         handle.allowed = config.allowed[..].into();
+        let servers = stored.durable.peers.iter().filter(|peer| peer.role.is_server());
+        handle.saved_servers = Arc::new(servers.map(|server| (server.id, server.addr)).collect());
         let driver = Parts {
             node,
             clock,

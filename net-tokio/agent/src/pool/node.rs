@@ -272,6 +272,8 @@ pub struct NodeHandle {
     pub join_port: u16,
     /// The networks from which members are accepted. If empty, all are.
     pub allowed: Arc<[IpNet]>,
+    /// The gossip addresses of the servers among the members that the last run has saved.
+    pub saved_servers: Arc<BTreeMap<NodeId, SocketAddr>>,
     published: Published,
     requests: mpsc::Sender<Request>,
     events: Arc<EventLog>,
@@ -285,7 +287,11 @@ impl NodeHandle {
         let join_port = info.advertise.port();
         let info = Arc::new(info);
         let allowed = Arc::default();
-        (Self { info, join_port, allowed, published, requests: tx, events }, requests)
+        let saved_servers = Arc::default();
+        (
+            Self { info, join_port, allowed, saved_servers, published, requests: tx, events },
+            requests,
+        )
     }
 
     /// The current snapshot of the members and the catalog. Never waits.

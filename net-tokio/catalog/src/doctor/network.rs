@@ -12,8 +12,8 @@ use super::{
     records::removal,
     report::{
         NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
-        subject::IN_DOUBT,
         subject::{CATALOG_MISSING, CERTIFICATE_EARLY, STARTING},
+        subject::{IN_DOUBT, LEFT_CLUSTER},
     },
 };
 use crate::view::{Member, Status};
@@ -37,6 +37,11 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     let others: Vec<_> = survey.agents().filter(|(m, _)| m.record.id != own.record.id).collect();
     if others.iter().any(|(m, _)| m.status == Status::Alive) {
         return None;
+    }
+    if let Some(former) = report.details(LEFT_CLUSTER).next() {
+        let cause = "it has left its cluster, and has no retry_join, so it stays alone";
+        let fix = format!("run 'quorate join {former}', or with the address of any other member");
+        return Some(Finding::fault(LEFT_CLUSTER, cause, fix).on(own).observable());
     }
     let count = |reach| {
         others.iter().filter(|(_, r)| matches!(r, Response::Missing(r) if *r == reach)).count()

@@ -150,6 +150,9 @@ pub mod subject {
     /// The agent cannot tell whether other members are down or it is cut off. The notice's detail
     /// says how that affects its answers.
     pub const IN_DOUBT: &str = "in-doubt";
+    /// The agent has left its cluster in an earlier run, and has no address to join. The notice's
+    /// detail is the address of a former member.
+    pub const LEFT_CLUSTER: &str = "left-cluster";
     /// The scheduled snapshots are not copied off the server. The notice's detail is [`FIRST_DAY`],
     /// or empty.
     pub const SNAPSHOTS_LOCAL: &str = "snapshots-not-copied";

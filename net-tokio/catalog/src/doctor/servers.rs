@@ -7,7 +7,7 @@ use store::server::Obstacle;
 
 use super::{
     finding::{Finding, blames, listed},
-    report::{NoticeKind, Port, Report, Snapshots, Survey, is_networked},
+    report::{NoticeKind, Port, Report, Snapshots, Survey, is_networked, subject::LEFT_CLUSTER},
 };
 use crate::{
     lead,
@@ -180,7 +180,8 @@ fn reaped_quorum(view: &View) -> Option<Finding> {
 pub(super) fn last_voter(survey: &Survey) -> Option<Finding> {
     let view = &*survey.view;
     let is_last = survey.agents().count() == 1 && view.voters().contains(&view.local_id);
-    if !is_last {
+    let has_left = survey.reports().any(|(_, report)| report.notes(LEFT_CLUSTER));
+    if !is_last || has_left {
         return None;
     }
     let mut finding = reaped_quorum(view)?;

@@ -20,6 +20,7 @@ use crate::{
     handlers::kv::reading,
     reply::{Content, Reply},
     responses::{Configuration, Server},
+    state::ServerState,
 };
 
 /// How long a leadership transfer waits for another server to become the Raft leader.
@@ -167,7 +168,17 @@ pub(crate) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 
 /// `PUT /v1/operator/raft/recover`: after the quorum is lost, lets this server continue as the only
 /// voter.
-pub(crate) async fn recover(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(crate) async fn recover(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let handle = &server.handle;
+    if handle.view().lead().is_none()
+        && let Some(doctor) = &server.config.doctor
+        && let Some(addr) = doctor.unlisted_server().await
+    {
+        return Err(ApiError::Body(format!(
+            "the server at {addr} still runs, and a recovery would replace its data; run 'quorate \
+             join {addr}', or stop its agent if it cannot be used"
+        )));
+    }
     if handle.view().lead().is_some() {
         let why =
             "the servers have a leader; if most were lost just now, try again in a few seconds";
