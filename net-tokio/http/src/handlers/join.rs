@@ -40,9 +40,9 @@ pub(crate) async fn join(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let candidates = addr.candidates().await.map_err(unresolved)?;
     let own = node.view().local().map(|m| m.record.addr);
     let others: Vec<_> = candidates.iter().copied().filter(|a| Some(*a) != own).collect();
-    let join = |addr| async move {
+    let join = |addr: SocketAddr| async move {
         let joined = node.join(addr).await;
-        joined.map_err(|e| join_failure(addr, &e, is_wan(call.query)))
+        joined.map_err(|e| join_failure(addr, &e, is_wan(call.query)) + loopback_hint(own, addr))
     };
     match first(&others, &join).await {
         // An address that resolves to this agent counts as joined, because operators give every
@@ -51,6 +51,16 @@ pub(crate) async fn join(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         Err(failures) => Err(ApiError::Join(join_failures(&failures))),
         Ok(_) => Ok(Reply::empty(StatusCode::OK)),
     }
+}
+
+/// Explains why an agent with the gossip address `own` cannot join `other`, if the reason is that
+/// no packet from a loopback address leaves its host.
+fn loopback_hint(own: Option<SocketAddr>, other: SocketAddr) -> &'static str {
+    if own.is_some_and(|own| own.ip().is_loopback()) && !other.ip().is_loopback() {
+        return " (this agent has a loopback address, as with -dev, so it reaches no other host; \
+                restart it with -bind=ADDRESS)";
+    }
+    ""
 }
 
 /// Describes a failed join of one address, in Consul's words. `is_wan` is set for the WAN pool.

@@ -182,7 +182,12 @@ pub(crate) async fn checks(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
 /// Fails if the service or check to deregister is unknown. As in Consul, that is an error only if
 /// ACLs are enabled.
 fn known(handle: &AgentHandle, is_known: bool, what: impl Fn() -> String) -> Result<(), ApiError> {
-    if is_known || !handle.access().is_controlled() {
+    if is_known {
+        return Ok(());
+    }
+    if !handle.access().is_controlled() {
+        let what = what();
+        tracing::info!(subject = %what, "nothing deregistered: this agent has no {what}");
         return Ok(());
     }
     Err(LocalError::Nothing(what()).into())
