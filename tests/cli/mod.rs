@@ -5,4 +5,5 @@ mod encodings;
 mod errors;
 mod service_commands;
 mod usage;
+mod warnings;
 mod watch_tables;

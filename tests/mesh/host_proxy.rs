@@ -467,6 +467,8 @@ fn flushed_rules_come_back() {
     let _proxy = proxy(&agent, "");
     flush("ruleset");
     flush("table ip quorate");
+    let removal = quorate(&["connect", "prepare", "-remove"]);
+    assert!(removal.stderr.starts_with("Warning: A proxy serves"), "{}", removal.stderr);
 }
 
 #[test]

@@ -47,10 +47,15 @@ await scenario(() => server(10), {
   async 'one source of a config entry is deleted, after a confirmation'(tab, one) {
     tab.agrees = false;
     await tab.click('Delete * → db (deny)');
+    await until(() => assert.match(tab.question, /\* → db/));
     await tab.lacks('Deleted the intention');
     tab.agrees = true;
+    await one.api('POST', 'quorate/proxy/counts',
+      [{ source: 'api', destination: 'db', is_incoming: true, connections: 1 }]);
+    await until(async () => assert.ok((await one.api('GET', 'quorate/connections/db')).Sources[0]));
     await tab.click('Delete api → db (allow)');
     await tab.shows('Deleted the intention api');
+    assert.match(tab.question, /denies connections .*: api => db/);
     const entry = await one.api('GET', 'config/service-intentions/db');
     assert.deepEqual(entry.Sources.map(s => s.Name), ['*']);
   },

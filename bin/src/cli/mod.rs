@@ -2,6 +2,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `confirm` warns and asks before a command does harm.
 //! - `complete` and `man` are completions of shells, and the manual page.
 //! - `help` prints the help.
 //! - `topics` has the summaries and examples.
@@ -11,6 +12,7 @@
 //! - `table` lists the commands with their flags.
 
 pub(crate) mod complete;
+pub(crate) mod confirm;
 pub(crate) mod help;
 pub(crate) mod ignored;
 pub(crate) mod man;

@@ -5,9 +5,11 @@ mod client;
 mod connect;
 mod envoy;
 pub(crate) mod migrate;
+mod risk;
 pub(crate) mod setup;
 
 pub(crate) use connect::{ConfigCommand, IntentionCommand};
+pub(crate) use risk::Guard;
 
 use std::sync::LazyLock;
 
@@ -156,7 +158,9 @@ impl Spec {
         if self.action == Action::Agent {
             settings.extend(keys::flags().map(|(_, flag)| flag));
         }
-        self.flags.iter().chain(implied).copied().flatten().chain(settings)
+        let yes = if self.action.guard() == Guard::Asks { risk::YES } else { &[] };
+        let own = self.flags.iter().copied().flatten().chain(yes);
+        own.chain(implied.iter().copied().flatten()).chain(settings)
     }
 
     pub(crate) fn flag(&self, name: &str) -> Option<&'static Flag> {

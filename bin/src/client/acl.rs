@@ -5,12 +5,14 @@ mod show;
 mod suggest;
 mod templates;
 
+use net_tokio::http::responses::Change;
 use serde_json::{Map, Value, json};
+use store::access::{AclEdit, EditedKind};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
-    kv,
+    impact, kv,
 };
 use crate::{
     cli::{
@@ -210,9 +212,23 @@ impl Requests<'_> {
         Ok(self.shown(kind, found))
     }
 
+    /// Warns about who would lose access if an object becomes `new`, or with `None` is deleted.
+    async fn confirm(&self, kind: AclKind, id: &str, new: Option<&Object>) -> CommandResult<()> {
+        let kind = match kind {
+            AclKind::Token => EditedKind::Token,
+            AclKind::Policy => EditedKind::Policy,
+            AclKind::Role => EditedKind::Role,
+            AclKind::Method if new.is_none() => EditedKind::AuthMethod,
+            AclKind::Method | AclKind::Rule => return Ok(()),
+        };
+        let edit = AclEdit { kind, id: id.into(), record: new.cloned().map(Value::Object) };
+        impact::confirm(self.p, self.client, Change::Acl(edit)).await
+    }
+
     async fn delete(&self, kind: AclKind) -> CommandResult<String> {
         let id = self.id(kind).await?;
         let name = kind.name();
+        self.confirm(kind, &id, None).await?;
         let done = self.client.delete(&self.p.with_query(&kind.path(&id), &[])).await;
         done.context(format!("Error deleting {name} {id:?}"))?;
         Ok(format!("{} {id:?} deleted successfully\n", capital(name)))
@@ -263,6 +279,7 @@ impl Requests<'_> {
             return refuse("Can't use -upgrade-legacy on a non-legacy token");
         }
         self.fill(kind, &mut changed, false).await?;
+        self.confirm(kind, &id, Some(&changed)).await?;
         let made = self.put(&kind.path(&id), changed).await;
         Ok(self.shown(kind, made.context(format!("Error updating {name} {id:?}"))?))
     }
@@ -383,6 +400,8 @@ impl Requests<'_> {
         let [kind, token] = self.p.operands()[..] else {
             return self.p.wrong_usage("A kind of token and a token must be specified.");
         };
+        let change = Change::AgentToken { kind: kind.into(), token: token.into() };
+        impact::confirm(self.p, self.client, change).await?;
         let path = self.p.with_query(&format!("/v1/agent/token/{}", escape(kind)), &[]);
         let done = self.client.put(&path, json!({ "Token": token }).to_string()).await;
         done.context(format!("Failed to set ACL token {kind:?}"))?;

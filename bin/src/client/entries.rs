@@ -3,12 +3,14 @@
 use std::io;
 
 use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited, read_text};
+use net_tokio::http::responses::{Change, IntentionEdit};
 use serde_json::{Map, Value};
 use store::{mesh::ENTRY_LISTS, text::hcl};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::Client,
+    impact,
 };
 use crate::{
     cli::{parse::Parsed, table::ConfigCommand},
@@ -44,6 +46,7 @@ pub(super) async fn command(what: ConfigCommand, p: &Parsed, client: &Client) ->
     match what {
         ConfigCommand::List => list(p, client, kind).await,
         ConfigCommand::Delete => {
+            confirm(p, client, kind, name, &[]).await?;
             let answer = client.delete(&p.with_query(&path, &[("cas", index)])).await;
             match answer.context(format!("Error deleting config entry {kind}/{name}"))? {
                 done if done.starts_with(b"false") => {
@@ -76,6 +79,8 @@ async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> CommandResul
     let entry = read(file).context("Failed to load data")?;
     let named = |wanted| text_field(&entry, wanted).unwrap_or_default();
     let shown = format!("{}/{}", named("kind"), named("name"));
+    let sources = field(&entry, "sources").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+    confirm(p, client, named("kind"), named("name"), sources).await?;
     let path = p.with_query(PATH, &[("cas", index)]);
     let answer = client.put(&path, Value::Object(entry).to_string()).await;
     match answer.context(format!("Error writing config entry {shown}"))? {
@@ -86,9 +91,32 @@ async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> CommandResul
     }
 }
 
+/// Warns if connections would be denied once an entry has only these `sources`.
+async fn confirm(
+    p: &Parsed,
+    client: &Client,
+    kind: &str,
+    name: &str,
+    sources: &[Value],
+) -> CommandResult<()> {
+    if kind != "service-intentions" {
+        return Ok(());
+    }
+    let edits = sources.iter().filter_map(Value::as_object).map(|source| IntentionEdit {
+        source_name: text_field(source, "name").unwrap_or_default().into(),
+        destination_name: name.into(),
+        action: text_field(source, "action").map(String::from),
+    });
+    let change = Change::Intentions { replaces: Some(name.into()), edits: edits.collect() };
+    impact::confirm(p, client, change).await
+}
+
+fn field<'a>(entry: &'a Map<String, Value>, wanted: &str) -> Option<&'a Value> {
+    entry.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value)
+}
+
 fn text_field<'a>(entry: &'a Map<String, Value>, wanted: &str) -> Option<&'a str> {
-    let (_, value) = entry.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
-    value.as_str().filter(|text| !text.is_empty())
+    field(entry, wanted)?.as_str().filter(|text| !text.is_empty())
 }
 
 /// The entry in a file, in HCL or JSON. `-` is standard input.

@@ -5,6 +5,7 @@ mod suggest;
 use std::{collections::BTreeMap, process::ExitCode};
 
 use jiff::Timestamp;
+use net_tokio::http::responses::{Change, IntentionEdit};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use store::intentions::service_name;
@@ -13,6 +14,7 @@ use super::{
     error::{CommandResult, Context as _, refuse},
     hidden::{Listed, warn_if_hidden},
     http::{Client, HttpError},
+    impact,
 };
 use crate::{
     cli::{parse::Parsed, table::IntentionCommand},
@@ -42,6 +44,14 @@ struct Intention {
 impl Intention {
     fn line(&self) -> String {
         format!("{} => {} ({})", self.source_name, self.destination_name, self.action)
+    }
+
+    fn edit(&self) -> IntentionEdit {
+        IntentionEdit {
+            source_name: self.source_name.clone(),
+            destination_name: self.destination_name.clone(),
+            action: Some(self.action.clone()),
+        }
     }
 
     /// Removes the default namespace from both names. In the body of a request, the agent would
@@ -122,7 +132,10 @@ async fn create(p: &Parsed, client: &Client) -> CommandResult {
         return refuse("Only one of -allow or -deny may be specified.");
     }
     let all = wanted(p).context("Error")?.into_iter().map(Intention::plain);
-    for rule in all.collect::<CommandResult<Vec<_>>>()? {
+    let all = all.collect::<CommandResult<Vec<_>>>()?;
+    let edits = all.iter().map(Intention::edit).collect();
+    impact::confirm(p, client, Change::Intentions { replaces: None, edits }).await?;
+    for rule in all {
         let names = [&*rule.source_name, &*rule.destination_name];
         let old = if p.is_on("replace") { find(p, client, &names).await? } else { None };
         let body = serde_json::to_string(&rule).unwrap_or_default();
@@ -173,6 +186,8 @@ async fn needed(p: &Parsed, client: &Client) -> CommandResult<Intention> {
 
 async fn delete(p: &Parsed, client: &Client) -> CommandResult {
     let rule = needed(p, client).await?;
+    let edits = vec![IntentionEdit { action: None, ..rule.edit() }];
+    impact::confirm(p, client, Change::Intentions { replaces: None, edits }).await?;
     client.delete(&path(p, &rule.id)).await.context("Error deleting the intention")?;
     Ok(output::print("Intention deleted.\n"))
 }

@@ -3,11 +3,12 @@
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
 
 use hyper::Method;
-use net_tokio::http::responses::Pool;
+use net_tokio::http::responses::{Change, Pool};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
+    impact,
     request::CHANGE_TIMEOUT,
 };
 use crate::{cli::parse::Parsed, output};
@@ -43,6 +44,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             "-local-only works with -list and -list-primary only. Keys change in all datacenters."
         }
         (false, false, Some((method, say, key)), true) => {
+            if method == Method::DELETE {
+                impact::confirm(p, client, Change::RemoveGossipKey).await?;
+            }
             return change(client, method, say, key).await;
         }
         _ => "Exactly one of -list, -list-primary, -install, -use and -remove must be specified.",

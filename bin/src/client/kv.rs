@@ -11,6 +11,7 @@ use super::{
     error::{CommandResult, Context as _, refuse},
     hidden::{Listed, warn_if_hidden},
     http::Client,
+    impact,
     keys::{Entry, Keys, ON, cannot_open, on_if},
     request::CHANGE_TIMEOUT,
     user_file,
@@ -232,6 +233,10 @@ pub(super) async fn delete(p: &Parsed, client: &Client) -> CommandResult {
     let index = cas_index(p, index)?.map(|index| index.to_string());
     if index.is_some() && is_tree {
         return refuse("Cannot specify both -cas and -recurse!");
+    }
+    if key.is_empty() {
+        impact::confirm_if_keys(p, client, "The prefix is empty, so this deletes all keys.")
+            .await?;
     }
     let parameters = [("recurse", on_if(is_tree)), ("cas", index.as_deref())];
     let step = format!("Error! Did not delete key {key}");

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use net_tokio::http::responses::Change;
+
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::Client,
+    impact,
     request::{AgentSelf, Check},
 };
 use crate::{cli::parse::Parsed, output, text::escape};
@@ -22,7 +25,13 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             "Service requires either -enable or -disable to be provided"
         }
         (false, false) => return show(client).await,
-        _ => return set(client, enable, service, reason.unwrap_or_default()).await,
+        _ => {
+            if enable {
+                let instance = service.map(String::from);
+                impact::confirm(p, client, Change::Maintenance { instance }).await?;
+            }
+            return set(client, enable, service, reason.unwrap_or_default()).await;
+        }
     };
     refuse(what)
 }

@@ -12,6 +12,7 @@
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
 //! - `ca_files` reads the files of a CA.
 //! - `watch` waits for changes.
+//! - `impact` warns before a command causes an outage.
 //! - `hidden` says that ACLs have filtered a result.
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share, and `error` says why a command fails.
@@ -36,6 +37,7 @@ mod hidden;
 mod history;
 mod hosts;
 pub(crate) mod http;
+mod impact;
 mod import;
 mod intention;
 mod invite;
@@ -65,7 +67,7 @@ mod why;
 use std::{collections::BTreeMap, fmt::Write as _, process::ExitCode};
 
 use hyper::{Method, body::Bytes};
-use net_tokio::http::RESTART_REQUIRED;
+use net_tokio::http::{RESTART_REQUIRED, responses::Change};
 
 use crate::{
     cli::{
@@ -121,7 +123,7 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
         Ask::Rtt => rtt::command(p, client).await,
         Ask::Keyring => keyring::command(p, client).await,
         Ask::BootstrapStatus => bootstrap::command(client).await,
-        Ask::Leave => leave(client).await,
+        Ask::Leave => leave(p, client).await,
         Ask::KvDelete => kv::delete(p, client).await,
         Ask::KvExport => kv::export(p, client).await,
         Ask::KvGet if saved::is_meant(p) => saved::get(p, client).await,
@@ -173,7 +175,8 @@ async fn join(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&format!("Successfully joined cluster by contacting {joined} nodes.\n")))
 }
 
-async fn leave(client: &Client) -> CommandResult {
+async fn leave(p: &Parsed, client: &Client) -> CommandResult {
+    impact::confirm(p, client, Change::Leave).await?;
     client.leave().await.context("Error leaving")?;
     Ok(output::print("Graceful leave complete\n"))
 }
@@ -195,6 +198,7 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
         if p.is_on("wan") {
             return p.wrong_usage("-evict removes a host of this datacenter, so it takes no -wan.");
         }
+        impact::confirm(p, client, Change::Evict { node: name.into() }).await?;
         return hosts::evict(client, name).await;
     }
     let query = match (p.is_on("prune"), p.is_on("wan")) {

@@ -1,11 +1,7 @@
 //! `operator raft`: lists and removes Raft peers, transfers leadership, and recovers from a lost
 //! quorum.
 
-use std::{
-    fmt::Write as _,
-    io::{self, IsTerminal as _, Write as _},
-    time::Duration,
-};
+use std::{fmt::Write as _, time::Duration};
 
 use net_tokio::http::responses::{Configuration, Server};
 use tokio::time::sleep;
@@ -16,7 +12,11 @@ use super::{
     members::Member,
     refusal::Refusal,
 };
-use crate::{cli::parse::Parsed, output, text::table};
+use crate::{
+    cli::{confirm, parse::Parsed},
+    output,
+    text::table,
+};
 
 const CONFIGURATION: &str = "/v1/operator/raft/configuration";
 
@@ -96,9 +96,7 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
     let found = found.context("Error listing the servers")?;
     let members = client.members().await.context("Error retrieving members")?;
     output::print(&plan(reason, &found.servers, &members));
-    if !p.is_on("yes") {
-        confirm()?;
-    }
+    confirm::loss(p, "Continue with the data of this server?")?;
     client.put("/v1/operator/raft/recover", "").await.context("Error recovering")?;
     // Wait until the server leads. Before that, other commands would still report lost data.
     for _ in 0..50 {
@@ -156,23 +154,6 @@ fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String 
          one, so run this\ncommand on one server only.\n\n",
     );
     out
-}
-
-/// Asks the user to confirm the recovery.
-///
-/// # Errors
-/// Fails if the answer is not `yes`, or standard input is not a terminal.
-fn confirm() -> CommandResult<()> {
-    if !io::stdin().is_terminal() {
-        return refuse("Error: nobody can confirm this without a terminal; add -yes");
-    }
-    print!("Continue with the data of this server? Type 'yes': ");
-    let mut answer = String::new();
-    let read = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
-    match read {
-        Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => refuse("Nothing was changed."),
-    }
 }
 
 #[cfg(test)]

@@ -1,15 +1,18 @@
 //! `services register` and `services deregister`: services of the local agent, from flags or
 //! configuration files.
 
-use std::{path::Path, process::ExitCode};
+use std::{collections::BTreeMap, path::Path, process::ExitCode};
 
 use net_tokio::catalog::locality::Localities;
+use net_tokio::http::responses::Change;
 use net_tokio::services::{AddressFields, Fields, ServiceFields, Slot};
 use serde_json::{Map, Value, json};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::Client,
+    impact,
+    request::Service,
 };
 use crate::{cli::parse::Parsed, config::settings::Settings, output, text::escape};
 
@@ -50,12 +53,29 @@ pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
             .map(|settings| settings.services.into_iter().map(|s| s.id).collect())
             .or_else(|e| refuse(format!("{e}{}", advice(&files)))),
     }?;
+    let known: Option<BTreeMap<String, Service>> = impact::look(client, "/v1/agent/services").await;
+    impact::confirm(p, client, Change::Deregister { instances: ids.clone() }).await?;
     for id in ids {
         let path = p.with_query(&format!("/v1/agent/service/deregister/{}", escape(&id)), &[]);
         client.put(&path, "").await.context(format!("Error deregistering service \"{id}\""))?;
         output::print(&format!("Deregistered service: {id}\n"));
+        if let Some(known) = known.as_ref().filter(|known| !known.contains_key(&id)) {
+            output::fail(&unknown(&id, known));
+        }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The warning for an ID that the agent does not have. Without ACLs, the agent reports success for
+/// such an ID, on which scripts rely.
+fn unknown(id: &str, known: &BTreeMap<String, Service>) -> String {
+    let advice = match known.values().find(|instance| instance.service.eq_ignore_ascii_case(id)) {
+        Some(instance) => format!("For its instance of that service, use -id={}.", instance.id),
+        None => "Run this command on the host of the instance.".into(),
+    };
+    format!(
+        "Warning: This agent has no service with the ID {id:?}, so nothing has changed. {advice}"
+    )
 }
 
 /// The services that configuration files define.

@@ -27,6 +27,7 @@ use store::{
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
+    impact,
     keys::cannot_open,
     request::READ_TIMEOUT,
     user_file,
@@ -263,6 +264,9 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
 }
 
 async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
+    let warning = "This cluster has keys. The restore replaces them, and its sessions, ACLs and \
+                   intentions. To keep a copy, run 'quorate snapshot save' first.";
+    impact::confirm_if_keys(p, client, warning).await?;
     upload(p, client, file).await?;
     // The restore may have deleted the caller's token. Check again after a pause before warning,
     // because the leader soon recreates a configured `initial_management` token.

@@ -25,7 +25,7 @@ use quorate_host::process;
 
 use crate::{
     agent,
-    cli::parse::Parsed,
+    cli::{confirm, parse::Parsed},
     client::{http::Client, options},
     config::{plan::log::LogPlan, settings::Settings},
     output,
@@ -89,6 +89,13 @@ pub(crate) async fn keep_rules(p: &Parsed) -> ExitCode {
 
 /// `connect prepare`: sets up the host's network for virtual IPs, which needs root.
 pub(crate) fn prepare(p: &Parsed) -> ExitCode {
+    if p.is_on("remove") && kernel::has_listener() {
+        let warning = "A proxy serves the virtual addresses of this host. Programs lose their \
+                       connections to them.";
+        if let Err(why) = confirm::outage(p, &[warning.into()]) {
+            return output::fail(why);
+        }
+    }
     let find = |name: &str| name.parse().ok().or_else(|| process::user_id(name));
     let (done, what) = match (p.switch("remove"), p.given("user").map(|name| (name, find(name)))) {
         (Some(true), _) => (kernel::remove(), "Virtual addresses are removed from this host.\n"),

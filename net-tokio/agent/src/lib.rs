@@ -3,6 +3,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `impact` predicts the outages that a change would cause.
 //! - [`dns`] is the DNS server.
 //! - [`doctor`] collects diagnostic reports from all agents.
 //! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
@@ -31,6 +32,8 @@ pub mod eviction;
 #[doc(hidden)]
 pub mod external;
 pub mod handle;
+#[doc(hidden)]
+pub mod impact;
 #[doc(hidden)]
 pub mod keyring;
 pub mod metrics;

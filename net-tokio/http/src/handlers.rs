@@ -5,7 +5,7 @@
 //!
 //! - `acme` and `ca` issue certificates, and `proxy` configures proxies.
 //! - `leader` passes on what only the leader can answer, and `ui` serves the web UI.
-//! - `dry_run` tells the web UI what a token may do, and whether a text is valid.
+//! - `dry_run` says what a token may do, whether a text is valid, and what a change would break.
 //! - `doctor`, `host`, `metrics`, `monitor` and `problems` are for diagnosis.
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
 //! - `migration` compares this agent with Consul, and records that its host has moved.

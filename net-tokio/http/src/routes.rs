@@ -423,6 +423,8 @@ routes! {
     POST "/v1/quorate/permissions" HandlerChecks, Changes, Stays, Dc =>
         run!(dry_run::permissions),
         "which of these the token has: `[{\"Resource\", \"Access\", \"Name\", \"Prefix\"}]`";
+    POST "/v1/quorate/impact" HandlerChecks, Changes, Stays, Dc => run!(dry_run::impact),
+        "the outages that a change would cause, such as `{\"Action\": \"leave\"}`";
     POST "/v1/quorate/syntax/{format}" HandlerChecks, Changes, Stays, Dc => run!(dry_run::syntax),
         "the first error in the body, read as `json`, `hcl`, or the `rules` of a policy";
     GET "/v1/quorate/rules/{*service}" Filtered, Shows, Stays, Dc => run!(intentions::explain),

@@ -5,7 +5,7 @@
 
 import { CHANGE_MS, send } from './api.js';
 import { h } from './dom.js';
-import { loading, readOnly, result, write } from './forms.js';
+import { acceptsImpact, aclChange, loading, readOnly, result, write } from './forms.js';
 import { heading, link } from './parts.js';
 
 /** @import { Get, Outcome, Page, View } from './forms.js' */
@@ -21,6 +21,7 @@ import { heading, link } from './parts.js';
  * @property {(record: T) => Record<string, string>} facts Its fields in words, by their labels.
  * @property {(form: HTMLFormElement, old: T) => boolean | Promise<boolean>} [approves] Whether
  *   to save.
+ * @property {(old: T, record: T) => object} [change] The update, unless it is one of ACLs.
  */
 /**
  * `base`: the record when the editor opened. `values`: what the form said then.
@@ -103,6 +104,9 @@ export const saving = kind => async (form, { rest = '', edit }) => {
   const question = `Somebody else has changed this ${kind.name}. Save your changes anyway?`;
   if (seen && seen !== base.Hash && !confirm(question)) return {};
   if (await kind.approves?.(form, base) === false) return {};
+  const planned = { ...base, ...Object.fromEntries(changes) };
+  const change = kind.change?.(base, planned) ?? aclChange(kind.name, id, planned);
+  if (!await acceptsImpact(change)) return {};
   const now = await kind.read(get, id);
   if (!now || now.Hash !== seen) {
     throw new Error(`somebody else has just ${now ? 'changed' : 'deleted'} this ${kind.name}.`);

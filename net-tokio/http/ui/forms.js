@@ -141,15 +141,39 @@ export const namesIn = (form, name) => textIn(form, name).split(/[\s,]+/).filter
 export const write = async (method, path, body) =>
   (await send(path, { method, body: JSON.stringify(body), limit: CHANGE_MS })).data;
 
+const IMPACT_MS = 1000;
+
+/**
+ * The outages that a change would cause. A check that fails must not prevent the change.
+ * @type {(change: object) => Promise<string[]>}
+ */
+const impactOf = change =>
+  send('/v1/quorate/impact', { method: 'POST', body: JSON.stringify(change), limit: IMPACT_MS })
+    .then(answer => answer.data, () => []);
+
+/** Whether a change is harmless, or the reader wants it anyway. @param {object} change */
+export const acceptsImpact = async change => {
+  const warnings = await impactOf(change);
+  return warnings.length === 0 || confirm([...warnings, 'Save it anyway?'].join('\n\n'));
+};
+
+/** Without `record`, a deletion. @type {(kind: string, id: string, record?: object) => object} */
+export const aclChange = (kind, id, record) =>
+  ({ Action: 'acl', Kind: kind, ID: id, Record: record });
+
 /**
  * The action of a `deleteButton`.
+ * @template T
  * @param {string} kind
  * @param {string} path The route without the ID.
  * @param {string} effect What the confirmation warns of.
- * @returns {(button: HTMLElement) => Promise<Outcome>}
+ * @param {(id: string, page: Page<T>) => object} [change] The deletion, unless it is one of ACLs.
+ * @returns {(button: HTMLElement, page: Page<T>) => Promise<Outcome>}
  */
-export const deletion = (kind, path, effect) => async ({ dataset: { id = '', name } }) => {
-  if (!confirm(`Delete the ${kind} ${name}?\n\n${effect}`)) return {};
+export const deletion = (kind, path, effect, change) => async (button, page) => {
+  const { id = '', name } = button.dataset;
+  const warnings = await impactOf(change?.(id, page) ?? aclChange(kind, id));
+  if (!confirm([`Delete the ${kind} ${name}?`, effect, ...warnings].join('\n\n'))) return {};
   await write('DELETE', `${path}/${encodeURIComponent(id)}`);
   return { say: `Deleted the ${kind} ${name}.` };
 };

@@ -4,8 +4,8 @@
 import { h } from './dom.js';
 import { editor, idIn, isEdit, saving } from './editor.js';
 import {
-  choices, columns, createForm, deleteButton, deletion, editLink, entry, field, filteredList,
-  loading, readOnly, result, textIn, write,
+  acceptsImpact, choices, columns, createForm, deleteButton, deletion, editLink, entry, field,
+  filteredList, loading, readOnly, result, textIn, write,
 } from './forms.js';
 import { dot, heading, link, linkTo, none, tags } from './parts.js';
 import { may, maySome } from './permissions.js';
@@ -67,12 +67,17 @@ const fields = (i = {}) => {
   ];
 };
 
+/** Replaces `old` by `now`. @type {(old?: Intention, now?: Partial<Intention>) => object} */
+const change = (old, now) =>
+  ({ Action: 'intentions', Edits: [old && { ...old, Action: null }, now].filter(Boolean) });
+
 /** @type {Kind<Intention>} */
 const kind = {
   name: 'intention',
   path: PATH,
   address: () => '#/intentions',
   nameOf,
+  change,
   read: async (get, id) =>
     /** @type {Intention[]} */ ((await get(PATH)).data).find(i => i.ID === id),
   values: form => ({
@@ -115,6 +120,7 @@ const show = (rest, page) => isEdit(rest) ? showEditor(idIn(rest), page) : ['Int
 /** @type {(form: HTMLFormElement) => Promise<Outcome>} */
 const create = async form => {
   const intention = kind.values(form);
+  if (!await acceptsImpact(change(undefined, intention))) return {};
   // Unlike PUT, this never replaces an intention.
   await write('POST', PATH, intention);
   form.reset();
@@ -122,7 +128,8 @@ const create = async form => {
 };
 
 const remove = deletion('intention', PATH,
-  'The next matching intention or the default policy then decides about these connections.');
+  'The next matching intention or the default policy then decides about these connections.',
+  (id, /** @type {Page<Intention[]>} */ page) => change(page.data?.find(i => i.ID === id)));
 
 export const intentions = { show, query: () => PATH, isStandalone: true,
   catalog: () => ({ services: MAX_SUGGESTIONS }),

@@ -4,6 +4,7 @@
 mod connections;
 mod expired;
 mod hosts;
+pub(super) mod preview;
 mod rights_cache;
 
 use std::{

@@ -351,8 +351,6 @@ const AUTOPILOT: &[Flag] = &[
     one("upgrade-version-tag", "name", ""),
 ];
 
-const RECOVER: &[Flag] = &[switch("yes", "Do not ask for confirmation.")];
-
 const CA: &[Flag] = &[
     one("days", "days", "Lifetime of the CA certificate. Default 1825 (5 years)."),
     one("domain", "name", "Domain of the cluster, for the names of the files. Default consul."),
@@ -434,7 +432,7 @@ pub(super) const ROWS: &[Spec] = &[
     ask("operator autopilot state", Ask::AutopilotState, &[FORMAT, READ]),
     ask("operator bootstrap status", Ask::BootstrapStatus, &[]),
     ask("operator raft list-peers", Ask::RaftPeers, &[READ]),
-    ask("operator raft recover", Ask::RaftRecover, &[RECOVER]),
+    ask("operator raft recover", Ask::RaftRecover, &[]),
     ask("operator raft remove-peer", Ask::RaftRemove, &[REMOVE_PEER, READ]),
     ask("operator raft transfer-leader", Ask::RaftTransfer, &[TRANSFER, READ]),
     ask("reload", Ask::Reload, &[]),

@@ -353,6 +353,11 @@ impl AclResolver {
         secret.map_or(Caller::Anybody, |secret| Caller::new(secret))
     }
 
+    /// Whether DNS has a token of its own, and so does not use the default token.
+    pub(crate) fn has_dns_token(&self) -> bool {
+        self.tokens().dns.is_some()
+    }
+
     /// The caller to use when a request is forwarded to another datacenter. A local token exists
     /// only in this datacenter, so its owner is anonymous there.
     pub async fn elsewhere(&self, caller: &Caller) -> Caller {

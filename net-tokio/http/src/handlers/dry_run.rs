@@ -1,10 +1,10 @@
-//! What the web UI asks before a write: whether the token may do it, and whether a KV value or
-//! policy has valid syntax.
+//! What the web UI and the CLI ask before a write: whether the token may do it, whether a KV value
+//! or policy has valid syntax, and which outages it would cause.
 //!
-//! Both endpoints use `POST`, so a read-only client is refused, as it would be for the write
+//! All endpoints use `POST`, so a read-only client is refused, as it would be for the write
 //! itself.
 
-use quorate_agent::handle::AgentHandle;
+use quorate_agent::{handle::AgentHandle, impact::predict};
 use serde::Deserialize;
 use serde_json::json;
 use store::{
@@ -19,7 +19,8 @@ use crate::{call::Call, error::ApiError, reply::Reply};
 
 /// Maximum number of permissions that one request may ask about.
 const MAX_PERMISSIONS: usize = 256;
-/// Maximum size of a text whose syntax is checked. The syntax tree takes many times more memory.
+/// Maximum size of a text whose syntax is checked, and of a planned change. The syntax tree takes
+/// many times more memory.
 const MAX_TEXT_BYTES: usize = 512 << 10;
 
 #[derive(Deserialize)]
@@ -83,6 +84,18 @@ pub(crate) async fn permissions(_: &AgentHandle, call: &Call<'_>) -> Result<Repl
     // which derives policies from what tokens use.
     let who = call.who().clone().unobserved();
     Ok(call.reply(&Vec::from_iter(all.iter().map(|wanted| wanted.is_granted(&who)))))
+}
+
+/// `POST /v1/quorate/impact`.
+pub(crate) async fn impact(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let who = call.who().clone().unobserved();
+    if call.body.len() > MAX_TEXT_BYTES {
+        let what = format!("the change is too large to check; the limit is {MAX_TEXT_BYTES} bytes");
+        return Err(ApiError::Body(what));
+    }
+    let change = serde_json::from_slice(call.body)
+        .map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))?;
+    Ok(call.reply(&predict(handle, &who, &change).await))
 }
 
 /// `POST /v1/quorate/syntax/{format}`. The caller needs the permission to save the text:

@@ -70,8 +70,12 @@ impl AclState {
     /// Whether a service may connect to another one.
     pub fn may_connect(&self, source: &str, destination: &str) -> bool {
         let rule = self.intentions.deciding(source, destination);
-        let default = self.connects.unwrap_or_else(|| self.allows_by_default());
-        rule.map_or(default, |rule| rule.allows)
+        rule.map_or(self.connects_by_default(), |rule| rule.allows)
+    }
+
+    /// Whether services may connect if no intention matches.
+    pub fn connects_by_default(&self) -> bool {
+        self.connects.unwrap_or_else(|| self.allows_by_default())
     }
 }
 
