@@ -51,7 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// which limits that work to about 5% of a core.
 const PAUSE_PER_RECORD: Duration = Duration::from_micros(50);
 /// Before this agent rejects a write, it waits this long for the leader to confirm that the records
-/// behind the decision are current.
+/// behind the decision are current. A write that needs no leader waits equally long for one.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of tombstones of external records that Raft keeps. If an agent is offline during
 /// more removals than this, its stale copy brings the oldest removed records back.
@@ -90,7 +90,8 @@ pub struct Draft {
     pub reads: BTreeSet<RecordKey>,
     /// The records to write or remove, in order.
     pub writes: Vec<Entry>,
-    /// Whether the write must go through Raft, if the cluster has servers.
+    /// Whether the write must go through Raft, if the cluster has servers. Other writes go through
+    /// Raft only while a leader answers, so that a concurrent check-and-set notices them.
     pub needs_order: bool,
     /// Whether the request is refused. Nothing is written then, not even KV keys.
     pub is_refused: bool,
@@ -228,6 +229,7 @@ pub async fn write<T>(
     let mut keys = BTreeSet::new();
     let mut turn = None;
     let mut has_old_leader = false;
+    let mut has_tried_log = false;
     let end = Instant::now() + 3 * LEADER_TIMEOUT;
     for attempt in 0_u64.. {
         if Instant::now() >= end {
@@ -241,7 +243,9 @@ pub async fn write<T>(
         if needs_order && !draft.is_refused {
             await_cluster(handle).await?;
         }
-        let is_logged = needs_order && !has_old_leader && has_log(&handle.view());
+        let has_writes = !draft.is_refused && !draft.writes.is_empty();
+        let prefers_log = has_writes && !has_tried_log && handle.view().lead().is_some();
+        let is_logged = (needs_order || prefers_log) && !has_old_leader && has_log(&handle.view());
         if draft.is_refused && !is_logged {
             return Ok((decision, Ok(Vec::new())));
         }
@@ -264,6 +268,15 @@ pub async fn write<T>(
         debug_assert!(is_logged || turn.is_some(), "a write outside Raft must hold the lock");
         let committed = match (is_logged, draft.is_refused) {
             (false, _) => commit_locally(handle, caller, ops, &change).await,
+            // KV operations must not be repeated, and need a leader anyway.
+            (true, false) if !needs_order && ops.is_empty() => {
+                let answer = timeout(CONFIRM_TIMEOUT, commit(handle, caller, ops, &change)).await;
+                let Ok(Ok(committed)) = answer else {
+                    has_tried_log = true;
+                    continue;
+                };
+                Ok(committed)
+            }
             (true, false) => commit(handle, caller, ops, &change).await,
             (true, true) => {
                 match timeout(CONFIRM_TIMEOUT, commit(handle, caller, ops, &change)).await {

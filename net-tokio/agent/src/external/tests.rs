@@ -121,13 +121,26 @@ fn only_an_ordered_write_waits_until_the_agent_knows_whether_there_are_servers()
 }
 
 #[test]
-fn only_an_ordered_write_goes_to_the_log() {
+fn a_write_that_needs_no_order_outlasts_a_silent_leader() {
+    simulate(async |rig| {
+        let agent = rig.start(server(1));
+        rig.lead(1, 1);
+        agent.script(|_| None);
+        let draft = Draft { writes: vec![node("a")], ..Draft::default() };
+        let (result, time) = timed(put(&agent, draft)).await;
+        assert!(result.is_ok() && time < 2 * CONFIRM_TIMEOUT, "{result:?} after {time:?}");
+        assert!(has(&agent, node("a")).await);
+    });
+}
+
+#[test]
+fn all_writes_go_to_the_log_while_there_is_a_leader() {
     simulate(async |rig| {
         let (agent, _running) = rig.start_leader(None).await;
         for (name, needs_order) in [("a", false), ("b", true)] {
             put(&agent, Draft { needs_order, ..ordered(vec![node(name)]) }).await.unwrap();
             assert!(has(&agent, node(name)).await);
-            assert_eq!(changes(&agent).len(), usize::from(needs_order));
+            assert_eq!(changes(&agent).len(), 1);
         }
     });
 }
