@@ -11,6 +11,17 @@ groups:
         annotations:
           summary: Prometheus scrapes no agent.
           description: Check the agent that Prometheus asks, and the token.
+      - alert: QuorateDatacenterDown
+        # The look back keeps the alert when the targets vanish with the agent that lists them.
+        expr: >-
+          count by (datacenter) (max_over_time(up{job="quorate"}[1d]))
+          unless on (datacenter) up{job="quorate"} == 1
+          and on () up{job="quorate"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: No agent of the datacenter {{ $labels.datacenter }} gives metrics.
+          description: Check its network and hosts, beginning with the agent that Prometheus asks.
       - alert: QuorateAgentDown
         expr: up{job="quorate"} == 0 and on (job) up == 1
         for: 5m
@@ -18,6 +29,44 @@ groups:
         annotations:
           summary: The agent of {{ $labels.instance }} gives no metrics.
           description: Start it, or remove the host. Run 'quorate doctor'.
+
+      - alert: QuorateServiceDown
+        # Every server reports the services. One that is cut off must not raise the alert alone.
+        expr: max by (datacenter, service) (quorate_service_instances{status!="critical"}) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The service {{ $labels.service }} has no healthy instance in {{ $labels.datacenter }}.
+          description: Run 'quorate why {{ $labels.service }}'.
+      - alert: QuorateServiceDegraded
+        expr: >-
+          min by (datacenter, service) (quorate_service_instances{status="critical"}) > 0
+          and on (datacenter, service) quorate_service_instances{status!="critical"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} instances of {{ $labels.service }} in {{ $labels.datacenter }} are critical.'
+          description: Run 'quorate why {{ $labels.service }}'.
+      - alert: QuorateServiceGone
+        expr: >-
+          max by (datacenter, service) (max_over_time(quorate_service_instances[1h]))
+          unless on (datacenter, service) quorate_service_instances
+          and on (datacenter) quorate_services_omitted == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The last instance of {{ $labels.service }} has left the catalog of {{ $labels.datacenter }}.
+          description: If that was not intended, run 'quorate history {{ $labels.service }}'.
+      - alert: QuorateDoctorFinding
+        # Failing checks have the alerts above.
+        expr: >-
+          max by (datacenter, id) (quorate_doctor_findings{severity="fault", id!="check-failing"}
+          or quorate_doctor_findings{id=~"agent-token-expiring|disk-low|dns-not-forwarded"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: quorate doctor reports {{ $labels.id }} in {{ $labels.datacenter }}.
+          description: Run 'quorate doctor' on a server for the hosts and the repair.
 
       - alert: QuorateNoLeader
         expr: max by (datacenter) (quorate_store_has_leader) == 0

@@ -237,3 +237,86 @@ tests:
         exp_samples:
           - {labels: '{alertname="QuorateProxyDown", instance="s1"}', value: 1}
           - {labels: '{alertname="QuorateMeshConnectionsFail"}', value: 1}
+
+  - name: a datacenter is lost, and its targets vanish
+    interval: 1m
+    input_series:
+      - series: 'up{job="quorate", datacenter="dc1", instance="s1"}'
+        values: 1+0x120
+      - series: 'up{job="quorate", datacenter="dc2", instance="b"}'
+        values: 1+0x9 0 0 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="QuorateDatacenterDown"}', value: 1}
+
+  - name: a service loses one instance, then the other, and is deregistered
+    interval: 1m
+    input_series:
+      - series: 'up{job="quorate", datacenter="dc1", instance="s1"}'
+        values: 1+0x120
+      - series: 'quorate_services_omitted{datacenter="dc1"}'
+        values: 0+0x120
+      - series: 'quorate_service_instances{datacenter="dc1", instance="s1", service="web", status="passing"}'
+        values: 1+0x19 0+0x9 stale
+      - series: 'quorate_service_instances{datacenter="dc1", instance="s1", service="web", status="critical"}'
+        values: 1+0x19 2+0x9 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples:
+          - {labels: '{alertname="QuorateServiceDegraded"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="QuorateServiceDown"}', value: 1}
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="QuorateServiceGone"}', value: 1}
+      - expr: *firing
+        eval_time: 100m
+        exp_samples: []
+
+  - name: only a server that is cut off takes a service for dead
+    interval: 1m
+    input_series:
+      - series: 'up{job="quorate", datacenter="dc1", instance="s1"}'
+        values: 1+0x120
+      - series: 'quorate_service_instances{datacenter="dc1", instance="s1", service="web", status="passing"}'
+        values: 1+0x30
+      - series: 'quorate_service_instances{datacenter="dc1", instance="s1", service="web", status="critical"}'
+        values: 0+0x30
+      - series: 'quorate_service_instances{datacenter="dc1", instance="s2", service="web", status="passing"}'
+        values: 0+0x30
+      - series: 'quorate_service_instances{datacenter="dc1", instance="s2", service="web", status="critical"}'
+        values: 1+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: doctor has a fault, and advice that needs no alert
+    interval: 1m
+    input_series:
+      - series: 'up{job="quorate", datacenter="dc1", instance="s1"}'
+        values: 1+0x120
+      - series: 'quorate_doctor_findings{datacenter="dc1", id="not-listening", severity="fault"}'
+        values: 1+0x9 stale
+      - series: 'quorate_doctor_findings{datacenter="dc1", id="no-tls", severity="advice"}'
+        values: 1+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="QuorateDoctorFinding"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []

@@ -2,6 +2,7 @@
 //! faults are mostly tested in the simulator.
 
 pub(crate) mod large;
+mod path;
 mod reports;
 mod setup;
 
@@ -132,7 +133,7 @@ fn why_reads_dns_names_and_knows_of_certificates_and_connections() {
             connect {{ sidecar_service {{}} }} }}"#
     );
     let agent = lab.agent("one", "127.0.0.11").server().arg(config).start();
-    for name in ["db.service.consul", "b.a.DB.service.dc1.consul.", "_db._a.service.example.com"] {
+    for name in ["db.service.consul", "b.a.DB.service.dc1.consul.", "_db._a.service.consul"] {
         prints(&agent, &["why", name], ":7000): in DNS\n");
     }
     prints(&agent, &["why", "a.c.db.service.consul"], "not in DNS\n    it lacks a tag");

@@ -1,8 +1,9 @@
-//! `why`: shows which instances of a service are not in DNS, since when and why. Without a service,
-//! it shows all problems, the worst first.
+//! `why`: shows which instances of a service are not in DNS, since when and why, and which step
+//! on the path to them fails. Without a service, it shows all problems, the worst first.
 
 mod connections;
 mod dns_name;
+mod path;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,7 @@ use net_tokio::{
     base::text::gist,
     catalog::{
         changes::changed_at,
-        doctor::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed},
+        doctor::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed, trace::Trace},
     },
     http::responses::{Kind, Problem, Reason},
 };
@@ -60,12 +61,32 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let parameters = Vec::from_iter(at.as_deref().map(|at| ("at", Some(at))));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = second.and_then(|at| at.try_into().ok()).map_or(now, Duration::from_secs);
-    let shown = answer(Inquiry { p, client, parameters: &parameters, now }, name).await?;
+    // The path has no history, and begins at this host.
+    let has_path = !name.is_empty() && at.is_none() && p.given("datacenter").is_none();
+    let trace = if has_path { path::follow(client, name).await } else { None };
+    let trace = trace.as_ref();
+    let failures = trace.map(path::failures).unwrap_or_default();
+    let cx = Inquiry { p, client, parameters: &parameters, now, trace };
+    // Standard output already has the critical checks, so their repair is only a note.
+    let is_note = trace.is_some_and(path::has_only_checks);
+    let shown = match answer(cx, name).await {
+        Ok(shown) if is_note => shown,
+        Ok(shown) => shown + &failures,
+        Err(e) if failures.is_empty() => return Err(e),
+        Err(e) => return refuse(format!("{e}\n{failures}").trim_end()),
+    };
     if let Some(at) = second.and_then(|at| Timestamp::from_second(at).ok()) {
         // This note goes to standard error, because programs may parse the answer.
         eprintln!("As it was at {}:", history::local(at, &Zoned::now()));
     }
-    Ok(output::print(&shown))
+    let code = output::print(&shown);
+    if is_note {
+        eprint!("{failures}");
+    }
+    if let Some(note) = trace.and_then(|trace| path::coverage(trace, name)) {
+        eprintln!("{note}");
+    }
+    Ok(code)
 }
 
 /// The context of one `why` command: its flags, the HTTP client, and the query parameters that
@@ -76,6 +97,8 @@ struct Inquiry<'a> {
     client: &'a Client,
     parameters: Parameters<'a>,
     now: Duration,
+    /// The path to the name, if the agent has followed it.
+    trace: Option<&'a Trace>,
 }
 
 impl Inquiry<'_> {
@@ -96,7 +119,25 @@ async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
         return answer;
     }
     let known: Vec<String> = cx.client.get_raw("/v1/catalog/datacenters").await.unwrap_or_default();
-    let Some(wanted) = DnsName::parse(name, &known) else { return answer };
+    // Only the agent knows the service behind a prepared query, or behind a name with many dots.
+    let traced = cx.trace.map(|trace| trace.service.as_str()).filter(|name| !name.is_empty());
+    let has_fault = cx.trace.and_then(path::name_fault).is_some();
+    let wanted = match (DnsName::parse(name, &known), traced) {
+        (Some(parsed), Some(name)) if has_fault || parsed.name.eq_ignore_ascii_case(name) => parsed,
+        (_, Some(name)) => DnsName { name, ..DnsName::default() },
+        (Some(parsed), None) => parsed,
+        (None, None) => return answer,
+    };
+    if let Some(datacenter) = wanted.datacenter
+        && !known.is_empty()
+        && !known.iter().any(|known| known.eq_ignore_ascii_case(datacenter))
+    {
+        return refuse(format!(
+            "No path to datacenter '{datacenter}'. Use one of {}, or connect it with 'quorate \
+             join -wan ADDRESS' on a server.",
+            printable(&listed(&known), &[])
+        ));
+    }
     let parameters = [cx.parameters, &[("dc", wanted.datacenter)]].concat();
     of_service(Inquiry { parameters: &parameters, ..cx }, &wanted).await
 }
@@ -157,7 +198,10 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
             Err(e) => refuse(format!("{e}\n{more}").trim_end()),
         };
     }
-    let Diagnosis { node, mut findings, .. } = quick_findings(cx).await;
+    let Diagnosis { node, mut findings, .. } = match cx.trace {
+        Some(trace) if !trace.service.is_empty() => Diagnosis::default(),
+        _ => quick_findings(cx).await,
+    };
     findings.retain(|f| f.services.iter().any(|service| service.eq_ignore_ascii_case(name)));
     let is_denied = findings.iter().any(|f| f.id == DNS_DENIED && f.nodes.contains(&node));
     for i in &mut all {
@@ -165,6 +209,8 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
             i.left_out = Some(format!("it lacks a tag of this name: {}", wanted.tags));
         } else if is_denied {
             i.left_out = Some(format!("the DNS token of {node} may not read it"));
+        } else {
+            i.left_out = cx.trace.and_then(path::name_fault);
         }
     }
     let shown: String = all.iter().map(|i| explain(i, cx.now)).collect();

@@ -90,8 +90,15 @@ pub(super) async fn follow<T: DeserializeOwned>(
     }
 }
 
-/// Sends the proxy's connection counts to the agent. Undelivered counts stay in `waiting`.
+/// Sends the proxy's incidents and counts to the agent. Undelivered counts stay in `waiting`.
 pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Count>) {
+    let incidents = proxy.incidents();
+    if !incidents.is_empty() {
+        let body = serde_json::to_vec(&incidents).unwrap_or_default().into();
+        // An older agent lacks the route, and a lasting failure is reported again anyway.
+        let path = "/v1/quorate/proxy/incidents";
+        let _ = client.exchange(Method::POST, path, body, REQUEST_TIMEOUT).await;
+    }
     // Take new counts only after the old ones are delivered. The proxy keeps adding up meanwhile.
     if waiting.is_empty() {
         *waiting = proxy.counts();

@@ -7,15 +7,23 @@
 //! - `apart` notices that this agent is separated from servers that still run.
 //! - `arrival` warns if this agent has joined but receives no catalog.
 //! - `facts` reads the state of this agent, and `ports` tests the ports of other hosts.
+//! - `inquiry` examines a name for `quorate why`.
+//! - `probes` tests the ports of this host.
+//! - `mesh` reads what the proxies have reported, and who uses the mesh.
 //! - `scrape` fetches the metrics of other agents over the same connections.
+//! - `gauges` has the metrics about services and findings.
 //! - `wire` has the connections and their messages.
 //! - `latest` shares results between callers.
 
 mod apart;
 mod arrival;
 mod facts;
+mod gauges;
+mod inquiry;
 mod latest;
+mod mesh;
 mod ports;
+mod probes;
 mod scrape;
 mod wire;
 
@@ -26,11 +34,16 @@ use quorate_base::{
     task::{self, BoxFuture},
 };
 use quorate_catalog::{
-    doctor::report::{Reach, Report, Response, Survey, is_expected},
+    doctor::{
+        diagnose,
+        observation::{PROBED, is_observation},
+        report::{Notice, Reach, Report, Response, Survey, is_expected},
+    },
     lead::obstacle,
     view::{Member, Status},
 };
 use quorate_core::NodeId;
+use quorate_host::thread::spawn_blocking;
 use tokio::{
     task::{JoinSet, yield_now},
     time::{Instant, sleep, timeout, timeout_at},
@@ -42,6 +55,7 @@ use crate::{
 };
 pub use apart::report_left;
 pub use facts::DoctorConfig;
+pub use inquiry::inquire;
 use latest::{Latest, MAX_AGE, Reuse};
 pub use scrape::{ScrapeError, Scraper};
 use wire::{Dialer, REPORTS_SINCE, SessionKind};
@@ -69,6 +83,8 @@ const MAX_ANSWERED: usize = 256;
 /// Maximum number of noticed problems, and of services that ACLs hide from DNS, in a report that is
 /// sent to another agent.
 const MAX_SENT_ITEMS: usize = 48;
+/// Maximum size of the observations in a report that is sent to another agent.
+const MAX_OBSERVED_BYTES: usize = 64 << 10;
 
 /// Collects the diagnostic reports of other agents, and serves this agent's report to them.
 #[derive(Debug)]
@@ -105,10 +121,11 @@ impl Doctor {
         let lan = Arc::clone(&doctor).serve(doctor.dialer.clone());
         let wan = doctor.wan.clone().map(|dialer| Arc::clone(&doctor).serve(dialer));
         let arrival = arrival::watch(doctor.dialer.handle.clone());
+        let gauges = Arc::clone(&doctor).examine_for_metrics();
         let serve = async move {
             match wan {
-                Some(wan) => _ = tokio::join!(biased; lan, wan, arrival),
-                None => _ = tokio::join!(biased; lan, arrival),
+                Some(wan) => _ = tokio::join!(biased; lan, wan, arrival, gauges),
+                None => _ = tokio::join!(biased; lan, arrival, gauges),
             }
         };
         (doctor, Box::pin(serve))
@@ -123,6 +140,19 @@ impl Doctor {
     /// at all.
     pub async fn unlisted_server(&self) -> Option<SocketAddr> {
         apart::running_server(&self.dialer).await
+    }
+
+    /// Examines the cluster for as long as somebody scrapes the findings as metrics.
+    async fn examine_for_metrics(self: Arc<Self>) {
+        loop {
+            self.scraper.gauges.wanted.notified().await;
+            let Some(survey) = self.survey().await else { return };
+            let interval = gauges::interval(&survey.view);
+            if let Ok(diagnosis) = spawn_blocking(move || diagnose(&survey, &|_| true)).await {
+                self.scraper.gauges.set(diagnosis.findings);
+            }
+            sleep(interval).await;
+        }
     }
 
     fn serve(self: Arc<Self>, dialer: Dialer) -> BoxFuture<'static, ()> {
@@ -269,7 +299,10 @@ impl Doctor {
         let work = async move {
             let Self { dialer, wan, config, started, .. } = &*own;
             let tests = ports::test(dialer, wan.as_ref());
-            let (tests, rest) = tokio::join!(biased; tests, facts::measure(&dialer.handle, config));
+            let probed = probes::run(&dialer.handle, own.scraper.has_started());
+            let measured = facts::measure(&dialer.handle, config);
+            let (tests, probed, mut rest) = tokio::join!(biased; tests, probed, measured);
+            rest.notices.extend(probed.iter().map(|seen| seen.notice(PROBED)));
             facts::read(&dialer.handle, config, *started, Report { tests, ..rest })
         };
         let reuse = Reuse { if_unchanged, ..Reuse::default() };
@@ -291,8 +324,23 @@ impl Doctor {
         let reuse = self.reuse_time().max(MIN_REPORT_REUSE);
         let report = self.own_report(reuse).await.ok_or(io::ErrorKind::Interrupted)?;
         let mut report = Report::clone(&report);
-        report.notices.truncate(MAX_SENT_ITEMS);
+        limit(&mut report.notices);
         report.hidden_from_dns.truncate(MAX_SENT_ITEMS);
         session.send(&report).await
     }
+}
+
+/// Shortens the notices of a report. Observations have a limit of their own, so that many of them
+/// displace no other notice.
+fn limit(notices: &mut Vec<Notice>) {
+    let mut others = 0;
+    let mut observed_bytes = 0;
+    notices.retain(|notice| {
+        if is_observation(notice) {
+            observed_bytes += notice.detail.len();
+            return observed_bytes <= MAX_OBSERVED_BYTES;
+        }
+        others += 1;
+        others <= MAX_SENT_ITEMS
+    });
 }

@@ -25,6 +25,7 @@ mod updates;
 
 pub use endpoints::{local, reach, wait_for_instances};
 pub use error::ProxyConfigError;
+pub(crate) use setup::held_sidecars;
 pub use setup::{Wanted, full_setup, setup};
 pub use sidecar::merge_central_config;
 pub use updates::News;

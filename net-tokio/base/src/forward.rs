@@ -64,7 +64,8 @@ impl Forwarder {
 
     /// Asks one recursor over UDP, and again over TCP if the reply is truncated. If TCP fails,
     /// returns the truncated reply.
-    async fn ask(&self, to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Message> {
+    #[doc(hidden)]
+    pub async fn ask(&self, to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Message> {
         let reply = timeout(self.timeout, exchange(to, raw, query)).await??;
         let truncated = match reply {
             Reply::Whole(m) => return Ok(m),

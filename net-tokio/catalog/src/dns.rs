@@ -2,6 +2,8 @@
 //! settings (`Zone`) and its copy of the catalog (`View`).
 
 pub mod answer;
+#[doc(hidden)]
+pub mod meaning;
 pub mod owner;
 pub mod service;
 pub mod wire;

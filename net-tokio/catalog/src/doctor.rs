@@ -5,36 +5,70 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `trace` follows the path for a name, and `mesh` for connections that have failed.
+//! - `name` explains the answer of DNS, which is one step of the path.
+//! - `path` has the steps from a program to a service.
+//! - `reader` decides who may read a finding.
+//! - `repairs` turns observations into findings.
 //! - `rebuild` corrects the findings of the other modules after `init -restore`.
 //! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
 //! - `settings` has the rules for changes that have not taken effect.
 //! - `records` compares the records of enrolled hosts with the members and voters.
 //! - `finding` has the result of the rules.
+//! - `observation` has what agents have observed on the path.
 //! - [`report`] has the input of the rules.
 
 mod finding;
 mod hosts;
+mod mesh;
 #[doc(hidden)]
 pub mod migration;
+mod name;
 mod network;
+#[doc(hidden)]
+pub mod observation;
+#[doc(hidden)]
+pub mod path;
+mod reader;
 mod rebuild;
 mod records;
+mod repairs;
 pub mod report;
 mod servers;
 mod services;
 mod settings;
 mod setup;
-
-use std::collections::BTreeMap;
+#[doc(hidden)]
+pub mod trace;
 
 use store::manage::ops::HostSummary;
 
-pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, Severity, listed};
+pub use finding::{
+    CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, Severity, listed, merge,
+};
+pub use mesh::own_connections;
 pub use network::is_closed_to_all;
+pub use reader::Reader;
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
+use repairs::{AGENT_TOKEN, Audience};
 use report::{Survey, is_expected};
-pub use services::own_connections;
-pub use setup::reminders;
+
+/// Pairs of a cause and its symptom. A host with the cause is not reported for the symptom, whose
+/// repair would not help.
+const SYMPTOMS: [(&str, &str); 6] = [
+    (HOST_TOKEN, AGENT_TOKEN),
+    (HOST_TOKEN, DNS_DENIED),
+    (AGENT_TOKEN, DNS_DENIED),
+    (HOST_TOKEN, "proxy-down"),
+    ("proxy-token", "proxy-down"),
+    ("dns-unreachable", "dns-not-forwarded"),
+];
+
+/// The advice that does not affect the exit code of `doctor`. See [`Examination::reminders`].
+#[doc(hidden)]
+pub fn reminders(survey: &Survey) -> Vec<Finding> {
+    [setup::reminders(survey), repairs::observed(survey, Audience::Reminders)].concat()
+}
 
 /// Diagnoses the cluster from the agents' reports in `survey`. Returns the problems that `may_read`
 /// allows, faults before advice. Those that differ only in their nodes and services are merged.
@@ -71,17 +105,14 @@ pub fn diagnose_hosts(
     servers::failed_snapshots(survey, &mut found);
     settings::examine(survey, &mut found);
     setup::examine(survey, &mut found);
-    // Do not report `dns-denied` for a host that is already reported for its missing ACL token. DNS
-    // uses that token, so replacing it with `quorate join` fixes both problems.
-    let tokenless = found.iter().filter(|f| f.id == HOST_TOKEN && may_read(f));
-    let tokenless = tokenless.flat_map(|f| f.nodes.clone()).collect();
-    found.retain(|f| f.id != DNS_DENIED || f.nodes.is_disjoint(&tokenless));
-    let mut merged = BTreeMap::<_, Finding>::new();
-    for one in found.into_iter().filter(may_read) {
-        let key = (one.severity, one.id.clone(), one.cause.clone(), one.fix.clone());
-        let same = merged.entry(key).or_insert_with(|| one.clone());
-        same.nodes.extend(one.nodes);
-        same.services.extend(one.services);
+    found.extend(repairs::observed(survey, Audience::Findings));
+    if is_connected {
+        found.extend(mesh::examine(survey, &found));
+    }
+    for (cause, symptom) in SYMPTOMS {
+        let causes = found.iter().filter(|f| f.id == cause && may_read(f));
+        let explained = causes.flat_map(|f| f.nodes.clone()).collect();
+        found.retain(|f| f.id != symptom || f.nodes.is_disjoint(&explained));
     }
     let agents = survey.view.members().filter(|m| is_expected(&survey.view, m)).count();
     Diagnosis {
@@ -89,6 +120,6 @@ pub fn diagnose_hosts(
         agents,
         is_partial: survey.agents().count() < agents,
         answered: survey.reports().count(),
-        findings: merged.into_values().collect(),
+        findings: merge(found.into_iter().filter(may_read)),
     }
 }

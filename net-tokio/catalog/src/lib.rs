@@ -4,7 +4,8 @@
 //! A module uses only those below it in this list:
 //!
 //! - `testing` has a small cluster for the tests of all crates.
-//! - [`dns`] computes DNS answers, and [`doctor`] what is wrong with a cluster.
+//! - [`doctor`] finds what is wrong with a cluster.
+//! - [`dns`] computes DNS answers.
 //! - [`services`] has the definitions of services and checks, and the registry of an agent.
 //! - [`history`] knows what has changed, and what would have been answered before.
 //! - [`events`] has user events and their filters.

@@ -420,6 +420,8 @@ routes! {
         "what is wrong now, the worst first; `?limit=`; blocking";
     GET "/v1/quorate/doctor" HandlerChecks, Shows, Stays, Dc => run!(doctor::examine),
         "asks all agents, and lists faults and unsafe settings with their repairs";
+    GET "/v1/quorate/path/{*name}" HandlerChecks, Shows, Stays, Host => run!(doctor::path),
+        "the steps from a program to a service or DNS name, and which of them fail";
     POST "/v1/quorate/permissions" HandlerChecks, Changes, Stays, Dc =>
         run!(dry_run::permissions),
         "which of these the token has: `[{\"Resource\", \"Access\", \"Name\", \"Prefix\"}]`";
@@ -431,6 +433,8 @@ routes! {
         "which services may not connect to this one, in a few words; blocking";
     POST "/v1/quorate/proxy/counts" HandlerChecks, Changes, Stays, Proxy =>
         run!(connections::count), "what a proxy has counted since its last report";
+    POST "/v1/quorate/proxy/incidents" HandlerChecks, Changes, Stays, Proxy =>
+        run!(connections::incidents), "why connections and listeners of a proxy have failed";
     GET "/v1/quorate/connections/{*service}" Filtered, Shows, Stays, Dc =>
         run!(connections::of_service),
         "who was seen to connect to a service, and to whom it connects; blocking";

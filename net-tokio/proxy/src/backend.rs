@@ -81,14 +81,7 @@ impl<'a> Backend<'a> {
         if one.port == 0 {
             return Self::new(service, Some(one), vec![(one.socket_path.clone(), 0)]);
         }
-        let is_any = |given: &str| given.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-        // Also try loopback, where a service listens if only the proxy should reach it.
-        let candidates = match one.address.as_str() {
-            "localhost" => vec![LOOPBACK_V4, LOOPBACK_V6],
-            given if !given.is_empty() && given != advertised && !is_any(given) => vec![given],
-            _ if has_address => vec![advertised, LOOPBACK_V4, LOOPBACK_V6],
-            _ => vec![LOOPBACK_V4, LOOPBACK_V6],
-        };
+        let candidates = local_addresses(&one.address, advertised, has_address);
         let addresses = candidates.into_iter().map(|address| (address.to_owned(), one.port));
         Self::new(service, Some(one), addresses.collect())
     }
@@ -168,6 +161,24 @@ impl<'a> Backend<'a> {
             }
         }
         Err(refused.or(failed).unwrap_or(BackendError::NoInstance))
+    }
+}
+
+/// The addresses at which the host proxy tries to reach an instance with the `registered` address.
+/// `has_address` says whether a local interface has the host's `advertised` address.
+#[doc(hidden)]
+pub fn local_addresses<'a>(
+    registered: &'a str,
+    advertised: &'a str,
+    has_address: bool,
+) -> Vec<&'a str> {
+    let is_any = |given: &str| given.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    // Also try loopback, where a service listens if only the proxy should reach it.
+    match registered {
+        "localhost" => vec![LOOPBACK_V4, LOOPBACK_V6],
+        given if !given.is_empty() && given != advertised && !is_any(given) => vec![given],
+        _ if has_address => vec![advertised, LOOPBACK_V4, LOOPBACK_V6],
+        _ => vec![LOOPBACK_V4, LOOPBACK_V6],
     }
 }
 

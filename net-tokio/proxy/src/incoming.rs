@@ -13,6 +13,7 @@ use super::{
     backend::{Backend, BackendError},
     handshake::{Opening, Verdict, hello},
     identity::{is_untimely, owner},
+    incidents::{Incident, IncidentKind},
     ledger::{REVOKED, Side, forbidden},
     pipe::Pipe,
     plan::Service,
@@ -115,6 +116,8 @@ impl Proxy {
             Ok(connected) => connected,
             Err(why) => {
                 pair.failed.fetch_add(1, Relaxed);
+                let error = why.to_string();
+                self.incidents.add(Incident::new(IncidentKind::Inbound, name, &source, &error));
                 let _ = opening.tell(Verdict::Unavailable).await;
                 return Err(format!("{name} does not accept the connection of {source}: {why}"));
             }

@@ -14,6 +14,7 @@
 //! - `port_owners` decides whether the process on a port is the service.
 //! - `accounts` knows units and users.
 //! - `ledger` has the open connections, and counts them. `shares` divides the open files.
+//! - `incidents` collects why connections and listeners fail.
 //! - `targets` chooses where a connection goes.
 //! - `balance` divides connections by weight.
 //! - `identity` has the certificate of a service, and checks those of others.
@@ -41,6 +42,8 @@ pub mod destinations;
 pub mod handover;
 mod handshake;
 mod identity;
+#[doc(hidden)]
+pub mod incidents;
 mod incoming;
 pub mod kernel;
 mod ledger;
@@ -59,6 +62,7 @@ mod targets;
 mod tests;
 mod tls;
 
+pub use backend::local_addresses;
 pub use callers::{Caller, CallerError, Callers, Holders};
 pub use delivery::{Delivery, PEER_KEEPALIVE};
 pub use port_owners::{OwnerConflict, OwnerError, PortOwner, PortOwners};

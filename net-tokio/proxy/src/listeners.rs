@@ -27,6 +27,7 @@ use tokio::{
 use super::{
     callers::{Caller, Callers},
     destinations::Destinations,
+    incidents::{Incident, IncidentKind, PROBE_ADDRESS},
     kernel,
     listener::{Accepted, Listener},
     plan::{Address, Destination, PATIENCE_MS, Setup, Upstream, join},
@@ -138,6 +139,7 @@ impl Dispatcher {
                 }
             };
             if let Err(line) = done {
+                report_unidentified(&proxy, &caller, &targets);
                 let line = format!("{line} {}", caller.about);
                 if proxy.ledger.admit_warning(&line) {
                     tracing::warn!(source = caller.name, destination = targets.name, "{line}");
@@ -153,6 +155,9 @@ impl Dispatcher {
         let Some(SocketAddr::V4(from)) = from else { return };
         let to = socket.local_addr().ok().and_then(|to| to.as_socket_ipv4());
         let Some(to) = to.filter(|to| !to.ip().is_loopback()) else { return };
+        if *to.ip() == PROBE_ADDRESS {
+            return;
+        }
         let mut callers = self.callers.locked();
         let destination = Destination { name: to.ip().to_string(), ..Destination::default() };
         let found = callers.identify(&self.proxy.setup(), from, to).and_then(|caller| {
@@ -160,6 +165,9 @@ impl Dispatcher {
         });
         match found {
             Ok((caller, targets)) => {
+                if store::names::host_of(&caller.name).is_none() {
+                    self.proxy.incidents.identified(&caller.about, &caller.name);
+                }
                 self.let_out(Accepted::Os(socket, true), caller, targets, PATIENCE_MS)
             }
             Err(why) => {
@@ -208,6 +216,20 @@ impl Dispatcher {
             // Yield, so that a flood of connections cannot starve the updates from the agent.
             tokio::task::consume_budget().await;
         }
+    }
+}
+
+/// Reports the program behind a failed connection, if it has only got the identity of its host.
+fn report_unidentified(proxy: &Proxy, caller: &Caller, targets: &Targets) {
+    let Caller { name, about, candidates } = caller;
+    if *name == proxy.setup().host
+        && let Ok(known) = targets.latest()
+    {
+        proxy.incidents.add(Incident {
+            candidates: candidates.clone(),
+            former: proxy.incidents.former_service(about),
+            ..Incident::new(IncidentKind::Unidentified, name, &known.reach.service, about)
+        });
     }
 }
 
@@ -300,6 +322,7 @@ impl Listeners {
             if *role == Role::Virtual && self.open.contains_key(address) {
                 self.check_host(address);
             }
+            self.report(address, role, &shared.proxy);
             let Some(OpenListener { socket, task }) = self.open.get_mut(address) else { continue };
             if task.as_ref().is_none_or(|(old, _)| old != role) {
                 let accept = Arc::clone(shared).accept(Arc::clone(socket), role.clone());
@@ -331,6 +354,28 @@ impl Listeners {
             }
             Err(_) => {}
         }
+    }
+
+    /// Reports a listener that gets no connections.
+    fn report(&self, address: &Address, role: &Role, proxy: &Proxy) {
+        let lacks_route = || kernel::local_interface(PROBE_ADDRESS.into()).is_none();
+        let error = match self.problems.get(address) {
+            Some(error) if !self.open.contains_key(address) => error.as_str(),
+            _ if *role == Role::Virtual && lacks_route() => "their local route was removed",
+            _ => return,
+        };
+        let setup = proxy.setup();
+        let service = match role {
+            Role::Incoming(Some(id)) => setup.sidecars.get(&**id).map(|sidecar| &sidecar.service),
+            Role::Outgoing(service, _) => Some(service),
+            Role::Incoming(None) | Role::Virtual => None,
+        };
+        let kind = match role {
+            Role::Virtual => IncidentKind::VirtualIps,
+            _ => IncidentKind::Listener,
+        };
+        let at = join(&address.0, address.1);
+        proxy.incidents.add(Incident::new(kind, service.unwrap_or(&setup.host), &at, error));
     }
 
     fn listen(&mut self, address: &Address, role: &Role, setup: &Setup) {

@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     handshake::{Opening, Verdict},
+    incidents::{Incident, IncidentKind},
     ledger::{REVOKED, Side, forbidden},
     pipe::Pipe,
     plan::{Endpoints, Transport, join, server_name},
@@ -89,6 +90,11 @@ impl Proxy {
             }
             Err(Failure::Other(why)) => {
                 pair.failed.fetch_add(1, Relaxed);
+                let there = &known.reach.datacenter;
+                self.incidents.add(Incident {
+                    is_remote: !there.is_empty() && *there != self.setup().datacenter,
+                    ..Incident::new(IncidentKind::Outbound, source, service, &why)
+                });
                 format!("connection failed: {source} to {service}: {why}")
             }
         };

@@ -13,6 +13,7 @@ use quorate_host::net::is_local;
 use super::{
     balance::Turns,
     identity::Identity,
+    incidents::{Incident, Incidents},
     ledger::{Ledger, Side},
     plan::{Count, Endpoints, Setup},
     port_owners::PortOwners,
@@ -45,6 +46,7 @@ pub(super) struct LocalService {
 pub struct Proxy {
     pub(super) state: ArcSwap<State>,
     pub(super) ledger: Ledger,
+    pub(super) incidents: Incidents,
     /// The revoked hosts, each as the number that identifies it in its service certificates.
     pub(super) revoked: ArcSwap<BTreeSet<u64>>,
     connections: ConnectionCount,
@@ -138,6 +140,12 @@ impl Proxy {
     /// The traffic between each pair of services since the last call.
     pub fn counts(&self) -> Vec<Count> {
         self.ledger.take()
+    }
+
+    /// Why connections and listeners have failed since the last call.
+    #[doc(hidden)]
+    pub fn incidents(&self) -> Vec<Incident> {
+        self.incidents.take()
     }
 
     /// Logs a warning about a connection, unless an identical one was logged recently.

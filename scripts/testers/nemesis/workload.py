@@ -480,7 +480,7 @@ def echo(sock: socket.socket) -> None:
 
 @contextlib.contextmanager
 def serving(host: Host, port: int) -> Iterator[None]:
-    """An echo server on the host's loopback address."""
+    """An echo server. Those of the mesh listen only on the host's loopback address."""
 
     def serve(peer: socket.socket) -> None:
         with peer, contextlib.suppress(OSError):
@@ -494,7 +494,7 @@ def serving(host: Host, port: int) -> Iterator[None]:
 
     with host.api.open_socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(("127.0.0.1", port))
+        listener.bind(("0.0.0.0" if port == WEB_PORT else "127.0.0.1", port))
         listener.listen(64)
         threading.Thread(target=accept, daemon=True).start()
         try:

@@ -269,6 +269,14 @@ impl AclState {
         Some(self.tokens.get(self.secrets.get(&hash(secret))?)?.is_local)
     }
 
+    /// The time from a token's creation to its expiry, in milliseconds since 1970. `None` if it
+    /// does not expire, or comes from a login, which its owner repeats.
+    #[doc(hidden)]
+    pub fn lifetime(&self, accessor: &str) -> Option<std::ops::Range<u64>> {
+        let token = self.tokens.get(accessor).filter(|token| token.method.is_empty())?;
+        Some(token.created..token.expires?)
+    }
+
     /// Whether there is a token apart from the anonymous token.
     #[doc(hidden)]
     pub fn has_tokens(&self) -> bool {

@@ -14,13 +14,17 @@ use net_tokio::{
             diagnose,
             report::{Response, Survey},
         },
+        record::{HOST_PROXY, ServiceRecord},
         view::{AgentInfo, Member, Status, View},
     },
     doctor::Doctor,
     handle::AgentHandle,
     pool::gossip::{Gossip, GossipStreams},
 };
-use quorate_core::{NodeId, Record, Role};
+use quorate_core::{
+    NodeId, Record, Role,
+    catalog::{RecordChange, RecordKey},
+};
 use serde_json::{Value, json};
 use store::server::Lead;
 
@@ -125,13 +129,20 @@ fn findings(second: &Value) -> String {
 fn a_wrong_clock_is_the_repair_of_connections_that_no_proxy_takes() {
     let all = [1, 2, 3].map(|n| member(n, Role::Client, Status::Alive));
     let failing = json!({"notices": [{"kind": "OutboundFails", "subject": "db", "detail": "web"}]});
-    for (ahead, want) in [(0, "run 'quorate connect proxy'"), (3_600_000, "timedatectl")] {
+    let instances = ["db", HOST_PROXY].map(|name| RecordChange {
+        owner: all[0].record.id,
+        key: RecordKey::service(name).unwrap(),
+        body: ServiceRecord { name: name.into(), port: 1, ..Default::default() }.encode().ok(),
+    });
+    let mut view = view(&all);
+    view.services.apply(instances.into(), 1, |_| None, &mut Default::default());
+    for (ahead, want) in [(0, "if you have repaired"), (3_600_000, "timedatectl")] {
         let reports = [(json!({}), 0), (json!({}), 0), (failing.clone(), ahead)];
         let reports = reports.map(|(r, ms)| {
             Response::Report(Arc::new(serde_json::from_value(r).unwrap()), (ms, ms))
         });
         let responses = all.iter().map(|m| m.record.id).zip(reports).collect();
-        let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
+        let survey = Survey { view: Arc::new(view.clone()), responses, refuting: BTreeSet::new() };
         let found = diagnose(&survey, &|_| true).findings;
         let mesh = found.iter().find(|f| f.id == "mesh-failing").unwrap();
         assert!(mesh.fix.starts_with(want) && mesh.nodes.contains("n3"), "{mesh:?}");

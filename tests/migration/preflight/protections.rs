@@ -178,7 +178,10 @@ fn after_a_restore_into_new_servers_http_sidecars_wait_until_the_loss_is_accepte
         let decisive = lines.find(|line| line.contains(HEADER) || line.contains("Changes"));
         decisive.unwrap().contains(HEADER)
     };
-    assert!(is_held(&http) && !is_held(&json!({})));
+    assert!(is_held(&http));
+    let shown = agent.run(&["doctor"]).stdout;
+    assert!(shown.contains("sidecar-held on one") && shown.contains(&accept.join(" ")), "{shown}");
+    assert!(!is_held(&json!({})));
     assert_eq!(agent.run(&accept).code, Some(0));
     assert!(!is_held(&http));
 }

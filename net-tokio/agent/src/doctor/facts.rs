@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, net::Ipv4Addr, path::PathBuf, sync::Arc, time::
 
 use quorate_base::persist::is_emptied;
 use quorate_catalog::{
+    doctor::observation::{OBSERVED, PROBED},
     doctor::report::{
         Notice, NoticeKind, Report, Snapshots, shortened,
         subject::{
@@ -28,7 +29,7 @@ use quorate_host::{
 use store::access::{Access, Kind, Who};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::wire::OPEN_TIMEOUT;
+use super::{mesh, wire::OPEN_TIMEOUT};
 use crate::{
     catalog::history::now,
     enrollment::gossip_key_ids,
@@ -107,6 +108,9 @@ pub(super) fn read(
     let is_measured =
         |n: &&Notice| n.kind == NoticeKind::Unknown && MEASURED.contains(&&*n.subject);
     notices.extend(measured.notices.iter().filter(is_measured).cloned());
+    notices.extend(measured.notices.iter().filter(|n| n.subject == PROBED).cloned());
+    let observed = mesh::observations(handle).into_iter().chain(resolver.token_observations());
+    notices.extend(observed.map(|seen| seen.notice(OBSERVED)));
     if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
         notices.insert(Notice::about(STARTING, ""));
     }

@@ -11,10 +11,13 @@ use quorate_base::task::BoxFuture;
 use quorate_catalog::view::Status;
 use quorate_core::Record;
 use serde::{Deserialize, Serialize};
-use store::access::Caller;
+use store::access::{Caller, Who};
 use tokio::time::timeout;
 
-use super::wire::{Dialer, MAX_MESSAGE_BYTES, Session, SessionKind};
+use super::{
+    gauges::Gauges,
+    wire::{Dialer, MAX_MESSAGE_BYTES, Session, SessionKind},
+};
 use crate::metrics::{
     snapshot::{Snapshot, Sources},
     text::Format,
@@ -59,11 +62,26 @@ pub enum ScrapeError {
 pub struct Scraper {
     dialer: Dialer,
     sources: OnceLock<Sources>,
+    pub(super) gauges: Gauges,
 }
 
 impl Scraper {
-    pub(super) const fn new(dialer: Dialer) -> Self {
-        Self { dialer, sources: OnceLock::new() }
+    pub(super) fn new(dialer: Dialer) -> Self {
+        Self { dialer, sources: OnceLock::new(), gauges: Gauges::default() }
+    }
+
+    /// Whether the agent has started all parts that have metrics, such as its DNS server.
+    pub(super) fn has_started(&self) -> bool {
+        self.sources.get().is_some()
+    }
+
+    /// Adds the health of services and the findings of `doctor`, as far as `who` may read them.
+    #[doc(hidden)]
+    pub fn add_cluster_gauges(&self, metrics: &mut Snapshot, who: &Who) {
+        let view = self.dialer.handle.view();
+        if self.dialer.handle.is_complete(&view) {
+            metrics.families = self.gauges.read(&view, who);
+        }
     }
 
     /// Starts serving this agent's metrics from `sources`.
@@ -120,7 +138,10 @@ impl Scraper {
         let sources = self.sources.get().ok_or("it has not finished its start")?;
         let stats = handle.stats().await.ok_or("it stops")?;
         let format = if request.is_open_metrics { Format::OpenMetrics } else { Format::Prometheus };
-        Snapshot::new(handle, &stats, sources).text(format).map_err(|e| e.to_string())
+        let mut metrics = Snapshot::new(handle, &stats, sources);
+        // A token for scraping may read all metrics.
+        self.add_cluster_gauges(&mut metrics, &Who::unrestricted());
+        metrics.text(format).map_err(|e| e.to_string())
     }
 }
 

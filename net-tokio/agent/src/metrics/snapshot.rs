@@ -44,6 +44,16 @@ pub struct Snapshot {
     pub(super) named: Vec<Metric>,
     /// The mesh traffic that local proxies have counted, per source and destination service.
     pub pairs: Vec<Count>,
+    /// The gauges about the whole datacenter, which only the text formats have.
+    pub(crate) families: Vec<GaugeFamily>,
+}
+
+/// A gauge with one value for each set of labels.
+#[derive(Debug)]
+pub(crate) struct GaugeFamily {
+    pub(crate) name: &'static str,
+    pub(crate) help: &'static str,
+    pub(crate) series: Vec<(Vec<(&'static str, String)>, usize)>,
 }
 
 /// A mesh traffic counter per pair of services: its name, its help text, and how to read its value.
@@ -104,7 +114,14 @@ impl Snapshot {
         let gauge = |left| ("consul.agent.tls.cert.expiry", help, Value::Gauge(left));
         named.extend(left.map(gauge));
         let statuses = [Status::Alive, Status::Leaving, Status::Left, Status::Failed];
-        Self { gauges, members: statuses.map(|s| (s, view.count(s))), counters, named, pairs }
+        Self {
+            gauges,
+            members: statuses.map(|s| (s, view.count(s))),
+            counters,
+            named,
+            pairs,
+            families: Vec::new(),
+        }
     }
 
     /// All metrics except the mesh traffic counters, with their complete names. The name of a

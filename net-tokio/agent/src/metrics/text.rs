@@ -11,7 +11,7 @@ use prometheus_client::{
 use quorate_host::process::usage;
 use quorate_proxy::plan::Count;
 
-use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, labels};
+use super::snapshot::{GaugeFamily, OF_PAIRS, PREFIX, Snapshot, labels};
 use crate::servers::{Metric, Value};
 
 /// A text format for metrics.
@@ -58,7 +58,10 @@ impl Snapshot {
     /// # Errors
     /// Fails if `prometheus_client` cannot encode a metric.
     pub fn text(self, format: Format) -> Result<String, fmt::Error> {
-        let others = named(&self.named, format) + &pairs(&self.pairs) + &process();
+        let others = named(&self.named, format)
+            + &pairs(&self.pairs)
+            + &families(&self.families)
+            + &process();
         let mut registry = Registry::with_prefix(PREFIX);
         registry.register_collector(Box::new(self));
         let mut text = String::new();
@@ -121,6 +124,26 @@ fn named(metrics: &[Metric], format: Format) -> String {
     out
 }
 
+fn label((name, text): (&str, &str)) -> String {
+    let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    format!("{name}=\"{text}\"")
+}
+
+fn families(all: &[GaugeFamily]) -> String {
+    let mut out = String::new();
+    for GaugeFamily { name, help, series } in all {
+        out += &format!("# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} gauge\n");
+        for (labels, value) in series {
+            let labels = Vec::from_iter(labels.iter().map(|(name, text)| label((name, text))));
+            out += &match labels.is_empty() {
+                true => format!("{PREFIX}_{name} {value}\n"),
+                false => format!("{PREFIX}_{name}{{{}}} {value}\n", labels.join(",")),
+            };
+        }
+    }
+    out
+}
+
 /// Formats the mesh traffic counters of each source and destination service. This is done by hand,
 /// because `prometheus_client` does not escape label values.
 fn pairs(all: &[Count]) -> String {
@@ -128,9 +151,6 @@ fn pairs(all: &[Count]) -> String {
         return String::new();
     }
     let mut out = String::new();
-    let label = |(name, text): (&str, &str)| {
-        format!("{name}=\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
-    };
     for (name, help, value) in OF_PAIRS {
         out += &format!("# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} counter\n");
         for pair in all {

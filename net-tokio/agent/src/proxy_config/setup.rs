@@ -7,7 +7,10 @@ use std::{
 };
 
 use quorate_catalog::{
-    doctor::report::{Notice, NoticeKind},
+    doctor::{
+        observation::{OBSERVED, Observation},
+        report::{Notice, NoticeKind, shortened},
+    },
     record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
     topics::Topic,
 };
@@ -101,6 +104,7 @@ fn setup_watch(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> SetupWa
         has_begun: false,
         told: None,
         _notice: None,
+        _left_out: Vec::new(),
     }
 }
 
@@ -125,6 +129,8 @@ struct SetupWatch {
     /// Set while the proxy's ACL token does not exist. `quorate doctor` reports the problem for as
     /// long as this value is held.
     _notice: Option<Arc<Notice>>,
+    /// Tells `quorate doctor` of each service that the host's proxy cannot serve.
+    _left_out: Vec<Arc<Notice>>,
 }
 
 impl WatchedState for SetupWatch {
@@ -277,6 +283,11 @@ impl SetupWatch {
     /// and are not listed.
     async fn tell(&mut self, setup: &Setup, optional: &BTreeSet<String>) {
         let missing = || setup.problems.iter().filter(|(name, _)| !optional.contains(*name));
+        let hold = |(service, why): (&String, &String)| {
+            let seen = Observation::LeftOut { service: service.clone(), error: shortened(why) };
+            self.handle.history().notices.hold(seen.notice(OBSERVED))
+        };
+        self._left_out = missing().map(hold).collect();
         let names = Vec::from_iter(missing().map(|(name, _)| name.as_str())).join(", ");
         let (status, output) = match missing().next() {
             Some((_, why)) => {
@@ -331,6 +342,16 @@ fn fits_certificate(name: &str) -> Result<(), String> {
         Some(c) => Err(format!("a certificate cannot have {c:?} in its name; use another name")),
         None => Ok(()),
     }
+}
+
+/// The local services whose sidecars get no configuration after a restore from Consul.
+pub(crate) fn held_sidecars(handle: &AgentHandle) -> BTreeSet<String> {
+    handle.access().with_book(|acls| {
+        let registry = handle.local().registry();
+        let all = registry.services().values().filter_map(|s| sidecar::read(acls, &s.record));
+        let held = all.filter(|sidecar| why_held(acls, &sidecar.settings).is_some());
+        held.map(|sidecar| given_name(&sidecar).to_owned()).collect()
+    })
 }
 
 fn given_name(sidecar: &Sidecar) -> &str {

@@ -12,6 +12,7 @@ mod primary;
 #[cfg(test)]
 pub(crate) mod tests;
 mod traffic;
+mod usage;
 
 use std::{
     collections::BTreeMap,
@@ -106,6 +107,7 @@ pub struct AclResolver {
     /// Requests that no ACL rule covers, collected for `acl suggest`.
     seen: Arc<Seen>,
     traffic: Mutex<Traffic>,
+    used: Mutex<usage::UsedTokens>,
     tokens: RwLock<AgentTokens>,
     /// The directory in which agent tokens that were set over HTTP are saved.
     dir: Option<PathBuf>,
@@ -162,6 +164,7 @@ impl AclResolver {
             had_copy: AtomicBool::new(false),
             seen,
             traffic: Mutex::default(),
+            used: Mutex::default(),
             chosen: Mutex::default(),
         }
     }
@@ -312,7 +315,10 @@ impl AclResolver {
                 Err(AccessError::NoCopy(_)) if start.elapsed() < CATCH_UP_TIMEOUT => {
                     sleep(ACL_POLL_INTERVAL).await
                 }
-                who => return who,
+                who => {
+                    self.note_use(&caller, &who);
+                    return who;
+                }
             }
         }
     }

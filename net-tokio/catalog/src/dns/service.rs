@@ -195,7 +195,10 @@ impl<'a> Lookup<'a> {
     }
 
     /// The instances that a queried name selects, and the named port that it asks for, if any.
-    fn select<'n>(&self, asked: &'n ServiceName) -> Option<(Selected<'_>, Option<&'n str>)> {
+    pub(super) fn select<'n>(
+        &self,
+        asked: &'n ServiceName,
+    ) -> Option<(Selected<'_>, Option<&'n str>)> {
         let found = match asked {
             ServiceName::Port(name, port) => return Some((self.select(name)?.0, Some(port))),
             ServiceName::Underscored { name, tag } => {
@@ -246,7 +249,7 @@ impl<'a> Lookup<'a> {
         (!all.is_empty()).then_some((service, all))
     }
 
-    fn readable(&self, name: &str, is_secure: bool) -> Option<&Service> {
+    pub(super) fn readable(&self, name: &str, is_secure: bool) -> Option<&Service> {
         let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
         self.view.services.get_if(name, is_secure, sees)
     }

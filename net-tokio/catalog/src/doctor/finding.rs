@@ -1,6 +1,9 @@
 //! The problems that `quorate doctor` reports (findings), as `/v1/quorate/doctor` returns them.
 
-use std::{collections::BTreeSet, fmt::Display};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +84,15 @@ impl Finding {
         self
     }
 
+    /// A copy that names only the node `m`.
+    pub(super) fn only_on(&self, m: &Member) -> Self {
+        Self { nodes: BTreeSet::new(), ..self.clone() }.on(m)
+    }
+
+    pub(super) fn is_about(&self, service: &str) -> bool {
+        self.services.iter().any(|name| name.eq_ignore_ascii_case(service))
+    }
+
     pub(super) fn observable(self) -> Self {
         Self { is_observable: true, ..self }
     }
@@ -114,10 +126,23 @@ pub struct Examination {
     /// Whether the findings are limited to the agent that was asked (`doctor -local`).
     #[serde(default, rename = "Local")]
     pub is_local: bool,
-    /// Advice that a cluster less than a day old need not have followed yet, such as copying its
-    /// snapshots off the servers. After that day, it appears in `diagnosis` instead.
+    /// Advice that a healthy cluster can have, too: clients that were refused, perhaps on purpose,
+    /// and, during the cluster's first day, snapshots that are not copied off the servers.
     #[serde(default)]
     pub reminders: Vec<Finding>,
+}
+
+/// Merges the findings that differ only in their nodes and services, and puts faults before advice.
+#[doc(hidden)]
+pub fn merge(found: impl Iterator<Item = Finding>) -> Vec<Finding> {
+    let mut merged = BTreeMap::<_, Finding>::new();
+    for one in found {
+        let key = (one.severity, one.id.clone(), one.cause.clone(), one.fix.clone());
+        let same = merged.entry(key).or_insert_with(|| one.clone());
+        same.nodes.extend(one.nodes);
+        same.services.extend(one.services);
+    }
+    merged.into_values().collect()
 }
 
 /// Whether `found` already has a problem of the severity `Fault` that names the member `m`.

@@ -9,6 +9,7 @@ use quorate_core::NodeId;
 
 use super::{
     finding::{CLOCK_SKEW, Finding, blames, listed},
+    observation::{self, Observation},
     records::removal,
     report::{
         NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
@@ -83,10 +84,15 @@ pub(super) fn doubts(survey: &Survey) -> impl Iterator<Item = Finding> {
 
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     let mut inbound = BTreeMap::<NodeId, Inbound<'_>>::new();
+    // The port of a proxy that does not run is closed without any firewall.
+    let stopped = observation::all(survey).filter(|(_, seen)| *seen == Observation::ProxyDown);
+    let stopped: BTreeSet<_> = stopped.map(|(m, _)| m.record.id).collect();
     for (from, report) in survey.reports() {
         let known = |test: &&PortTest| test.reach != Reach::Unknown && test.port != Port::Unknown;
         for test in report.tests.iter().filter(known) {
-            inbound.entry(test.to).or_default().push((from, test));
+            if test.port != Port::Proxy || !stopped.contains(&test.to) {
+                inbound.entry(test.to).or_default().push((from, test));
+            }
         }
     }
     let other_keys: BTreeSet<_> =
@@ -258,6 +264,11 @@ fn tcp_path(port: u16, end: &str) -> String {
 #[doc(hidden)]
 pub fn is_closed_to_all(finding: &Finding, port: u16) -> bool {
     finding.id == "port-blocked" && finding.cause.starts_with(&tcp_path(port, FROM_ALL))
+}
+
+/// Whether a finding says that its nodes do not reach this TCP port of some hosts, as others do.
+pub(super) fn is_closed_from(finding: &Finding, port: u16) -> bool {
+    finding.id == "port-blocked" && finding.cause.starts_with(&tcp_path(port, "of "))
 }
 
 /// The finding for a failed port test. `end` names the other end of the connection in its text,

@@ -32,8 +32,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
 
 /// Returns the advice to copy snapshots off the servers, while those are less than a day old. It is
 /// shown as a mere reminder then. After that day, `examine` reports it as a problem.
-#[doc(hidden)]
-pub fn reminders(survey: &Survey) -> Vec<Finding> {
+pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
     Vec::from_iter(local_snapshots(survey).filter(|(_, is_new)| *is_new).map(|(advice, _)| advice))
 }
 

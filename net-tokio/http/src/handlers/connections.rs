@@ -8,7 +8,10 @@ use hyper::StatusCode;
 use quorate_agent::handle::AgentHandle;
 use quorate_catalog::topics::Topic;
 use quorate_host::clock::since_epoch;
-use quorate_proxy::plan::Count;
+use quorate_proxy::{
+    incidents::{Incident, IncidentKind, MAX_INCIDENTS},
+    plan::Count,
+};
 use store::{
     access::{AclState, Kind},
     intentions::{ALL, Intention},
@@ -38,6 +41,26 @@ pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
             && call.who().check_identity(own).is_ok()
     });
     handle.access().count(counts);
+    Ok(Reply::empty(StatusCode::OK))
+}
+
+/// `POST /v1/quorate/proxy/incidents`: a proxy reports why connections and listeners have failed.
+/// As with counts, an incident is dropped unless the token may act as the proxy's end.
+pub(crate) async fn incidents(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let mut all: Vec<Incident> = serde_json::from_slice(call.body)
+        .map_err(|e| ApiError::Parameter(format!("the body must be a list of incidents: {e}")))?;
+    all.truncate(MAX_INCIDENTS);
+    let host = format!("{}.node", handle.info.name);
+    all.retain(|Incident { kind, own, other, .. }| {
+        let is_of_host = matches!(kind, IncidentKind::Unidentified | IncidentKind::VirtualIps)
+            || store::names::host_of(own).is_some();
+        let identity = if is_of_host { &host } else { own };
+        pairs::is_name(own)
+            && pairs::is_name(other)
+            && own.eq_ignore_ascii_case(identity)
+            && call.who().check_identity(identity).is_ok()
+    });
+    handle.access().add_incidents(all);
     Ok(Reply::empty(StatusCode::OK))
 }
 

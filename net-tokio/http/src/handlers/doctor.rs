@@ -1,13 +1,17 @@
 //! `/v1/quorate/doctor`: collects reports from all agents, and returns the detected problems
-//! (findings) that the caller may read.
+//! (findings) that the caller may read. `/v1/quorate/path` arranges them along the path to a name.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use quorate_agent::servers::StoreError;
+use quorate_agent::{doctor::inquire, servers::StoreError};
 use quorate_catalog::{
     doctor::{
-        CHECK_FAILING, Examination, Finding, Severity, diagnose_hosts, own_connections, reminders,
-        report::Survey,
+        CHECK_FAILING, Examination, Finding, Reader, Severity, diagnose_hosts, merge,
+        own_connections, reminders, report::Survey, trace::trace,
     },
     view::View,
 };
@@ -28,6 +32,9 @@ use crate::{
 
 /// Timeout for asking the leader for the enrolled hosts. `?quick` divides it by 8.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum length of the name in `/v1/quorate/path`.
+const MAX_NAME_BYTES: usize = 1024;
 
 /// Advice on the ACL rules that a token needs to see all problems that `doctor` finds, or with
 /// `is_local` only those of this agent, whose name is `own`.
@@ -66,7 +73,8 @@ fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiErr
 /// port is.
 fn concerns(f: &Finding, view: &View, own: &str) -> bool {
     let is_server = |name: &String| view.servers().any(|m| m.record.name.as_str() == name);
-    let is_shared = f.is_observable && f.severity == Severity::Fault && f.id != CHECK_FAILING;
+    let is_of_service = !f.services.is_empty() || [CHECK_FAILING, "proxy-down"].contains(&&*f.id);
+    let is_shared = f.is_observable && f.severity == Severity::Fault && !is_of_service;
     f.nodes.contains(own) || is_shared && (f.nodes.is_empty() || f.nodes.iter().any(is_server))
 }
 
@@ -111,6 +119,41 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     compute(server, call, work).await
 }
 
+/// `GET /v1/quorate/path/{name}`. The agents are asked only for a caller who may run `doctor`,
+/// at least for this host. Other callers get what follows from the catalog.
+pub(crate) async fn path(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if call.param.len() > MAX_NAME_BYTES {
+        return Err(ApiError::Parameter(format!("the name has more than {MAX_NAME_BYTES} bytes")));
+    }
+    let who = call.who().clone().unobserved();
+    let may_examine = check(&who, &server.view(), server.info.name.as_str(), true).is_ok();
+    let (survey, hosts) = match &server.config.doctor {
+        Some(doctor) if may_examine => tokio::join!(biased; doctor.survey(), hosts(server, call)),
+        _ => (None, None),
+    };
+    let inquiry = inquire(server, &who, call.param).await.map_err(ApiError::internal)?;
+    let work: Work = Arc::new(move |handle, view, call| {
+        if !call.spend(view.node_count() * ELEMENT + view.services.instance_count() * LOOKUP) {
+            return Ok(Reply::default());
+        }
+        let reader = Reader { who: &who, own_node: Some(handle.info.name.as_str()) };
+        // The reports may come from a cache, but the catalog must be as new as the DNS reply.
+        let mut current = Survey {
+            view: Arc::clone(view),
+            responses: BTreeMap::new(),
+            refuting: BTreeSet::new(),
+        };
+        let mut found = Vec::new();
+        if let Some(survey) = &survey {
+            current.responses.clone_from(&survey.responses);
+            found = diagnose_hosts(survey, hosts.as_deref(), &|f| reader.may_read(f)).findings;
+            found.extend(reminders(survey).into_iter().filter(|f| reader.may_read(f)));
+        }
+        Ok(call.reply(&trace(&current, &found, &inquiry, reader)))
+    });
+    compute(server, call, work).await
+}
+
 /// Finds problems in the agents' reports (`survey`), and replies with those that the caller may
 /// read. `own` is the name of this agent.
 fn diagnose(
@@ -124,16 +167,14 @@ fn diagnose(
     let view = &survey.view;
     check(&who, view, own, is_local)?;
     let reads = |kind, name: &str| who.may(kind, name, Access::Read);
-    let is_operator = who.may_whole(Whole::Operator, Access::Read);
-    let sees_inside =
-        |node: &str| (is_operator || is_local && node == own) && reads(Kind::Agent, node);
+    let reader = Reader { who: &who, own_node: is_local.then_some(own) };
+    let sees_inside = |node: &str| reader.sees_inside(node);
     let has_hidden = std::cell::Cell::new(false);
     let may_read = |f: &Finding| {
-        if is_local && !concerns(f, view, own) {
+        if is_local && !concerns(f, view, own) || !reader.is_addressed(f) {
             return false;
         }
-        let may = f.services.iter().all(|name| reads(Kind::Service, name))
-            && f.nodes.iter().all(|n| reads(Kind::Node, n) && (f.is_observable || sees_inside(n)));
+        let may = reader.may_read(f);
         has_hidden.set(has_hidden.get() || !may);
         may
     };
@@ -142,7 +183,7 @@ fn diagnose(
         let own = own_connections(survey, &diagnosis.findings);
         diagnosis.findings.splice(..0, own.into_iter().filter(may_read));
     }
-    let reminders = reminders(survey).into_iter().filter(may_read).collect();
+    let reminders = merge(reminders(survey).into_iter().filter(may_read));
     let mut names = view.members().map(|m| m.record.name.as_str());
     let sees_all = (if is_local { sees_inside(own) } else { names.all(sees_inside) })
         && view.hosts.iter().all(|m| reads(Kind::Node, m.record.name.as_str()))

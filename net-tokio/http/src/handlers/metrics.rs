@@ -40,6 +40,9 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
         None | Some("prometheus") => Format::preferred(call.accepted),
         Some(other) => return Err(ApiError::Format(other.to_owned())),
     };
+    if let Some(doctor) = &server.config.doctor {
+        doctor.scraper().add_cluster_gauges(&mut metrics, &call.permit.unobserved());
+    }
     Ok(reply(format, metrics.text(format).map_err(ApiError::internal)?))
 }
 

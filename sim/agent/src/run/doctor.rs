@@ -25,6 +25,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_hours(24);
 /// The ID under which `doctor` advises copying snapshots off their servers.
 pub(super) const LOCAL_SNAPSHOTS: &str = "snapshots-not-copied";
+/// The ID under which `doctor` reports a denied connection that used to pass.
+pub(super) const DENIED: &str = "intention-denies";
 
 /// The IDs of the problems that `doctor` on host `asker` may report for a step. Empty if the step
 /// is not a fault.
@@ -89,7 +91,11 @@ impl World {
         });
         let is_safe = ["acl", "tls", "snapshots"].iter().all(|word| self.scenario.has(word));
         let counts = |f: &Value| f["Severity"] == "fault" || is_safe && self.scenario.servers >= 3;
-        let is_due = |f: &Value| f["ID"] == LOCAL_SNAPSHOTS && self.may_be_a_day_old();
+        // The clients keep connecting after a scenario has denied them, which is a true finding.
+        let may_deny = lock(&self.checks).is_allowed != Some(true);
+        let is_due = |f: &Value| {
+            f["ID"] == LOCAL_SNAPSHOTS && self.may_be_a_day_old() || f["ID"] == DENIED && may_deny
+        };
         let all: Vec<_> = all?.into_iter().filter(|f| counts(f) && !is_due(f)).collect();
         let ids: Vec<_> = all.iter().map(|f| format!("{} {}", f["ID"], f["Nodes"])).collect();
         lock(&self.checks).see(&format!("n{}", host + 1), format!("doctor: {}", ids.join(", ")));

@@ -1,6 +1,8 @@
 //! Collects the traffic reports of this host's proxies. The counters feed the metrics. Which
 //! service has connected to which (a "pair") is passed on to the leader, for the whole datacenter.
 
+mod incidents;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
@@ -9,7 +11,7 @@ use std::{
 
 use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use quorate_host::{clock::since_epoch, sync::Lock as _};
-use quorate_proxy::plan::Count;
+use quorate_proxy::{incidents::Incident, plan::Count};
 use store::{
     access::Caller,
     manage::ops::ReportPairs,
@@ -18,6 +20,7 @@ use store::{
 use tokio::time::sleep;
 
 use super::{AclResolver, REPORT_INTERVAL};
+use incidents::RecentIncidents;
 
 /// Maximum number of counted pairs of services. Inbound and outbound traffic count separately.
 const MAX_COUNTED_PAIRS: usize = 5000;
@@ -39,6 +42,7 @@ pub(super) struct Traffic {
     dropped: u64,
     /// Recently seen service pairs that may still have to be reported to the leader.
     new: BTreeSet<Sighting>,
+    recent: RecentIncidents,
 }
 
 impl Traffic {
@@ -46,7 +50,9 @@ impl Traffic {
         if self.counts.len() + counts.len() > MAX_COUNTED_PAIRS {
             self.counts.retain(|_, (_, then)| now.saturating_sub(*then) < IDLE_SECONDS);
         }
+        self.recent.expire();
         for count in counts {
+            self.recent.count(&count);
             self.remember(sightings(&count));
             let key = (count.source, count.destination, count.is_incoming);
             if self.counts.len() >= MAX_COUNTED_PAIRS && !self.counts.contains_key(&key) {
@@ -116,6 +122,22 @@ impl AclResolver {
             }
         }
         self.traffic.locked().add(counts, since_epoch().as_secs());
+    }
+
+    /// Records a mesh proxy's incidents. The caller must have checked that the proxy's token may
+    /// report them.
+    #[doc(hidden)]
+    pub fn add_incidents(&self, incidents: Vec<Incident>) {
+        let recent = &mut self.traffic.locked().recent;
+        recent.expire();
+        incidents.into_iter().for_each(|incident| recent.add(incident));
+    }
+
+    /// The recent incidents, and the source and destination of recently refused connections.
+    pub(crate) fn incidents(&self) -> (Vec<Incident>, Vec<(String, String)>) {
+        let recent = &mut self.traffic.locked().recent;
+        recent.expire();
+        (recent.incidents(), recent.denials())
     }
 
     /// Returns the mesh traffic totals by source, destination and direction, and how many reported

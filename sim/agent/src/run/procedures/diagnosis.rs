@@ -12,7 +12,10 @@ use super::{
     machines::SERVERS,
     model::{Defect, HostModel, REAP_HOURS, Status},
 };
-use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
+use crate::{
+    cluster::MANAGEMENT,
+    run::doctor::{DENIED, LOCAL_SNAPSHOTS},
+};
 
 /// The ID under which `doctor` reports that an evicted host still knows the gossip key.
 const KEY_EXPOSED: &str = "gossip-key-exposed";
@@ -51,8 +54,9 @@ impl Finding {
     fn explains(&self, name: &str, defect: Defect) -> bool {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
-        let is_symptom = ["check-failing", "mesh-failing", KEY_EXPOSED, ROTATION_WAITING]
-            .contains(&self.id.as_str());
+        let is_symptom =
+            ["check-failing", "mesh-failing", "agent-token", DENIED, KEY_EXPOSED, ROTATION_WAITING]
+                .contains(&self.id.as_str());
         // `doctor` reports a duplicate node ID for a while after the conflict has ended, so accept
         // that report only for a host that is cloned now.
         let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
@@ -91,6 +95,8 @@ impl Operator {
         };
         let is_api = |f: &Finding| f.id == "service-not-announced" && f.cause.starts_with("api ");
         all.retain(|f| !is_api(f) || !f.nodes.iter().all(withholds));
+        // The audit connects even while the intention denies it, which `doctor` rightly reports.
+        all.retain(|f| f.id != DENIED || self.model.state.is_allowed);
         Some(all)
     }
 

@@ -1,0 +1,156 @@
+//! What `why NAME` says about the path from a program to that name. The agent examines the steps.
+//! This command adds the two that depend on where it runs: the resolver, and the way to the ports.
+
+use std::{io, time::Duration};
+
+use net_tokio::{
+    catalog::doctor::{
+        CHECK_FAILING, Finding, Severity, listed,
+        path::{LISTENING_PORT, NAME, RESOLVER},
+        trace::{ExpectedPort, Trace},
+    },
+    proxy::plan::join,
+};
+use quorate_host::net::{TcpStream, lookup_host};
+use tokio::{task::JoinSet, time::timeout};
+
+use crate::{
+    client::{doctor::describe, http::Client},
+    text::{escape, printable},
+};
+
+/// Time for a lookup or a connection. It lets TCP repeat a lost packet once.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Follows the path for a name. `None` if the agent cannot, because it is too old, for example.
+pub(super) async fn follow(client: &Client, name: &str) -> Option<Trace> {
+    let path = format!("/v1/quorate/path/{}", escape(name));
+    let mut trace: Trace = client.get_raw(&path).await.ok()?;
+    let (of_resolver, of_ports) = tokio::join!(resolver(&trace, name), ports(&trace));
+    for (name, found) in [(RESOLVER, Vec::from_iter(of_resolver)), (LISTENING_PORT, of_ports)] {
+        if let Some(step) = trace.steps.iter_mut().find(|step| step.name == name) {
+            step.findings.extend(found);
+        }
+    }
+    Some(trace)
+}
+
+fn findings_at<'a>(trace: &'a Trace, step: &str) -> &'a [Finding] {
+    trace.steps.iter().find(|known| known.name == step).map_or(&[], |step| &step.findings)
+}
+
+/// Why the agent's DNS server returns no instance for the name, however healthy that is.
+pub(super) fn name_fault(trace: &Trace) -> Option<String> {
+    findings_at(trace, NAME).first().map(|f| f.cause.clone())
+}
+
+/// Whether nothing is wrong, apart from critical health checks.
+pub(super) fn has_only_checks(trace: &Trace) -> bool {
+    let mut all = trace.steps.iter().flat_map(|step| &step.findings).chain(&trace.findings);
+    all.all(|f| f.id == CHECK_FAILING)
+}
+
+/// Looks the name up as a program does, and compares the result with the agent's answer.
+async fn resolver(trace: &Trace, name: &str) -> Option<Finding> {
+    // Programs use a name with underscores only for SRV records, which this lookup cannot ask for.
+    let is_host_name = !name.starts_with('_');
+    if trace.addresses.is_empty() || !is_host_name || !findings_at(trace, RESOLVER).is_empty() {
+        return None;
+    }
+    let Ok(Ok(found)) = timeout(PROBE_TIMEOUT, lookup_host(name, 0)).await else {
+        let cause = format!("the agent answers {name}, but this host's resolver does not");
+        let fix = "run '/usr/lib/quorate/names add', or let the DNS server in /etc/resolv.conf \
+                   forward the domain to the agent; 'hosts' in /etc/nsswitch.conf needs 'dns'";
+        return Some(Finding::advice("dns-not-forwarded", cause, fix));
+    };
+    if found.iter().any(|addr| trace.addresses.contains(&addr.ip())) {
+        return None;
+    }
+    let cause = format!(
+        "this host resolves {name} to {}, but the agent answers {}",
+        listed(found.iter().map(|addr| addr.ip())),
+        listed(&trace.addresses)
+    );
+    let fix = "remove the name from /etc/hosts, or flush the cache of the host's DNS server, and \
+               let it forward the domain to the agent";
+    Some(Finding::fault("resolver-differs", cause, fix))
+}
+
+/// Connects to the instances on the nodes without a finding. Nothing is sent.
+async fn ports(trace: &Trace) -> Vec<Finding> {
+    let known = findings_at(trace, LISTENING_PORT);
+    let mut probes = JoinSet::new();
+    for port in trace.ports.iter().filter(|p| !known.iter().any(|f| f.nodes.contains(&p.node))) {
+        let port = port.clone();
+        let service = trace.service.clone();
+        probes.spawn(async move {
+            let result = timeout(PROBE_TIMEOUT, connect(&port)).await;
+            let error = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).err()?;
+            Some(unreachable(&service, port, &error))
+        });
+    }
+    let mut found: Vec<_> = probes.join_all().await.into_iter().flatten().collect();
+    found.sort_by(|a, b| a.cause.cmp(&b.cause));
+    found
+}
+
+async fn connect(to: &ExpectedPort) -> io::Result<()> {
+    let mut error = io::ErrorKind::AddrNotAvailable.into();
+    for addr in lookup_host(&to.address, to.port).await? {
+        match TcpStream::connect(addr).await {
+            Ok(_) => return Ok(()),
+            Err(e) => error = e,
+        }
+    }
+    Err(error)
+}
+
+fn unreachable(service: &str, to: ExpectedPort, error: &io::Error) -> Finding {
+    let place = join(&to.address, to.port);
+    let cause = format!("TCP from this host to {service} at {place} fails: {error}");
+    let mut fix = format!(
+        "open the port in all firewalls, as in 'ufw allow from NETWORK to any port {} proto tcp'",
+        to.port
+    );
+    if !to.is_listening {
+        fix = format!(
+            "correct the registered address, or let {service} listen there, and not only on \
+             loopback (ss -ltnp); if it does, {fix}"
+        );
+    }
+    Finding { nodes: [to.node].into(), ..Finding::fault("service-unreachable", cause, fix) }
+}
+
+/// The steps that fail, in their order, and then the other findings about the service.
+pub(super) fn failures(trace: &Trace) -> String {
+    let mut text = String::new();
+    for (number, step) in (1..).zip(&trace.steps).filter(|(_, step)| !step.findings.is_empty()) {
+        let name = printable(&step.name, &[]);
+        text += &format!("Step {number} of {} fails ({name}):\n", trace.steps.len());
+        text.extend(step.findings.iter().map(describe));
+    }
+    text.extend(trace.findings.iter().map(describe));
+    text
+}
+
+/// Says how far a path to a service without a failure was examined.
+pub(super) fn coverage(trace: &Trace, name: &str) -> Option<String> {
+    let fails = trace.steps.iter().any(|step| !step.findings.is_empty())
+        || trace.findings.iter().any(|f| f.severity == Severity::Fault);
+    if trace.service.is_empty() || fails {
+        return None;
+    }
+    let way = if trace.is_mesh { "through the mesh" } else { "without the mesh" };
+    let steps = Vec::from_iter(trace.steps.iter().map(|step| step.name.as_str())).join(", ");
+    let hint = match name.eq_ignore_ascii_case(&trace.service) {
+        true => " To test the resolver and the way that a program takes, give its DNS name.",
+        false => "",
+    };
+    Some(match trace.is_complete {
+        true => format!("No step fails on the path {way}: {}.{hint}", printable(&steps, &[])),
+        false => format!(
+            "The path {way} was not fully examined: that needs reports from all its hosts, and an \
+             operator's ACL token."
+        ),
+    })
+}

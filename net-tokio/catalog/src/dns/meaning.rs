@@ -1,0 +1,91 @@
+//! Says what a DNS name asks for, with the parser and the selection of instances that answer DNS
+//! queries. `quorate why` explains a name from this.
+
+use std::sync::Arc;
+
+use hickory_proto::rr::{DNSClass, Name, RecordType};
+use store::access::Who;
+
+use super::{
+    answer::{Context, Lookup, Question},
+    service::readings,
+    zone::{ParsedName, QueryTarget, ServiceName, Zone},
+};
+use crate::view::{Instance, View};
+
+/// What a DNS name asks for.
+#[derive(Clone, Debug)]
+pub enum Meaning {
+    /// A service, and the instances that the name selects by tags and named port, healthy or not.
+    Service(String, Vec<Arc<Instance>>),
+    /// The sidecars and Connect-native instances of a service.
+    Connect(String),
+    /// The virtual IP of a service.
+    Virtual(String),
+    /// A node.
+    Node(String),
+    /// A prepared query.
+    Query(String),
+    /// Something that this datacenter's catalog has no part in: a name of another datacenter, or
+    /// an encoded address.
+    Other,
+    /// The name is not in a domain of the agent.
+    Outside,
+    /// The name is in a domain of the agent, but can never have an address.
+    Malformed,
+}
+
+/// Parses a name as DNS clients do, without rules for its characters.
+pub fn dns_name(text: &str) -> Option<Name> {
+    super::answer::host_name(text)
+}
+
+/// What `text` asks for. Services and nodes that `who` may not read count as missing.
+pub fn meaning(zone: &Zone, view: &View, who: &Who, text: &str) -> Meaning {
+    let Some(name) = dns_name(text) else { return Meaning::Malformed };
+    let ParsedName::Inside(domain, apex, target) = zone.parse(&name) else {
+        return Meaning::Outside;
+    };
+    let q = Question { name: &name, kind: RecordType::SRV, class: DNSClass::IN };
+    let cx = Context { max_bytes: 0, is_complete: true, now_unix_s: 0, is_outside: false, seed: 0 };
+    let lookup = Lookup { zone, view, domain, apex, q, cx, who };
+    match target {
+        QueryTarget::Service(asked @ ServiceName::Secure(_)) => {
+            Meaning::Connect(likely_service(&lookup, &asked))
+        }
+        QueryTarget::Service(asked) => service(&lookup, &asked),
+        QueryTarget::Virtual(service) => Meaning::Virtual(service),
+        QueryTarget::Node(node) => {
+            Meaning::Node(lookup.find_node(&node).map_or(node, |m| m.record.name.to_string()))
+        }
+        QueryTarget::Prepared(query) => Meaning::Query(query),
+        QueryTarget::Elsewhere(_) | QueryTarget::Addr(_) => Meaning::Other,
+        QueryTarget::Apex
+        | QueryTarget::Empty
+        | QueryTarget::Datacenter(_)
+        | QueryTarget::Nothing => Meaning::Malformed,
+    }
+}
+
+fn service(lookup: &Lookup<'_>, asked: &ServiceName) -> Meaning {
+    let Some(((service, tagged), port)) = lookup.select(asked) else {
+        return Meaning::Service(likely_service(lookup, asked), Vec::new());
+    };
+    let has_port = |i: &&Arc<Instance>| {
+        port.is_none_or(|port| i.record().ports().iter().any(|p| p.name.eq_ignore_ascii_case(port)))
+    };
+    Meaning::Service(service.name().to_owned(), tagged.iter().filter(has_port).cloned().collect())
+}
+
+/// The service in a name, whatever its tags are.
+fn likely_service(lookup: &Lookup<'_>, asked: &ServiceName) -> String {
+    let name = match asked {
+        ServiceName::Port(name, _) => return likely_service(lookup, name),
+        ServiceName::Underscored { name, .. } => name.split("._").next(),
+        ServiceName::Plain(text) | ServiceName::Secure(text) => {
+            let mut names = readings(text).map(|(name, _)| name);
+            names.find(|name| lookup.readable(name, false).is_some()).or(text.rsplit('.').next())
+        }
+    };
+    name.unwrap_or_default().to_owned()
+}

@@ -1,0 +1,189 @@
+//! Explains the mesh connections that proxies have reported as failed. The cause is the first step
+//! of the path that fails, or else the error that a proxy has got.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    finding::{CHECK_FAILING, CLOCK_SKEW, Finding},
+    observation::{Failure, Observation, Way},
+    path::{Evidence, Route},
+    report::{Notice, NoticeKind, Survey},
+};
+use crate::view::Member;
+
+const MESH_FAILING: &str = "mesh-failing";
+
+/// What the path says about a destination, whichever service has connected to it.
+struct Destination<'a> {
+    route: Route<'a>,
+    /// The findings of the first step that fails.
+    causes: Vec<Finding>,
+}
+
+impl<'a> Destination<'a> {
+    fn examine(known: &Evidence<'a>, service: &'a str) -> Self {
+        let route = Route {
+            way: Way::Mesh,
+            hosts: Vec::new(),
+            sources: &[],
+            is_virtual: false,
+            name_faults: Vec::new(),
+            denial: None,
+            service,
+            instances: known.instances_of(service),
+            needs_instance: true,
+        };
+        let mut steps = known.follow(&route).into_iter().map(|step| step.findings);
+        Self { causes: steps.find(|found| !found.is_empty()).unwrap_or_default(), route }
+    }
+
+    /// Whether failed nodes and health checks explain everything. Other rules report those.
+    fn is_down(&self, known: &Evidence<'_>) -> bool {
+        known.healthy(&self.route).is_empty()
+            && self.causes.iter().all(|f| f.id == CHECK_FAILING || f.services.is_empty())
+    }
+}
+
+/// The findings about all failing connections. `found` has the findings of the other rules.
+pub(super) fn examine(survey: &Survey, found: &[Finding]) -> Vec<Finding> {
+    let known = Evidence::new(survey, found);
+    let mut destinations = BTreeMap::new();
+    let mut explained_pairs = BTreeSet::new();
+    let mut all = Vec::new();
+    // The proxies at both ends report a failure. The destination's is nearer to the cause.
+    let inbound = || survey.notices(NoticeKind::InboundFails);
+    let refusing: BTreeSet<_> = inbound().map(|(_, notice)| &notice.subject).collect();
+    for (m, notice) in inbound().chain(survey.notices(NoticeKind::OutboundFails)) {
+        let to = &notice.subject;
+        let failure = failure(&known, m, notice);
+        if failure.is_some_and(|failure| failure.is_remote) {
+            all.push(not_taken(notice, failure).on(m));
+            continue;
+        }
+        let destination =
+            destinations.entry(to).or_insert_with(|| Destination::examine(&known, to));
+        if destination.is_down(&known) {
+            continue;
+        } else if !destination.causes.is_empty() {
+            if explained_pairs.insert((to, &notice.detail)) {
+                all.extend(destination.causes.iter().map(|cause| caused_by(m, notice, cause)));
+            }
+        } else if notice.kind == NoticeKind::InboundFails {
+            all.push(not_accepted(&destination.route, m, notice, failure).on(m));
+        } else if !refusing.contains(to) {
+            let ends = destination.route.instances.iter().map(|(end, _)| *end).chain([m]);
+            let clocks = found.iter().filter(|f| f.id == CLOCK_SKEW);
+            let skewed: BTreeSet<_> = clocks.flat_map(|f| &f.nodes).map(String::as_str).collect();
+            let skewed = Vec::from_iter(ends.filter(|e| skewed.contains(e.record.name.as_str())));
+            if skewed.is_empty() {
+                all.push(not_taken(notice, failure).on(m));
+            }
+            all.extend(skewed.into_iter().map(|end| wrong_clock(notice).on(end)));
+        }
+    }
+    all
+}
+
+/// Reports the failing outgoing mesh connections of the local host for `doctor -local`, except
+/// those already in `shown`. The texts say only what is visible from outside the destination host,
+/// because the caller may lack the permission to read that host's report.
+#[doc(hidden)]
+pub fn own_connections(survey: &Survey, shown: &[Finding]) -> Vec<Finding> {
+    let known = Evidence::new(survey, &[]);
+    // The caller may read all members, but perhaps no external node.
+    let is_member = |name: &String| survey.view.member_by_name(name).is_some();
+    let is_public = |cause: &&Finding| cause.is_observable && cause.nodes.iter().all(is_member);
+    let describe = |(m, notice): (&Member, &Notice)| {
+        let causes = Destination::examine(&known, &notice.subject).causes;
+        let Some(cause) = causes.iter().find(is_public) else {
+            let mut finding = not_taken(notice, failure(&known, m, notice)).on(m);
+            finding.fix = "'quorate doctor' on a server names the cause at the destination".into();
+            return finding;
+        };
+        let mut finding = caused_by(m, notice, cause).only_on(m);
+        if let Some(node) = cause.nodes.first() {
+            finding.fix = format!("on {node}: {}", finding.fix);
+        }
+        finding
+    };
+    let is_shown = |notice: &Notice| {
+        let mut failing = shown.iter().filter(|f| f.id == MESH_FAILING);
+        failing.any(|f| f.is_about(&notice.subject) && f.is_about(&notice.detail))
+    };
+    let all = survey.notices(NoticeKind::OutboundFails);
+    let own = all.filter(|(m, notice)| m.record.id == survey.view.local_id && !is_shown(notice));
+    own.map(describe).collect()
+}
+
+/// The error behind a notice. Proxies of version 0.6 report none.
+fn failure<'a>(known: &'a Evidence<'_>, m: &Member, notice: &Notice) -> Option<&'a Failure> {
+    let mut failures = known.observed(m).iter().filter_map(|seen| match (seen, notice.kind) {
+        (Observation::InboundFailed(failure), NoticeKind::InboundFails)
+        | (Observation::OutboundFailed(failure), NoticeKind::OutboundFails) => Some(failure),
+        _ => None,
+    });
+    failures.find(|one| one.destination == notice.subject && one.source == notice.detail)
+}
+
+fn failing(Notice { subject: to, detail: from, .. }: &Notice, why: &str, fix: &str) -> Finding {
+    let cause = format!("connections of {from} to {to} fail: {why}");
+    Finding::fault(MESH_FAILING, cause, fix).about(to).about(from)
+}
+
+/// The finding names the nodes of its `cause`, or else the node `m` that has seen the failure.
+fn caused_by(m: &Member, notice: &Notice, cause: &Finding) -> Finding {
+    let mut finding = failing(notice, &cause.cause, &cause.fix);
+    finding.services.extend(cause.services.iter().cloned());
+    finding.nodes.clone_from(&cause.nodes);
+    if finding.nodes.is_empty() { finding.on(m) } else { finding }
+}
+
+fn last_error(failure: Option<&Failure>) -> String {
+    failure.map(|failure| format!(" (last attempt: {})", failure.error)).unwrap_or_default()
+}
+
+fn not_taken(notice: &Notice, failure: Option<&Failure>) -> Finding {
+    let why = format!("they reach no instance{}", last_error(failure));
+    let fix = match failure {
+        Some(Failure { is_remote: true, .. }) => {
+            "open the ports of the proxies between the datacenters, and run 'quorate doctor' in \
+             the destination's datacenter"
+        }
+        _ => {
+            "if you have repaired that, connect again. If the destination's proxy does not \
+             answer, open its port to this host in all firewalls, or restart it"
+        }
+    };
+    failing(notice, &why, fix)
+}
+
+fn wrong_clock(notice: &Notice) -> Finding {
+    let why = "the clock of this host is wrong, so a certificate may count as invalid";
+    failing(notice, why, "timedatectl set-ntp true")
+}
+
+/// The finding for a proxy that reaches no local instance of a service. One possible cause is that
+/// another user holds the instance's port, because the proxy skips such an instance.
+fn not_accepted(route: &Route<'_>, m: &Member, notice: &Notice, seen: Option<&Failure>) -> Finding {
+    let to = route.service;
+    let mut local = route.instances.iter().filter(|(_, i)| i.node == m.record.id);
+    let user = local.find_map(|(_, i)| {
+        let connect = i.record().extra("Connect")?;
+        connect["User"].as_str().filter(|user| !user.is_empty()).map(str::to_owned)
+    });
+    let mut why = format!("{to} does not accept them from its proxy");
+    let mut fix = "start it, or register the address and port on which it listens (ss -ltnp); a \
+                   firewall must accept everything on lo"
+        .to_owned();
+    if let Some(user) = user {
+        why += &format!(", or another user than {user} holds its port");
+        fix = format!(
+            "if another user listens there (ss -ltnpe), run {to} as {user}, or change its \
+             connect.user; otherwise, {fix}"
+        );
+    }
+    if seen.is_some() {
+        fix = format!("correct what the last attempt names, and connect again: {fix}");
+    }
+    failing(notice, &(why + &last_error(seen)), &fix)
+}

@@ -1,0 +1,138 @@
+//! What an agent has observed on the path from a program to a service: the results of its probes,
+//! the reports of its proxies, and the state of the tokens in use. An observation travels in a
+//! report as a notice with JSON, which other versions skip unless they know its kind.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use super::report::{Notice, NoticeKind, Survey};
+use crate::view::Member;
+
+/// The subject of a notice with the result of a probe, which takes time to repeat.
+pub const PROBED: &str = "probed";
+/// The subject of a notice with an observation that the agent has in memory.
+pub const OBSERVED: &str = "observed";
+
+/// How a program reaches a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Way {
+    /// It connects to the address and port of an instance.
+    Direct,
+    /// It connects through the proxies of the service mesh.
+    Mesh,
+}
+
+/// A local instance that accepts no connections on one [`Way`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClosedPort {
+    /// The name of the service.
+    pub service: String,
+    /// The ID of the instance.
+    pub id: String,
+    /// The registered address and port.
+    pub addr: SocketAddr,
+    /// Another address at which a program listens on that port.
+    pub bound: Option<IpAddr>,
+    /// The way that fails.
+    pub way: Way,
+    /// Whether the service's clients take this way. A service of the mesh, for example, refuses
+    /// direct connections on purpose.
+    pub is_usual: bool,
+}
+
+/// A connection that the intentions deny now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Denial {
+    /// The service that connects, or `NODE.node`.
+    pub source: String,
+    /// The service that it connects to.
+    pub destination: String,
+    /// The denying intention, such as `* => db`. `None` if the default policy denies.
+    pub intention: Option<String>,
+    /// Whether connections of this pair were allowed in the last days.
+    pub has_passed: bool,
+    /// The program, if it has connected as its host because it matches no single service.
+    pub program: Option<Program>,
+}
+
+/// A program that the host proxy could not match to a single service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Program {
+    /// The program's user and unit.
+    pub about: String,
+    /// The services that the program matches, if there are several.
+    pub candidates: Vec<String>,
+    /// The service as which the program has connected before.
+    pub former: Option<String>,
+    /// Whether the intentions allow one of the `candidates`, or `former`.
+    pub would_pass: bool,
+}
+
+/// Why a proxy could not open the latest connection between two services.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// The service that connects.
+    pub source: String,
+    /// The service that it connects to.
+    pub destination: String,
+    /// Whether the destination is in another datacenter.
+    pub is_remote: bool,
+    /// The proxy's error.
+    pub error: String,
+}
+
+/// A fact about one host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Observation {
+    /// A query to the agent's own DNS port gets no answer.
+    DnsSilent { addr: SocketAddr },
+    /// The agent's own token in this `acl.tokens` setting does not exist.
+    AgentTokenUnknown { setting: String },
+    /// The agent's own token in this `acl.tokens` setting expires within that many hours.
+    AgentTokenExpires { setting: String, hours: u64 },
+    /// A token that a client of this agent uses expires within that many hours.
+    ClientTokenExpires { accessor: String, hours: u64 },
+    /// A client still sends a token that has worked, and no longer exists.
+    ClientTokenRefused { accessor: String },
+    /// The host proxy is registered, but does not listen.
+    ProxyDown,
+    /// A proxy cannot open one of the ports of a service.
+    ProxyPortClosed { service: String, addr: String, error: String },
+    /// Connections to virtual IPs do not reach the host proxy. Without an `error` from the proxy,
+    /// the packets are lost on their way. `is_needed`: a service of this host relies on them.
+    VirtualIpsFail { error: Option<String>, is_needed: bool },
+    /// The host proxy has no certificate for a service.
+    LeftOut { service: String, error: String },
+    /// The agent gives a sidecar no configuration, because a loss from Consul is not accepted.
+    SidecarHeld { service: String },
+    /// A proxy of this host has recently refused a connection.
+    Denied(Denial),
+    /// The caller's proxy has reached no instance.
+    OutboundFailed(Failure),
+    /// The destination's proxy has reached no local instance.
+    InboundFailed(Failure),
+    /// An instance accepts no connections.
+    PortClosed(ClosedPort),
+    /// The instance with this ID listens only for UDP, so a TCP probe says nothing about it.
+    UdpOnly { id: String },
+}
+
+impl Observation {
+    /// Wraps the observation for a report. `subject` is [`PROBED`] or [`OBSERVED`].
+    pub fn notice(&self, subject: &str) -> Notice {
+        let detail = serde_json::to_string(self).unwrap_or_default();
+        Notice { kind: NoticeKind::Unknown, subject: subject.to_owned(), detail }
+    }
+}
+
+/// Whether a notice carries an [`Observation`].
+pub fn is_observation(notice: &Notice) -> bool {
+    notice.kind == NoticeKind::Unknown && [PROBED, OBSERVED].contains(&notice.subject.as_str())
+}
+
+/// The observations of all agents, each with its agent.
+pub(super) fn all(survey: &Survey) -> impl Iterator<Item = (&Member, Observation)> {
+    let notices = survey.notices(NoticeKind::Unknown).filter(|(_, notice)| is_observation(notice));
+    notices.filter_map(|(m, notice)| Some((m, serde_json::from_str(&notice.detail).ok()?)))
+}

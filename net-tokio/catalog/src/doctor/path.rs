@@ -1,0 +1,332 @@
+//! The path from a program to a service, as an ordered list of steps.
+//!
+//! `quorate why NAME` follows the path for a name, and `doctor` follows it for each pair of
+//! services whose connections fail. A step reports only what the catalog, a probe or a proxy has
+//! shown, so a step that nobody could examine has no finding.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_core::NodeId;
+use serde::{Deserialize, Serialize};
+use store::names::same;
+
+use super::{
+    finding::{Finding, Severity},
+    network::{is_closed_from, is_closed_to_all},
+    observation::{self, Denial, Observation, Way},
+    records::{HOST_TOKEN, SERVICE_WITHHELD},
+    repairs::{self, argument, describe, no_proxy},
+    report::{Response, Survey, is_networked},
+};
+use crate::{
+    record::{CheckStatus, HOST_PROXY},
+    services::means_maintenance,
+    view::{Address, Instance, Member},
+};
+
+/// The name of the first step, which the CLI also probes.
+pub const RESOLVER: &str = "resolver";
+/// The name of the step that asks the agent's DNS server.
+pub const NAME: &str = "name";
+/// The name of the last step, which the CLI also probes.
+pub const LISTENING_PORT: &str = "listening port";
+
+struct Step {
+    name: &'static str,
+    is_of_mesh: bool,
+    examine: fn(&Evidence<'_>, &Route<'_>) -> Vec<Finding>,
+}
+
+const STEPS: [Step; 7] = [
+    Step { name: RESOLVER, is_of_mesh: false, examine: resolver },
+    Step { name: NAME, is_of_mesh: false, examine: |_, route| route.name_faults.clone() },
+    Step { name: "instances", is_of_mesh: false, examine: instances },
+    Step { name: "caller's proxy", is_of_mesh: true, examine: callers_proxy },
+    Step { name: "intention", is_of_mesh: true, examine: intention },
+    Step { name: "destination's proxy", is_of_mesh: true, examine: destinations_proxy },
+    Step { name: LISTENING_PORT, is_of_mesh: false, examine: listening_port },
+];
+
+/// The findings about a host that keep its programs from resolving names.
+const OF_RESOLVER: [&str; 2] = ["dns-unreachable", "dns-not-forwarded"];
+/// The findings about a host that stop its proxy.
+const OF_PROXY: [&str; 4] = [HOST_TOKEN, "host-denied", "proxy-token", "proxy-detached"];
+/// The findings about a service that stop its proxy.
+const OF_PROXIED: [&str; 2] = ["certificate-not-renewed", "envoy-too-old"];
+
+/// The result of one step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct StepResult {
+    /// The name of the step, such as `resolver`.
+    pub name: String,
+    /// What is wrong at this step.
+    pub findings: Vec<Finding>,
+}
+
+/// The two ends of a path.
+pub(super) struct Route<'a> {
+    pub(super) way: Way,
+    /// The hosts of the callers. Empty if their connections are known to reach their proxy.
+    pub(super) hosts: Vec<&'a Member>,
+    /// The calling services, as far as they are known.
+    pub(super) sources: &'a [String],
+    /// Whether the callers are known to use a virtual IP, and not an upstream.
+    pub(super) is_virtual: bool,
+    /// Why DNS does not answer the name, apart from a lack of healthy instances.
+    pub(super) name_faults: Vec<Finding>,
+    /// The denial that the callers would get.
+    pub(super) denial: Option<&'a Denial>,
+    pub(super) service: &'a str,
+    /// The instances that the callers ask for, healthy or not, each with its node.
+    pub(super) instances: Vec<(&'a Member, Arc<Instance>)>,
+    /// Whether the path fails unless one of `instances` is healthy. That is not so if another
+    /// datacenter stands in, for example.
+    pub(super) needs_instance: bool,
+}
+
+/// What is known about all hosts.
+pub(super) struct Evidence<'a> {
+    pub(super) survey: &'a Survey,
+    /// The findings of the other rules of `doctor`.
+    pub(super) found: &'a [Finding],
+    observations: BTreeMap<NodeId, Vec<Observation>>,
+}
+
+impl<'a> Evidence<'a> {
+    pub(super) fn new(survey: &'a Survey, found: &'a [Finding]) -> Self {
+        let mut observations = BTreeMap::<_, Vec<_>>::new();
+        for (m, seen) in observation::all(survey) {
+            observations.entry(m.record.id).or_default().push(seen);
+        }
+        Self { survey, found, observations }
+    }
+
+    /// Examines all steps of a route, in the order in which a connection takes them.
+    pub(super) fn follow(&self, route: &Route<'_>) -> Vec<StepResult> {
+        let steps = STEPS.iter().filter(|step| route.way == Way::Mesh || !step.is_of_mesh);
+        let result = |step: &Step| StepResult {
+            name: step.name.to_owned(),
+            findings: (step.examine)(self, route),
+        };
+        steps.map(result).collect()
+    }
+
+    pub(super) fn observed(&self, m: &Member) -> &[Observation] {
+        self.observations.get(&m.record.id).map_or(&[], Vec::as_slice)
+    }
+
+    fn described(&self, m: &Member, is_meant: impl Fn(&Observation) -> bool) -> Vec<Finding> {
+        let meant = self.observed(m).iter().filter(|seen| is_meant(seen));
+        meant.filter_map(|seen| describe(m, seen)).collect()
+    }
+
+    /// The findings of other rules that name the node `m`, without their other nodes.
+    pub(super) fn on(&self, m: &Member, is_meant: impl Fn(&Finding) -> bool) -> Vec<Finding> {
+        let name = m.record.name.as_str();
+        let meant = self.found.iter().filter(|f| f.nodes.contains(name) && is_meant(f));
+        meant.map(|f| f.only_on(m)).collect()
+    }
+
+    /// All instances of a service, each with its node.
+    pub(super) fn instances_of(&self, service: &str) -> Vec<(&'a Member, Arc<Instance>)> {
+        let view = &self.survey.view;
+        let found = view.services.get(service).or_else(|| view.services.secure(service));
+        let all = found.into_iter().flat_map(|service| service.instances().iter());
+        all.filter_map(|i| Some((view.by_id(i.node)?, Arc::clone(i)))).collect()
+    }
+
+    pub(super) fn healthy<'r>(&self, route: &'r Route<'_>) -> Vec<(&'r Member, &'r Instance)> {
+        let all = route.instances.iter().map(|(m, i)| (*m, &**i));
+        all.filter(|(_, i)| self.survey.view.health(i) != CheckStatus::Critical).collect()
+    }
+
+    fn host_proxy(&self, m: &Member) -> Option<Arc<Instance>> {
+        let is_proxy = |name: &str| name == HOST_PROXY;
+        let node = self.survey.view.services.peek_services(m.record.id, false, &is_proxy)?;
+        node.instance(HOST_PROXY).cloned()
+    }
+
+    /// Whether a registered host proxy is down. The agent's probe is newer than the health check.
+    fn is_down(&self, m: &Member, proxy: &Instance) -> bool {
+        match self.survey.responses.get(&m.record.id) {
+            Some(Response::Report(..)) => self.observed(m).contains(&Observation::ProxyDown),
+            _ => proxy.status == CheckStatus::Critical,
+        }
+    }
+
+    /// What keeps a proxy on `m` from serving the services for which `serves` is true.
+    fn proxy_faults(&self, m: &Member, serves: impl Fn(&str) -> bool) -> Vec<Finding> {
+        let mut found = self.described(m, |seen| match seen {
+            Observation::LeftOut { service, .. }
+            | Observation::SidecarHeld { service }
+            | Observation::ProxyPortClosed { service, .. } => serves(service),
+            _ => false,
+        });
+        found.extend(self.on(m, |f| {
+            OF_PROXY.contains(&f.id.as_str())
+                || OF_PROXIED.contains(&f.id.as_str()) && f.services.iter().any(|name| serves(name))
+        }));
+        found
+    }
+}
+
+fn resolver(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
+    let of_host = |m: &&Member| known.on(m, |f| OF_RESOLVER.contains(&f.id.as_str()));
+    route.hosts.iter().flat_map(of_host).collect()
+}
+
+fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
+    let service = route.service;
+    if !route.needs_instance || !known.healthy(route).is_empty() {
+        return Vec::new();
+    }
+    if !route.instances.is_empty() {
+        return route.instances.iter().flat_map(|(m, i)| unhealthy(known, service, m, i)).collect();
+    }
+    let withheld = known.found.iter().filter(|f| f.id == SERVICE_WITHHELD && f.is_about(service));
+    let mut found: Vec<_> = withheld.cloned().collect();
+    if found.is_empty() {
+        let cause = format!("no instance of {service} is registered");
+        let fix = format!(
+            "correct the name, start the agent of its host if that has left, or run 'quorate \
+             services register -name={} -port=PORT' there; a new file needs 'quorate reload'",
+            argument(service, "NAME")
+        );
+        found.push(Finding::fault("no-instance", cause, fix).about(service).observable());
+    }
+    found
+}
+
+/// Why an instance is critical.
+fn unhealthy(known: &Evidence<'_>, service: &str, m: &Member, i: &Instance) -> Vec<Finding> {
+    let view = &known.survey.view;
+    if !view.is_up(m) {
+        let mut found = known.on(m, |f| f.severity == Severity::Fault && f.services.is_empty());
+        if found.is_empty() {
+            let cause = format!("the node of {service} has failed");
+            let fix = "start the host and its agent, and open its gossip port";
+            found.push(Finding::fault("member-failed", cause, fix).on(m).observable());
+        }
+        return found;
+    }
+    let checks = view.services.own_checks(i.node).chain(i.checks());
+    let critical = checks.filter(|check| check.status == CheckStatus::Critical);
+    let main = critical.max_by_key(|check| means_maintenance(check.id()));
+    Vec::from_iter(main.map(|check| repairs::critical(service, check).on(m)))
+}
+
+fn callers_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
+    let is_source = |name: &str| route.sources.iter().any(|source| same(source, name));
+    let mut found = Vec::new();
+    for m in &route.hosts {
+        let faults = known.proxy_faults(m, is_source);
+        if !faults.is_empty() {
+            found.extend(faults);
+            continue;
+        } else if known.host_proxy(m).map_or(route.is_virtual, |proxy| known.is_down(m, &proxy)) {
+            found.push(no_proxy(m));
+            continue;
+        }
+        found.extend(known.described(m, |seen| match seen {
+            Observation::VirtualIpsFail { is_needed, .. } => *is_needed || route.is_virtual,
+            _ => false,
+        }));
+        let has_source = |f: &Finding| f.services.iter().any(|name| is_source(name));
+        found.extend(known.on(m, |f| f.id == "user-unknown" && has_source(f)));
+    }
+    found
+}
+
+fn intention(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
+    // Connections that are known to fail in another way were not denied.
+    if route.hosts.is_empty() {
+        return Vec::new();
+    }
+    let is_denial = |seen: &Observation| match seen {
+        Observation::Denied(denial) => same(&denial.destination, route.service),
+        _ => false,
+    };
+    let seen = known.survey.reports().flat_map(|(m, _)| known.described(m, is_denial));
+    // A client that was never allowed does not make the path of the others fail.
+    let mut found: Vec<_> = seen.filter(|f| f.severity == Severity::Fault).collect();
+    if let Some(denial) = route.denial
+        && found.is_empty()
+    {
+        found.push(repairs::denied(denial));
+    }
+    found
+}
+
+fn destinations_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
+    let service = route.service;
+    let secure = known.survey.view.services.secure(service);
+    let mut sidecars = BTreeMap::<_, Vec<_>>::new();
+    for sidecar in secure.into_iter().flat_map(|all| all.instances().iter()) {
+        sidecars.entry(sidecar.node).or_default().push(sidecar);
+    }
+    let mut found = Vec::new();
+    let mut proxy_ports = BTreeSet::new();
+    for (m, i) in known.healthy(route) {
+        let is_host = |name: &str| store::names::host_of(name).is_some();
+        let faults = known.proxy_faults(m, |name| same(name, service) || is_host(name));
+        if !faults.is_empty() {
+            found.extend(faults);
+        } else if let Some(own) = sidecars.get(&i.node) {
+            let down = own.iter().filter(|sidecar| sidecar.status == CheckStatus::Critical);
+            found.extend(down.map(|sidecar| sidecar_down(service, sidecar).on(m)));
+        } else if let Some(proxy) = known.host_proxy(m).filter(|proxy| !known.is_down(m, proxy)) {
+            found.extend(known.on(m, |f| is_closed_to_all(f, proxy.port)));
+            proxy_ports.insert(proxy.port);
+        } else {
+            found.push(no_proxy(m));
+        }
+    }
+    let is_cut_off = |f: &Finding| proxy_ports.iter().any(|port| is_closed_from(f, *port));
+    found.extend(route.hosts.iter().flat_map(|m| known.on(m, is_cut_off)));
+    found
+}
+
+fn sidecar_down(service: &str, sidecar: &Instance) -> Finding {
+    let cause = format!("the sidecar of {service} fails its health check");
+    let fix = format!(
+        "run 'quorate connect proxy -proxy-id={}' there, or Envoy",
+        argument(sidecar.id(), "ID")
+    );
+    Finding::fault("proxy-down", cause, fix).about(service).about(sidecar.service()).observable()
+}
+
+fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
+    let service = route.service;
+    let mut found = Vec::new();
+    for (m, i) in known.healthy(route) {
+        found.extend(known.described(m, |seen| match seen {
+            Observation::PortClosed(port) => port.id == i.id() && port.way == route.way,
+            _ => false,
+        }));
+        let is_loopback = matches!(i.address, Address::Ip(ip) if ip.is_loopback());
+        let lacks_port = || {
+            i.port == 0
+                && i.record().extra("SocketPath").is_none()
+                && known.survey.view.services.secure_listing(service).is_none()
+        };
+        let (cause, fix) = match route.way {
+            Way::Direct if is_loopback && is_networked(m) => (
+                "a loopback address, so other hosts connect to themselves",
+                "register it without an address, and let it listen on the address of its host",
+            ),
+            Way::Mesh if lacks_port() => (
+                "no port, so the proxy cannot connect to it",
+                "register it again, with the port on which it listens",
+            ),
+            _ => continue,
+        };
+        let cause = format!("{service} is registered with {cause}");
+        found
+            .push(Finding::fault("address-unusable", cause, fix).on(m).about(service).observable());
+    }
+    found
+}

@@ -1,0 +1,270 @@
+//! The cause and the repair for each observation, and for each kind of critical health check.
+
+use super::{
+    finding::{CHECK_FAILING, Finding, Severity, listed},
+    observation::{self, ClosedPort, Denial, Observation, Program},
+    report::{Survey, is_networked},
+};
+use crate::{
+    services::{NODE_MAINTENANCE, means_maintenance},
+    view::{Check, Member},
+};
+
+pub(super) const AGENT_TOKEN: &str = "agent-token";
+pub(super) const CLIENT_TOKEN: &str = "client-token";
+pub(super) const INTENTION_DENIES: &str = "intention-denies";
+pub(super) const CALLER_UNIDENTIFIED: &str = "caller-unidentified";
+pub(super) const START_PROXY: &str = "run 'quorate connect proxy' on that host, as with \
+                                      'systemctl restart quorate-proxy'; 'journalctl -u \
+                                      quorate-proxy' shows why it has stopped";
+
+/// Where `doctor` shows an observation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Audience {
+    /// Among the findings.
+    Findings,
+    /// Among the reminders, because a healthy cluster refuses clients, too.
+    Reminders,
+    /// Only when a path leads through it, because nobody is known to be affected.
+    Paths,
+}
+
+fn audience(m: &Member, seen: &Observation) -> Audience {
+    match seen {
+        Observation::Denied(denial) if denied(denial).severity == Severity::Advice => {
+            Audience::Reminders
+        }
+        Observation::ClientTokenRefused { .. } => Audience::Reminders,
+        // Agents on loopback addresses share a host, and often have services only as examples.
+        Observation::PortClosed(ClosedPort { is_usual: matters, .. })
+        | Observation::VirtualIpsFail { is_needed: matters, .. }
+            if !matters || !is_networked(m) =>
+        {
+            Audience::Paths
+        }
+        Observation::LeftOut { .. } => Audience::Paths,
+        _ => Audience::Findings,
+    }
+}
+
+/// The findings for all observations that have this audience.
+pub(super) fn observed(survey: &Survey, wanted: Audience) -> Vec<Finding> {
+    let meant = observation::all(survey).filter(|(m, seen)| audience(m, seen) == wanted);
+    meant.filter_map(|(m, seen)| describe(m, &seen)).collect()
+}
+
+/// The finding for an observation of the agent `m`. `None` if it is no problem by itself.
+pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
+    let set_token = |setting: &str| {
+        format!(
+            "create a token with 'quorate acl token create', run 'quorate acl set-agent-token \
+             {setting} SECRET' there, and replace it in the agent's configuration"
+        )
+    };
+    let new_token = "give that client a new token from 'quorate acl token create'";
+    let finding = match seen {
+        Observation::DnsSilent { addr } => Finding::fault(
+            "dns-unreachable",
+            format!("DNS queries from the host to its agent at {addr} get no answer"),
+            format!(
+                "let the firewall accept everything on lo, and stop any other program on that \
+                 port: nft list ruleset; ss -lunp sport = {}",
+                addr.port()
+            ),
+        ),
+        Observation::AgentTokenUnknown { setting } => Finding::fault(
+            AGENT_TOKEN,
+            format!(
+                "the token in acl.tokens.{setting} was deleted, has expired or is mistyped, so \
+                 the lookups that use it fail"
+            ),
+            set_token(setting),
+        ),
+        Observation::AgentTokenExpires { setting, hours } => Finding::advice(
+            "agent-token-expiring",
+            format!("the token in acl.tokens.{setting} expires within {hours} h"),
+            set_token(setting),
+        ),
+        Observation::ClientTokenExpires { accessor, hours } => Finding::advice(
+            CLIENT_TOKEN,
+            format!("a client uses the token {accessor}, which expires within {hours} h"),
+            format!("{new_token}; 'quorate acl token read -id={accessor}' shows the old one"),
+        ),
+        Observation::ClientTokenRefused { accessor } => Finding::advice(
+            CLIENT_TOKEN,
+            format!("a client still sends the token {accessor}, which was deleted or has expired"),
+            new_token,
+        ),
+        Observation::ProxyDown => return Some(no_proxy(m)),
+        Observation::ProxyPortClosed { service, addr, error } => Finding::fault(
+            "proxy-port",
+            format!("the proxy of {service} cannot listen on {addr}: {error}"),
+            "stop the program that has the port (ss -ltnp), or configure another address; the \
+             proxy tries again every second",
+        )
+        .about(service),
+        Observation::VirtualIpsFail { error: Some(error), .. } => Finding::fault(
+            "virtual-ips-unreachable",
+            format!("the host proxy gets no connections to virtual IPs: {error}"),
+            "correct that, and restart the proxy, which sets up the virtual IPs again: systemctl \
+             restart quorate-proxy",
+        ),
+        Observation::VirtualIpsFail { error: None, .. } => Finding::fault(
+            "virtual-ips-unreachable",
+            "the host's firewall keeps connections to virtual IPs (240.0.0.0/8) from its proxy",
+            "accept everything on the interface lo, as with 'ufw allow in on lo', or with 'iif lo \
+             accept' and 'oif lo accept' at the start of the chains of nftables",
+        ),
+        Observation::LeftOut { service, error } => Finding::fault(
+            "service-left-out",
+            format!("the host proxy has no certificate for {service}: {error}"),
+            "correct that; the proxy's token needs service:write for each service of its host",
+        )
+        .about(service),
+        Observation::SidecarHeld { service } => Finding::fault(
+            "sidecar-held",
+            format!(
+                "the sidecar of {service} gets no configuration: it has an HTTP protocol, and \
+                 unlike with Consul, its callers could forge X-Forwarded-Client-Cert"
+            ),
+            "once no application trusts that header, run 'quorate config delete \
+             -kind=unaccepted-loss -name=caller-identity'",
+        )
+        .about(service),
+        Observation::Denied(denial) => denied(denial),
+        Observation::PortClosed(port) => closed(port),
+        Observation::OutboundFailed(_)
+        | Observation::InboundFailed(_)
+        | Observation::UdpOnly { .. } => return None,
+    };
+    Some(finding.on(m))
+}
+
+/// A name for a command in a repair, or `placeholder` if a shell would interpret the name. Whoever
+/// registers a service chooses its name and ID, and operators paste repairs into root's shell.
+pub(super) fn argument<'a>(name: &'a str, placeholder: &'a str) -> &'a str {
+    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:@/".contains(c));
+    if is_plain && !name.starts_with('-') { name } else { placeholder }
+}
+
+pub(super) fn no_proxy(m: &Member) -> Finding {
+    let cause = format!("no proxy runs on {}", m.record.name);
+    Finding::fault("proxy-down", cause, START_PROXY).on(m).observable()
+}
+
+fn closed(ClosedPort { service, id, addr, bound, .. }: &ClosedPort) -> Finding {
+    let id = argument(id, "ID");
+    let name = argument(service, "SERVICE");
+    let finding = match bound {
+        None => Finding::fault(
+            "not-listening",
+            format!("nothing listens on port {} for {service}", addr.port()),
+            format!(
+                "start {service}, or register the port on which it listens (ss -ltnp); if it is \
+                 gone for good, run 'quorate services deregister -id={id}' there"
+            ),
+        )
+        .observable(),
+        Some(ip) if ip.is_loopback() => Finding::fault(
+            "listens-elsewhere",
+            format!("{service} listens only on loopback ({ip}), but is registered at {addr}"),
+            format!(
+                "let {service} listen on {}, or let its clients use the mesh, with its virtual \
+                 name and 'quorate intention create CLIENT {name}'",
+                addr.ip()
+            ),
+        ),
+        Some(ip) => Finding::fault(
+            "listens-elsewhere",
+            format!("{service} listens on {ip}, but is registered at {addr}"),
+            format!("let {service} listen on {}, or correct its registered address", addr.ip()),
+        ),
+    };
+    finding.about(service)
+}
+
+/// The finding for a denied connection. It is a fault if the connection used to pass, or would
+/// pass if the proxy had identified the program. Otherwise, the intentions may just do their job.
+pub(super) fn denied(denial: &Denial) -> Finding {
+    let Denial { source, destination, intention, has_passed, program } = denial;
+    let allow = format!(
+        "'quorate intention create -replace {} {}'",
+        argument(source, "SOURCE"),
+        argument(destination, "DESTINATION")
+    );
+    if let Some(program) = program
+        && !has_passed
+    {
+        return unidentified(denial, program, &allow).about(source).about(destination);
+    }
+    let reason = match intention {
+        Some(intention) => format!("the intention {intention} denies it"),
+        None => "no intention allows it".to_owned(),
+    };
+    let finding = match has_passed {
+        true => Finding::fault(
+            INTENTION_DENIES,
+            format!("{source} used to connect to {destination}, and now {reason}"),
+            format!("run {allow}; if the denial is intended, stop the client's attempts"),
+        ),
+        false => Finding::advice(
+            INTENTION_DENIES,
+            format!("{source} cannot connect to {destination}, because {reason}"),
+            format!("if it should connect, run {allow}"),
+        ),
+    };
+    finding.about(source).about(destination)
+}
+
+fn unidentified(denial: &Denial, program: &Program, allow: &str) -> Finding {
+    let Program { about, candidates, former, would_pass } = program;
+    let register = "register its service on that host with the program's user (-user, or \
+                    connect.user), or run it as the registered user";
+    let (matches, fix) = match (&candidates[..], former) {
+        ([], None) => (
+            "matches no service".to_owned(),
+            format!("if it should connect, {register}; or allow all such programs with {allow}"),
+        ),
+        ([], Some(former)) => (format!("no longer matches the service {former}"), register.into()),
+        _ => (
+            format!("matches several services ({})", listed(candidates)),
+            "give each of them its own connect.user or connect.unit".to_owned(),
+        ),
+    };
+    let cause = format!(
+        "a program ({about}) {matches}, so it counts as {}, and is denied at {}",
+        denial.source, denial.destination
+    );
+    let mut finding = match would_pass {
+        true => Finding::fault(CALLER_UNIDENTIFIED, cause, fix),
+        false => Finding::advice(CALLER_UNIDENTIFIED, cause, fix),
+    };
+    finding.services.extend(candidates.iter().chain(former).cloned());
+    finding
+}
+
+/// The finding for a critical check that keeps an instance of `service` from getting connections.
+pub(super) fn critical(service: &str, check: &Check) -> Finding {
+    let id = check.id();
+    let finding = if id == NODE_MAINTENANCE {
+        let cause = format!("the node of {service} is in maintenance mode");
+        Finding::fault("in-maintenance", cause, "run 'quorate maint -disable' there")
+    } else if means_maintenance(id) {
+        let fix = format!(
+            "run 'quorate maint -disable -service={}' there",
+            argument(check.service_id(), "ID")
+        );
+        Finding::fault("in-maintenance", format!("{service} is in maintenance mode"), fix)
+    } else {
+        let fix = match check.record().kind.as_str() {
+            "ttl" => format!("let the application report to /v1/agent/check/pass/{id} in time"),
+            "alias" => "repair the service or node that this check is an alias of".to_owned(),
+            _ => "start or repair what the check tests; if that works, correct the address, path \
+                  or command of the check, and register it again or run 'quorate reload' there"
+                .to_owned(),
+        };
+        let owner = if check.service_id().is_empty() { "the node" } else { service };
+        Finding::fault(CHECK_FAILING, format!("the check '{id}' of {owner} is critical"), fix)
+    };
+    finding.about(service).observable()
+}

@@ -1,0 +1,194 @@
+//! Follows the path for one name, for `quorate why NAME` and `/v1/quorate/path`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use serde::{Deserialize, Serialize};
+use store::access::{Access, Kind};
+
+pub use super::name::DnsReply;
+use super::{
+    finding::{CHECK_FAILING, Finding, merge},
+    name,
+    observation::{Denial, Observation, Way},
+    path::{Evidence, Route, StepResult},
+    reader::Reader,
+    report::{Survey, is_networked},
+};
+use crate::{
+    dns::meaning::Meaning,
+    view::{Instance, Member},
+};
+
+/// Maximum number of instances that `quorate why` connects to.
+const MAX_PROBED_PORTS: usize = 32;
+
+/// A name, and what the local agent has found out about it.
+#[derive(Clone, Debug)]
+pub struct Inquiry {
+    /// The agent's DNS domain.
+    pub domain: String,
+    /// What the name asks for.
+    pub meaning: Meaning,
+    /// Whether the name was given as a DNS name, and not as that of a service or node.
+    pub is_dns_name: bool,
+    /// Whether the prepared query in the name exists.
+    pub has_query: bool,
+    /// The service behind the name. Empty if there is none that the caller may read.
+    pub service: String,
+    /// The reply of the agent's DNS server.
+    pub reply: DnsReply,
+    /// How programs reach the service under this name.
+    pub way: Way,
+    /// The services that are known to connect to `service` through the mesh.
+    pub sources: Vec<String>,
+    /// The denial that every caller gets, if the intentions allow nobody.
+    pub denial: Option<Denial>,
+}
+
+/// An instance that should accept TCP connections.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ExpectedPort {
+    /// The node of the instance.
+    pub node: String,
+    /// The IP address or host name of the instance.
+    pub address: String,
+    /// The port of the instance.
+    pub port: u16,
+    /// Whether the instance's agent has found a program that listens there.
+    #[serde(rename = "Listens")]
+    pub is_listening: bool,
+}
+
+/// The answer of `/v1/quorate/path`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Trace {
+    /// The service behind the name, or empty.
+    pub service: String,
+    /// Whether the path leads through the mesh.
+    #[serde(rename = "Mesh")]
+    pub is_mesh: bool,
+    /// Whether all hosts on the path have reported, and the token may read their reports.
+    #[serde(rename = "Complete")]
+    pub is_complete: bool,
+    /// The steps, in the order in which a connection takes them.
+    pub steps: Vec<StepResult>,
+    /// The other findings about the service.
+    pub findings: Vec<Finding>,
+    /// The addresses that the caller's resolver may return. Empty if it need not be tested.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The ports that the caller can test from its own host.
+    pub ports: Vec<ExpectedPort>,
+}
+
+/// Follows the path for a name. `found` has the findings of `doctor` that `reader` may read.
+pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader<'_>) -> Trace {
+    let view = &survey.view;
+    let known = Evidence::new(survey, found);
+    let route = route(&known, asked, reader);
+    let mut steps = known.follow(&route);
+    for step in &mut steps {
+        step.findings = merge(step.findings.drain(..).filter(|f| reader.may_read(f)));
+    }
+    // A failing connection has the repair of the step that causes it.
+    let fixes: BTreeSet<_> = steps.iter().flat_map(|s| &s.findings).map(|f| &f.fix).collect();
+    let is_new = |f: &&Finding| f.id != CHECK_FAILING && !fixes.contains(&f.fix);
+    let others = found.iter().filter(|f| f.is_about(&asked.service)).filter(is_new);
+    let reported: BTreeSet<_> = survey.reports().map(|(m, _)| m.record.id).collect();
+    let is_examined =
+        |m: &Member| reported.contains(&m.record.id) && reader.sees_inside(m.record.name.as_str());
+    let healthy = known.healthy(&route);
+    let mut hosts = healthy.iter().map(|(m, _)| *m).chain(route.hosts.iter().copied());
+    let mut trace = Trace {
+        service: asked.service.clone(),
+        is_mesh: asked.way == Way::Mesh,
+        is_complete: !route.hosts.is_empty()
+            && !matches!(asked.meaning, Meaning::Other)
+            && hosts.all(|m| m.external.is_some() || is_examined(m)),
+        findings: merge(others.cloned()),
+        steps,
+        ..Trace::default()
+    };
+    // An agent on a loopback address serves experiments, in which addresses are often made up.
+    if !view.local().is_some_and(is_networked) {
+        return trace;
+    }
+    if let DnsReply::Found(sample) = &asked.reply
+        && asked.is_dns_name
+        && !sample.is_empty()
+    {
+        trace.addresses.extend(sample);
+        if !route.is_virtual {
+            let all = healthy.iter().filter_map(|(m, i)| address(m, i).parse::<IpAddr>().ok());
+            trace.addresses.extend(all);
+        }
+    }
+    if asked.way == Way::Direct {
+        let is_tcp = |m: &Member, i: &Instance| {
+            let udp = Observation::UdpOnly { id: i.id().to_owned() };
+            i.port != 0 && !i.has_tag("udp") && !known.observed(m).contains(&udp)
+        };
+        let ports = healthy.iter().filter(|(m, i)| is_tcp(m, i)).map(|(m, i)| ExpectedPort {
+            node: m.record.name.to_string(),
+            address: address(m, i),
+            port: i.port,
+            is_listening: is_examined(m) && address(m, i) == m.address(),
+        });
+        trace.ports = ports.take(MAX_PROBED_PORTS).collect();
+    }
+    trace
+}
+
+fn address(m: &Member, i: &Instance) -> String {
+    let own = i.record().address;
+    if own.is_empty() { m.address() } else { own }
+}
+
+/// The route from this host, and from the hosts of the known clients, to the name's instances.
+fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Route<'a> {
+    let view = &known.survey.view;
+    let sees = |m: &Member| reader.who.may(Kind::Node, m.record.name.as_str(), Access::Read);
+    let sees_all = view.nodes().all(sees);
+    let mut instances = match &asked.meaning {
+        Meaning::Service(_, selected) if asked.is_dns_name => {
+            selected.iter().filter_map(|i| Some((view.by_id(i.node)?, i.clone()))).collect()
+        }
+        _ => known.instances_of(&asked.service),
+    };
+    instances.retain(|(m, _)| sees(m));
+    let clients = asked.sources.iter().filter_map(|source| view.services.listing(source));
+    let hosts = clients.flat_map(|service| service.nodes()).chain([view.local_id]);
+    let hosts: BTreeMap<_, _> = hosts.filter_map(|id| Some((id, view.member(id)?))).collect();
+    let is_virtual = matches!(asked.meaning, Meaning::Virtual(_));
+    let is_answered = matches!(asked.reply, DnsReply::Found(_));
+    let mistake = match &asked.meaning {
+        _ if is_answered => None,
+        // The missing tag could be on a node that the reader may not know of.
+        Meaning::Service(..) | Meaning::Connect(_) if !sees_all => None,
+        meaning => name::mistake(view, reader.who, &asked.domain, meaning, asked.has_query),
+    };
+    let mut route = Route {
+        way: asked.way,
+        hosts: hosts.into_values().filter(|m| sees(m) && view.is_up(m)).collect(),
+        sources: &asked.sources,
+        is_virtual,
+        name_faults: Vec::new(),
+        denial: asked.denial.as_ref(),
+        service: &asked.service,
+        // A virtual name resolves without instances, so its answer proves nothing.
+        needs_instance: !asked.service.is_empty()
+            && mistake.is_none()
+            && (is_virtual || !is_answered || !instances.is_empty())
+            && (sees_all || !instances.is_empty()),
+        instances,
+    };
+    route.name_faults = match mistake {
+        Some(mistake) => vec![mistake],
+        None => name::unanswered(known, &route, &asked.meaning, &asked.reply),
+    };
+    route
+}
