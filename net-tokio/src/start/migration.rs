@@ -40,6 +40,9 @@ use super::{
 /// The address on which the agent answers DNS for the system's resolver, as `packaging/names` sets
 /// it up. Consul never listens there, so a migration need not redirect its traffic.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
+/// The directory of the Unix socket that an agent without an HTTP port opens for the host's
+/// commands. Consul has no socket there.
+const RUN_DIR: &str = "/run/quorate";
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// While the data directory has this file, the agent does not bind Consul's ports, even after the
 /// migration has finished. Otherwise, Consul would fail at its next start, and so would the systemd
@@ -71,7 +74,8 @@ pub(super) fn bridge(
     let shares_ports = own.any(|own| own.port() == port);
     let redirect = if shares_ports { Some(add_ports(config, port)) } else { None };
     if keeps_ports && let Some(redirect) = &redirect {
-        let has_sockets = !config.http.sockets.is_empty() || !config.grpc.sockets.is_empty();
+        let mut sockets = config.http.sockets.iter().chain(&config.grpc.sockets);
+        let has_sockets = sockets.any(|socket| !socket.path.starts_with(RUN_DIR));
         if has_sockets && phase != Phase::Finished {
             return Err(refused(
                 "Unix sockets cannot be redirected; give Consul only TCP addresses",
