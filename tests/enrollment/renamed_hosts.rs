@@ -9,11 +9,30 @@ use crate::{
 };
 
 #[test]
-fn the_eviction_of_a_renamed_host_says_that_it_revokes_nothing() {
+fn pruning_a_host_that_was_renamed_without_join_revokes_its_token() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
     let _server = s1.set_up("init");
-    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    c1.set_up(&s1.invite("")).kill();
+    fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
+    let _client = c1.start();
+    s1.sees("c2", "alive");
+    c1.ok("acl token read -self");
+    c1.ok(&format!("leave -token={}", secret(&s1, "management")));
+    s1.sees("c2", "left");
+    s1.ok("force-leave -prune c2");
+    is_revoked(&s1, &secret(&c1, "host"));
+}
+
+#[test]
+fn the_eviction_of_a_renamed_copy_says_that_it_revokes_nothing() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    c1.set_up(&s1.invite("")).kill();
+    s1.sees("c1", "failed");
+    // Without its data directory, the agent gets another node ID, as a copy of the settings would.
+    fs::remove_dir_all(c1.dir.join("data")).unwrap();
     fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
     let mut client = c1.start();
     s1.sees("c2", "alive");

@@ -156,8 +156,8 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let mut text = match known.is_empty() {
         true => format!(
             "Removed {name}, and rotated the gossip key. No enrolled host has this name any more: \
-             if it was renamed or is a copy, its token is that of a host in 'quorate hosts'. If it \
-             had expired, its token is revoked now.\n"
+             if it was renamed or is a copy, see in 'quorate hosts' whether the host of its token \
+             is still enrolled. If it had expired, its token is revoked now.\n"
         ),
         false => format!(
             "Removed {name}, revoked its tokens and service certificates, and rotated the gossip \

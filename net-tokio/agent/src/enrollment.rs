@@ -103,7 +103,8 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     let invitation = config.invitation.as_ref().filter(|i| !i.is_server).map(Invitation::secret);
     let node = handle.info.name.to_string();
     let host = HostRequest { node, token, management: None, invitation, is_returning: true };
-    let mut tasks = Vec::new();
+    handle.store().host.token.get_or_init(|| host.token.clone());
+    let mut tasks = vec![Task::start(report_alias(handle.clone()))];
     if handle.info.role.is_server() {
         tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
         tasks.push(Task::start(members::prune_removed(handle.clone())));
@@ -128,6 +129,12 @@ pub fn standing(handle: &AgentHandle) -> watch::Receiver<Standing> {
 
 fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
     handle.access().with_book(|acls| acls.revoked().reason(secret))
+}
+
+async fn report_alias(handle: AgentHandle) {
+    while !handle.report_alias().await {
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Keeps the record of this server up to date.

@@ -6,14 +6,20 @@ use std::{
     ops::Deref,
     path::PathBuf,
     sync::{Arc, Mutex, Weak},
+    time::Duration,
 };
 
 use quorate_catalog::view::{AgentInfo, View};
 use quorate_core::{NodeId, wire::Keyring};
+use quorate_host::clock::now_ms;
 use quorate_proxy::plan::Endpoints;
+use store::{
+    access::{Access, Caller, Kind},
+    manage::ops::ReportAlias,
+};
 use tokio::{
     sync::{mpsc, watch},
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use crate::{
@@ -29,6 +35,9 @@ use crate::{
     },
     services::{CheckTls, Local, LocalParts},
 };
+
+/// How long a renamed agent waits for the leader to note its member.
+const ALIAS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle of a running agent. Clones are cheap. It dereferences to a [`NodeHandle`].
 #[derive(Clone, Debug)]
@@ -205,6 +214,22 @@ impl AgentHandle {
         self.store.datacenters()
     }
 
+    /// Tells the leader if this agent runs under another name than its host token was issued for.
+    /// Returns `false` if that has to be repeated.
+    pub(crate) async fn report_alias(&self) -> bool {
+        let Some(token) = self.store.host.token.get() else { return true };
+        let who = self
+            .access
+            .with_book(|acls| if acls.is_on() { acls.who(token, now_ms()) } else { None });
+        let Some(who) = who else { return false };
+        if who.unobserved().may(Kind::Node, self.info.name.as_str(), Access::Write) {
+            return true;
+        }
+        let caller = Caller::new(token);
+        let report = self.store.run(&caller, ReportAlias { member: self.info.id });
+        matches!(timeout(ALIAS_TIMEOUT, report).await, Ok(Ok(Ok(_))))
+    }
+
     /// Leaves the cluster. A server first leaves the Raft configuration. Returns the number of
     /// members that confirmed, once the agent has released its gossip sockets and its data
     /// directory.
@@ -212,6 +237,8 @@ impl AgentHandle {
     /// # Errors
     /// Fails if the agent is already leaving, or has stopped.
     pub async fn leave(&self) -> Result<usize, RequestError> {
+        // A removal often follows a leave, and must find the host of this member.
+        self.report_alias().await;
         self.store.leave().await;
         if let Some(all) = self.datacenters() {
             // Leave the WAN pool first, because leaving the LAN pool stops the agent. This is best

@@ -11,6 +11,7 @@
 //! - `admit` chooses the transition for an applicant, and checks its invitation.
 //! - `identify` decides who has sent an enrollment request.
 //! - `remove` revokes a host.
+//! - `alias` finds the host of a member that runs under another name.
 //! - `server_report` keeps the record of a server equal to what that server reports.
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
 //! - `summary` lists the hosts.
@@ -23,6 +24,7 @@
 //! - `encoding` has the stored records, their keys, and the statuses of refusals.
 
 mod admit;
+pub(super) mod alias;
 mod apply;
 mod credentials;
 pub(super) mod encoding;

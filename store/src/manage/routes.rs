@@ -243,6 +243,14 @@ routes! {
     ConfirmServer { report: ServerReport as json } -> bool =
     PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
         |cx, r| hosts::server_report::confirm(cx, r, report), "";
+    /// Notes that the agent `member` runs with the caller's host token under another name.
+    ReportAlias { member: NodeId as json } -> bool =
+    PUT "/v1/quorate/alias" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| hosts::alias::report(cx, member), "";
+    /// Returns the names under which the agent `member` is enrolled, if not as `node`.
+    ResolveAlias { node: String as item, member: NodeId as json } -> Vec<String> =
+    GET "/v1/quorate/alias/{node}" Operator(Write), Shows, Stays, Cluster, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), hosts::alias::find(cx, &node, member))), "";
     /// Lists the enrolled hosts.
     ListHosts { node: Option<String> as parameter } -> Vec<HostSummary> =
     GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>

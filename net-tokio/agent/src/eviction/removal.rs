@@ -3,7 +3,7 @@
 use quorate_core::{CommandError, Name, NodeId};
 use store::{
     access::Caller,
-    manage::ops::{HostSummary, ListHosts, RemoveHost},
+    manage::ops::{HostSummary, ListHosts, RemoveHost, ResolveAlias},
 };
 use tokio::time::timeout;
 
@@ -69,6 +69,11 @@ pub async fn force_leave(
     if is_external && !(revokes && has_record(handle, caller, &name).await) {
         return Err(RemovalError::External);
     }
+    let host = match id {
+        Some(id) if revokes => former_name(handle, caller, &name, id).await,
+        _ => None,
+    };
+    let host = host.unwrap_or_else(|| name.clone());
     if id.is_none() && revokes {
         id = reaped_voter(handle, caller, &name).await;
     }
@@ -78,7 +83,7 @@ pub async fn force_leave(
         Removal::Prune => await_successor(handle, &name).await,
         Removal::Evict => {
             check_eviction(handle, id)?;
-            is_revoked = revoke_host(handle, caller, &name, removal).await?;
+            is_revoked = revoke_host(handle, caller, &host, removal).await?;
         }
     }
     let removed = match is_revoked {
@@ -89,7 +94,7 @@ pub async fn force_leave(
     // An eviction does not revoke a second time: while it waited for its host to leave, a new host
     // may have enrolled under that name.
     if removal == Removal::Prune && revokes && (is_unknown || removed == Ok(true)) {
-        is_revoked = revoke_host(handle, caller, &name, removal).await?;
+        is_revoked = revoke_host(handle, caller, &host, removal).await?;
     }
     match removed {
         Ok(true) => {}
@@ -145,6 +150,20 @@ async fn revoke_host(
         Ok(Err(e)) => Err(RemovalError::TokensKept(e.to_string())),
         Err(e) => Err(RemovalError::TokensKept(e.to_string())),
     }
+}
+
+/// The name under which a member is enrolled that was renamed without `join`. If another member
+/// has that name, this one is only a copy, and the token stays with the original.
+async fn former_name(
+    handle: &AgentHandle,
+    caller: &Caller,
+    name: &Name,
+    member: NodeId,
+) -> Option<Name> {
+    let request = handle.store().run(caller, ResolveAlias { node: name.to_string(), member });
+    let names = timeout(VOTER_TIMEOUT, request).await.ok()?.ok()?.ok()?;
+    let former = names.into_iter().find(|former| handle.view().member_by_name(former).is_none())?;
+    Name::new(former.as_str()).ok()
 }
 
 async fn has_record(handle: &AgentHandle, caller: &Caller, name: &Name) -> bool {

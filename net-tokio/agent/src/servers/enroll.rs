@@ -72,6 +72,8 @@ pub enum Standing {
 pub(crate) struct OwnHost {
     /// The number that identifies this host in the certificates of its services.
     pub(crate) tag: OnceLock<u64>,
+    /// The secret of the host token.
+    pub(crate) token: OnceLock<String>,
     pub(crate) standing: watch::Sender<Standing>,
     /// The ACL tokens in this host's service definitions.
     pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,

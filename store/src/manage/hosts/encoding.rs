@@ -56,6 +56,9 @@ pub struct EnrolledHost {
     /// when gossip has forgotten a voter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) protocol: Option<u8>,
+    /// The node ID of the latest agent that has run with the host token under another name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) alias: Option<String>,
     /// The node ID of another member that had the name while this host's agent asked for it. If
     /// that member has no valid token, it is a predecessor which the cluster has forgotten, and
     /// therefore could not revoke.

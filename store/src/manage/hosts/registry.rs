@@ -106,7 +106,7 @@ pub(super) fn records(state: &State) -> impl Iterator<Item = &Entry> {
 }
 
 /// Whether the JSON of an entry contains `text`. A search uses this to parse only likely entries.
-fn mentions(entry: &Entry, text: &str) -> bool {
+pub(super) fn mentions(entry: &Entry, text: &str) -> bool {
     str::from_utf8(&entry.value).is_ok_and(|json| json.contains(text))
 }
 
