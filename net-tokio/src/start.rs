@@ -74,7 +74,7 @@ use wan::Wan;
 
 pub use address_watch::ChooseAddrs;
 #[doc(hidden)]
-pub use adopt::{adoption_warnings, is_settled};
+pub use adopt::{adoption_obstacle, adoption_warnings, is_settled};
 pub use config::{AgentConfig, ServerConfig};
 pub use error::{Service, StartError};
 pub use pool::PoolConfig;

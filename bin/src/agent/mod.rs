@@ -52,7 +52,7 @@ use crate::{
         addr::Host,
         datacenter,
         error::ConfigError,
-        layout,
+        identity, layout,
         plan::{Mode, Plan, log::LogPlan},
         settings::Settings,
     },
@@ -149,8 +149,10 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
 
 /// Like [`Plan::new`], but also fails if the settings contradict the data directory.
 fn plan_for_data_dir(mode: Mode, settings: Settings, host: &Host) -> Result<Plan, ConfigError> {
-    let plan = Plan::new(mode, settings, host)?;
+    let mut plan = Plan::new(mode, settings, host)?;
     datacenter::check(&plan.agent)?;
+    identity::check(&plan)?;
+    plan.warnings.extend(identity::warning(&plan));
     Ok(plan)
 }
 

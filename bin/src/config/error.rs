@@ -160,6 +160,16 @@ pub(crate) enum ConfigError {
         "recursors: '{text}' is not the address of a DNS server: {cause}; use one such as 192.0.2.1"
     )]
     Recursor { text: String, cause: io::Error },
+    #[error(
+        "node_id differs from {0}, under which this server votes, so the cluster could lose its \
+         quorum; set that ID, or replace the server"
+    )]
+    OtherNodeId(quorate_core::NodeId),
+    #[error(
+        "data_dir {} is empty, but this server's data is in {old}; stop the agent and move the \
+         files, or remove {old} if its data is outdated", new.display()
+    )]
+    DataLeftBehind { new: PathBuf, old: &'static str },
     /// The running agent cannot take the new settings.
     #[error(transparent)]
     Reload(net_tokio::start::ReconfigureError),

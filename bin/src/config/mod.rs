@@ -4,6 +4,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `validate` checks files for a command, and `changes` compares two configurations.
+//! - `identity` compares an enrolled host's settings with its files.
 //! - `plan` computes the configuration of the agent.
 //! - `files` reads files, and merges them with flags.
 //! - `keys` finds keys by their names, and `precedence` decides between two values of one.
@@ -27,6 +28,7 @@ pub(crate) mod datacenter;
 mod entries;
 pub(crate) mod error;
 pub(crate) mod files;
+pub(crate) mod identity;
 mod ignored;
 pub(crate) mod key;
 pub(crate) mod keys;

@@ -10,7 +10,7 @@ use std::{
 use net_tokio::{
     certificates::tls::{TlsError, names_in},
     services::LocalError,
-    start::{AgentConfig, adoption_warnings, is_settled},
+    start::{AgentConfig, adoption_obstacle, adoption_warnings, is_settled},
 };
 use quorate_host::{
     fs,
@@ -24,6 +24,7 @@ use super::{
     datacenter,
     error::ConfigError,
     files::Format,
+    identity,
     layout::{AGENT_USER, CONFIG_DIR, HOST_TOKEN, SETTINGS, read_text},
     plan::{Mode, Plan},
     settings::{Settings, Watch},
@@ -81,7 +82,10 @@ pub(crate) fn validate(
     })?;
     let mut warnings = Vec::from_iter(warnings.into_iter().chain(told).map(Warning::Other));
     warnings.extend(unreadable(&plan, format.is_some_and(|format| !format.is_empty())));
-    if let Err(e) = datacenter::check(&plan.agent) {
+    warnings.extend(identity::warning(&plan).map(Warning::Other));
+    let of_data = [datacenter::check(&plan.agent), identity::check(&plan)];
+    let of_data = of_data.into_iter().filter_map(Result::err).map(|e| e.to_string());
+    for e in of_data.chain(adoption_obstacle(&plan.agent)) {
         warnings.push(Warning::Obstacle(format!("an agent cannot start on this host: {e}")));
     }
     match addresses {

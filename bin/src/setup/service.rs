@@ -18,8 +18,14 @@ use super::{
 };
 use crate::{
     cli::parse::Parsed,
-    client::{addr::Endpoint, http::Client, user_file},
-    config::layout::{self, CONFIG_DIR, DIR_VARIABLE, MANAGEMENT_TOKEN},
+    client::{http::Client, user_file},
+    config::{
+        layout::{
+            self, CONFIG_DIR, DIR_VARIABLE, MANAGEMENT_TOKEN,
+            listening::{LocalApi, local_addr},
+        },
+        plan::Plan,
+    },
     output::print,
 };
 
@@ -167,11 +173,11 @@ impl Service {
     }
 
     fn of(site: &Site) -> Result<Self> {
-        let (agent, dir) = (site.plan()?.agent, &site.dir);
+        let Plan { agent, local_api, .. } = site.plan()?;
+        let dir = &site.dir;
         let no_http = || SetupError::Invalid("the agent runs, but has no HTTP port to ask".into());
-        let at = agent.http.addrs.first().ok_or_else(no_http)?;
-        let host = if at.ip().is_unspecified() { "localhost".into() } else { at.ip().to_string() };
-        let client = Client::new(Endpoint::Tcp { host, port: at.port() }, Vec::new());
+        let api = local_api.or_else(|| local_addr(&agent.http.addrs, 8500).map(LocalApi::Tcp));
+        let client = Client::new(api.ok_or_else(no_http)?.into(), Vec::new());
         let client = client.with_port_owners(Arc::default());
         let management = layout::read_own(&dir.join(MANAGEMENT_TOKEN)).ok();
         Ok(Self {

@@ -42,6 +42,8 @@ const OWN_ACTIVITY: [&str; 3] = ["state.0", "services.json", "services.journal"]
 const TOKENS: &str = "acl-tokens.json";
 /// A file that identifies Consul's data directory: Consul always writes it, and quorate never does.
 const SERF_SNAPSHOT: &str = "serf/local.snapshot";
+const NOT_CONSULS: &str = "it has no serf/local.snapshot; name the data_dir of a Consul agent";
+pub(super) const NEEDS_DIRECTORIES: &str = "-consul-addr needs -consul-data-dir and -data-dir";
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> StartError {
     move |source| StartError::Adopt { path: path.into(), source }
@@ -107,6 +109,17 @@ fn has_returned_to_consul(own: &Path, consul: &Path) -> bool {
     false
 }
 
+/// Why the start would fail to find Consul's data, for `quorate validate`.
+pub fn adoption_obstacle(config: &AgentConfig) -> Option<String> {
+    let Some(consul) = &config.consul_data_dir else {
+        return config.consul_addr.is_some().then(|| NEEDS_DIRECTORIES.to_owned());
+    };
+    let is_missing = |path: PathBuf| matches!(optional(&path, fs::metadata(&path)), Ok(None));
+    let own = config.data_dir.as_ref()?;
+    let fails = is_missing(own.join(ADOPTED)) && is_missing(consul.join(SERF_SNAPSHOT));
+    fails.then(|| failed(consul)(io::Error::other(NOT_CONSULS)).to_string())
+}
+
 /// Copies Consul's node ID, keyring and tokens, which startup needs first. Returns Consul's
 /// directory if its services still have to be adopted.
 pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartError> {
@@ -120,7 +133,7 @@ pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartErr
     }
     let refuse = |why| Err(failed(consul)(io::Error::other(why)));
     if optional(consul, fs::metadata(consul.join(SERF_SNAPSHOT)))?.is_none() {
-        return refuse("it has no serf/local.snapshot; name the data_dir of a Consul agent");
+        return refuse(NOT_CONSULS);
     }
     let Some(own) = own.filter(|own| !fs::exists(own.join(SERF_SNAPSHOT))) else {
         return refuse("quorate needs a data directory of its own; set another -data-dir");

@@ -65,7 +65,7 @@ pub(super) fn bridge(
         return Err(refused("-consul-addr must be a URL such as http://127.0.0.1:8500"));
     };
     let (Some(dir), Some(consul_dir)) = (&config.data_dir, &config.consul_data_dir) else {
-        return Err(refused("-consul-addr needs -consul-data-dir and -data-dir"));
+        return Err(refused(super::adopt::NEEDS_DIRECTORIES));
     };
     let consul_user = fs::owner(consul_dir).ok().map(|(user, _)| user);
     let phase = if fs::exists(dir.join(FINISHED)) { Phase::Finished } else { Phase::NotStarted };

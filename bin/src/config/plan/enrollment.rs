@@ -14,6 +14,9 @@ use crate::config::{
     settings::{Settings, Watch},
 };
 
+/// The protocol version of the first release with enrollment.
+const ENROLLMENT_PROTOCOL: u8 = 5;
+
 /// Refuses settings with which the gossip key would be enough to pass for a server, or with which
 /// the hosts would lose their tokens.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
@@ -43,6 +46,12 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
              replication would delete the tokens of its hosts; remove primary_datacenter, or set \
              this datacenter up by hand",
         );
+    }
+    if agent.pool.tuning.protocol.1 < ENROLLMENT_PROTOCOL {
+        cx.warn(format!(
+            "protocol is too old for an enrolled host: its DNS, ACLs and proxy need version \
+             {ENROLLMENT_PROTOCOL} or later (remove the setting)"
+        ));
     }
     let is_lost = |dir: &Path| {
         fs::metadata(dir.join(FOUNDER)).is_err_and(|e| e.kind() == ErrorKind::NotFound)
