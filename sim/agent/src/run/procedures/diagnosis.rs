@@ -142,6 +142,10 @@ impl Operator {
             let (server, flags) = self.console("")?;
             let is_it = |finding: &Finding| finding.id == ROTATION_WAITING;
             self.await_finding((server, &flags), "a rotation that waits for a voter", is_it)?;
+            if self.model.has_exposed_key {
+                let is_it = |finding: &Finding| finding.id == KEY_EXPOSED;
+                self.await_finding((server, &flags), "the gossip key of an evicted host", is_it)?;
+            }
         }
         for clone in self.model.machines(HostModel::is_up) {
             self.observe_clone(clone)?;

@@ -159,6 +159,12 @@ impl Operator {
         }
         let ((sender, result), rotation) = (oneshot::channel(), self.rotation(0));
         self.world.spawn(async move { drop(sender.send(rotation.await)) });
+        // The leader takes the request up with a delay, so wait until it installs the new key.
+        let before = self.read(machine, KEYRING);
+        let end = self.world.now() + PATIENCE;
+        while self.read(machine, KEYRING) == before && self.world.now() < end {
+            self.world.tick()?;
+        }
         self.world.wait(Duration::from_millis(delay_ms.unsigned_abs()))?;
         self.evict(machine, "force-leave -evict NODE")?;
         let result = self.world.wait_for(result)?;
@@ -213,6 +219,7 @@ impl Operator {
         let why = || format!("'{line:.60}' locks out a voter that is down");
         self.check("refusal", !self.has_dead_voter(), why)?;
         self.model.doomed_key = None;
+        self.model.has_exposed_key = false;
         let removed = self.model.hosts.values_mut().filter(|h| h.status == Status::Removed);
         removed.for_each(|host| host.status = Status::LockedOut);
         Some(())
@@ -240,6 +247,7 @@ impl Operator {
             self.world.wait(RETRY_INTERVAL)?;
         }
         self.model.doomed_key = None;
+        self.model.has_exposed_key = false;
         for server in self.model.live_voters() {
             let is_gone = self.read(server, KEYRING).is_some_and(|keys| !keys.contains(&old));
             let why = || format!("n{} keeps the old gossip key after a rotation", server + 1);
@@ -289,6 +297,7 @@ impl Operator {
             self.model.state.records.contains_key(&name) || self.model.has_expired(&host);
         self.model.remove(&name, &format!("its host was removed with '{command}'"));
         let (server, line) = self.console(&command.replace("NODE", &name))?;
+        self.model.has_exposed_key |= has_record;
         // After a loss of the Raft log, the cluster may have no record of the host. Then only the
         // gossip key remains to be rotated.
         if self.interruption.is_some() && self.abandon_eviction(server, &line, &host)? {

@@ -240,6 +240,8 @@ pub(super) struct Model {
     /// The gossip key that the leader must replace, without a further command, once all voters are
     /// up.
     pub(super) doomed_key: Option<String>,
+    /// Whether an evicted host knows the `doomed_key`.
+    pub(super) has_exposed_key: bool,
     /// Counts the rotations of the agent CA.
     pub(super) agent_ca: u32,
     /// The last `LockIndex` that the operator has got for its KV lock. `was_rebuilt` says whether
@@ -469,6 +471,7 @@ impl Model {
         self.revoked.iter_mut().for_each(|revoked| revoked.is_recorded = false);
         self.was_rebuilt = true;
         self.doomed_key = None;
+        self.has_exposed_key = false;
     }
 
     /// The content of a snapshot that is saved now.
