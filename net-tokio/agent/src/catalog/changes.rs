@@ -12,9 +12,9 @@
 //! 2. Where the data changes (`pool/driver/publish.rs`), add the topic to the [`Touched`] of that
 //!    update. If a name is gone for good, use [`Touched::forget`], so that the table stays small.
 //!
-//! An update stores the new view first and calls [`Changes::publish`] afterwards. A reader does the
-//! opposite: it takes the index first and the view afterwards. Its data is then at least as new as
-//! the index that it reports, so its next query misses nothing.
+//! An update stores the new view and its indexes in one step. A reader takes the index first and
+//! the view afterwards. Its data is then at least as new as the index that it reports, so its next
+//! query misses nothing.
 
 use std::{
     collections::HashMap,
@@ -95,7 +95,20 @@ impl Changes {
     /// Sets the index of the changed topics and wakes the queries that wait for them. Call it after
     /// the new data can be read.
     pub fn publish(&self, index: u64, touched: Touched) {
+        self.publish_with(index, touched, || ());
+    }
+
+    /// Like [`Self::publish`], for data that `store` makes readable. A reader on another thread
+    /// that has seen this data never gets an older index, under which an outdated reply may be
+    /// cached. `store` runs under the lock, so it must be quick.
+    pub(crate) fn publish_with<T>(
+        &self,
+        index: u64,
+        touched: Touched,
+        store: impl FnOnce() -> T,
+    ) -> T {
         let mut table = self.0.locked();
+        let stored = store();
         table.latest = table.latest.max(index);
         let is_health =
             |topic: &Topic| matches!(topic, Topic::Service(_) | Topic::Checks | Topic::Nodes);
@@ -111,6 +124,7 @@ impl Changes {
                 table.forgotten = index;
             }
         }
+        stored
     }
 
     /// Gives a topic a new index and wakes its blocking queries. This is for data that is kept
@@ -207,6 +221,14 @@ mod tests {
         let task = tokio::spawn(async move { changes.wait(&topic, since, LONG).await });
         tokio::time::sleep(Duration::from_millis(1)).await;
         task
+    }
+
+    #[test]
+    fn no_index_can_be_read_between_new_data_and_its_index() {
+        let changes = Changes::new(STEP);
+        let is_locked = || changes.0.try_lock().is_err();
+        assert!(changes.publish_with(2 * STEP, touched(&[Topic::Nodes]), is_locked));
+        assert_eq!(changes.index(&Topic::Nodes), 2 * STEP);
     }
 
     #[tokio::test(start_paused = true)]

@@ -204,7 +204,8 @@ impl Publisher {
         if node.coordinate() != coordinate && now >= at + COORDINATE_INTERVAL {
             self.coordinate = (node.coordinate(), now);
             self.view.index = next_index(self.view.index, self.unix_time);
-            self.announce(Touched(vec![(Topic::Coordinates, true)]));
+            let touched = Touched(vec![(Topic::Coordinates, true)]);
+            self.published.changes.publish(self.view.index, touched);
         }
         // Load catalog records in bulk only before the first sync with another agent. Afterwards
         // they are applied one by one, so that the change history records each.
@@ -228,8 +229,6 @@ impl Publisher {
             all.get_or_insert_default();
         }
         if let Some(touched) = all {
-            self.published.view.store(Arc::new(self.view.clone()));
-            // Wake blocking queries only after storing the view, so that they read the new data.
             self.announce(touched);
         }
     }
@@ -307,10 +306,15 @@ impl Publisher {
         touched
     }
 
+    /// Gives the view to readers, and wakes the blocking queries for the `touched` topics.
     fn announce(&self, touched: Touched) {
-        if !touched.is_empty() {
-            self.published.changes.publish(self.view.index, touched);
+        let view = Arc::new(self.view.clone());
+        if touched.is_empty() {
+            return self.published.view.store(view);
         }
+        // Freeing the replaced view can take long, so that happens outside of the lock.
+        let swap = || self.published.view.swap(view);
+        drop(self.published.changes.publish_with(self.view.index, touched, swap));
     }
 
     /// Applies the gossip node's member changes, and up to [`RECORD_BATCH`] catalog changes, to the
