@@ -258,9 +258,48 @@ impl EventLoop {
     pub fn enter(&self) -> EnterGuard<'_> {
         self.handle.enter()
     }
+
+    /// Blocks this event loop for as long as the caller's event loop has been stalled for more
+    /// than `limit`, so that a process that hangs does not look alive to its peers.
+    pub fn hang_with_caller(&self, limit: Duration) {
+        if current().is_some() {
+            return;
+        }
+        let watched = Handle::current();
+        self.handle.spawn(async move {
+            loop {
+                let (sender, has_run) = std::sync::mpsc::channel();
+                let probe = watched.spawn(async move { sender.send(()) });
+                let _ = tokio::time::timeout(limit, probe).await;
+                // This blocks until the probe has run, or its event loop has ended.
+                if has_run.recv().is_err() {
+                    return;
+                }
+                tokio::time::sleep(limit / 4).await;
+            }
+        });
+    }
 }
 
 /// The number of CPUs that this process may use.
 pub fn parallelism() -> usize {
     if current().is_some() { 1 } else { thread::available_parallelism().map_or(1, usize::from) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_event_loop_hangs_and_recovers_with_its_caller() {
+        let other = EventLoop::start("other").unwrap();
+        other.hang_with_caller(Duration::from_millis(10));
+        // Nothing here awaits, so the test's event loop is stalled.
+        let waiting = (0..200).find_map(|_| {
+            let task = other.handle.spawn(async {});
+            thread::sleep(Duration::from_millis(100));
+            if task.is_finished() { None } else { Some(task) }
+        });
+        waiting.expect("the other event loop stops").await.unwrap();
+    }
 }

@@ -3,7 +3,7 @@
 //! The sockets of gossip and of DNS belong to two event loops of their own, so that no request to
 //! the HTTP API or the server port can delay a probe or a DNS answer.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_agent::{
     dns::{DnsConfig, DnsError, DnsServer},
@@ -28,6 +28,10 @@ use super::{
     wan,
 };
 use crate::envoy::GrpcConfig;
+
+/// How long gossip goes on while the main event loop is stalled. Health checks do not run
+/// meanwhile, so the other agents must then see this one fail.
+const MAX_STALL: Duration = Duration::from_secs(10);
 
 /// All bound sockets.
 pub(super) struct Sockets {
@@ -258,6 +262,7 @@ impl Sockets {
 
     pub(super) fn bind(config: &AgentConfig, tls: &Tls) -> Result<Self, StartError> {
         let for_gossip = start_event_loop("gossip", Service::GossipUdp)?;
+        for_gossip.hang_with_caller(MAX_STALL);
         let pool = PoolSockets::bind(&config.pool, "serf_lan_allowed_cidrs", &for_gossip);
         let pool = pool.map_err(|(is_udp, e)| {
             let service = if is_udp { Service::GossipUdp } else { Service::GossipTcp };
