@@ -123,7 +123,8 @@ impl Work {
         handle: &AgentHandle,
         rotation: &Rotation,
     ) -> Result<(), KeyringError> {
-        let evicted = BTreeSet::from_iter(rotation.evictions.iter().map(|one| one.node.clone()));
+        let mut evicted =
+            BTreeSet::from_iter(rotation.evictions.iter().map(|one| one.node.clone()));
         for node in &evicted {
             remove_evicted(handle, node).await?;
         }
@@ -132,11 +133,20 @@ impl Work {
         if !evicted.is_empty() {
             await_aliases(handle, &caller).await?;
         }
+        evicted.extend(aliases(handle, rotation));
         let rotated = rotate_alone(Rotator::new(handle, &caller, evicted), Driver::Leader).await;
         self.pause = LONGEST_PAUSE.min(2 * self.pause);
         self.next_round = Instant::now() + self.pause;
         rotated.map(drop)
     }
+}
+
+/// The other names, in lower case, under which the evicted hosts are members.
+fn aliases(handle: &AgentHandle, rotation: &Rotation) -> Vec<String> {
+    let ids = BTreeSet::from_iter(rotation.evictions.iter().filter_map(|one| one.alias.clone()));
+    let view = handle.view();
+    let renamed = view.members().filter(|m| ids.contains(&m.record.id.to_string()));
+    renamed.map(|m| m.record.name.as_str().to_ascii_lowercase()).collect()
 }
 
 /// Removes the member and the vote of an evicted host, unless a new host has its name.

@@ -55,6 +55,9 @@ pub struct Eviction {
     pub server: bool,
     /// The number of the request that ends this eviction.
     pub request: u64,
+    /// The node ID of the agent that has run with the host's token under another name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alias: Option<String>,
 }
 
 impl Rotation {
@@ -118,12 +121,19 @@ impl Rotation {
 }
 
 /// The operation that lists a host as being evicted, and requests the rotation that ends that.
-pub(super) fn begin_eviction(cx: &PlanContext<'_>, node: &str, server: bool) -> Op {
+pub(super) fn begin_eviction(
+    cx: &PlanContext<'_>,
+    node: &str,
+    server: bool,
+    alias: Option<String>,
+) -> Op {
     let mut rotation = Rotation::read(cx.state);
+    // If the eviction is repeated, the host's record is gone.
+    let alias = alias.or_else(|| rotation.eviction(node)?.alias.clone());
     rotation.request(cx.who.accessor());
     let evictions = &mut rotation.evictions;
     evictions.retain(|earlier| earlier.node != node);
-    evictions.push(Eviction { node: node.to_owned(), server, request: rotation.requested });
+    evictions.push(Eviction { node: node.to_owned(), server, request: rotation.requested, alias });
     evictions.drain(..evictions.len().saturating_sub(MAX_EVICTIONS));
     rotation.save(cx.state.own().get(Rotation::KEY))
 }

@@ -33,7 +33,7 @@ pub(in crate::manage) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) ->
     };
     if !keys.is_empty() {
         cx.who.check_whole(Whole::Keyring, Access::Write)?;
-        ops.push(begin_eviction(cx, &name.node, was_server(cx, &name)));
+        ops.push(begin_eviction(cx, &name.node, was_server(cx, &name), name.record.alias.clone()));
     }
     commit(ops)
 }

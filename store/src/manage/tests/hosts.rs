@@ -10,8 +10,8 @@ use crate::{
     access::revocations::{self, MAX_REVOCATIONS, PREFIX, Reason, Revocation, SAVED},
     manage::ops::{
         ConfirmServer, CreateInvitation, EnrollHost, FindHost, HoldRotation, ListHosts,
-        ReadRotation, Refusal, ReleaseRotation, RemoveHost, RequestRotation, ServerReport,
-        proof_of,
+        ReadRotation, Refusal, ReleaseRotation, RemoveHost, ReportAlias, RequestRotation,
+        ServerReport, proof_of,
     },
     state::{AGENT_CAS, set},
 };
@@ -371,6 +371,19 @@ fn an_eviction_ends_only_with_a_rotation_that_has_begun_after_it() {
     }
     rotation.complete(3);
     assert!(!rotation.is_pending() && rotation.evictions.is_empty() && rotation.obstacle.is_none());
+}
+
+#[test]
+fn an_eviction_names_the_member_of_a_renamed_host_even_if_it_is_repeated() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "web", 1, false);
+    let member = NodeId::from_random([1; 16]);
+    assert_eq!(c.run_as(&secret(1), ReportAlias { member }), Ok(true));
+    for _ in 0..2 {
+        evict(&mut c, "web");
+        let rotation = c.run(ReadRotation {}).unwrap();
+        assert_eq!(rotation.eviction("web").unwrap().alias, Some(member.to_string()));
+    }
 }
 
 fn expire(c: &mut Cluster, node: &str) {
