@@ -56,7 +56,7 @@ impl Subject {
     pub fn run(self, seed: u64) -> Result<Report, Violation> {
         let draws = Draws::new(seed, Purpose::Drill, self as u64);
         match self {
-            Self::Raft => raft::run(draws),
+            Self::Raft => raft::run(seed, draws),
             Self::Disk => disk::run(draws),
             Self::Gossip => gossip::run(draws),
         }

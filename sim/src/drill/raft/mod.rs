@@ -141,8 +141,10 @@ const COSTLY: &[Drill<Draws>] = &[
     ("overload", overload::stall),
     ("overload", overload::depose),
 ];
+/// This many consecutive seeds run each of [`COSTLY`] once.
+const COSTLY_PERIOD: u64 = 20;
 
-pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
+pub(super) fn run(seed: u64, mut draws: Draws) -> Result<Report, Violation> {
     let size = choose(&mut draws, &[1, 3, 3, 3, 5, 5]);
     let mut control = Control {
         datacenter: "dc1".into(),
@@ -163,10 +165,8 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     perform(&mut cluster, drills, settle)?;
     let separate = [(); SEPARATE_PER_RUN].map(|()| choose(&mut cluster.draws, SEPARATE));
     perform(&mut cluster.draws, separate, |_| Ok(()))?;
-    if cluster.draws.percent(30) {
-        let costly = choose(&mut cluster.draws, COSTLY);
-        perform(&mut cluster.draws, [costly], |_| Ok(()))?;
-    }
+    let costly = COSTLY.get((seed % COSTLY_PERIOD) as usize).copied();
+    perform(&mut cluster.draws, costly, |_| Ok(()))?;
     Ok(Report { answers: cluster.requests, events: cluster.packets, index: cluster.now })
 }
 
