@@ -35,6 +35,12 @@ fn request_limits_take_effect_at_the_start_and_at_a_reload() {
     };
     reload("permissive");
     let session = accepted(&agent, "a session", &put("session/create", &json!({}))).json();
+    let node = json!({"Node": "external", "Address": "127.0.0.11"});
+    let change = |verb: &str| put("txn", &json!([{"Node": {"Verb": verb, "Node": node}}]));
+    accepted(&agent, "a node", &change("set"));
+    let snapshot = file.with_extension("snap").display().to_string();
+    assert_eq!(agent.run(&["snapshot", "save", &snapshot]).code, Some(0));
+    accepted(&agent, "its removal", &change("delete"));
     reload("enforcing");
     for path in ["/v1/kv/a", "/v1/kv/a?stale"] {
         assert_eq!(agent.get(path).status, 429, "{path}");
@@ -42,6 +48,8 @@ fn request_limits_take_effect_at_the_start_and_at_a_reload() {
     assert_eq!(agent.get("/v1/operator/raft/configuration").status, 200);
     let renew = format!("session/renew/{}", session["ID"].as_str().unwrap());
     accepted(&agent, "a renewal", &put(&renew, &json!({})));
+    assert_eq!(agent.run(&["snapshot", "restore", &snapshot]).code, Some(0));
+    assert!(agent.get("/v1/catalog/nodes").body.contains("127.0.0.11"));
     reload("disabled");
     assert_eq!(agent.put("/v1/kv/b").status, 200);
 }

@@ -24,7 +24,8 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(7);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause between two attempts to send a request to the leader.
 pub const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Longest time for which a write with an unknown outcome is retried, counted from its start.
+/// Longest time for which a write with an unknown outcome is retried, counted from its start. It
+/// also applies to a step of a restore that is refused because of overload.
 const WRITE_RETRY_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(LEADER_TIMEOUT);
 /// Time after which an unanswered session renewal is retried on a new connection. It is short,
 /// because a firewall may have dropped the idle connection, and clients renew only 5 s before the
@@ -216,6 +217,11 @@ impl LeaderRequest {
             Delivery::Answered(Response::NotLeader) => self.doubts += u32::from(is_old),
             // `Busy` means no effect, but an earlier attempt may have had one.
             Delivery::Answered(Response::Busy) if self.is_in_doubt => {}
+            Delivery::Answered(Response::Busy)
+                if self.request.is_step_of_restore() && elapsed < WRITE_RETRY_TIMEOUT =>
+            {
+                self.deadline = elapsed + LEADER_TIMEOUT;
+            }
             Delivery::NotSent => self.unreachable = self.leader.map(|leader| leader.id),
             Delivery::Lost if is_read && !self.is_repeated_read && !has_timed_out => {
                 // Extend the deadline once, because noticing the dead connection may have used up

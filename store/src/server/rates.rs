@@ -3,10 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Call, Request, backlog::Origin};
-use crate::{
-    manage::ops::Subject,
-    state::{Command, Query},
-};
+use crate::{manage::ops::Subject, state::Query};
 
 /// A burst may use the rate of this time at once, as in Consul.
 const BURST_TIME: Duration = Duration::from_secs(10);
@@ -67,19 +64,20 @@ impl Rates {
 }
 
 /// Whether refusing a request would do more harm than its load: a lock would be lost, a deleted
-/// token would stay valid, a write would stay in doubt, or an operator could not repair Raft.
+/// token would stay valid, a write would stay in doubt, a restore would be aborted, or an operator
+/// could not repair Raft.
 fn is_exempt(call: &Call) -> bool {
     if call.attempt.is_some_and(|attempt| attempt.doubts > 0) || call.request.stays_here() {
         return true;
     }
     match &call.request {
+        request if request.is_step_of_restore() => true,
         // The response to a renewal contains the session, which the agent reads separately.
         Request::Query { query, .. } => {
             matches!(query, Query::Access(_) | Query::Servers | Query::Session(_))
         }
         Request::Manage(request) => request.is_about(Subject::Servers),
-        // A restore is one request of the client, so its parts must not each count as a write.
-        Request::Write(command) => matches!(command, Command::Restore { .. }),
+        Request::Write(_) => false,
         _ => true,
     }
 }

@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     access::Caller,
-    manage::{Manage, Managed, Question},
+    manage::{
+        Manage, Managed, Question,
+        ops::{ListExternal, RestoreAgentCas},
+    },
     replica::{Ack, Position},
     state::{Answer, Attempt, Command, Outcome, Query, SessionId},
     versions::{NAMES, OWN, RELEASED},
@@ -150,6 +153,18 @@ impl Request {
                 | Self::Write(Command::Own(_) | Command::Expire(_))
                 | Self::Query { query: Query::Own(_), .. }
         )
+    }
+
+    /// Whether a restore depends on this request. A restore is one request of the client, which has
+    /// to upload the whole snapshot again if one step fails.
+    pub(crate) fn is_step_of_restore(&self) -> bool {
+        match self {
+            Self::Write(command) => matches!(command, Command::Restore { .. }),
+            Self::Manage(request) => {
+                ListExternal::ROUTE.is_for(request) || RestoreAgentCas::ROUTE.is_for(request)
+            }
+            _ => false,
+        }
     }
 
     /// Whether this request needs a quorum.

@@ -69,3 +69,16 @@ fn a_write_that_may_be_applied_is_never_reported_as_refused_for_overload() {
     let result = write.check_retry(LEADER_TIMEOUT, ClusterStatus::default());
     assert_eq!(result, Err(RetryError::InDoubt));
 }
+
+#[test]
+fn a_part_of_a_restore_outlasts_22_seconds_of_overload() {
+    let part = Command::Restore { offset: 0, part: vec![1].into(), is_last: false };
+    let mut write = begin(Request::Write(part));
+    for second in 0..=22 {
+        let elapsed = Duration::from_secs(second);
+        assert!(write.next_attempt(elapsed, leader(true)).is_some());
+        let response = write.on_delivery(elapsed, Delivery::Answered(Response::Busy));
+        assert_eq!(response, Ok((second == 22).then_some(Response::Busy)));
+        assert_eq!(write.check_retry(elapsed, ClusterStatus::default()), Ok(()));
+    }
+}
