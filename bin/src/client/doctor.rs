@@ -227,7 +227,10 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     match obstacle {
         Some(why) => down(
             format!("no agent answers, and its configuration fails: {why}"),
-            format!("correct that, and {start}; 'quorate validate DIR' has the details"),
+            format!(
+                "correct that, and {start}; 'quorate validate DIR' has the details. A damaged \
+                 cluster/ca.pem can be copied from another host of the cluster"
+            ),
         ),
         None => down(refusal, format!("{start}; 'journalctl -u quorate' shows why it stopped")),
     }

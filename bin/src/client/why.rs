@@ -29,6 +29,7 @@ use super::{
     history,
     http::{Client, HttpError},
     members::{MEMBERS, Member},
+    refusal::Refusal,
     request::{Check, Node, Parameters, Service},
 };
 use crate::{
@@ -104,7 +105,12 @@ struct Inquiry<'a> {
 impl Inquiry<'_> {
     async fn list<T: DeserializeOwned>(self, path: &str) -> CommandResult<Vec<T>> {
         let path = self.p.with_query(path, self.parameters);
-        self.client.get_raw(&path).await.context("Error querying agent")
+        match self.client.get_raw(&path).await {
+            Err(e) if Refusal::of(&e) == Refusal::UnknownToken => {
+                refuse(format!("Error querying agent: {e}\n'quorate doctor' names the repair."))
+            }
+            answer => answer.context("Error querying agent"),
+        }
     }
 }
 
@@ -187,9 +193,10 @@ fn faults_and_advice(found: &[Finding]) -> (String, Option<String>) {
 async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<String> {
     let name = wanted.name;
     let mut all: Vec<Instance> = cx.list(&format!("/v1/health/service/{}", escape(name))).await?;
+    let is_protected = cx.trace.is_none_or(|trace| trace.is_protected);
     // Intentions and connections have no history, so they are explained only for the present.
     let more = match cx.parameters.iter().all(|(_, value)| value.is_none()) {
-        true => connections::explain(cx.p, cx.client, name, &all, cx.now).await,
+        true => connections::explain(cx.p, cx.client, name, &all, cx.now, is_protected).await,
         false => String::new(),
     };
     if all.is_empty() {

@@ -7,6 +7,7 @@
 //! - `apart` notices that this agent is separated from servers that still run.
 //! - `arrival` warns if this agent has joined but receives no catalog.
 //! - `facts` reads the state of this agent, and `ports` tests the ports of other hosts.
+//! - `resolver` reads the settings of this host's resolver.
 //! - `inquiry` examines a name for `quorate why`.
 //! - `probes` tests the ports of this host.
 //! - `mesh` reads what the proxies have reported, and who uses the mesh.
@@ -24,6 +25,7 @@ mod latest;
 mod mesh;
 mod ports;
 mod probes;
+mod resolver;
 mod scrape;
 mod wire;
 
@@ -301,7 +303,10 @@ impl Doctor {
             let tests = ports::test(dialer, wan.as_ref());
             let probed = probes::run(&dialer.handle, own.scraper.has_started());
             let measured = facts::measure(&dialer.handle, config);
-            let (tests, probed, mut rest) = tokio::join!(biased; tests, probed, measured);
+            let overrides = resolver::examine(&dialer.handle);
+            let (tests, mut probed, overrides, mut rest) =
+                tokio::join!(biased; tests, probed, overrides, measured);
+            probed.extend(overrides);
             rest.notices.extend(probed.iter().map(|seen| seen.notice(PROBED)));
             facts::read(&dialer.handle, config, *started, Report { tests, ..rest })
         };

@@ -55,12 +55,13 @@ use report::{Survey, is_expected};
 
 /// Pairs of a cause and its symptom. A host with the cause is not reported for the symptom, whose
 /// repair would not help.
-const SYMPTOMS: [(&str, &str); 6] = [
+const SYMPTOMS: [(&str, &str); 7] = [
     (HOST_TOKEN, AGENT_TOKEN),
     (HOST_TOKEN, DNS_DENIED),
     (AGENT_TOKEN, DNS_DENIED),
     (HOST_TOKEN, "proxy-down"),
     ("proxy-token", "proxy-down"),
+    ("dns-disabled", "dns-not-forwarded"),
     ("dns-unreachable", "dns-not-forwarded"),
 ];
 

@@ -27,12 +27,14 @@ const MAX_LISTED: usize = 20;
 const DAY: u64 = 86_400;
 
 /// The lines about the mesh connections of a service. Empty if the agent is too old to know them.
+/// `is_protected` says whether the service is meant to be reached through the mesh.
 pub(super) async fn explain(
     p: &Parsed,
     client: &Client,
     name: &str,
     instances: &[Instance],
     now: Duration,
+    is_protected: bool,
 ) -> String {
     let path = p.with_query(&format!("/v1/quorate/connections/{}", escape(name)), &[]);
     let found: Connections = client.get_raw(&path).await.unwrap_or_default();
@@ -52,12 +54,13 @@ pub(super) async fn explain(
     lines.extend(refusals(&found, name, now.as_secs()));
     // Test whether instances accept connections that bypass their proxy. Skip that with
     // `-datacenter`, because another datacenter's address may belong to an unrelated host here.
-    if is_restricted && p.given("datacenter").is_none() {
+    if is_restricted && is_protected && p.given("datacenter").is_none() {
         let open = answering(instances).await;
         if !open.is_empty() {
             lines.push(format!(
-                "Everybody who reaches {} can go around the proxy and the rules; let {name} \
-                 listen on 127.0.0.1 only, or close the port with a firewall",
+                "Everybody who reaches {} can go around the proxy and the rules; if all its \
+                 clients use the mesh, let {name} listen on 127.0.0.1 only, or close the port \
+                 with a firewall",
                 listed(open.iter().map(SocketAddr::to_string), MAX_LISTED_SERVICES)
             ));
         }

@@ -17,7 +17,10 @@ use store::{
 };
 
 use super::{mesh, probes};
-use crate::handle::AgentHandle;
+use crate::{catalog::history::now, handle::AgentHandle};
+
+/// For this long, a node that has left explains why its service is missing.
+const LEFT_SECONDS: u64 = 86_400;
 
 /// Examines `name`, which is a service, a node or a DNS name. The result has nothing that `who` may
 /// not read.
@@ -44,6 +47,11 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
     } else {
         name.to_owned()
     };
+    // A name with several dots can stand for another service if the token for DNS reads more.
+    let is_hidden = matches!(
+        meaning(&zone, &handle.view(), &Who::unrestricted(), &full_name),
+        Meaning::Service(name, _) if !reads(Kind::Service, &name)
+    );
     let meaning = meaning(&zone, &handle.view(), who, &full_name);
     let mut has_query = false;
     let service = match &meaning {
@@ -61,7 +69,9 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
     let service = service.map(|name| registered(&name).unwrap_or(name));
     let service = service.filter(|name| reads(Kind::Service, name)).unwrap_or_default();
     // DNS answers with the agent's token, so ask only for what the caller could read anyway.
+    let is_plain = full_name.eq_ignore_ascii_case(&format!("{service}.service.{domain}"));
     let may_resolve = match &meaning {
+        Meaning::Service(_, selected) if is_hidden || selected.is_empty() && !is_plain => false,
         Meaning::Node(node) => node_status(node).is_some_and(|status| status != Status::Left),
         Meaning::Connect(_) => false,
         _ => {
@@ -74,6 +84,8 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
             true => probes::resolve(handle, &full_name).await,
             false => DnsReply::Unknown,
         },
+        left_node: left_node(handle, &service).filter(|node| reads(Kind::Node, node)),
+        is_protected: false,
         is_dns_name: full_name == name,
         domain,
         meaning,
@@ -87,16 +99,31 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
     Ok(inquiry)
 }
 
+/// The node that has left with the last instance of a service, and has not come back.
+fn left_node(handle: &AgentHandle, service: &str) -> Option<String> {
+    let view = handle.view();
+    if service.is_empty() || view.services.is_offered(service) {
+        return None;
+    }
+    let left = handle.history().left(now().saturating_sub(LEFT_SECONDS));
+    let (_, (_, id)) = left.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(service))?;
+    let node = view.member(id).filter(|m| m.status == Status::Left)?;
+    Some(node.record.name.to_string())
+}
+
 /// Decides whether the name leads through the mesh, and adds the clients and intentions if so.
 fn add_mesh(handle: &AgentHandle, who: &Who, inquiry: &mut Inquiry) {
     let view = handle.view();
     let service = inquiry.service.as_str();
     let sees_intentions = !service.is_empty() && who.may(Kind::Intention, service, Access::Read);
     handle.access().with_book(|acls| {
+        let usual_way = mesh::usual_way(&view, acls)(service);
+        let has_intentions = acls.intentions().to(service).next().is_some();
+        inquiry.is_protected = sees_intentions && (usual_way == Way::Mesh || has_intentions);
         inquiry.way = match inquiry.meaning {
             Meaning::Virtual(_) | Meaning::Connect(_) => Way::Mesh,
             _ if inquiry.is_dns_name || !sees_intentions => Way::Direct,
-            _ => mesh::usual_way(&view, acls)(service),
+            _ => usual_way,
         };
         if inquiry.way == Way::Direct || !sees_intentions {
             return;

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use store::access::{Access, Kind, Who};
 
 use super::{
-    finding::{DNS_DENIED, Finding, listed},
+    finding::{DNS_DENIED, Finding, SET_DNS_TOKEN, listed},
     path::{Evidence, Route},
     records::HOST_TOKEN,
     repairs::AGENT_TOKEN,
@@ -142,10 +142,7 @@ pub(super) fn unanswered(
             "all instances have a warning, and dns_config.only_passing leaves them out",
             "repair what their checks warn of, or remove that setting",
         ),
-        _ => (
-            "the agent's token for DNS may not read the service or its nodes",
-            "create a token that may, and run 'quorate acl set-agent-token dns SECRET'",
-        ),
+        _ => ("the agent's token for DNS may not read the service or its nodes", SET_DNS_TOKEN),
     };
     vec![Finding::fault(NOT_ANSWERED, cause, fix).on(own).observable()]
 }

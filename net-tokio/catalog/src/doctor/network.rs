@@ -283,7 +283,8 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
         Reach::NoLargeDatagrams => Finding::fault(
             "mtu",
             format!("datagrams of 1,400 bytes to port {port} {end} are dropped; small ones arrive"),
-            "allow IP fragments, and set the MTU of the path: ip link set DEVICE mtu BYTES",
+            "allow IP fragments, and set the MTU of the path on all hosts that use it: \
+             ip link set DEVICE mtu BYTES",
         ),
         Reach::Lossy => Finding::fault(
             "packet-loss",

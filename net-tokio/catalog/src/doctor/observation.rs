@@ -85,6 +85,10 @@ pub struct Failure {
 /// A fact about one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observation {
+    /// `/etc/nsswitch.conf` keeps programs from asking DNS.
+    DnsDisabled,
+    /// `/etc/hosts` gives a name of a service an address that DNS does not have for it.
+    StaleHostsEntry { service: String, name: String, ip: IpAddr },
     /// A query to the agent's own DNS port gets no answer.
     DnsSilent { addr: SocketAddr },
     /// The agent's own token in this `acl.tokens` setting does not exist.

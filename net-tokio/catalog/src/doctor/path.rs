@@ -34,6 +34,8 @@ pub const NAME: &str = "name";
 /// The name of the last step, which the CLI also probes.
 pub const LISTENING_PORT: &str = "listening port";
 
+pub(super) const HOST_LEFT: &str = "host-left";
+
 struct Step {
     name: &'static str,
     is_of_mesh: bool,
@@ -51,7 +53,7 @@ const STEPS: [Step; 7] = [
 ];
 
 /// The findings about a host that keep its programs from resolving names.
-const OF_RESOLVER: [&str; 2] = ["dns-unreachable", "dns-not-forwarded"];
+const OF_RESOLVER: [&str; 3] = ["dns-disabled", "dns-unreachable", "dns-not-forwarded"];
 /// The findings about a host that stop its proxy.
 const OF_PROXY: [&str; 4] = [HOST_TOKEN, "host-denied", "proxy-token", "proxy-detached"];
 /// The findings about a service that stop its proxy.
@@ -175,8 +177,11 @@ impl<'a> Evidence<'a> {
 }
 
 fn resolver(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
-    let of_host = |m: &&Member| known.on(m, |f| OF_RESOLVER.contains(&f.id.as_str()));
-    route.hosts.iter().flat_map(of_host).collect()
+    let is_meant = |f: &Finding| {
+        OF_RESOLVER.contains(&f.id.as_str())
+            || f.id == "resolver-differs" && f.is_about(route.service)
+    };
+    route.hosts.iter().flat_map(|m| known.on(m, is_meant)).collect()
 }
 
 fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
@@ -187,8 +192,8 @@ fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
     if !route.instances.is_empty() {
         return route.instances.iter().flat_map(|(m, i)| unhealthy(known, service, m, i)).collect();
     }
-    let withheld = known.found.iter().filter(|f| f.id == SERVICE_WITHHELD && f.is_about(service));
-    let mut found: Vec<_> = withheld.cloned().collect();
+    let causes = known.found.iter().filter(|f| f.id == SERVICE_WITHHELD || f.id == HOST_LEFT);
+    let mut found: Vec<_> = causes.filter(|f| f.is_about(service)).cloned().collect();
     if found.is_empty() {
         let cause = format!("no instance of {service} is registered");
         let fix = format!(

@@ -58,11 +58,22 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
     let set_token = |setting: &str| {
         format!(
             "create a token with 'quorate acl token create', run 'quorate acl set-agent-token \
-             {setting} SECRET' there, and replace it in the agent's configuration"
+             {setting} SECRET' there, and put it into acl.tokens.{setting} to outlast a restart"
         )
     };
     let new_token = "give that client a new token from 'quorate acl token create'";
     let finding = match seen {
+        Observation::DnsDisabled => Finding::fault(
+            "dns-disabled",
+            "programs on the host ask no DNS server, because /etc/nsswitch.conf names none",
+            "add 'dns' to the line 'hosts:' in /etc/nsswitch.conf",
+        ),
+        Observation::StaleHostsEntry { service, name, ip } => Finding::fault(
+            "resolver-differs",
+            format!("/etc/hosts resolves {name} to {ip}, which DNS does not answer for it"),
+            "remove that name from /etc/hosts",
+        )
+        .about(service),
         Observation::DnsSilent { addr } => Finding::fault(
             "dns-unreachable",
             format!("DNS queries from the host to its agent at {addr} get no answer"),

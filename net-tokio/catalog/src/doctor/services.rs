@@ -1,7 +1,7 @@
 //! Findings about health checks, DNS, and the certificates and tokens of services.
 
 use super::{
-    finding::{CHECK_FAILING, DNS_DENIED, Finding},
+    finding::{CHECK_FAILING, DNS_DENIED, Finding, SET_DNS_TOKEN},
     records::{HOST_TOKEN, SERVICE_WITHHELD, lacks, withheld},
     report::{Notice, NoticeKind, Survey},
 };
@@ -58,8 +58,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         if let Some(domain) = &report.unresolved_domain {
             let cause = format!("programs on the host do not resolve names in .{domain}");
             let fix = "run '/usr/lib/quorate/names start' there, or forward the domain to the \
-                       agent in the host's DNS server (docs/install.md); 'hosts' in \
-                       /etc/nsswitch.conf needs 'dns' or 'resolve'";
+                       agent in the host's DNS server (docs/install.md)";
             found.push(Finding::advice("dns-not-forwarded", cause, fix).on(m));
         }
         if let hidden @ [_, ..] = &report.hidden_from_dns[..] {
@@ -69,8 +68,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                 "DNS does not answer with {names}{more}: its token (acl.tokens.dns, \
                  acl.tokens.default or anonymous) may not read the service or its nodes"
             );
-            let fix = "create a token that may, and run 'quorate acl set-agent-token dns SECRET'";
-            let finding = Finding::advice(DNS_DENIED, cause, fix).on(m);
+            let finding = Finding::advice(DNS_DENIED, cause, SET_DNS_TOKEN).on(m);
             found.push(Finding { services: hidden.iter().cloned().collect(), ..finding });
         }
     }

@@ -10,10 +10,10 @@ use store::access::{Access, Kind};
 
 pub use super::name::DnsReply;
 use super::{
-    finding::{CHECK_FAILING, Finding, merge},
+    finding::{CHECK_FAILING, Finding, Severity, merge},
     name,
     observation::{Denial, Observation, Way},
-    path::{Evidence, Route, StepResult},
+    path::{Evidence, HOST_LEFT, Route, StepResult},
     reader::Reader,
     report::{Survey, is_networked},
 };
@@ -46,6 +46,10 @@ pub struct Inquiry {
     pub sources: Vec<String>,
     /// The denial that every caller gets, if the intentions allow nobody.
     pub denial: Option<Denial>,
+    /// The node that has left the cluster with the last instance of `service`.
+    pub left_node: Option<String>,
+    /// Whether `service` is used through the mesh, or has intentions of its own.
+    pub is_protected: bool,
 }
 
 /// An instance that should accept TCP connections.
@@ -75,9 +79,12 @@ pub struct Trace {
     /// Whether all hosts on the path have reported, and the token may read their reports.
     #[serde(rename = "Complete")]
     pub is_complete: bool,
+    /// Whether the service is used through the mesh, or has intentions of its own.
+    #[serde(rename = "Protected")]
+    pub is_protected: bool,
     /// The steps, in the order in which a connection takes them.
     pub steps: Vec<StepResult>,
-    /// The other findings about the service.
+    /// The other findings about the service, and the faults of the hosts on the path.
     pub findings: Vec<Finding>,
     /// The addresses that the caller's resolver may return. Empty if it need not be tested.
     pub addresses: BTreeSet<IpAddr>,
@@ -88,7 +95,8 @@ pub struct Trace {
 /// Follows the path for a name. `found` has the findings of `doctor` that `reader` may read.
 pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader<'_>) -> Trace {
     let view = &survey.view;
-    let known = Evidence::new(survey, found);
+    let found: Vec<_> = found.iter().cloned().chain(departure(asked)).collect();
+    let known = Evidence::new(survey, &found);
     let route = route(&known, asked, reader);
     let mut steps = known.follow(&route);
     for step in &mut steps {
@@ -97,7 +105,16 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
     // A failing connection has the repair of the step that causes it.
     let fixes: BTreeSet<_> = steps.iter().flat_map(|s| &s.findings).map(|f| &f.fix).collect();
     let is_new = |f: &&Finding| f.id != CHECK_FAILING && !fixes.contains(&f.fix);
-    let others = found.iter().filter(|f| f.is_about(&asked.service)).filter(is_new);
+    let ends = route.instances.iter().map(|(m, _)| *m).chain(route.hosts.iter().copied());
+    let ends: BTreeSet<_> = ends.map(|m| m.record.name.as_str()).collect();
+    let is_on_path = |f: &Finding| {
+        !asked.service.is_empty()
+            && f.severity == Severity::Fault
+            && f.services.is_empty()
+            && f.nodes.iter().any(|node| ends.contains(node.as_str()))
+    };
+    let others =
+        found.iter().filter(|f| f.is_about(&asked.service) || is_on_path(f)).filter(is_new);
     let reported: BTreeSet<_> = survey.reports().map(|(m, _)| m.record.id).collect();
     let is_examined =
         |m: &Member| reported.contains(&m.record.id) && reader.sees_inside(m.record.name.as_str());
@@ -109,6 +126,7 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         is_complete: !route.hosts.is_empty()
             && !matches!(asked.meaning, Meaning::Other)
             && hosts.all(|m| m.external.is_some() || is_examined(m)),
+        is_protected: asked.is_protected,
         findings: merge(others.cloned()),
         steps,
         ..Trace::default()
@@ -141,6 +159,19 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         trace.ports = ports.take(MAX_PROBED_PORTS).collect();
     }
     trace
+}
+
+fn departure(asked: &Inquiry) -> Option<Finding> {
+    let nodes = BTreeSet::from([asked.left_node.clone()?]);
+    let cause =
+        format!("the agent has left the cluster with the last instance of {}", asked.service);
+    let fix = "start the agent there with 'systemctl start quorate'; if it does not start, \
+               'quorate doctor' there says why";
+    Some(
+        Finding { nodes, ..Finding::fault(HOST_LEFT, cause, fix) }
+            .about(&asked.service)
+            .observable(),
+    )
 }
 
 fn address(m: &Member, i: &Instance) -> String {

@@ -147,6 +147,8 @@ pub(crate) async fn path(server: &ServerState, call: &Call<'_>) -> Result<Reply,
         if let Some(survey) = &survey {
             current.responses.clone_from(&survey.responses);
             found = diagnose_hosts(survey, hosts.as_deref(), &|f| reader.may_read(f)).findings;
+            let own = own_connections(survey, &found);
+            found.extend(own.into_iter().filter(|f| reader.may_read(f)));
             found.extend(reminders(survey).into_iter().filter(|f| reader.may_read(f)));
         }
         Ok(call.reply(&trace(&current, &found, &inquiry, reader)))
