@@ -9,6 +9,7 @@
 //! - `enrollment` decides when the agent of an enrolled host stops, and starts again.
 //! - `reload` applies a changed configuration, and `follow` notices that its files have changed.
 //! - `pending` compares the files with the configuration in effect.
+//! - `skipped` finds services in the files that the agent skips.
 //! - `watches` runs programs after changes.
 //! - `log` writes the log to each of these places:
 //! - `log_file`, `log_queue`, `monitor`, `syslog`
@@ -32,6 +33,7 @@ mod pending;
 mod pid_file;
 mod reload;
 pub(crate) mod run;
+mod skipped;
 #[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod syslog;
 pub(crate) mod systemd;

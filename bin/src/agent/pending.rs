@@ -104,7 +104,7 @@ impl Running {
         let reloads_itself = self.plan.followed.is_some();
         let has_same_tokens = next.service_tokens() == self.plan.service_tokens();
         if files.is_empty() || reloads_itself || has_same_tokens && next.is_same(&self.plan) {
-            return None;
+            return super::skipped::services(&wanted);
         }
         let files = Vec::from_iter(files.iter().map(|file| file.to_string_lossy()));
         Some(Notice::about(CONFIG_NOT_LOADED, &files.join(", ")))

@@ -10,6 +10,7 @@
 //! - `resolver` reads the settings of this host's resolver.
 //! - `inquiry` examines a name for `quorate why`.
 //! - `probes` tests the ports of this host.
+//! - `stalls` finds the programs that listen, but take no connections.
 //! - `mesh` reads what the proxies have reported, and who uses the mesh.
 //! - `scrape` fetches the metrics of other agents over the same connections.
 //! - `gauges` has the metrics about services and findings.
@@ -27,6 +28,7 @@ mod ports;
 mod probes;
 mod resolver;
 mod scrape;
+mod stalls;
 mod wire;
 
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};

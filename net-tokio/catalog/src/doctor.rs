@@ -13,11 +13,13 @@
 //! - `rebuild` corrects the findings of the other modules after `init -restore`.
 //! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
 //! - `settings` has the rules for changes that have not taken effect.
+//! - `domains` compares the DNS domains of the agents.
 //! - `records` compares the records of enrolled hosts with the members and voters.
 //! - `finding` has the result of the rules.
 //! - `observation` has what agents have observed on the path.
 //! - [`report`] has the input of the rules.
 
+mod domains;
 mod finding;
 mod hosts;
 mod mesh;
@@ -105,6 +107,7 @@ pub fn diagnose_hosts(
     hosts::configuration(survey, &mut found);
     servers::failed_snapshots(survey, &mut found);
     settings::examine(survey, &mut found);
+    domains::examine(survey, &mut found);
     setup::examine(survey, &mut found);
     found.extend(repairs::observed(survey, Audience::Findings));
     if is_connected {

@@ -345,6 +345,8 @@ impl Listeners {
         self.range_checked = Some(Instant::now());
         match kernel::check_addresses() {
             Ok(()) => drop(self.problems.remove(address)),
+            // The interfaces could not be listed, which says nothing about their addresses.
+            Err(e) if e.kind() != io::ErrorKind::AddrInUse => {}
             Err(e) if self.problems.insert(address.clone(), e.to_string()).is_none() => {
                 tracing::error!(
                     error = %e,

@@ -28,6 +28,7 @@ fn why_names_the_step_that_fails_for_each_form_of_name() {
     says("web", "'quorate services deregister -id=ID'");
     let udp = UdpSocket::bind("127.0.0.11:7000").unwrap();
     says("web", "No step fails");
+    says("web", "whether web answers on one: it has no health check");
     drop(udp);
     let _elsewhere = TcpListener::bind("127.0.0.1:7000").unwrap();
     says("web", "listens only on loopback");
@@ -36,7 +37,7 @@ fn why_names_the_step_that_fails_for_each_form_of_name() {
         ("blue.WEB.service.dc1.consul.", "No step fails"),
         ("_web._tcp.consul", "No step fails"),
         ("red.web.service.consul", "(they have: blue)"),
-        ("web.service.example.com", "not in DNS\n    the name is not in the cluster's domain"),
+        ("web.service.example.com", "not in DNS\n    the name is not in this agent's domain"),
         ("web.consul", "none of the forms"),
         ("blue.web.virtual.consul", "not in DNS\n    a virtual name takes no tag"),
         ("web.virtual.consul", "(caller's proxy):\nfault proxy-down on one: "),

@@ -1,7 +1,7 @@
 //! What `why NAME` says about the path from a program to that name. The agent examines the steps.
 //! This command adds the two that depend on where it runs: the resolver, and the way to the ports.
 
-use std::{io, time::Duration};
+use std::{io, process::Command, time::Duration};
 
 use net_tokio::{
     catalog::doctor::{
@@ -11,7 +11,12 @@ use net_tokio::{
     },
     proxy::plan::join,
 };
-use quorate_host::net::{TcpStream, lookup_host};
+use quorate_host::{
+    fs,
+    net::{TcpStream, lookup_host},
+    process::variable,
+    simulated::require_os,
+};
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
@@ -27,7 +32,8 @@ pub(super) async fn follow(client: &Client, name: &str) -> Option<Trace> {
     let path = format!("/v1/quorate/path/{}", escape(name));
     let mut trace: Trace = client.get_raw(&path).await.ok()?;
     let (of_resolver, of_ports) = tokio::join!(resolver(&trace, name), ports(&trace));
-    for (name, found) in [(RESOLVER, Vec::from_iter(of_resolver)), (LISTENING_PORT, of_ports)] {
+    let of_resolver = Vec::from_iter(of_resolver.into_iter().chain(web_proxy(&trace, name)));
+    for (name, found) in [(RESOLVER, of_resolver), (LISTENING_PORT, of_ports)] {
         if let Some(step) = trace.steps.iter_mut().find(|step| step.name == name) {
             step.findings.extend(found);
         }
@@ -64,7 +70,7 @@ async fn resolver(trace: &Trace, name: &str) -> Option<Finding> {
         return Some(Finding::advice("dns-not-forwarded", cause, fix));
     };
     if found.iter().any(|addr| trace.addresses.contains(&addr.ip())) {
-        return None;
+        return private_resolver();
     }
     let cause = format!(
         "this host resolves {name} to {}, but the agent answers {}",
@@ -74,6 +80,37 @@ async fn resolver(trace: &Trace, name: &str) -> Option<Finding> {
     let fix = "remove the name from /etc/hosts, or flush the cache of the host's DNS server, and \
                let it forward the domain to the agent";
     Some(Finding::fault("resolver-differs", cause, fix))
+}
+
+/// A lookup by root works even if no other user may read the resolver's file.
+fn private_resolver() -> Option<Finding> {
+    let path = "/etc/resolv.conf";
+    if require_os().is_err() || !fs::is_file(path) {
+        return None;
+    }
+    let closed = Command::new("find").args(["-L", path, "!", "-perm", "-004"]).output().ok()?;
+    let cause = format!("not every user may read {path}, so their programs do not ask the agent");
+    let fix = format!("run 'chmod a+r {path}' on this host");
+    (!closed.stdout.is_empty()).then(|| Finding::fault("dns-disabled", cause, fix))
+}
+
+/// Whether HTTP clients with this command's environment would hand the name to a web proxy.
+fn web_proxy(trace: &Trace, name: &str) -> Option<Finding> {
+    if trace.addresses.is_empty() {
+        return None;
+    }
+    let value = |key: &str| variable(key).filter(|value| !value.is_empty());
+    let keys = ["http_proxy", "https_proxy", "all_proxy", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
+    let key = keys.into_iter().find(|key| value(key).is_some())?;
+    let exempt = value("no_proxy").or_else(|| value("NO_PROXY")).unwrap_or_default();
+    let dotted = |name: &str| format!(".{}", name.trim_matches(['.', '*']).to_ascii_lowercase());
+    if exempt.split([',', ' ']).any(|one| one == "*" || dotted(name).ends_with(&dotted(one))) {
+        return None;
+    }
+    // The variable's value may contain a password, so it is not shown.
+    let cause = format!("{key} is set here, so HTTP clients hand {name} to a web proxy");
+    let fix = "add the name's domain to no_proxy and NO_PROXY in the program's environment";
+    Some(Finding::advice("web-proxy", cause, fix))
 }
 
 /// Connects to the instances on the nodes without a finding. Nothing is sent.
@@ -107,10 +144,12 @@ async fn connect(to: &ExpectedPort) -> io::Result<()> {
 
 fn unreachable(service: &str, to: ExpectedPort, error: &io::Error) -> Finding {
     let place = join(&to.address, to.port);
-    let cause = format!("TCP from this host to {service} at {place} fails: {error}");
+    let cause = format!("TCP from this host to {service} on {} at {place} fails: {error}", to.node);
     let mut fix = format!(
-        "open the port in all firewalls, as in 'ufw allow from NETWORK to any port {} proto tcp'",
-        to.port
+        "open the port in the outgoing rules of this host (nft list ruleset), in the network, and \
+         on {}, as in 'ufw allow from NETWORK to any port {} proto tcp'; if 'quorate why' passes \
+         on a third host, begin with this one",
+        to.node, to.port
     );
     if !to.is_listening {
         fix = format!(
@@ -118,7 +157,8 @@ fn unreachable(service: &str, to: ExpectedPort, error: &io::Error) -> Finding {
              loopback (ss -ltnp); if it does, {fix}"
         );
     }
-    Finding { nodes: [to.node].into(), ..Finding::fault("service-unreachable", cause, fix) }
+    // The finding names no node, because either end may drop the packets.
+    Finding::fault("service-unreachable", cause, fix)
 }
 
 /// The steps that fail, in their order, and then the other findings about the service.
@@ -146,11 +186,15 @@ pub(super) fn coverage(trace: &Trace, name: &str) -> Option<String> {
         true => " To test the resolver and the way that a program takes, give its DNS name.",
         false => "",
     };
-    Some(match trace.is_complete {
+    let own = "the program's own port, TLS settings, environment, container and cached addresses";
+    let untested = trace.untested.iter().map(String::as_str).chain([own]);
+    let untested = Vec::from_iter(untested.map(|what| printable(what, &[])));
+    let verdict = match trace.is_complete {
         true => format!("No step fails on the path {way}: {}.{hint}", printable(&steps, &[])),
         false => format!(
             "The path {way} was not fully examined: that needs reports from all its hosts, and an \
              operator's ACL token."
         ),
-    })
+    };
+    Some(format!("{verdict}\nNot tested:\n    {}", untested.join("\n    ")))
 }

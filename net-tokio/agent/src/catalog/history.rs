@@ -329,6 +329,20 @@ impl History {
         services.collect()
     }
 
+    /// When and where an instance of `service` was last removed, after the second `after`.
+    pub(crate) fn last_removal(&self, service: &str, after: u64) -> Option<(u64, NodeId)> {
+        let log = self.log();
+        let removals = log.within((after, u64::MAX)).filter_map(|(key, change)| {
+            let is_service = matches!(&key.what, What::Record(r) if r.kind == RecordKind::SERVICE);
+            if !is_service || change.after.is_some() {
+                return None;
+            }
+            let record = ServiceRecord::decode(change.before.as_ref()?)?;
+            record.name.eq_ignore_ascii_case(service).then_some((key.at, key.node))
+        });
+        removals.max()
+    }
+
     /// If `node` came back around `second`, returns the second at which its absence began.
     pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
         self.log().away_before(node, second)

@@ -85,6 +85,7 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
             false => DnsReply::Unknown,
         },
         left_node: left_node(handle, &service).filter(|node| reads(Kind::Node, node)),
+        last_host: last_host(handle, who, &service),
         is_protected: false,
         is_dns_name: full_name == name,
         domain,
@@ -109,6 +110,21 @@ fn left_node(handle: &AgentHandle, service: &str) -> Option<String> {
     let (_, (_, id)) = left.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(service))?;
     let node = view.member(id).filter(|m| m.status == Status::Left)?;
     Some(node.record.name.to_string())
+}
+
+/// The host that had the last instance of a service, and how many seconds ago.
+fn last_host(handle: &AgentHandle, who: &Who, service: &str) -> Option<(String, u64)> {
+    let view = handle.view();
+    if service.is_empty() || view.services.is_offered(service) {
+        return None;
+    }
+    let (at, id) = handle.history().last_removal(service, now().saturating_sub(LEFT_SECONDS))?;
+    let name = view.member(id).map(|m| m.record.name.as_str());
+    if !who.may(Kind::Node, name.unwrap_or_default(), Access::Read) {
+        return None;
+    }
+    let host = name.unwrap_or("a node that is no member now");
+    Some((host.to_owned(), now().saturating_sub(at)))
 }
 
 /// Decides whether the name leads through the mesh, and adds the clients and intentions if so.

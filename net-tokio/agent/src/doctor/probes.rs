@@ -30,7 +30,7 @@ use quorate_proxy::{
 };
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{mesh, wire::OPEN_TIMEOUT};
+use super::{mesh, stalls, wire::OPEN_TIMEOUT};
 use crate::{
     handle::AgentHandle,
     services::{
@@ -56,10 +56,14 @@ pub(super) async fn run(handle: &AgentHandle, has_started: bool) -> Vec<Observat
         return Vec::new();
     }
     let dns = async { if has_started { silent_dns(handle).await } else { Vec::new() } };
-    let (mut found, ports, is_blocked) =
-        tokio::join!(biased; dns, ports(handle), are_virtual_ips_blocked(handle));
+    let stalled = Box::pin(stalls::find(handle));
+    let (mut found, ports, is_blocked, stalled) =
+        tokio::join!(biased; dns, ports(handle), are_virtual_ips_blocked(handle), stalled);
     found.extend(ports);
-    if is_blocked && !found.contains(&Observation::ProxyDown) {
+    found.extend(stalled);
+    let is_explained =
+        found.contains(&Observation::ProxyDown) || found.contains(&Observation::ProxyStalled);
+    if is_blocked && !is_explained {
         let is_needed = mesh::needs_virtual_ips(handle);
         found.push(Observation::VirtualIpsFail { error: None, is_needed });
     }

@@ -1,6 +1,6 @@
 //! Finds the settings with which this host's resolver answers a name without asking DNS.
 
-use std::net::IpAddr;
+use std::{io::ErrorKind, net::IpAddr};
 
 use quorate_base::input::read_text;
 use quorate_catalog::{
@@ -8,7 +8,7 @@ use quorate_catalog::{
     doctor::{observation::Observation, report::shortened, trace::DnsReply},
     view::Address,
 };
-use quorate_host::{simulated::require_os, thread::spawn_blocking};
+use quorate_host::{fs::File, simulated::require_os, thread::spawn_blocking};
 use store::access::Who;
 use tokio::time::timeout;
 
@@ -17,6 +17,7 @@ use crate::handle::AgentHandle;
 
 /// Maximum number of the cluster's names in `/etc/hosts` that are compared with DNS.
 const MAX_ENTRIES: usize = 16;
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 pub(super) async fn examine(handle: &AgentHandle) -> Vec<Observation> {
     let info = &handle.info;
@@ -24,17 +25,30 @@ pub(super) async fn examine(handle: &AgentHandle) -> Vec<Observation> {
     if require_os().is_err() || info.dns_addrs.is_empty() || info.advertise.ip().is_loopback() {
         return Vec::new();
     }
-    timeout(OPEN_TIMEOUT, Box::pin(compare(handle))).await.unwrap_or_default()
+    let mut found = timeout(OPEN_TIMEOUT, Box::pin(compare(handle))).await.unwrap_or_default();
+    found.push(Observation::Domain { name: info.domain.trim_matches('.').to_ascii_lowercase() });
+    found
+}
+
+fn is_closed(path: &str) -> bool {
+    File::open(path).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied)
 }
 
 async fn compare(handle: &AgentHandle) -> Vec<Observation> {
     let suffix = format!(".{}", handle.info.domain.trim_matches('.')).to_ascii_lowercase();
     let read = spawn_blocking(move || {
         let text = |path: &str| read_text(path).unwrap_or_default();
-        (skips_dns(&text("/etc/nsswitch.conf")), entries(&text("/etc/hosts"), &suffix))
+        (
+            skips_dns(&text("/etc/nsswitch.conf")),
+            entries(&text("/etc/hosts"), &suffix),
+            is_closed(RESOLV_CONF),
+        )
     });
-    let Ok((is_disabled, entries)) = read.await else { return Vec::new() };
+    let Ok((is_disabled, entries, is_unreadable)) = read.await else { return Vec::new() };
     let mut found = Vec::from_iter(is_disabled.then_some(Observation::DnsDisabled));
+    if is_unreadable {
+        found.push(Observation::ResolverFileClosed { path: RESOLV_CONF.into() });
+    }
     let who = Who::unrestricted();
     for (name, ip) in entries {
         let Ok(asked) = inquire(handle, &who, &name).await else { continue };

@@ -13,8 +13,9 @@ use crate::view::Member;
 pub const CHECK_FAILING: &str = "check-failing";
 /// The ID of the finding about services that ACLs hide from DNS.
 pub const DNS_DENIED: &str = "dns-denied";
-pub(super) const SET_DNS_TOKEN: &str = "create a token that may, run 'quorate acl set-agent-token \
-    dns SECRET' there, and put it into acl.tokens.dns to outlast a restart";
+pub(super) const SET_DNS_TOKEN: &str = "create a token that may, as with 'quorate acl token \
+    create -templated-policy=builtin/dns', run 'quorate acl set-agent-token dns SECRET' there, \
+    and put it into acl.tokens.dns to outlast a restart";
 pub(super) const CLOCK_SKEW: &str = "clock-skew";
 /// How many names [`listed`] shows before it only counts the rest.
 const MAX_LISTED: usize = 5;

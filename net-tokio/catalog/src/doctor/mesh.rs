@@ -7,11 +7,14 @@ use super::{
     finding::{CHECK_FAILING, CLOCK_SKEW, Finding},
     observation::{Failure, Observation, Way},
     path::{Evidence, Route},
-    report::{Notice, NoticeKind, Survey},
+    report::{Notice, NoticeKind, Port, Reach, Survey},
 };
 use crate::view::Member;
 
 const MESH_FAILING: &str = "mesh-failing";
+const BEHIND_PROXY: &str = "the port of the destination's proxy is open now, so look between that \
+    proxy and the service: the firewall there must accept everything on lo, also from \
+    240.0.0.0/8; if you have repaired something, connect again, which renews this finding";
 
 /// What the path says about a destination, whichever service has connected to it.
 struct Destination<'a> {
@@ -76,7 +79,11 @@ pub(super) fn examine(survey: &Survey, found: &[Finding]) -> Vec<Finding> {
             let skewed: BTreeSet<_> = clocks.flat_map(|f| &f.nodes).map(String::as_str).collect();
             let skewed = Vec::from_iter(ends.filter(|e| skewed.contains(e.record.name.as_str())));
             if skewed.is_empty() {
-                all.push(not_taken(notice, failure).on(m));
+                let mut finding = not_taken(notice, failure).on(m);
+                if reaches_proxies(survey, m, &destination.route) {
+                    finding.fix = BEHIND_PROXY.into();
+                }
+                all.push(finding);
             }
             all.extend(skewed.into_iter().map(|end| wrong_clock(notice).on(end)));
         }
@@ -113,6 +120,16 @@ pub fn own_connections(survey: &Survey, shown: &[Finding]) -> Vec<Finding> {
     let all = survey.notices(NoticeKind::OutboundFails);
     let own = all.filter(|(m, notice)| m.record.id == survey.view.local_id && !is_shown(notice));
     own.map(describe).collect()
+}
+
+/// Whether the agent `from` has just connected to the host proxy of each instance.
+fn reaches_proxies(survey: &Survey, from: &Member, route: &Route<'_>) -> bool {
+    let own = survey.reports().find(|(m, _)| m.record.id == from.record.id);
+    let Some((_, report)) = own else { return false };
+    let open = report.tests.iter().filter(|t| t.port == Port::Proxy && t.reach == Reach::Works);
+    let open: BTreeSet<_> = open.map(|test| test.to).collect();
+    survey.view.services.secure_listing(route.service).is_none()
+        && route.instances.iter().all(|(_, i)| open.contains(&i.node))
 }
 
 /// The error behind a notice. Proxies of version 0.6 report none.
@@ -166,6 +183,12 @@ fn wrong_clock(notice: &Notice) -> Finding {
 /// another user holds the instance's port, because the proxy skips such an instance.
 fn not_accepted(route: &Route<'_>, m: &Member, notice: &Notice, seen: Option<&Failure>) -> Finding {
     let to = route.service;
+    if seen.is_some_and(|failure| failure.error.contains("max_inbound_connections")) {
+        let why = format!("{to} is at its limit of connections{}", last_error(seen));
+        let fix = "raise MaxInboundConnections in its service-defaults with 'quorate config \
+                   write', or max_inbound_connections in its proxy's config, and connect again";
+        return failing(notice, &why, fix);
+    }
     let mut local = route.instances.iter().filter(|(_, i)| i.node == m.record.id);
     let user = local.find_map(|(_, i)| {
         let connect = i.record().extra("Connect")?;
@@ -183,7 +206,10 @@ fn not_accepted(route: &Route<'_>, m: &Member, notice: &Notice, seen: Option<&Fa
         );
     }
     if seen.is_some() {
-        fix = format!("correct what the last attempt names, and connect again: {fix}");
+        fix = format!(
+            "correct what the last attempt names: {fix}. After a repair, this finding stays until \
+             the client connects again"
+        );
     }
     failing(notice, &(why + &last_error(seen)), &fix)
 }

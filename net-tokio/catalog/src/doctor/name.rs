@@ -50,7 +50,7 @@ pub(super) fn mistake(
          QUERY.query.{domain}; only virtual names cannot have another datacenter before .{domain}"
     );
     let (cause, fix) = match meaning {
-        Meaning::Outside => (format!("the name is not in the cluster's domain .{domain}"), forms),
+        Meaning::Outside => (format!("the name is not in this agent's domain .{domain}"), forms),
         Meaning::Malformed => ("the name has none of the forms that DNS answers".into(), forms),
         Meaning::Query(query) if !has_query => (
             format!("there is no prepared query {query}"),

@@ -87,6 +87,12 @@ pub struct Failure {
 pub enum Observation {
     /// `/etc/nsswitch.conf` keeps programs from asking DNS.
     DnsDisabled,
+    /// Not every user may read this file of the resolver.
+    ResolverFileClosed { path: String },
+    /// The DNS domain of the agent, in lower case.
+    Domain { name: String },
+    /// Services that are defined only in files that the agent skips, each with its file.
+    SkippedServices(Vec<(String, String)>),
     /// `/etc/hosts` gives a name of a service an address that DNS does not have for it.
     StaleHostsEntry { service: String, name: String, ip: IpAddr },
     /// A query to the agent's own DNS port gets no answer.
@@ -101,6 +107,10 @@ pub enum Observation {
     ClientTokenRefused { accessor: String },
     /// The host proxy is registered, but does not listen.
     ProxyDown,
+    /// The host proxy listens, but does not react to a connection.
+    ProxyStalled,
+    /// Connections wait at the port of an instance, and its program accepts none of them.
+    NotAccepting { service: String, id: String, port: u16 },
     /// A proxy cannot open one of the ports of a service.
     ProxyPortClosed { service: String, addr: String, error: String },
     /// Connections to virtual IPs do not reach the host proxy. Without an `error` from the proxy,

@@ -35,6 +35,7 @@ pub const NAME: &str = "name";
 pub const LISTENING_PORT: &str = "listening port";
 
 pub(super) const HOST_LEFT: &str = "host-left";
+pub(super) const NO_INSTANCE: &str = "no-instance";
 
 struct Step {
     name: &'static str,
@@ -198,10 +199,19 @@ fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         let cause = format!("no instance of {service} is registered");
         let fix = format!(
             "correct the name, start the agent of its host if that has left, or run 'quorate \
-             services register -name={} -port=PORT' there; a new file needs 'quorate reload'",
+             services register -name={} -port=PORT' there; a file must end in .hcl or .json, and \
+             needs 'quorate reload'",
             argument(service, "NAME")
         );
-        found.push(Finding::fault("no-instance", cause, fix).about(service).observable());
+        found.push(Finding::fault(NO_INSTANCE, cause, fix).about(service).observable());
+    }
+    for (m, _) in known.survey.reports() {
+        for seen in known.observed(m) {
+            if let Observation::SkippedServices(all) = seen {
+                let meant = all.iter().filter(|(name, _)| same(name, service));
+                found.extend(meant.map(|(name, file)| repairs::skipped(name, file).on(m)));
+            }
+        }
     }
     found
 }
@@ -238,6 +248,7 @@ fn callers_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         }
         found.extend(known.described(m, |seen| match seen {
             Observation::VirtualIpsFail { is_needed, .. } => *is_needed || route.is_virtual,
+            Observation::ProxyStalled => true,
             _ => false,
         }));
         let has_source = |f: &Finding| f.services.iter().any(|name| is_source(name));
@@ -283,8 +294,15 @@ fn destinations_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         } else if let Some(own) = sidecars.get(&i.node) {
             let down = own.iter().filter(|sidecar| sidecar.status == CheckStatus::Critical);
             found.extend(down.map(|sidecar| sidecar_down(service, sidecar).on(m)));
+            found.extend(known.described(m, |seen| match seen {
+                Observation::NotAccepting { id, .. } => {
+                    own.iter().any(|sidecar| sidecar.id() == id)
+                }
+                _ => false,
+            }));
         } else if let Some(proxy) = known.host_proxy(m).filter(|proxy| !known.is_down(m, proxy)) {
             found.extend(known.on(m, |f| is_closed_to_all(f, proxy.port)));
+            found.extend(known.described(m, |seen| *seen == Observation::ProxyStalled));
             proxy_ports.insert(proxy.port);
         } else {
             found.push(no_proxy(m));
@@ -310,6 +328,7 @@ fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
     for (m, i) in known.healthy(route) {
         found.extend(known.described(m, |seen| match seen {
             Observation::PortClosed(port) => port.id == i.id() && port.way == route.way,
+            Observation::NotAccepting { id, .. } => id == i.id(),
             _ => false,
         }));
         let is_loopback = matches!(i.address, Address::Ip(ip) if ip.is_loopback());

@@ -42,7 +42,7 @@ fn audience(m: &Member, seen: &Observation) -> Audience {
         {
             Audience::Paths
         }
-        Observation::LeftOut { .. } => Audience::Paths,
+        Observation::LeftOut { .. } | Observation::NotAccepting { .. } => Audience::Paths,
         _ => Audience::Findings,
     }
 }
@@ -56,17 +56,28 @@ pub(super) fn observed(survey: &Survey, wanted: Audience) -> Vec<Finding> {
 /// The finding for an observation of the agent `m`. `None` if it is no problem by itself.
 pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
     let set_token = |setting: &str| {
+        let policy = match setting {
+            "dns" => "-templated-policy=builtin/dns",
+            _ => "-policy-name=POLICY",
+        };
         format!(
-            "create a token with 'quorate acl token create', run 'quorate acl set-agent-token \
-             {setting} SECRET' there, and put it into acl.tokens.{setting} to outlast a restart"
+            "create a token with 'quorate acl token create {policy}' on a server, run 'quorate \
+             acl set-agent-token {setting} SECRET' on this host, and put it into \
+             acl.tokens.{setting} to outlast a restart"
         )
     };
-    let new_token = "give that client a new token from 'quorate acl token create'";
+    let new_token =
+        "give that client a new token from 'quorate acl token create -policy-name=POLICY'";
     let finding = match seen {
         Observation::DnsDisabled => Finding::fault(
             "dns-disabled",
             "programs on the host ask no DNS server, because /etc/nsswitch.conf names none",
             "add 'dns' to the line 'hosts:' in /etc/nsswitch.conf",
+        ),
+        Observation::ResolverFileClosed { path } => Finding::fault(
+            "dns-disabled",
+            format!("not every user may read {path}, so their programs do not ask the agent"),
+            format!("run 'chmod a+r {}' there", argument(path, "FILE")),
         ),
         Observation::StaleHostsEntry { service, name, ip } => Finding::fault(
             "resolver-differs",
@@ -107,6 +118,27 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
             new_token,
         ),
         Observation::ProxyDown => return Some(no_proxy(m)),
+        Observation::ProxyStalled => Finding::fault(
+            "proxy-down",
+            format!(
+                "the proxy on {} listens, but takes no connection: it is frozen, overloaded or \
+                 out of file descriptors",
+                m.record.name
+            ),
+            "run 'systemctl restart quorate-proxy' there; if 'journalctl -u quorate-proxy' has \
+             \"Too many open files\", raise its LimitNOFILE first",
+        )
+        .observable(),
+        Observation::NotAccepting { service, port, .. } => Finding::fault(
+            "not-accepting",
+            format!(
+                "connections wait on port {port}, and {service} accepts none: it is frozen, \
+                 overloaded or out of file descriptors"
+            ),
+            "resume or restart the program (ss -ltnp), and give it a health check that needs an \
+             answer, such as an HTTP check",
+        )
+        .about(service),
         Observation::ProxyPortClosed { service, addr, error } => Finding::fault(
             "proxy-port",
             format!("the proxy of {service} cannot listen on {addr}: {error}"),
@@ -146,6 +178,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         Observation::PortClosed(port) => closed(port),
         Observation::OutboundFailed(_)
         | Observation::InboundFailed(_)
+        | Observation::Domain { .. }
+        | Observation::SkippedServices(_)
         | Observation::UdpOnly { .. } => return None,
     };
     Some(finding.on(m))
@@ -156,6 +190,12 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
 pub(super) fn argument<'a>(name: &'a str, placeholder: &'a str) -> &'a str {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:@/".contains(c));
     if is_plain && !name.starts_with('-') { name } else { placeholder }
+}
+
+pub(super) fn skipped(service: &str, file: &str) -> Finding {
+    let cause = format!("{file} defines {service}, but the agent skips that file");
+    let fix = "let the file's name end in .hcl or .json, and run 'quorate reload' there";
+    Finding::fault("file-skipped", cause, fix).about(service)
 }
 
 pub(super) fn no_proxy(m: &Member) -> Finding {

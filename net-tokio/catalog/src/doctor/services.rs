@@ -57,7 +57,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         }
         if let Some(domain) = &report.unresolved_domain {
             let cause = format!("programs on the host do not resolve names in .{domain}");
-            let fix = "run '/usr/lib/quorate/names start' there, or forward the domain to the \
+            let fix = "run '/usr/lib/quorate/names start' there (if that prints nothing, run \
+                       '/usr/lib/quorate/names add'), or forward the domain to the \
                        agent in the host's DNS server (docs/install.md)";
             found.push(Finding::advice("dns-not-forwarded", cause, fix).on(m));
         }

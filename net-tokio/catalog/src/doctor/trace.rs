@@ -10,10 +10,11 @@ use store::access::{Access, Kind};
 
 pub use super::name::DnsReply;
 use super::{
-    finding::{CHECK_FAILING, Finding, Severity, merge},
+    domains::DOMAIN_DIFFERS,
+    finding::{CHECK_FAILING, Finding, Severity, listed, merge},
     name,
     observation::{Denial, Observation, Way},
-    path::{Evidence, HOST_LEFT, Route, StepResult},
+    path::{Evidence, HOST_LEFT, NO_INSTANCE, Route, StepResult},
     reader::Reader,
     report::{Survey, is_networked},
 };
@@ -48,6 +49,8 @@ pub struct Inquiry {
     pub denial: Option<Denial>,
     /// The node that has left the cluster with the last instance of `service`.
     pub left_node: Option<String>,
+    /// The host that had the last instance of `service`, and how many seconds ago.
+    pub last_host: Option<(String, u64)>,
     /// Whether `service` is used through the mesh, or has intentions of its own.
     pub is_protected: bool,
 }
@@ -90,6 +93,8 @@ pub struct Trace {
     pub addresses: BTreeSet<IpAddr>,
     /// The ports that the caller can test from its own host.
     pub ports: Vec<ExpectedPort>,
+    /// What no probe and no health check has shown to work.
+    pub untested: Vec<String>,
 }
 
 /// Follows the path for a name. `found` has the findings of `doctor` that `reader` may read.
@@ -101,6 +106,11 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
     let mut steps = known.follow(&route);
     for step in &mut steps {
         step.findings = merge(step.findings.drain(..).filter(|f| reader.may_read(f)));
+        if let Some((host, seconds)) = &asked.last_host {
+            for f in step.findings.iter_mut().filter(|f| f.id == NO_INSTANCE) {
+                f.cause += &format!("; {host} had one until {seconds} s ago");
+            }
+        }
     }
     // A failing connection has the repair of the step that causes it.
     let fixes: BTreeSet<_> = steps.iter().flat_map(|s| &s.findings).map(|f| &f.fix).collect();
@@ -128,6 +138,7 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
             && hosts.all(|m| m.external.is_some() || is_examined(m)),
         is_protected: asked.is_protected,
         findings: merge(others.cloned()),
+        untested: untested(asked, &healthy),
         steps,
         ..Trace::default()
     };
@@ -159,6 +170,29 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         trace.ports = ports.take(MAX_PROBED_PORTS).collect();
     }
     trace
+}
+
+fn untested(asked: &Inquiry, healthy: &[(&Member, &Instance)]) -> Vec<String> {
+    let mut all = Vec::new();
+    if asked.reply == DnsReply::Unknown {
+        all.push("whether DNS answers this name".to_owned());
+    }
+    // The kernel completes the handshake of a TCP check, even for a program that hangs.
+    let unchecked = healthy
+        .iter()
+        .filter(|(_, i)| i.checks().iter().all(|check| check.record().kind.as_str() == "tcp"));
+    let nodes: BTreeSet<_> = unchecked.map(|(m, _)| m.record.name.as_str()).collect();
+    if !nodes.is_empty() {
+        all.push(format!(
+            "whether {} answers on {}: it has no health check that needs an answer",
+            asked.service,
+            listed(nodes)
+        ));
+    }
+    if asked.way == Way::Mesh {
+        all.push("a whole connection as the program's user: let it try, and ask again".to_owned());
+    }
+    all
 }
 
 fn departure(asked: &Inquiry) -> Option<Finding> {
@@ -221,5 +255,8 @@ fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Ro
         Some(mistake) => vec![mistake],
         None => name::unanswered(known, &route, &asked.meaning, &asked.reply),
     };
+    if let (Meaning::Outside, Some(own)) = (&asked.meaning, view.local()) {
+        route.name_faults.extend(known.on(own, |f| f.id == DOMAIN_DIFFERS));
+    }
     route
 }
