@@ -68,10 +68,12 @@ pub enum Change {
 pub async fn predict(handle: &AgentHandle, who: &Who, change: &Change) -> Vec<String> {
     let own = handle.info.id;
     match change {
-        // Nobody else depends on an agent that is alone.
-        Change::Leave if handle.view().member_count() == 1 => Vec::new(),
         Change::Leave => {
             let view = handle.view();
+            // Nobody else depends on an agent that is alone.
+            if view.members().all(|m| m.record.id == own || m.status == Status::Left) {
+                return Vec::new();
+            }
             let services = instances::of_node(&view, who, own, None);
             quorum(handle, &view, who).into_iter().chain(services).collect()
         }
@@ -103,7 +105,7 @@ fn quorum(handle: &AgentHandle, view: &View, who: &Who) -> Option<String> {
         return None;
     }
     Some(
-        "The other servers have no quorum without this one, so keys, sessions and ACLs cannot be \
+        "The cluster has no quorum without this server, so keys, sessions and ACLs cannot be \
          changed while it is away. Keep its data directory. To avoid the outage, first repair or \
          remove the failed servers, or add a server."
             .into(),
