@@ -70,7 +70,9 @@ fn all_agents_remember_the_same() {
     for agent in [&one, &two, &three] {
         until("the news", SOON, || {
             let all = texts(agent);
-            let found: Vec<_> = all.iter().filter(|text| !text.contains("start")).collect();
+            // On a slow machine, the history has begun before the last agent joins.
+            let is_setup = |text: &str| text.contains("start") || text.contains("has joined");
+            let found: Vec<_> = all.iter().filter(|text| !is_setup(text)).collect();
             if found == news { Ok(()) } else { Err(format!("{all:#?}")) }
         });
     }
