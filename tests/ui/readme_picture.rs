@@ -1,6 +1,6 @@
 //! Makes the picture of the web interface in README.md. `scripts/screenshot` runs it.
 
-use std::{env, path::PathBuf, process::Command, thread, time::Duration};
+use std::{env, net::TcpListener, path::PathBuf, process::Command, thread, time::Duration};
 
 use serde_json::json;
 
@@ -53,6 +53,9 @@ fn of_a_small_cluster() {
     let mut agents: Vec<Agent> = NODES.iter().enumerate().map(start).collect();
     agents.iter_mut().for_each(Agent::ready);
     for (node, service, port, tags) in INSTANCES {
+        // The page reports a service as a problem unless it accepts connections.
+        let listener = TcpListener::bind(format!("10.0.0.{}:{port}", NODES[node].1)).unwrap();
+        thread::spawn(move || listener.incoming().for_each(drop));
         let name = if service == "shop" { "HTTP" } else { "TCP" };
         let check = json!({"CheckID": service, "Name": name, "TTL": "1h", "Status": "passing"});
         let service = json!({"Name": service, "Port": port, "Tags": tags, "Check": check});
