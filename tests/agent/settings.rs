@@ -114,6 +114,32 @@ fn doctor_names_changes_that_are_not_in_effect() {
 }
 
 #[test]
+fn whoever_is_told_to_restart_hears_what_would_fail() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let _agent = s1.set_up("init");
+    let reload_with = |settings: &str| {
+        fs::write(s1.file("site.hcl"), settings).unwrap();
+        s1.run("reload").stderr
+    };
+    for (settings, why) in [
+        (r#"bind_addr = "192.0.2.77""#, "cannot listen on 192.0.2.77"),
+        (r#"addresses { https = "192.0.2.78" }"#, "cannot listen on 192.0.2.78"),
+        (r#"pid_file = "/dev/null/pid""#, "cannot write to /dev/null"),
+        (r#"node_name = "other""#, "node_name has changed"),
+    ] {
+        let said = reload_with(settings);
+        assert!(said.contains("restart required") && said.matches(why).count() == 1, "{said}");
+        eventually(why, SOON, || {
+            let found = s1.run("doctor").stdout;
+            found.contains("fault restart-unsafe on s1: ") && found.contains(why)
+        });
+    }
+    assert!(reload_with("docker { enabled = true }").contains("allowed_services is not set"));
+    assert_eq!(reload_with(""), "");
+}
+
+#[test]
 fn doctor_names_a_proxy_that_listens_but_does_not_ask_its_agent() {
     let Some(lab) = lab!() else { return };
     let _proxy = TcpListener::bind("127.0.0.11:20999").unwrap();

@@ -8,7 +8,7 @@ use net_tokio::{
         Notice,
         subject::{
             CERTIFICATE_NOT_LOADED, CONFIG_INVALID, CONFIG_NOT_LOADED, RESTART_REQUIRED,
-            TOKEN_UNREADABLE,
+            RESTART_UNSAFE, TOKEN_UNREADABLE,
         },
     },
     services::LocalError,
@@ -19,7 +19,7 @@ use quorate_host::fs;
 use crate::config::{
     error::ConfigError,
     plan::Plan,
-    validate::{check_certificates, host_token_files},
+    validate::{check_certificates, host_token_files, restart_hazards},
 };
 
 /// Prefixes of the settings that matter only while an agent finds or creates its cluster, or that
@@ -53,6 +53,8 @@ pub(super) struct Pending {
     pub(super) reconfiguration: Reconfiguration,
     /// The changed settings that need a restart.
     pub(super) restart: Vec<&'static str>,
+    /// What would fail after that restart.
+    pub(super) hazards: Vec<String>,
 }
 
 impl Running {
@@ -75,13 +77,14 @@ impl Running {
         if wanted.agent.keys.as_ref().is_some_and(|keys| handle.encrypts_with(keys)) {
             restart.retain(|key| *key != "encrypt");
         }
-        Ok(Pending { wanted, next, reconfiguration, restart })
+        let hazards = if restart.is_empty() { Vec::new() } else { restart_hazards(&wanted) };
+        Ok(Pending { wanted, next, reconfiguration, restart, hazards })
     }
 
     /// The most urgent problem with the present files, for `doctor`.
     pub(super) fn inspect(&self) -> Option<Notice> {
         let invalid = |e: ConfigError| Some(Notice::about(CONFIG_INVALID, &e.without_values()));
-        let Pending { wanted, next, mut restart, .. } = match self.pending() {
+        let Pending { wanted, next, mut restart, hazards, .. } = match self.pending() {
             Ok(pending) => pending,
             Err(e) => return invalid(e),
         };
@@ -95,6 +98,9 @@ impl Running {
         }
         if let Some(why) = self.reconfigurer.refused_certificate() {
             return Some(Notice::about(CERTIFICATE_NOT_LOADED, &why));
+        }
+        if let Some(why) = hazards.first() {
+            return Some(Notice::about(RESTART_UNSAFE, why));
         }
         restart.retain(|key| !NO_REASON_TO_RESTART.iter().any(|start| key.starts_with(start)));
         if !restart.is_empty() {

@@ -23,6 +23,9 @@ use super::{
 };
 use crate::config::{plan::Plan, settings::ConfigPath};
 
+/// The length at which the objections to a restart are cut off in the answer to a reload.
+const OBJECTION_CHARS: usize = 2000;
+
 /// Why a reload has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
@@ -75,7 +78,7 @@ impl Reloader {
     }
 
     /// Reopens the log file, reads the configuration, and applies the reloadable settings. Returns
-    /// the names of other settings that have changed.
+    /// the names of other settings that have changed, and what speaks against a restart.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or the agent refuses it, and keeps the old one. Also
@@ -107,7 +110,7 @@ impl Reloader {
         let pending = spawn_blocking(move || running.pending()).await.map_err(refused)?;
         let paths = pending.as_ref().map(|pending| pending.wanted.paths.clone());
         self.reloaded.send_replace(paths.unwrap_or_default());
-        let Pending { wanted: new, next, reconfiguration, restart } =
+        let Pending { wanted: new, next, reconfiguration, restart, hazards } =
             pending.map_err(|e| refused_as(e.without_values(), &e))?;
         for w in &new.warnings {
             warn!("{w}");
@@ -146,9 +149,16 @@ impl Reloader {
         self.set_log_level(new.log.level);
         self.plan = next;
         self.attach(&reconfigurer);
-        let restart = restart.join(", ");
+        let mut restart = restart.join(", ");
         if !restart.is_empty() {
             warn!(settings = %restart, "restart required: {restart}");
+            for hazard in hazards.iter().filter(|hazard| !new.warnings.contains(hazard)) {
+                warn!("{hazard}");
+            }
+            // `self.plan` keeps the warnings of the start, which a restart makes no worse.
+            let is_new = |w: &&String| !self.plan.warnings.contains(w) && !hazards.contains(w);
+            let all = hazards.iter().chain(new.warnings.iter().filter(is_new));
+            restart.push_str(&objections(&Vec::from_iter(all.map(String::as_str))));
         }
         incomplete.map_or(Ok(restart), Err)
     }
@@ -178,6 +188,16 @@ impl Reloader {
         let all: Vec<String> = counted.map(|(name, n)| format!("{name}={n}")).collect();
         info!("metrics: {} (for all counters: GET /v1/agent/metrics)", all.join(" "));
     }
+}
+
+/// Formats the objections to a restart. They travel in an HTTP header, which takes only ASCII.
+fn objections(all: &[&str]) -> String {
+    if all.is_empty() {
+        return String::new();
+    }
+    let text = format!("; but check this first: {}", all.join("; "));
+    let ascii = |c: char| if c == ' ' || c.is_ascii_graphic() { c } else { '?' };
+    text.chars().map(ascii).take(OBJECTION_CHARS).collect()
 }
 
 /// Logs why the new configuration was rejected, and returns that reason as an error.

@@ -28,8 +28,8 @@ use crate::{
         addr::Host,
         error::ConfigError,
         layout::{
-            CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, migrated_paths, own_dir, pending_restore,
-            read_own,
+            CA, CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, migrated_paths, own_dir,
+            pending_restore, read_own,
         },
         validate::{Warning, validate},
     },
@@ -225,13 +225,14 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
         None => None,
     };
     match obstacle {
-        Some(why) => down(
-            format!("no agent answers, and its configuration fails: {why}"),
-            format!(
-                "correct that, and {start}; 'quorate validate DIR' has the details. A damaged \
-                 cluster/ca.pem can be copied from another host of the cluster"
-            ),
-        ),
+        Some(why) => {
+            let mut fix =
+                format!("correct that, and {start}; 'quorate validate DIR' has the details");
+            if why.contains(CA) {
+                fix.extend([". A damaged ", CA, " can be copied from another host of the cluster"]);
+            }
+            down(format!("no agent answers, and its configuration fails: {why}"), fix)
+        }
         None => down(refusal, format!("{start}; 'journalctl -u quorate' shows why it stopped")),
     }
 }

@@ -207,14 +207,27 @@ fn depends_on_host(e: &ConfigError) -> bool {
     }
 }
 
+/// What would fail if a running agent restarted with `plan`. The texts contain no secrets.
+pub(crate) fn restart_hazards(plan: &Plan) -> Vec<String> {
+    let text = |(Warning::Obstacle(why) | Warning::Other(why)): Warning| why;
+    let of_host = obstacles(plan).into_iter().map(text);
+    of_host.chain(adoption_obstacle(&plan.agent)).chain(identity::warning(plan)).collect()
+}
+
 /// Finds what would keep the agent from starting on this host as the current user: addresses that
 /// it cannot bind, and paths that it cannot write.
 fn obstacles(plan: &Plan) -> Vec<Warning> {
     let mut found = Vec::new();
-    let http = plan.agent.http.addrs.iter().map(|a| ("addresses.http", a.ip()));
-    let dns = plan.agent.dns.addrs.iter().map(|a| ("addresses.dns", a.ip()));
+    let listeners = [
+        ("addresses.http", &plan.agent.http.addrs),
+        ("addresses.dns", &plan.agent.dns.addrs),
+        ("addresses.https", &plan.agent.http.https_addrs),
+        ("addresses.grpc", &plan.agent.grpc.addrs),
+        ("addresses.grpc_tls", &plan.agent.grpc.tls_addrs),
+    ];
+    let ips = listeners.into_iter().flat_map(|(key, all)| all.iter().map(move |a| (key, a.ip())));
     let mut seen: Vec<IpAddr> = Vec::new();
-    for (key, ip) in [("bind_addr", plan.agent.pool.bind.ip())].into_iter().chain(http).chain(dns) {
+    for (key, ip) in [("bind_addr", plan.agent.pool.bind.ip())].into_iter().chain(ips) {
         // Test only the IP address, because the running agent may hold the planned ports.
         if !seen.contains(&ip)
             && let Err(e) = check_local(ip)

@@ -9,8 +9,8 @@ use quorate_catalog::{
         Notice, NoticeKind, Report, Snapshots, shortened,
         subject::{
             CERTIFICATE_EARLY, CERTIFICATE_NOT_LOADED, CONFIG_INVALID, CONFIG_NOT_LOADED,
-            DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, PROXY_DETACHED, RESTART_REQUIRED, STARTING,
-            TOKEN_UNREADABLE, USER_UNKNOWN,
+            DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, PROXY_DETACHED, RESTART_REQUIRED, RESTART_UNSAFE,
+            STARTING, TOKEN_UNREADABLE, USER_UNKNOWN,
         },
     },
     record::{CheckStatus, HOST_PROXY},
@@ -53,6 +53,7 @@ const MEASURED: &[&str] = &[
     CONFIG_NOT_LOADED,
     DATA_REMOVED,
     RESTART_REQUIRED,
+    RESTART_UNSAFE,
     TOKEN_UNREADABLE,
     USER_UNKNOWN,
 ];

@@ -134,6 +134,8 @@ pub mod subject {
     pub const CONFIG_NOT_LOADED: &str = "config-not-loaded";
     /// Settings have changed that a reload does not apply. The notice's detail names them.
     pub const RESTART_REQUIRED: &str = "restart-required";
+    /// The agent would not work after a restart with its changed files. The detail says why.
+    pub const RESTART_UNSAFE: &str = "restart-unsafe";
     /// The agent refuses the new content of its certificate files. The notice's detail says why.
     pub const CERTIFICATE_NOT_LOADED: &str = "certificate-not-loaded";
     /// The host's proxy listens, but does not follow its configuration from the agent.

@@ -7,7 +7,7 @@ use super::{
         Survey,
         subject::{
             CERTIFICATE_NOT_LOADED, CONFIG_NOT_LOADED, PROXY_DETACHED, RELOAD_FAILED,
-            RESTART_REQUIRED,
+            RESTART_REQUIRED, RESTART_UNSAFE,
         },
     },
 };
@@ -19,6 +19,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
             found.extend(report.details(CONFIG_NOT_LOADED).map(|files| not_loaded(files).on(m)));
         }
         found.extend(report.details(RESTART_REQUIRED).map(|keys| restart(keys).on(m)));
+        found.extend(report.details(RESTART_UNSAFE).map(|why| unsafe_restart(why).on(m)));
         found.extend(report.details(CERTIFICATE_NOT_LOADED).map(|why| certificate(why).on(m)));
         if report.notes(PROXY_DETACHED) {
             found.push(proxy().on(m));
@@ -33,8 +34,14 @@ fn not_loaded(files: &str) -> Finding {
 
 fn restart(keys: &str) -> Finding {
     let cause = format!("the agent's files have changes that only a restart applies: {keys}");
-    let fix = "run 'systemctl restart quorate' there, on one server at a time";
+    let fix = "run 'quorate reload' there to see any objections, and then 'systemctl restart \
+               quorate', on one server at a time";
     Finding::advice(RESTART_REQUIRED, cause, fix)
+}
+
+fn unsafe_restart(why: &str) -> Finding {
+    let cause = format!("the agent's files have changes that will fail at its next start: {why}");
+    Finding::fault(RESTART_UNSAFE, cause, "correct that or undo the change before any restart")
 }
 
 fn certificate(why: &str) -> Finding {
