@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::{
     acl::tokens::{MANAGEMENT, ask, token},
+    enrollment::joining::Host,
     support::{Agent, Process, binary, eventually, lab, quorate, require, until},
 };
 
@@ -71,6 +72,26 @@ fn changes_of_services_intentions_and_keys_warn_if_they_do_harm() {
     let file = lab.path("saved.snap");
     let save = format!("snapshot save {}", file.display());
     warns(one, &["kv put a 1", &save], &save.replacen("save", "restore", 1), "has keys");
+}
+
+#[test]
+fn a_restore_warns_unless_the_cluster_is_unused() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let _agent = s1.set_up("init");
+    let file = lab.path("new.snap");
+    s1.ok(&format!("snapshot save {}", file.display()));
+    let restore = || s1.run(&format!("snapshot restore {}", file.display())).stderr;
+    assert_eq!(restore(), "");
+    for (change, part) in [
+        ("intention create -replace web db", "has intentions"),
+        ("acl token create -service-identity=web", "has ACL tokens"),
+    ] {
+        eventually(part, SOON, || {
+            s1.ok(change);
+            restore().contains(part)
+        });
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use super::{
     error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     impact, kv,
+    request::ANONYMOUS,
 };
 use crate::{
     cli::{
@@ -113,7 +114,7 @@ impl Requests<'_> {
     /// Expands a unique prefix of an ID to the complete ID.
     async fn whole_id(&self, kind: AclKind, id: &str) -> CommandResult<String> {
         if kind == AclKind::Token && id == "anonymous" {
-            return Ok("00000000-0000-0000-0000-000000000002".to_owned());
+            return Ok(ANONYMOUS.to_owned());
         }
         if id.len() == ID_CHARS {
             return Ok(id.to_owned());

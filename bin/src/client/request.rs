@@ -14,6 +14,8 @@ use crate::{
 
 /// Timeout for requests that only read.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The accessor ID of the anonymous token, which requests without a token use.
+pub(super) const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
 /// Timeout for requests that wait for other members, such as a join or a leave.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -264,9 +264,7 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
 }
 
 async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
-    let warning = "This cluster has keys. The restore replaces them, and its sessions, ACLs and \
-                   intentions. To keep a copy, run 'quorate snapshot save' first.";
-    impact::confirm_if_keys(p, client, warning).await?;
+    impact::confirm_restore(p, client).await?;
     upload(p, client, file).await?;
     // The restore may have deleted the caller's token. Check again after a pause before warning,
     // because the leader soon recreates a configured `initial_management` token.

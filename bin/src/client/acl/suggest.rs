@@ -8,12 +8,9 @@ use serde_json::json;
 
 use super::{Requests, show};
 use crate::{
-    client::{error::CommandResult, http::reason},
+    client::{error::CommandResult, http::reason, request::ANONYMOUS},
     text::printable,
 };
-
-/// The accessor ID of the anonymous token, which requests without a token use.
-const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
 /// A policy that the agent suggests for one token, based on that token's requests.
 #[derive(Deserialize, Serialize)]
