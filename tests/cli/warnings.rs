@@ -75,6 +75,18 @@ fn changes_of_services_intentions_and_keys_warn_if_they_do_harm() {
 }
 
 #[test]
+fn the_end_of_one_maintenance_names_the_other() {
+    let Some(lab) = lab!() else { return };
+    let one = &lab.agent("one", "127.0.0.11").server().start();
+    run(one, "services register -name=db");
+    run(one, "maint -enable -service=db");
+    eventually("the service", SOON, || run(one, "maint -disable").contains("\"db\" stays"));
+    run(one, "maint -enable");
+    eventually("the node", SOON, || run(one, "maint -disable -service=db").contains("node stays"));
+    assert_eq!(run(one, "maint -disable"), "");
+}
+
+#[test]
 fn a_restore_warns_unless_the_cluster_is_unused() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);

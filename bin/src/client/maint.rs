@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use net_tokio::http::responses::Change;
+use net_tokio::{
+    http::responses::Change,
+    services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
+};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
@@ -10,7 +13,11 @@ use super::{
     impact,
     request::{AgentSelf, Check},
 };
-use crate::{cli::parse::Parsed, output, text::escape};
+use crate::{
+    cli::parse::Parsed,
+    output,
+    text::{escape, printable},
+};
 
 /// Changes the maintenance mode. Without flags, it is shown.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
@@ -45,10 +52,29 @@ async fn set(client: &Client, enable: bool, service: Option<&str>, reason: &str)
     let (doing, done) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
     let step = format!("Error {doing} {} maintenance", service.map_or("node", |_| "service"));
     client.put(&path, "").await.context(step)?;
+    if !enable {
+        note_remaining(client, service).await;
+    }
     Ok(output::print(&match service {
         Some(id) => format!("Service maintenance is now {done} for \"{id}\"\n"),
         None => format!("Node maintenance is now {done}\n"),
     }))
+}
+
+/// Says what still keeps instances out of DNS, because a node and each of its services have
+/// separate maintenance modes. `service` is the instance whose mode has ended, if not the node's.
+async fn note_remaining(client: &Client, service: Option<&str>) {
+    let checks: Option<BTreeMap<String, Check>> = impact::look(client, "/v1/agent/checks").await;
+    for (id, check) in checks.unwrap_or_default() {
+        if service.is_some() && id == NODE_MAINTENANCE {
+            output::note("Note: the node stays in maintenance; 'maint -disable' ends that\n");
+        } else if service.is_none() && is_of_service(&id) {
+            let id = printable(&check.service_id, &[]);
+            output::note(&format!(
+                "Note: \"{id}\" stays in maintenance; add -service with this ID to end that\n"
+            ));
+        }
+    }
 }
 
 async fn show(client: &Client) -> CommandResult {
@@ -58,12 +84,16 @@ async fn show(client: &Client) -> CommandResult {
     Ok(output::print(&text(&node, &checks.context("Error getting checks")?)))
 }
 
+fn is_of_service(check_id: &str) -> bool {
+    check_id.split_once(':').is_some_and(|(kind, _)| kind == SERVICE_MAINTENANCE)
+}
+
 fn text(node: &str, checks: &BTreeMap<String, Check>) -> String {
     let describe = |(id, Check { service_id, notes, .. }): (&String, &Check)| {
-        if id == "_node_maintenance" {
+        if id == NODE_MAINTENANCE {
             return Some(format!("Node:\n  Name:   {node}\n  Reason: {notes}\n\n"));
         }
-        let is_service = id.starts_with("_service_maintenance:");
+        let is_service = is_of_service(id);
         is_service.then(|| format!("Service:\n  ID:     {service_id}\n  Reason: {notes}\n\n"))
     };
     checks.iter().filter_map(describe).collect()
