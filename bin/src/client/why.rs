@@ -56,7 +56,7 @@ struct Instance {
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the
 /// agent does not know the service.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let name = history::service(p)?.unwrap_or_default();
+    let (name, port) = path::host_and_port(history::service(p)?.unwrap_or_default());
     let second = history::flag(p, "at")?;
     let at = second.map(|second| second.to_string());
     let parameters = Vec::from_iter(at.as_deref().map(|at| ("at", Some(at))));
@@ -64,7 +64,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let now = second.and_then(|at| at.try_into().ok()).map_or(now, Duration::from_secs);
     // The path has no history, and begins at this host.
     let has_path = !name.is_empty() && at.is_none() && p.given("datacenter").is_none();
-    let trace = if has_path { path::follow(client, name).await } else { None };
+    let trace = if has_path { path::follow(client, name, port).await } else { None };
     let trace = trace.as_ref();
     let failures = trace.map(path::failures).unwrap_or_default();
     let cx = Inquiry { p, client, parameters: &parameters, now, trace };

@@ -1,7 +1,7 @@
 //! What `why NAME` says about the path from a program to that name. The agent examines the steps.
 //! This command adds the two that depend on where it runs: the resolver, and the way to the ports.
 
-use std::{io, process::Command, time::Duration};
+use std::{collections::BTreeSet, io, process::Command, time::Duration};
 
 use net_tokio::{
     catalog::doctor::{
@@ -27,11 +27,31 @@ use crate::{
 /// Time for a lookup or a connection. It lets TCP repeat a lost packet once.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Splits what a program connects to, a URL or `HOST:PORT`. Any other text is a name, because a
+/// service's name may contain a colon.
+pub(super) fn host_and_port(text: &str) -> (&str, Option<u16>) {
+    let authority = match text.split_once("://") {
+        Some((_, rest)) => {
+            let with_user = rest.split(['/', '?']).next().unwrap_or(rest);
+            with_user.rsplit('@').next().unwrap_or(with_user)
+        }
+        None => text,
+    };
+    if let Some((host, port)) = authority.rsplit_once(':')
+        && host.contains('.')
+        && let Ok(port) = port.parse()
+    {
+        return (host, Some(port));
+    }
+    (authority, None)
+}
+
 /// Follows the path for a name. `None` if the agent cannot, because it is too old, for example.
-pub(super) async fn follow(client: &Client, name: &str) -> Option<Trace> {
+pub(super) async fn follow(client: &Client, name: &str, port: Option<u16>) -> Option<Trace> {
     let path = format!("/v1/quorate/path/{}", escape(name));
     let mut trace: Trace = client.get_raw(&path).await.ok()?;
-    let (of_resolver, of_ports) = tokio::join!(resolver(&trace, name), ports(&trace));
+    let (of_resolver, mut of_ports) = tokio::join!(resolver(&trace, name), ports(&trace));
+    of_ports.extend(port.and_then(|port| wrong_port(&trace, port)));
     let of_resolver = Vec::from_iter(of_resolver.into_iter().chain(web_proxy(&trace, name)));
     for (name, found) in [(RESOLVER, of_resolver), (LISTENING_PORT, of_ports)] {
         if let Some(step) = trace.steps.iter_mut().find(|step| step.name == name) {
@@ -113,6 +133,17 @@ fn web_proxy(trace: &Trace, name: &str) -> Option<Finding> {
     Some(Finding::advice("web-proxy", cause, fix))
 }
 
+/// Whether a program that bypasses the mesh uses a port that no instance has.
+fn wrong_port(trace: &Trace, port: u16) -> Option<Finding> {
+    let registered = BTreeSet::from_iter(trace.ports.iter().map(|to| to.port));
+    if trace.is_mesh || registered.is_empty() || registered.contains(&port) {
+        return None;
+    }
+    let cause = format!("{} has port {}, not {port}", trace.service, listed(&registered));
+    let fix = "give the program the registered port, or let it look up the SRV record";
+    Some(Finding::fault("service-unreachable", cause, fix))
+}
+
 /// Connects to the instances on the nodes without a finding. Nothing is sent.
 async fn ports(trace: &Trace) -> Vec<Finding> {
     let known = findings_at(trace, LISTENING_PORT);
@@ -132,7 +163,7 @@ async fn ports(trace: &Trace) -> Vec<Finding> {
 }
 
 async fn connect(to: &ExpectedPort) -> io::Result<()> {
-    let mut error = io::ErrorKind::AddrNotAvailable.into();
+    let mut error = io::ErrorKind::NotFound.into();
     for addr in lookup_host(&to.address, to.port).await? {
         match TcpStream::connect(addr).await {
             Ok(_) => return Ok(()),
@@ -145,11 +176,17 @@ async fn connect(to: &ExpectedPort) -> io::Result<()> {
 fn unreachable(service: &str, to: ExpectedPort, error: &io::Error) -> Finding {
     let place = join(&to.address, to.port);
     let cause = format!("TCP from this host to {service} on {} at {place} fails: {error}", to.node);
+    if error.kind() == io::ErrorKind::AddrNotAvailable {
+        let fix = "this host has no free source port or address for it: stop the program that \
+                   leaks connections (ss -tnp), or widen net.ipv4.ip_local_port_range";
+        return Finding::fault("service-unreachable", cause, fix);
+    }
     let mut fix = format!(
         "open the port in the outgoing rules of this host (nft list ruleset), in the network, and \
          on {}, as in 'ufw allow from NETWORK to any port {} proto tcp'; if 'quorate why' passes \
-         on a third host, begin with this one",
-        to.node, to.port
+         on a third host, begin with this one; a NAT rule or a route can also divert it (ip route \
+         get {})",
+        to.node, to.port, to.address
     );
     if !to.is_listening {
         fix = format!(
@@ -187,8 +224,11 @@ pub(super) fn coverage(trace: &Trace, name: &str) -> Option<String> {
         false => "",
     };
     let own = "the program's own port, TLS settings, environment, container and cached addresses";
-    let untested = trace.untested.iter().map(String::as_str).chain([own]);
-    let untested = Vec::from_iter(untested.map(|what| printable(what, &[])));
+    let mut untested = Vec::from_iter(trace.untested.iter().map(String::as_str).chain([own]));
+    if trace.is_mesh {
+        untested.push("whether the service admits the proxy's source addresses in 240.0.0.0/8");
+    }
+    let untested = Vec::from_iter(untested.into_iter().map(|what| printable(what, &[])));
     let verdict = match trace.is_complete {
         true => format!("No step fails on the path {way}: {}.{hint}", printable(&steps, &[])),
         false => format!(
@@ -197,4 +237,18 @@ pub(super) fn coverage(trace: &Trace, name: &str) -> Option<String> {
         ),
     };
     Some(format!("{verdict}\nNot tested:\n    {}", untested.join("\n    ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::host_and_port;
+
+    #[test]
+    fn a_program_s_address_is_split() {
+        let host = "db.service.consul";
+        assert_eq!(host_and_port("db.service.consul:80"), (host, Some(80)));
+        assert_eq!(host_and_port("pg://u:p@db.service.consul:5432/a"), (host, Some(5432)));
+        assert_eq!(host_and_port("http://db.service.consul/a:1"), (host, None));
+        assert_eq!(host_and_port("db:1"), ("db:1", None));
+    }
 }
