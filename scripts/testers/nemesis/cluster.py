@@ -262,6 +262,9 @@ class Cluster:
         server, start = self.hosts["s1"], now()
         is_same = wait_until(lambda: not self.differences(), 90, 2)
         self.note("diverged", server, "" if is_same else self.differences(), start)
+        # The workload deletes these intentions while they are in use, which doctor rightly reports.
+        for slot in CLIENTS:
+            server.cli("intention", "create", "-replace", "shop", f"vault-{slot}")
         # diagnostics.md: a failed mesh connection can count for 100 s.
         start = now()
         for host in (self.hosts[slot] for slot in SERVERS):
