@@ -35,12 +35,23 @@ impl Replica {
                 if is_foreign {
                     self.skip_lost_tokens(wall);
                 }
+                if self.state.is_import(*offset, part) {
+                    self.drop_anchors();
+                }
                 if self.keeps_hosts() {
                     *offset |= if is_foreign { KEEPS_HOSTS | ADDS_HOSTS } else { KEEPS_HOSTS };
                 }
             }
             _ => {}
         }
+    }
+
+    /// An import replaces all sessions, but keeps the anchors. Left in place, an anchor would end
+    /// an imported session that has the ID of a replaced one.
+    fn drop_anchors(&mut self) {
+        let all = Anchor::all(self.state.own()).take(MAX_ANCHORS_PER_ENTRY);
+        let ops: Vec<Op> = all.map(|(key, ..)| delete(key.clone())).collect();
+        self.write_own(ops);
     }
 
     /// Whether the cluster has enrolled hosts, and all servers can keep them in a restore.

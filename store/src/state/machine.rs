@@ -464,6 +464,12 @@ impl State {
         Self::origin(parts.into_iter())
     }
 
+    /// Whether the restore that ends with the part `last` at `offset` is an import from Consul.
+    pub(crate) fn is_import(&self, offset: u64, last: &Bytes) -> bool {
+        let earlier = if offset & !restore::FLAGS > 0 { &self.restoring[..] } else { &[] };
+        earlier.iter().chain([last]).find_map(|part| part.first()) == Some(&super::import::IMPORT)
+    }
+
     /// Size of all keys and values in bytes, with those of a snapshot that is being restored.
     pub(crate) fn size(&self) -> usize {
         self.keys.size() + self.restoring()
