@@ -203,7 +203,9 @@ mod tests {
             node_id: id.map(|id| id.to_string()),
             ..HostSummary::default()
         };
-        let (a, b, c) = (server("a", Some(x)), server("b", None), server("c", None));
+        let a = server("a", Some(x));
+        let b = server("b", None);
+        let c = server("c", None);
         assert_eq!(voter_of("A", &[&a, &b], vec![x, y]), Some(x));
         assert_eq!(voter_of("b", &[&a, &b], vec![x, y]), Some(y));
         assert_eq!(voter_of("b", &[&b], vec![x, y]), None);

@@ -22,7 +22,7 @@ use crate::{
 
 /// Revokes all tokens under a node name, and answers whether a host is or was enrolled with it. At
 /// an eviction, `keys` has the IDs of the gossip keys that the host knows, separated by commas.
-/// The same transaction then obliges the leader to replace these keys.
+/// The transaction that revokes the tokens also records that the leader must replace these keys.
 pub(in crate::manage) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) -> Handled<bool> {
     let keys: Vec<u32> = keys.split(',').filter_map(|id| id.parse().ok()).collect();
     let name = Registration::read(cx, node);
