@@ -56,6 +56,10 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// new Paxos round. Each following voter waits `STALLED_STEP` longer.
 const STALL_TIMEOUT: Duration = Duration::from_millis(600);
 const STALLED_STEP: Duration = Duration::from_millis(250);
+/// `STALL_TIMEOUT`, `STALLED_STEP` and `PROPOSE_STEP` double after this many setbacks. Otherwise,
+/// servers that need longer than those for a step would interrupt each other forever.
+const SETBACKS_PER_DOUBLING: u32 = 3;
+const MAX_DOUBLINGS: u32 = 4;
 /// Maximum number of servers to which this node sends its bootstrap state on one tick of the
 /// bootstrap timer.
 const MAX_REPORTS: usize = 32;
@@ -102,6 +106,8 @@ pub(crate) struct Bootstrap {
     /// that, the server may begin a new Paxos round.
     progress: Instant,
     patience: Duration,
+    /// How many of this server's attempts were aborted, and how many Paxos rounds have stalled.
+    setbacks: u32,
     candidates: Vec<NodeId>,
     candidates_since: Instant,
     /// Since when enough servers have been available to propose a quorum.
@@ -127,6 +133,14 @@ const fn expected(role: Role) -> u8 {
     }
 }
 
+/// The Paxos round that a server is in. An attempt that has not stalled is in round 0.
+const fn round(memory: &Memory) -> u32 {
+    match &memory.stage {
+        Stage::Promised { ballot, .. } => ballot.round,
+        _ => 0,
+    }
+}
+
 /// A server's RPC address. `None` for a client.
 const fn server_addr(r: &Record) -> Option<SocketAddr> {
     match r.role {
@@ -147,6 +161,7 @@ impl Bootstrap {
             started: Instant::ZERO,
             progress: Instant::ZERO,
             patience: STALL_TIMEOUT,
+            setbacks: 0,
             candidates: Vec::new(),
             candidates_since: Instant::ZERO,
             enough_since: None,
@@ -420,6 +435,10 @@ impl Bootstrap {
         let Some((_, memory)) = self.writing.take_if(|w| w.0 <= token) else { return };
         if matches!(self.memory().stage, Stage::Promised { .. }) && memory.stage == Stage::Free {
             self.propose_after = cx.now + RETRY_BACKOFF + cx.rng.part_of(2 * RETRY_BACKOFF);
+            self.setbacks = self.setbacks.saturating_add(1);
+        }
+        if round(&memory) > round(self.memory()) {
+            self.setbacks = self.setbacks.saturating_add(1);
         }
         let stale = match &memory.stage {
             Stage::Final { attempt, voter: false } => attempt.voter(members.my_id()).is_some(),
@@ -438,6 +457,11 @@ impl Bootstrap {
             self.report_to(cx, members, *id);
         }
         self.advance(cx, members);
+    }
+
+    /// The factor by which this server waits longer for the others after setbacks.
+    fn backoff(&self) -> u32 {
+        2_u32.pow((self.setbacks / SETBACKS_PER_DOUBLING).min(MAX_DOUBLINGS))
     }
 
     fn in_contact(&self, now: Instant, id: NodeId) -> bool {
@@ -490,7 +514,8 @@ impl Bootstrap {
         let steps = u32::try_from(rank.min(MAX_PROPOSE_STEPS)).unwrap_or(0);
         let settled = (self.candidates_since + SETTLE_TIME).max(enough + PROPOSE_STEP * steps);
         let alone = if expect == 1 { self.started + SINGLE_SERVER_WAIT } else { Instant::ZERO };
-        let at = settled.max(alone).max(self.propose_after);
+        let extra_wait = PROPOSE_STEP * steps * (self.backoff() - 1);
+        let at = settled.max(alone).max(self.propose_after) + extra_wait;
         if cx.now < at {
             cx.timers.set_earlier(Timer::Bootstrap, at);
             return None;
@@ -523,7 +548,7 @@ impl Bootstrap {
             return None;
         }
         let steps = u32::try_from(rank).unwrap_or(0);
-        let at = self.progress + self.patience + STALLED_STEP * steps;
+        let at = self.progress + (self.patience + STALLED_STEP * steps) * self.backoff();
         if cx.now < at {
             cx.timers.set_earlier(Timer::Bootstrap, at);
             return None;

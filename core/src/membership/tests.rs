@@ -148,6 +148,10 @@ pub(super) struct World {
     pub(super) cut: BTreeSet<usize>,
     /// Datagrams between these two hosts are lost. Streams work.
     pub(super) firewall: Option<(usize, usize)>,
+    /// How long a write takes on each host whose disk is slow.
+    pub(super) write_times: BTreeMap<usize, Duration>,
+    /// The unfinished writes of all hosts, each with the time at which it is due.
+    writes: Vec<(usize, Instant, crate::durable::PersistToken)>,
     /// The catalog on the disk of each host, and its own records.
     pub(super) catalogs: BTreeMap<NodeId, (catalog::CatalogCopy, Vec<catalog::Entry>)>,
     /// The cluster identity on the disk of each host.
@@ -379,7 +383,14 @@ impl World {
         let mut buf = Vec::new();
         let mut any = false;
         while let Some(p) = self.hosts[i].node.poll_persist() {
-            self.hosts[i].node.handle_persisted(now, p.token);
+            match self.write_times.get(&i) {
+                Some(time) => self.writes.push((i, now + *time, p.token)),
+                None => self.hosts[i].node.handle_persisted(now, p.token),
+            }
+            any = true;
+        }
+        for (.., token) in self.writes.extract_if(.., |(host, due, _)| *host == i && *due <= now) {
+            self.hosts[i].node.handle_persisted(now, token);
             any = true;
         }
         while let Some(t) = self.hosts[i].node.poll_transmit(now, &mut buf) {

@@ -206,3 +206,14 @@ fn the_current_address_of_a_moved_voter_is_shown_at_once() {
         assert_eq!(shown, [addr(0).ip(), addr(9).ip()], "n{i}");
     }
 }
+
+#[test]
+fn servers_agree_although_a_write_takes_longer_than_the_stall_timeout() {
+    for times in [[0, 0, 2], [0, 2, 0], [2, 0, 0], [2, 2, 2], [1, 2, 3]] {
+        let mut w = servers(&[3, 3, 3]);
+        assert_eq!(quorum(&w, 0), None);
+        w.write_times = times.map(secs).into_iter().enumerate().collect();
+        w.run(secs(400));
+        assert!((0..3).all(|i| voters(&w, i) == [0, 1, 2]), "{times:?}");
+    }
+}
