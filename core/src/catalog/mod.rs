@@ -38,7 +38,7 @@ mod set;
 mod shared;
 
 use alloc::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     vec::Vec,
 };
 use serde::{Deserialize, Serialize};
@@ -57,6 +57,7 @@ use self::{
     packed::Templates,
     replica::Replica,
     set::{Set, size},
+    shared::Tombstones,
 };
 use crate::{
     bounded::BoundedVec,
@@ -155,8 +156,7 @@ pub struct Catalog {
     /// so that they are not decompressed again for each change.
     reporting: Option<(NodeId, UnpackedRecords)>,
     synced: bool,
-    /// The owner IDs of removed shared records (tombstones), the oldest first.
-    removed: VecDeque<NodeId>,
+    tombstones: Tombstones,
     /// Agents that are known to be down. They are saved on disk with the catalog, so that after a
     /// restart without a network, this agent does not serve their instances as the last known
     /// healthy ones.
@@ -179,7 +179,7 @@ impl Catalog {
             unreported: BTreeSet::new(),
             reporting: None,
             synced: false,
-            removed: VecDeque::new(),
+            tombstones: Tombstones::default(),
             down: BTreeSet::new(),
             down_changes: 0,
         }
@@ -352,16 +352,10 @@ impl Catalog {
         if set.top().number == 0 {
             self.sets.remove(&owner);
         } else if new.is_none() {
-            self.removed.push_back(owner);
+            self.add_tombstone(owner);
         }
         old.into_iter().for_each(|f| self.digest.remove(f));
         new.into_iter().for_each(|f| self.digest.add(f));
-        if self.removed.len() > shared::MAX_TOMBSTONES
-            && let Some(oldest) = self.removed.pop_front()
-            && self.sets.get(&oldest).is_some_and(|s| s.len() == 0)
-        {
-            self.sets.remove(&oldest);
-        }
         let is_changed = changed.is_some();
         if !self.unreported.contains(&owner) {
             self.changed.extend(changed.into_iter().flatten().map(|key| (owner, key)));

@@ -6,17 +6,35 @@
 //! hash wins everywhere. A [`SharedRecord`] already has its number, from the Raft log or from a
 //! clock.
 
-use alloc::vec;
-use core::hash::{Hash, Hasher};
+use alloc::{collections::VecDeque, vec};
+use core::{
+    hash::{Hash, Hasher},
+    time::Duration,
+};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use super::{Body, Catalog, Entry, RecordKey, Records, Top, has_room, set::OVERHEAD};
-use crate::identity::NodeId;
+use crate::{identity::NodeId, time::Instant};
 
-/// Maximum number of tombstones for removed shared records. If more records are removed while an
-/// agent is partitioned away, that agent brings the oldest of them back when it returns.
-pub(super) const MAX_TOMBSTONES: usize = 4096;
+/// Number of tombstones of shared records that are kept for good. If more records are removed while
+/// an agent is partitioned away, that agent brings the oldest of them back when it returns.
+const KEPT_TOMBSTONES: usize = 4096;
+/// Further tombstones stay for at least this time, in which a large removal reaches all agents.
+/// Otherwise, agents that have not heard of it yet would bring the records back.
+const TOMBSTONE_TIME: Duration = Duration::from_secs(60);
+/// Maximum number of tombstones, however new they are.
+const MAX_TOMBSTONES: usize = 65_536;
+
+/// The removed shared records that the catalog still knows.
+#[derive(Debug, Default)]
+pub(super) struct Tombstones {
+    /// Their owner IDs, the oldest first.
+    owners: VecDeque<NodeId>,
+    /// How many of the oldest `owners` were already there at `counted_at`.
+    counted: usize,
+    counted_at: Instant,
+}
 
 /// The first half of the owner ID of every shared record. It makes those IDs version 8 UUIDs (RFC
 /// 9562 §5.8), which sets them apart from the IDs of agents.
@@ -78,6 +96,42 @@ impl SharedRecord {
 }
 
 impl Catalog {
+    pub(super) fn add_tombstone(&mut self, owner: NodeId) {
+        self.tombstones.owners.push_back(owner);
+        if self.tombstones.owners.len() > MAX_TOMBSTONES {
+            self.forget_oldest_tombstone();
+        }
+    }
+
+    fn forget_oldest_tombstone(&mut self) {
+        self.tombstones.counted = self.tombstones.counted.saturating_sub(1);
+        // The record may have been written again since its removal.
+        if let Some(oldest) = self.tombstones.owners.pop_front()
+            && self.sets.get(&oldest).is_some_and(|set| set.len() == 0)
+        {
+            self.sets.remove(&oldest);
+        }
+    }
+
+    /// Forgets the tombstones above [`KEPT_TOMBSTONES`] that are old enough. Call it regularly.
+    pub(crate) fn forget_old_tombstones(&mut self, now: Instant) {
+        if now < self.tombstones.counted_at + TOMBSTONE_TIME {
+            return;
+        }
+        while self.tombstones.counted > 0 && self.tombstones.owners.len() > KEPT_TOMBSTONES {
+            self.forget_oldest_tombstone();
+        }
+        self.tombstones.counted = self.tombstones.owners.len();
+        self.tombstones.counted_at = now;
+    }
+
+    /// Whether `top` is a tombstone that this catalog may have forgotten on purpose. If agents
+    /// fetched those from each other, each would displace another one, without end.
+    pub(crate) fn is_spare_tombstone(&self, owner: NodeId, top: Top) -> bool {
+        let is_tombstone = is_shared(owner) && top == Top::of(top.number, &[]);
+        is_tombstone && !self.has_owner(owner) && self.tombstones.owners.len() >= KEPT_TOMBSTONES
+    }
+
     /// Looks up the locally known version of a shared record, one that belongs to no agent.
     #[doc(hidden)]
     pub fn shared(&self, key: RecordKey) -> SharedRecord {

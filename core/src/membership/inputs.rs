@@ -177,6 +177,7 @@ impl Node {
             Timer::Reap => {
                 self.life.on_reap_timer(cx, members);
                 detect.suspicions.history.forget_old(cx.now);
+                self.sharing.catalog.forget_old_tombstones(cx.now);
             }
             Timer::SavePeers => self.life.save_peers(cx, members),
             Timer::Rejoin => self.life.on_rejoin_timer(cx, members),

@@ -241,7 +241,9 @@ impl Sharing {
             Learned::New => cx.act(Action::SpreadRecords(owner, encode(&message))),
             Learned::Incomplete => {
                 self.announced.insert(owner, from);
-                self.fetch(cx);
+                if !self.has_asked(owner) {
+                    self.fetch(cx);
+                }
             }
             _ => {}
         }
@@ -414,8 +416,11 @@ impl Sharing {
     /// Fetches over a stream the catalog changes that gossip has mentioned but not delivered. One
     /// of the senders is asked for all of them, because it probably has the others, too.
     fn fetch(&mut self, cx: &mut Context) {
-        let is_asked = |owner| self.sessions.values().any(|s| s.has_asked(owner));
-        let open: Vec<NodeId> = self.announced.keys().copied().filter(|o| !is_asked(*o)).collect();
+        // Return before the search, which would be repeated for each record of a large change.
+        if !self.may_open(cx) {
+            return;
+        }
+        let open = Vec::from_iter(self.announced.keys().copied().filter(|o| !self.has_asked(*o)));
         let Some(remote) = open.first().and_then(|o| self.announced.get(o)).copied() else {
             return;
         };
@@ -425,9 +430,17 @@ impl Sharing {
         }
     }
 
-    fn open(&mut self, cx: &mut Context, s: Session) -> bool {
+    fn has_asked(&self, owner: NodeId) -> bool {
+        self.sessions.values().any(|s| s.has_asked(owner))
+    }
+
+    fn may_open(&self, cx: &Context) -> bool {
         let opened = self.sessions.keys().filter(|id| !id.is_accepted()).count();
-        if opened >= MAX_STREAMS || cx.is_busy() || !cx.is_running() {
+        opened < MAX_STREAMS && !cx.is_busy() && cx.is_running()
+    }
+
+    fn open(&mut self, cx: &mut Context, s: Session) -> bool {
+        if !self.may_open(cx) {
             return false;
         }
         let Some(id) = cx.open(s.remote, Owner::Catalog, STALL) else { return false };
@@ -501,7 +514,7 @@ impl Sharing {
         let Some(s) = self.sessions.get_mut(&id) else { return };
         for (owner, top) in t.items.iter() {
             let known = self.catalog.top(*owner);
-            if *top <= known {
+            if *top <= known || self.catalog.is_spare_tombstone(*owner, *top) {
                 continue;
             }
             let is_skipped = only_known && known.number == 0;

@@ -160,7 +160,7 @@ fn rank(key: &RecordKey, is_removal: bool) -> usize {
 /// Merges the records that are newer than this agent's copies.
 async fn merge(handle: &AgentHandle, mut records: Vec<SharedRecord>) -> Result<(), RequestError> {
     if records.len() > RECORDS_PER_JOB {
-        // Gossip remembers only the latest few thousand removals. Those of nodes must be among
+        // Gossip soon forgets all but a few thousand removals. Those of nodes must be among
         // them, because a missing node hides all its services and checks.
         let is_node_removal = |r: &SharedRecord| r.key.kind == RecordKind::NODE && r.body.is_none();
         records.sort_by_key(|r| {

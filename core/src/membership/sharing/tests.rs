@@ -442,3 +442,21 @@ fn nothing_is_compared_while_a_long_member_list_arrives() {
     }
     assert_eq!((node.members().count(), node.sharing.sessions.len()), (6000, 1));
 }
+
+#[test]
+fn a_large_removal_reaches_everybody_before_its_tombstones_are_forgotten() {
+    let mut w = World::joined(3);
+    for body in [service(1), None] {
+        let entries = (0..6000).map(|n| (key(&format!("{n}")), body.clone())).collect();
+        w.command(0, Command::SetShared { entries }).unwrap();
+        w.run(secs(30));
+        for catalog in w.hosts.iter().map(|host| host.node.catalog()) {
+            let records = catalog.owners().flat_map(|owner| catalog.records(owner)).count();
+            assert_eq!(records, if body.is_some() { 6000 } else { 0 });
+        }
+    }
+    w.run(secs(180));
+    for catalog in w.hosts.iter().map(|host| host.node.catalog()) {
+        assert_eq!((catalog.bytes(), catalog.owner_count()), (0, 4096));
+    }
+}

@@ -364,7 +364,8 @@ pub(super) fn fill(b: &mut Bench) -> Checked {
 }
 
 /// Checks that the last 4,096 removed shared records (which belong to no agent, such as external
-/// services) have tombstones, and that tombstones do not change the catalog's hash.
+/// services) have tombstones, that earlier ones keep theirs for a minute, and that tombstones do
+/// not change the catalog's hash.
 pub(super) fn forget(b: &mut Bench) -> Checked {
     let version = |n: usize, number, size| {
         entry(&n.to_string(), size).map(|(key, body)| SharedRecord { key, number, body })
@@ -375,6 +376,10 @@ pub(super) fn forget(b: &mut Bench) -> Checked {
     let removals = (1..4098).map(|n| version(n, 1, 0)).collect::<Checked<_>>()?;
     b.node.merge_shared(b.clock(), removals);
     b.drain();
+    b.wait(60_000);
+    let oldest = version(1, 1, 0)?;
+    ensure_eq!(b.node.catalog().shared(oldest.key.clone()), oldest, "a minute after its removal");
+    b.wait(90_000);
     for due in [version(0, 2, 9)?, version(1, 0, 0)?, version(2, 1, 0)?] {
         ensure_eq!(b.node.catalog().shared(due.key.clone()), due, "after 4,098 removals");
     }
