@@ -348,6 +348,14 @@ impl<C> Server<C> {
         }
     }
 
+    /// Call this before a tick during which no request could reach this server. Clients cannot
+    /// renew their sessions and keys then, so those must not expire.
+    pub fn note_stall(&mut self) {
+        if let Some(replica) = self.running() {
+            replica.note_stall();
+        }
+    }
+
     /// Advances the time by one [`TICK`](crate::replica::TICK). `health` returns the status of a
     /// session's node and checks.
     pub fn tick(&mut self, health: &dyn Fn(&Session) -> Health) {

@@ -16,7 +16,10 @@ use net_tokio::{
 use quorate_core::{Label, Name, NodeId, Role};
 use tokio::{runtime, sync::oneshot};
 
-use crate::support::{lab, until};
+use crate::support::{
+    http::{request, request_with},
+    lab, until,
+};
 
 const SOON: Duration = Duration::from_secs(60);
 /// A query for the SOA record of `consul.`, behind its length for TCP.
@@ -35,6 +38,8 @@ impl Embedded {
         let name = Name::new(format!("n{number}")).unwrap();
         let mut config = AgentConfig::new(name, Label::new("dc1").unwrap(), addr(8301));
         config.role = role;
+        config.http.addrs = vec![addr(8500)];
+        config.server.session_ttl_min = Duration::from_secs(1);
         config.dns.addrs = vec![addr(8600)];
         if number > 1 {
             config.pool.retry_join = vec!["127.0.0.11".into()];
@@ -129,4 +134,19 @@ fn a_stalled_follower_takes_part_in_an_election() {
             other => Err(format!("{other:?}")),
         }
     });
+}
+
+#[test]
+fn a_stall_of_the_leader_does_not_count_against_a_session() {
+    let Some(_lab) = lab!() else { return };
+    let server = Embedded::start(1, Role::Server { port: 8300, expect: 1, bootstrap: false });
+    until("a leader", SOON, || server.leader());
+    let http = SocketAddr::from(([127, 0, 0, 11], 8500));
+    let made = request_with(http, "PUT", "/v1/session/create", br#"{"TTL": "3s"}"#).unwrap().json();
+    let renewal = format!("/v1/session/renew/{}", made["ID"].as_str().unwrap());
+    let stall = server.stall();
+    // A session lives for twice its TTL.
+    thread::sleep(Duration::from_secs(8));
+    drop(stall);
+    assert_eq!(request(http, "PUT", &renewal).unwrap().status, 200);
 }

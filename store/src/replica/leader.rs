@@ -47,6 +47,8 @@ const ABANDONED_RESTORE_TICKS: u64 = 12_000;
 /// A new leader gives clients time to renew expired keys, except keys that expired more than this
 /// many milliseconds ago.
 const OVERDUE_MS: u64 = 30_000;
+/// Ticks after a stall for which keys do not expire, so that waiting renewals get in first.
+const AFTER_STALL_TICKS: u64 = 4;
 
 /// The status of a session's node and health checks, by which the leader decides whether to end the
 /// session.
@@ -98,6 +100,8 @@ pub(super) struct Leader {
     restoring_since: u64,
     /// When this leader began to answer clients. `None` until then.
     serving: Option<Serving>,
+    /// Until this tick, keys do not expire because of a recent stall.
+    keeps_keys_until: u64,
 }
 
 /// The moment at which a leader began to answer clients.
@@ -247,6 +251,16 @@ impl Replica {
         true
     }
 
+    /// Keeps the next tick from counting against TTLs, see [`crate::server::Server::note_stall`].
+    pub(crate) fn note_stall(&mut self) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.keeps_keys_until = self.now + AFTER_STALL_TICKS;
+        // A session whose time is up stays expired, because its end may already be in the log.
+        for end in leader.ends.values_mut().filter(|end| **end > self.now) {
+            *end = end.saturating_add(1);
+        }
+    }
+
     /// The leader's work on each tick: ends expired lock delays. Every `REVIEW_TICKS`, it also ends
     /// expired and unhealthy sessions, and promotes or removes servers.
     pub(super) fn review(&mut self, judge: Option<Judge<'_>>) {
@@ -295,7 +309,7 @@ impl Replica {
         if self.state.index() < serving.committed {
             return;
         }
-        let from = serving.since + self.settings.expiry_ticks;
+        let from = (serving.since + self.settings.expiry_ticks).max(leader.keeps_keys_until);
         let clock = if self.now < from { clock.saturating_sub(OVERDUE_MS) } else { clock };
         if self.state.keys().expiry().over(clock).next().is_some() {
             // No reply is needed: if the entry is lost, the next tick proposes it again.

@@ -17,8 +17,7 @@ use crate::rpc::peers::Peers;
 
 /// The time without a tick after which the Raft server counts as stalled.
 const MIN_STALL: Duration = TICK.saturating_add(Duration::from_millis(20));
-/// The longest stall through which a leader stays in office. Its clients wait meanwhile, so this
-/// must be too short for a session with the shortest default TTL to miss its renewal.
+/// The longest stall through which a leader stays in office. Its clients wait meanwhile.
 const MAX_STALL: Duration = Duration::from_secs(10);
 
 pub(super) struct Outbox {

@@ -289,6 +289,7 @@ impl Driver {
                     self.tick();
                 }
                 () = standby::until(next_tick) => {
+                    self.server.note_stall();
                     ticks.reset();
                     next_tick = Instant::now() + TICK;
                     self.tick();
