@@ -24,7 +24,7 @@ use quorate_host::thread;
 use store::access::{Access, Caller, Kind};
 use tokio::{
     sync::{mpsc, oneshot},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::{
@@ -52,8 +52,8 @@ const TOO_MANY: &str =
     "too many large responses are being sent; try again later, or ask for a part of the catalog";
 /// A stream is cut off if its client reads nothing for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest time for streaming one response. It is limited because the response holds a snapshot of
-/// the catalog, which keeps replaced records in memory.
+/// Longest time for streaming a response from the catalog. It is limited because the response holds
+/// a snapshot of the whole catalog, which keeps replaced records in memory.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Outcome = Result<Reply, ApiError>;
@@ -61,11 +61,38 @@ type Outcome = Result<Reply, ApiError>;
 /// A handler that can be run repeatedly. It gets a snapshot of the catalog, and no request body.
 pub(crate) type Work = Arc<dyn Fn(&AgentHandle, &Arc<View>, &Call<'_>) -> Outcome + Send + Sync>;
 
+/// What a response is made from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Catalog,
+    /// Data that the handler owns, such as KV entries.
+    Handler,
+}
+
 /// Runs `work` on the event loop, and repeats it on a thread if it exceeds its budget.
 pub(crate) fn compute<'a>(
     server: &'a ServerState,
     call: &'a Call<'a>,
     work: Work,
+) -> BoxFuture<'a, Outcome> {
+    run(server, call, work, Source::Catalog)
+}
+
+/// Like [`compute`], for a response that needs no catalog. Its client may take any time, as long as
+/// it keeps reading.
+pub(crate) fn render<'a>(
+    server: &'a ServerState,
+    call: &'a Call<'a>,
+    reply: impl Fn(&Call<'_>) -> Reply + Send + Sync + 'static,
+) -> BoxFuture<'a, Outcome> {
+    run(server, call, Arc::new(move |_, _, call| Ok(reply(call))), Source::Handler)
+}
+
+fn run<'a>(
+    server: &'a ServerState,
+    call: &'a Call<'a>,
+    work: Work,
+    source: Source,
 ) -> BoxFuture<'a, Outcome> {
     Box::pin(async move {
         let budget = &Budget::on_event_loop();
@@ -96,13 +123,18 @@ pub(crate) fn compute<'a>(
             let (parts, body) = thread::channel(MAX_QUEUED_PARTS);
             let (done, head) = oneshot::channel();
             let job = Arc::clone(&job);
-            let view = server.view();
+            let view = match source {
+                Source::Catalog => server.view(),
+                Source::Handler => {
+                    Arc::new(View::new(0, server.info.id, server.info.label.clone(), Vec::new()))
+                }
+            };
             let client = Client { parts, memory: server.readers.memory.clone() };
             turn.start(Box::new(move || job.run(lane, &view, client, done)))?;
             match (head.await.map_err(ApiError::internal)?, working) {
                 (Head::Whole(outcome), _) => return outcome,
                 (Head::OfStream(reply), Some(working)) => {
-                    return Ok(reply.with_parts(relay(body, working)));
+                    return Ok(reply.with_parts(relay(body, working, source)));
                 }
                 (Head::OfStream(_) | Head::Unfinished, _) => {}
             }
@@ -218,13 +250,14 @@ impl Job {
 
 /// Passes the parts of a streamed body on to the client. If the client leaves or reads too slowly,
 /// the channel `parts` closes, which stops the thread that produces them.
-fn relay(parts: mpsc::Receiver<Bytes>, working: Working) -> mpsc::Receiver<Bytes> {
+fn relay(parts: mpsc::Receiver<Bytes>, working: Working, source: Source) -> mpsc::Receiver<Bytes> {
     let (client, body) = mpsc::channel(1);
     task::spawn(async move {
         tokio::select! {
             biased;
             () = client.closed() => {}
-            _ = timeout(STREAM_TIMEOUT, pass_on(parts, &client, working)) => {}
+            () = sleep(STREAM_TIMEOUT), if source == Source::Catalog => {}
+            _ = pass_on(parts, &client, working) => {}
         }
     });
     body
@@ -246,5 +279,27 @@ async fn pass_on(
             client.send_timeout(part, STALL_TIMEOUT).await
         };
         working = working.pause(send).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::readers::Readers;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_response_from_the_catalog_is_cut_while_its_client_reads() {
+        for (source, is_whole) in [(Source::Catalog, false), (Source::Handler, true)] {
+            let (sender, parts) = mpsc::channel(100);
+            (0..100).for_each(|_| sender.try_send(Bytes::from_static(b"x")).unwrap());
+            drop(sender);
+            let mut body = relay(parts, Readers::new().working().await.unwrap(), source);
+            let mut count = 0;
+            while body.recv().await.is_some() {
+                count += 1;
+                sleep(STALL_TIMEOUT / 2).await;
+            }
+            assert_eq!(count == 100, is_whole);
+        }
     }
 }

@@ -1,9 +1,6 @@
 //! `/v1/kv`: keys and values.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{collections::BTreeSet, sync::atomic::Ordering};
 
 use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
 use hyper::{StatusCode, body::Bytes};
@@ -22,7 +19,7 @@ use crate::{
     blocking::jitter,
     budget::LOOKUP,
     call::Call,
-    compute::compute,
+    compute::render,
     error::ApiError,
     reply::{Content, LazyList, ReadMeta, Reply},
     state::ServerState,
@@ -119,10 +116,10 @@ pub(crate) async fn get(handle: &ServerState, call: &Call<'_>) -> Result<Reply, 
     let (answer, meta) = read(handle, call, query).await?;
     let reply = match answer {
         Answer::Names(names) if !names.is_empty() || key.is_empty() => {
-            compute(handle, call, Arc::new(move |_, _, call| Ok(list_names(&names, call)))).await?
+            render(handle, call, move |call| list_names(&names, call)).await?
         }
         Answer::Entries(all) if is_list && !all.is_empty() => {
-            compute(handle, call, Arc::new(move |_, _, call| Ok(list_entries(&all, call)))).await?
+            render(handle, call, move |call| list_entries(&all, call)).await?
         }
         Answer::Entries(all) => match all.first() {
             Some((_, entry)) if call.query.has("raw") => {
