@@ -254,7 +254,7 @@ fn each_route_needs_exactly_its_permissions() {
 }
 
 #[test]
-fn a_large_registration_without_any_write_permission_is_not_parsed() {
+fn no_route_parses_a_large_body_for_a_caller_without_permissions() {
     let Some(lab) = lab!() else { return };
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
     let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
@@ -262,10 +262,25 @@ fn a_large_registration_without_any_write_permission_is_not_parsed() {
     create(&agent, "PUT /v1/acl/token", "{}");
     let writer = token(&agent, "web", r#"service "web" { policy = "write" }"#).0;
     let invalid = "x".repeat(100_000);
-    for request in ["PUT /v1/agent/service/register", "PUT /v1/catalog/register"] {
-        for (secret, status) in [(&*writer, "400"), ("", "403 Permission denied")] {
-            let got = answer(&agent, secret, request, &invalid);
-            assert!(got.starts_with(status), "{request}: {got}");
+    let mut wrong = Vec::new();
+    for (_, line) in requests().into_iter().filter(|(needs, _)| !needs.is_empty()) {
+        let request = line.split(" | ").next().unwrap();
+        if !request.starts_with("GET") {
+            let got = answer(&agent, "", request, &invalid);
+            if !got.starts_with("403") {
+                wrong.push(format!("{request}: {got:.200}"));
+            }
         }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let reader = token(&agent, "reader", r#"key "a" { policy = "read" }"#).0;
+    for (secret, request, status) in [
+        (&writer, "PUT /v1/agent/service/register", "400"),
+        (&writer, "PUT /v1/catalog/register", "400"),
+        (&reader, "PUT /v1/catalog/register", "403 Permission denied"),
+        (&reader, "PUT /v1/txn", "400"),
+    ] {
+        let got = answer(&agent, secret, request, &invalid);
+        assert!(got.starts_with(status), "{request}: {got}");
     }
 }

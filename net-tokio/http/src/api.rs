@@ -11,7 +11,6 @@ use std::{
 use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT, http::request::Parts};
 use quorate_agent::{
     catalog::history::History, handle::AgentHandle, migration::FOR_CONSUL, pool::near,
-    servers::StoreError,
 };
 use quorate_base::{
     counters::{HttpCounters, count},
@@ -20,7 +19,7 @@ use quorate_base::{
 };
 use quorate_catalog::{topics::Topic, view::View};
 use store::{
-    access::{Access, Caller, Kind},
+    access::Caller,
     state::migration::Phase,
     text::{filter::Filter, pattern},
 };
@@ -41,6 +40,7 @@ use crate::{
         join::is_wan,
         leader, snapshot, ui,
     },
+    large_bodies::{self, CHEAP_BODY_BYTES},
     memory::RequestMemory,
     migration::ClientRequest,
     permit::{self, Permit},
@@ -57,23 +57,6 @@ use crate::{
 
 /// Query parameters that do not change a handler's reply, and so are left out of its cache key.
 const NEUTRAL_PARAMETERS: [&str; 6] = ["index", "wait", "dc", "stale", "consistent", "token"];
-
-/// A body above this size is not parsed just to tell the caller which permission is missing.
-const CHEAP_BODY_BYTES: usize = 64 << 10;
-
-/// Fails if a large request would be denied whatever its body says.
-fn deny_early(route: &Route, call: &Call<'_>) -> Result<(), StoreError> {
-    if call.body.len() <= CHEAP_BODY_BYTES || !route.has(Flag::WritesByBody) {
-        return Ok(());
-    }
-    let may_write = |kind| call.who().may_some(kind, "", Access::Write);
-    if [Kind::Service, Kind::Node, Kind::Session].into_iter().any(may_write) {
-        return Ok(());
-    }
-    let why = "Permission denied: this request needs a token with 'service:write', 'node:write' or \
-               'session:write'";
-    Err(StoreError::Denied(why.into()))
-}
 
 /// Returns a closure that applies `?filter=` to a finished reply. `place` is the JSON pointer of
 /// the list or object to filter.
@@ -292,7 +275,9 @@ impl Api {
         call: Call<'_>,
     ) -> Result<Reply, ApiError> {
         let Call { query, caller, .. } = call;
-        deny_early(route, &call)?;
+        if call.body.len() > CHEAP_BODY_BYTES {
+            Box::pin(large_bodies::admit(self, route, caller)).await?;
+        }
         // Box the future, because the compiler limits how deeply futures are nested.
         let mut reply = self.unless_stopped(Box::pin(self.dispatch(route, &call))).await??;
         let has_waited = route.method == Method::GET && (query.has("index") || query.has("hash"));

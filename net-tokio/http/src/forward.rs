@@ -1,6 +1,6 @@
 //! Forwards HTTP requests to other datacenters.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use hyper::{
     HeaderMap, Method, StatusCode, Uri,
@@ -14,6 +14,7 @@ use quorate_agent::{
     rpc::message::{Asked, Replied},
 };
 use quorate_base::task::BoxFuture;
+use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 use store::{
     access::{Caller, NOBODY},
@@ -29,9 +30,30 @@ pub(super) const TOKEN_HEADER: &str = "x-consul-token";
 
 /// The value of the field `Datacenter` in a JSON request body, if it has one.
 pub(super) fn in_body(body: &[u8]) -> Option<String> {
-    let Ok(Value::Object(fields)) = serde_json::from_slice(body) else { return None };
-    let (_, name) = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case("datacenter"))?;
-    name.as_str().map(str::to_owned)
+    serde_json::Deserializer::from_slice(body).deserialize_map(DatacenterField).ok()?
+}
+
+/// Finds the field `Datacenter` and skips all others, because the token is not checked yet.
+struct DatacenterField;
+
+impl<'de> Visitor<'de> for DatacenterField {
+    type Value = Option<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut fields: M) -> Result<Self::Value, M::Error> {
+        let mut found = None;
+        while let Some(name) = fields.next_key::<String>()? {
+            if name.eq_ignore_ascii_case("datacenter") {
+                found = fields.next_value()?;
+            } else {
+                fields.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(found)
+    }
 }
 
 /// An HTTP request for another datacenter.

@@ -10,6 +10,7 @@
 //! - `api` dispatches a request, after `admission` has restricted read-only clients.
 //! - `migration` forwards it to Consul during a live migration.
 //! - `router` finds its route, and `tenancy` refuses namespaces and partitions.
+//! - `large_bodies` refuses a caller without permissions before its body is parsed.
 //! - `routes` is the table of methods, paths, ACL permissions and handlers.
 //! - `handlers` compute the replies.
 //! - `forward` passes requests to other datacenters.
@@ -50,6 +51,7 @@ mod forward;
 mod gzip;
 mod handlers;
 mod io;
+mod large_bodies;
 mod lenient_http2;
 mod list;
 mod memory;

@@ -105,9 +105,10 @@ pub(crate) enum Flag {
     /// The route has parameters that Consul lacks. They are refused during a live migration from
     /// Consul.
     Extended,
-    /// The request needs write access to a service, node or session that its body names. A caller
-    /// without any such access is refused before a large body is parsed.
-    WritesByBody,
+    /// A token that may only read can use the route with a large body, see `large_bodies`.
+    ForReaders,
+    /// The body has the caller's credentials, so it is read even without a token.
+    SecretsInBody,
 }
 
 /// An entry of the route table. A row of `routes!` gives these fields in the same order.
@@ -206,8 +207,8 @@ routes! {
         "like `/v1/agent/connect/ca/roots`, but for any datacenter";
     GET "/v1/agent/connect/ca/leaf/{*service}" Identity, ShowsSecret, Stays, Host => run!(ca::leaf),
         "a certificate for a service, with its key; blocking";
-    POST "/v1/agent/connect/authorize" HandlerChecks, Changes, Stays, Host
-        [WritesByBody] => run!(ca::authorize),
+    POST "/v1/agent/connect/authorize" HandlerChecks, Changes, Stays, Host =>
+        run!(ca::authorize),
         "whether the owner of a certificate may connect to a service";
     GET "/v1/acme/key" HandlerChecks, ShowsSecret, Stays, Dc => run!(acme::key),
         "what an ACME client has to set to use this token";
@@ -249,7 +250,7 @@ routes! {
     GET "/v1/agent/service/{*id}" ServiceId(Read), Shows, Stays, Host => run!(local::service),
         "a service of this agent; `?hash=` waits until it changes";
     PUT "/v1/agent/service/register" HandlerChecks, Changes, Both, Host
-        [Extended, WritesByBody] => run!(local::register),
+        [Extended] => run!(local::register),
         "register a service with its checks; `?replace-existing-checks`; with `?hold`, it exists \
          as long as the request is open";
     PUT "/v1/agent/service/deregister/{*id}" ServiceId(Write), Changes, Both, Host =>
@@ -260,8 +261,8 @@ routes! {
         "take all services of this agent out of DNS, or back";
     GET "/v1/agent/checks" Filtered, Shows, Stays, Host => run!(local::checks),
         filter list(fields::CHECK), "the checks of this agent";
-    PUT "/v1/agent/check/register" HandlerChecks, Changes, Both, Host
-        [WritesByBody] => run!(local::register_check),
+    PUT "/v1/agent/check/register" HandlerChecks, Changes, Both, Host =>
+        run!(local::register_check),
         "register a check";
     PUT "/v1/agent/check/deregister/{*id}" CheckId, Changes, Both, Host =>
         run!(local::deregister_check), "remove a check";
@@ -279,10 +280,10 @@ routes! {
     GET "/v1/agent/health/service/id/{*id}" ServiceId(Read), Shows, Stays, Host =>
         run!(local::health_of_id), "the health of one instance on this agent";
     PUT "/v1/catalog/register" HandlerChecks, Changes, Catalog, DcInBody
-        [Addresses, WritesByBody] => run!(register::register),
+        [Addresses] => run!(register::register),
         "register a node without an agent, with a service and checks";
     PUT "/v1/catalog/deregister" HandlerChecks, Changes, Catalog, DcInBody
-        [Addresses, WritesByBody] => run!(register::deregister),
+        [Addresses] => run!(register::deregister),
         "remove such a node, or a service or check of any node, even if its agent is down";
     GET "/v1/catalog/datacenters" Public, Shows, Stays, Global [NoNamespaces, Addresses] =>
         run!(datacenters::names), "the datacenters, the nearest first";
@@ -314,7 +315,7 @@ routes! {
     GET "/v1/query/{id}/execute" HandlerResolves, ShowsTokens, Stays, Dc [Addresses] =>
         shared!(prepared::execute),
         "the instances that a prepared query finds, by ID or name; `?near=NODE`, `?limit=`";
-    POST "/v1/query/execute" HandlerResolves, Changes, Stays, Dc [Addresses] =>
+    POST "/v1/query/execute" HandlerResolves, Changes, Stays, Dc [Addresses, ForReaders] =>
         shared!(prepared::execute), "the instances that the prepared query in the body finds here";
     GET "/v1/coordinate/datacenters" Public, Shows, Stays, Global [NoNamespaces] =>
         run!(datacenters::coordinates), "the network coordinates of the servers";
@@ -323,7 +324,7 @@ routes! {
     GET "/v1/coordinate/node/{*node}" Item(Node, Read), Shows, Stays, Dc [NoNamespaces] =>
         shared!(coordinate::nodes), "the network coordinate of one member";
     PUT "/v1/coordinate/update" HandlerChecks, Changes, Stays, Dc
-        [NoNamespaces, WritesByBody] => run!(coordinate::update),
+        [NoNamespaces] => run!(coordinate::update),
         "the network coordinate of a node without an agent";
     GET "/v1/health/node/{*node}" Filtered, Shows, Stays, Dc [Addresses] =>
         Handler::Blocking(health::node, Topic::node_checks), filter list(fields::CHECK),
@@ -361,10 +362,10 @@ routes! {
         "an error: the key is missing";
     DELETE "/v1/kv/" LeaderChecks, Changes, Once, Dc [Extended] => shared!(kv::delete),
         "delete all keys; needs `?recurse`";
-    PUT "/v1/txn" HandlerChecks, Changes, Catalog, Dc => shared!(txn::run),
+    PUT "/v1/txn" HandlerChecks, Changes, Catalog, Dc [ForReaders] => shared!(txn::run),
         "several operations on keys: all of them or none";
-    PUT "/v1/session/create" HandlerChecks, Changes, Once, Dc
-        [WritesByBody] => shared!(session::create),
+    PUT "/v1/session/create" HandlerChecks, Changes, Once, Dc =>
+        shared!(session::create),
         "create a session";
     PUT "/v1/session/destroy/{session}" LeaderChecks, Changes, Once, Dc =>
         shared!(session::destroy), "end a session";
@@ -422,10 +423,11 @@ routes! {
         "asks all agents, and lists faults and unsafe settings with their repairs";
     GET "/v1/quorate/path/{*name}" HandlerChecks, Shows, Stays, Host => run!(doctor::path),
         "the steps from a program to a service or DNS name, and which of them fail";
-    POST "/v1/quorate/permissions" HandlerChecks, Changes, Stays, Dc =>
+    POST "/v1/quorate/permissions" HandlerChecks, Changes, Stays, Dc [ForReaders] =>
         run!(dry_run::permissions),
         "which of these the token has: `[{\"Resource\", \"Access\", \"Name\", \"Prefix\"}]`";
-    POST "/v1/quorate/impact" HandlerChecks, Changes, Stays, Dc => run!(dry_run::impact),
+    POST "/v1/quorate/impact" HandlerChecks, Changes, Stays, Dc [ForReaders] =>
+        run!(dry_run::impact),
         "the outages that a change would cause, such as `{\"Action\": \"leave\"}`";
     POST "/v1/quorate/syntax/{format}" HandlerChecks, Changes, Stays, Dc => run!(dry_run::syntax),
         "the first error in the body, read as `json`, `hcl`, or the `rules` of a policy";
@@ -482,7 +484,8 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         scope: Scope::Dc,
         flags: match route.subject {
             Subject::Servers => &[Flag::NoNamespaces],
-            Subject::Queries => &[Flag::Addresses],
+            Subject::Queries => &[Flag::Addresses, Flag::ForReaders],
+            Subject::Acls if route.pattern == "/v1/acl/used" => &[Flag::SecretsInBody],
             _ => &[],
         },
         handler: Handler::Manage(route),

@@ -560,6 +560,11 @@ impl Who {
         !self.is_controlled() || by_rules.unwrap_or_else(|| self.by_default())
     }
 
+    /// Whether the caller has `access` to at least one resource of any kind.
+    pub fn may_anything(&self, access: Access) -> bool {
+        !self.is_controlled() || self.by_default() || self.rights.rules.allows_anything(access)
+    }
+
     /// Whether the caller may write every KV key that begins with `start`.
     pub fn may_change_tree(&self, start: &str) -> bool {
         let by_default = || self.item_by_default("key_prefix", start, Access::Write);

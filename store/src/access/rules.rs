@@ -346,6 +346,12 @@ impl Rules {
         rules.map(|(_, access)| *access)
     }
 
+    /// Whether any rule at all allows `needed`.
+    pub(super) fn allows_anything(&self, needed: Access) -> bool {
+        let items = self.items.values().flat_map(BTreeMap::values);
+        items.chain(self.wholes.values()).chain(&self.mesh).any(|access| access.allows(needed))
+    }
+
     /// Whether any rule for this kind of resource allows `needed`.
     pub fn allows_some(&self, kind: Kind, needed: Access) -> bool {
         self.of_kind(kind).flat_map(BTreeMap::values).any(|access| access.allows(needed))
