@@ -8,26 +8,22 @@ use net_tokio::{
     handle::AgentHandle,
 };
 use quorate_host::thread::spawn_blocking;
-use store::access::revocations::host_tag;
 use tokio::time::sleep;
 use tracing::warn;
 
 use super::reload::Replan;
-use crate::config::{
-    layout::{REMOVED, read_own, write_own},
-    plan::Plan,
-};
+use crate::config::{local_state::LocalState, plan::Plan};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-fn tag(plan: &Plan) -> Option<String> {
-    plan.agent.enrollment.host_token.as_ref().map(|token| host_tag(token).to_string())
+fn host_token(plan: &Plan) -> Option<String> {
+    plan.agent.enrollment.host_token.clone()
 }
 
-/// Notes that the host with this tag was removed.
-async fn note_removal(plan: &Plan, tag: String) {
+/// Notes that the host with this token was removed.
+async fn note_removal(plan: &Plan, token: String) {
     let Some(dir) = plan.agent.data_dir.clone() else { return };
-    let write = move || write_own(&dir, REMOVED, &format!("{tag}\n"), false);
+    let write = move || LocalState::note_removal(&dir, &token);
     if let Ok(Err(e)) = spawn_blocking(write).await {
         warn!(error = %e, "{e}");
     }
@@ -35,8 +31,8 @@ async fn note_removal(plan: &Plan, tag: String) {
 
 /// Whether an earlier run has learned that this host was removed.
 pub(super) fn is_removed(plan: &Plan) -> bool {
-    let noted = plan.agent.data_dir.as_ref().and_then(|dir| read_own(&dir.join(REMOVED)).ok());
-    noted.is_some() && noted == tag(plan)
+    let (Some(dir), Some(token)) = (&plan.agent.data_dir, host_token(plan)) else { return false };
+    LocalState::has_removal(dir, &token)
 }
 
 /// Waits for a moment, and reads the configuration again. `None` if it is invalid or has no host
@@ -55,12 +51,12 @@ pub(super) async fn follow(
     plan: &Plan,
     replan: &Replan,
 ) -> Option<Box<Plan>> {
-    let Some(own) = tag(plan) else { return pending().await };
+    let Some(own) = host_token(plan) else { return pending().await };
     let mut standing = standing(handle);
     loop {
         let said = standing.wait_for(|said| *said != Standing::Enrolled).await.map(|said| *said);
         // `join` writes the new secrets a moment after the leader has revoked the old ones.
-        let new = next_plan(replan).await.filter(|new| tag(new).as_ref() != Some(&own));
+        let new = next_plan(replan).await.filter(|new| host_token(new).as_ref() != Some(&own));
         if new.is_some() {
             return new;
         } else if matches!(said, Ok(Standing::Removed | Standing::Replaced))
@@ -96,7 +92,7 @@ pub(super) async fn until_joined(plan: &Plan, replan: &Replan) -> Box<Plan> {
     let was_saved = is_removed(plan);
     loop {
         if let Some(new) = next_plan(replan).await
-            && (tag(&new) != tag(plan) || was_saved && !is_removed(&new))
+            && (host_token(&new) != host_token(plan) || was_saved && !is_removed(&new))
         {
             return new;
         }

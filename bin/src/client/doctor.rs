@@ -12,7 +12,6 @@ use net_tokio::catalog::doctor::{Diagnosis, Examination, Finding, Severity, list
 use quorate_host::{fs, simulated::require_os};
 use regex::Regex;
 use serde::de::IgnoredAny;
-use store::access::revocations::host_tag;
 use tokio::{process::Command, time::timeout};
 
 use super::{
@@ -28,9 +27,10 @@ use crate::{
         addr::Host,
         error::ConfigError,
         layout::{
-            CA, CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, migrated_paths, own_dir,
-            pending_restore, read_own,
+            CA, CONFIG_DIR, DATA_DIR, HOST_TOKEN, migrated_paths, own_dir, pending_restore,
+            read_own,
         },
+        local_state::LocalState,
         validate::{Warning, validate},
     },
     output::{self, RunState},
@@ -237,12 +237,11 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     }
 }
 
-/// Whether the agent's default data directory has the marker file which says that the cluster has
-/// removed this host. A marker for an earlier token of the host does not count.
+/// Whether the agent with the default directories has learned that its host was removed.
 fn is_removed() -> bool {
-    let read = |dir: &str, name| read_own(&Path::new(dir).join(name)).ok();
-    let tag = read(CONFIG_DIR, HOST_TOKEN).map(|token| host_tag(&token).to_string());
-    tag.is_some() && tag == read(DATA_DIR, REMOVED)
+    let dir = Path::new(CONFIG_DIR);
+    let token = read_own(&dir.join(HOST_TOKEN)).ok();
+    LocalState::read(dir, Path::new(DATA_DIR), token.as_deref()).is_removed()
 }
 
 /// The last lines in the systemd journal of the packaged service.

@@ -56,7 +56,7 @@ pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
 pub(crate) const FOUNDER: &str = "founder";
 /// A marker in the data directory: the cluster has removed this host. Its content identifies the
 /// host token, so it does not apply after a new enrollment.
-pub(crate) const REMOVED: &str = "removed";
+pub(super) const REMOVED: &str = "removed";
 /// In the data directory: the IP addresses that an enrolled agent has advertised, oldest first.
 const ADDRESS: &str = "address";
 

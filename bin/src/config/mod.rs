@@ -14,6 +14,7 @@
 //! - `settings` has what was read.
 //! - `key` stores values in the fields of their keys.
 //! - `value` says which values a field takes.
+//! - `local_state` reads the marker files of an enrolled host.
 //! - `layout` names the files of an enrolled or migrated host.
 //! - `datacenter` compares the configured datacenter with that of the data directory.
 //! - `error` says what is wrong.
@@ -33,6 +34,7 @@ mod ignored;
 pub(crate) mod key;
 pub(crate) mod keys;
 pub(crate) mod layout;
+pub(crate) mod local_state;
 pub(crate) mod plan;
 mod precedence;
 mod services;

@@ -16,15 +16,17 @@ use store::consul;
 
 use super::{
     error::{Result, SetupError},
-    local_state::{LocalState, Origin},
     service::{Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
 use crate::{
     cli::parse::Parsed,
-    config::layout::{
-        self, CA, FOUNDER, HOST_TOKEN, MANAGEMENT_TOKEN, RESTORE_PENDING, SERVERS, SETTINGS,
+    config::{
+        layout::{
+            self, CA, FOUNDER, HOST_TOKEN, MANAGEMENT_TOKEN, RESTORE_PENDING, SERVERS, SETTINGS,
+        },
+        local_state::{LocalState, Origin},
     },
     output::print,
 };
@@ -39,7 +41,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let mut site = Site::open(p)?;
     let snapshot = p.one("restore").map(Path::new);
     let pending = site.dir.join(RESTORE_PENDING);
-    if let LocalState::Enrolled { origin, .. } = LocalState::read(&site) {
+    if let LocalState::Enrolled { origin, .. } = site.state() {
         check_repetition(&site, origin, snapshot.is_some())?;
         print("This host has created its cluster already.\n");
     } else {
@@ -89,7 +91,7 @@ fn check_repetition(site: &Site, origin: Origin, restores: bool) -> Result {
 }
 
 async fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
-    if LocalState::read(site) == LocalState::Admitted {
+    if site.state() == LocalState::Admitted {
         let path = site.dir.join(SERVERS);
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());
         return Err(SetupError::Invalid(why));
@@ -108,7 +110,7 @@ async fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
     random::fill(&mut key).map_err(|e| SetupError::Keys(e.to_string()))?;
     site.prepare()?;
     let data = site.data_dir();
-    if LocalState::read(site) == LocalState::Applying {
+    if site.state() == LocalState::Applying {
         // Another cluster may know these secrets, after an interrupted `join`.
         for name in [MANAGEMENT_TOKEN, HOST_TOKEN] {
             let _ = fs::remove_guarded(&site.dir.join(name));

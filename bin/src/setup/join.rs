@@ -20,7 +20,6 @@ use tokio::time::sleep;
 
 use super::{
     error::{Result, SetupError},
-    local_state::LocalState,
     service::{Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
@@ -31,9 +30,10 @@ use crate::{
         addr::{ANY, Host},
         error::ConfigError,
         layout::{
-            self, CA, HOST_TOKEN, MANAGEMENT_TOKEN, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN, REMOVED,
+            self, CA, HOST_TOKEN, MANAGEMENT_TOKEN, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN,
             RESTART_PENDING, SERVERS, SETTINGS,
         },
+        local_state::LocalState,
         settings::Settings,
     },
     output::{RunState, print},
@@ -60,7 +60,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let mut site = Site::open(p)?;
     let role = if invitation.is_server { "server" } else { "client" };
     let mut has_changed = false;
-    let state = LocalState::read(&site);
+    let state = site.state();
     if site.is_enrolled() {
         let rotates = p.is_on("rotate");
         has_changed = repair(&mut site, &invitation, rotates).await.map_err(|e| match e {
@@ -222,7 +222,7 @@ async fn enroll(
     }
     site.set("node_name", agent.name.as_str())?;
     site.prepare()?;
-    let has_old_secrets = LocalState::read(site) != LocalState::Blank;
+    let has_old_secrets = site.state() != LocalState::Blank;
     let mut host = first_request(site, &agent, invitation)?;
     // The leader confirms secrets that it knows without looking at the invitation, and its answer
     // does not tell. So ask without the invitation first.
@@ -366,7 +366,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         is_returning: true,
     };
     let installation = installation(site, &agent, &old.token);
-    let state = LocalState::read(site);
+    let state = site.state();
     // Until its restart, the agent may have its former name.
     let node_id = if state.awaits_restart() { None } else { installation.node_id };
     let known = Installation { node_id, ..installation.clone() };
@@ -380,7 +380,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         // The old secrets go only to servers of the CAs that this host has trusted before.
         match contact.request(&trusted, &old, Some(&known)).await {
             Ok(Admission { grant, .. }) => {
-                let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
+                LocalState::clear_removal(site.data_dir());
                 if !state.awaits_restart() {
                     report_confirmation(site, &old.node);
                 }

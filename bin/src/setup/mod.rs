@@ -7,7 +7,6 @@
 //!
 //! - `init` creates a cluster, and `join` redeems an invitation.
 //! - `service` starts the agent and the proxy.
-//! - `local_state` reads how far an earlier run has come.
 //! - `site` checks the host, and writes its files.
 //! - `template` has the text of the settings.
 //! - `error` says what has failed.
@@ -15,7 +14,6 @@
 mod error;
 mod init;
 mod join;
-mod local_state;
 mod service;
 mod site;
 mod template;

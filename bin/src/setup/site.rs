@@ -24,6 +24,7 @@ use crate::{
         error::ConfigError,
         files::Format,
         layout::{self, AGENT_USER, CA, CREDENTIALS, HOST_TOKEN, PUBLIC_CA, SERVERS, SETTINGS},
+        local_state::LocalState,
         plan::{Mode, Plan},
         settings::Settings,
     },
@@ -144,6 +145,12 @@ impl Site {
         // The host was renamed, or a flag of its agent overrides that file. Only `-node` can tell.
         self.settings.node_name.take_if(|name| enrolled.is_some_and(|own| own != *name));
         Ok(())
+    }
+
+    /// How far an earlier run has come.
+    pub(super) fn state(&self) -> LocalState {
+        let token = self.settings.agent.enrollment.host_token.as_deref();
+        LocalState::read(&self.dir, self.data_dir(), token)
     }
 
     pub(super) fn is_enrolled(&self) -> bool {
