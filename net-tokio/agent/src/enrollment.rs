@@ -1,7 +1,7 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
 //! - `services` decides which services a host announces.
-//! - `members` prunes the members of removed hosts.
+//! - `members` prunes the members of removed and expired hosts.
 //! - `client` talks to the servers.
 //! - `token` is the invitation as people copy it.
 //!
@@ -61,7 +61,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_REQUEST_POLLS: u32 = 3;
 /// Number of polls between two requests, plus up to as many at random.
 const RETRY_POLLS: u32 = 10;
-/// Number of polls between two reports of a server. A restore may have changed its record.
+/// Number of polls between two reports of a server.
 const REPORT_POLLS: u32 = 60;
 /// Maximum number of servers that an agent asks, besides the configured ones.
 const MAX_SERVERS: usize = 16;
@@ -233,23 +233,13 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
             || handle.history().notices.hold(Notice::new(NoticeKind::ProxyToken, HOST_TOKEN, ""));
         held.resize_with(usize::from(standing != Standing::Enrolled), hold);
     };
-    let mut had_token = false;
     loop {
         sleep(POLL_INTERVAL).await;
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
         note_servers(&mut known_servers, &view);
         let is_served = has_leader(&view) && !handle.store().meets_unknown_ca();
-        // A restore takes the first server's token away until `enroll_self` has created it again.
-        // So the loss of a token gets the usual grace, and its return outdates an earlier refusal.
         let has_token = is_token(&handle, &host.token);
-        let was_refused = *known_standing.borrow() == Standing::Unknown;
-        if had_token && !has_token {
-            polls_left = polls_left.max(FIRST_REQUEST_POLLS);
-        } else if !had_token && has_token && was_refused {
-            set_standing(Standing::Enrolled);
-        }
-        had_token = has_token;
         if is_served && has_token && dropped == explained {
             polls_left = FIRST_REQUEST_POLLS;
             reported = None;

@@ -9,11 +9,12 @@
 //!
 //! - `apply` turns an admitted enrollment into writes.
 //! - `admit` chooses the transition for an applicant, and checks its invitation.
-//! - `identify` decides who has sent an enrollment request.
 //! - `remove` revokes a host.
 //! - `alias` finds the host of a member that runs under another name.
 //! - `server_report` keeps the record of a server equal to what that server reports.
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
+//! - `old_restores` has what only the restores of versions 0.5 and 0.6 need.
+//! - `identify` decides who has sent an enrollment request.
 //! - `summary` lists the hosts.
 //! - `guards` refuses ACL changes that would break a host.
 //! - `credentials` writes the tokens and the policy of a host.
@@ -32,6 +33,7 @@ pub(super) mod guards;
 pub(super) mod identify;
 pub(super) mod invitation;
 pub(super) mod key_rotation;
+pub(super) mod old_restores;
 mod policy;
 pub(super) mod registry;
 pub(super) mod remove;

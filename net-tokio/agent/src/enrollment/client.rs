@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use super::token::Invitation;
 use crate::rpc::enroll::{
-    Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation,
-    Introduction, REPLACED, receive, send,
+    Admission, CONFLICT, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant,
+    Installation, Introduction, REMOVED, REPLACED, UNFIT, receive, send,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -126,11 +126,12 @@ pub(super) async fn request_grant(
         let e = match call(trusted, server, &request).await.map(|(r, _)| r) {
             Ok(EnrollResponse::Granted(given)) if !given.grant.keys.is_empty() => return Ok(given),
             // Refusals come from the leader, so other servers would say the same.
-            Ok(EnrollResponse::Failed(410, why)) => return Err(Rejection::Removed(why)),
+            Ok(EnrollResponse::Failed(REMOVED, why)) => return Err(Rejection::Removed(why)),
             Ok(EnrollResponse::Failed(REPLACED, why)) => return Err(Rejection::Replaced(why)),
-            Ok(EnrollResponse::Failed(412, why)) => return Err(Rejection::Unfit(why)),
+            Ok(EnrollResponse::Failed(UNFIT, why)) => return Err(Rejection::Unfit(why)),
             Ok(EnrollResponse::Failed(status @ 400..500, why)) => {
-                let e = if status == 409 { EnrollError::NameTaken } else { EnrollError::Refused };
+                let e =
+                    if status == CONFLICT { EnrollError::NameTaken } else { EnrollError::Refused };
                 return Err(Rejection::Other(worst.into_iter().fold(e(why), Ord::max)));
             }
             Ok(EnrollResponse::Failed(_, why)) => unfinished(why),

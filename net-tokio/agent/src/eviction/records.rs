@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use store::{
     access::Caller,
     client::REQUEST_TIMEOUT,
-    manage::{HOSTS, ops::ListHosts},
+    manage::ops::ListHosts,
     server::{Request, Response},
     state::{Command, Entry, Op, Outcome},
 };
@@ -42,11 +42,10 @@ pub(super) async fn enrolled_names(
     caller: &Caller,
     node: Option<&str>,
 ) -> Result<BTreeSet<String>, StoreError> {
-    let prefix = format!("{HOSTS}{}", node.unwrap_or_default());
     if leads(handle)
-        && let Some(all) = handle.store().own_entries(&prefix, false, REQUEST_TIMEOUT).await
+        && let Some(names) = handle.store().host_names(node.unwrap_or_default()).await
     {
-        return Ok(all.iter().map(|(key, _)| key[HOSTS.len()..].to_owned()).collect());
+        return Ok(names);
     }
     let hosts = handle.store().run(caller, ListHosts { node: node.map(str::to_owned) }).await?;
     let hosts = hosts.map_err(|refusal| StoreError::Denied(refusal.to_string()))?;

@@ -186,9 +186,15 @@ async fn reaped_voter(handle: &AgentHandle, caller: &Caller, name: &Name) -> Opt
 /// reported its ID. If exactly one server and one voter remain unmatched, they belong together.
 fn voter_of(name: &str, gone: &[&HostSummary], mut missing: Vec<NodeId>) -> Option<NodeId> {
     let host = gone.iter().find(|host| host.node.eq_ignore_ascii_case(name))?;
+    if let Some(reported) = host.voter() {
+        return Some(reported);
+    }
     missing.retain(|id| gone.iter().all(|other| other.voter() != Some(*id)));
     let unreported = gone.iter().filter(|other| other.voter().is_none()).count();
-    host.voter().or_else(|| missing.pop().filter(|_| missing.is_empty() && unreported == 1))
+    match missing[..] {
+        [only] if unreported == 1 => Some(only),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::link::invalid;
 
 pub(crate) const FIRST_BYTE: u8 = b'E';
+/// The status for a request that conflicts with another host or record.
+pub(crate) const CONFLICT: u16 = 409;
+/// The status for a host whose secrets are void for good.
+pub(crate) const REMOVED: u16 = 410;
+/// The status for a host whose files would not work in this cluster.
+pub(crate) const UNFIT: u16 = 412;
 /// The status for the running agent of a removed host whose name an ephemeral host has now. It
 /// stands for 410. Version 0.5.0 takes both for a refusal.
 pub(crate) const REPLACED: u16 = 423;

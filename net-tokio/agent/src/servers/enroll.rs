@@ -1,6 +1,7 @@
 //! The server's side of enrollment.
 
 mod evidence;
+mod records;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +23,7 @@ use quorate_core::{NodeId, PROTOCOL_VERSIONS};
 use store::{
     access::Caller,
     manage::{
-        EnrolledHost, HOSTS, HostRequest, Manage,
+        EnrolledHost, HostRequest, Manage,
         ops::{ConfirmServer, EnrollHost, FindHost, Refusal, ServerReport, proof_of},
     },
     server::{Request, Response},
@@ -171,11 +172,11 @@ impl Store {
         agent: Option<NodeId>,
     ) -> Result<(bool, Option<FormerName>), Refusal> {
         let name = self.former_name(host, installation.map(|(known, _)| known)).await?;
-        let Evidence { request, is_conflict, owns_name } =
+        let Evidence { request, is_conflict } =
             evidence::collect(&self.view.load(), host, installation, agent, name.as_ref());
         match self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))? {
             Err(Refusal::Unfit(why)) if is_conflict => Err(Refusal::Conflict(why)),
-            answer => answer.map(|is_alone| (!is_alone && !owns_name, name)),
+            answer => answer.map(|is_alone| (!is_alone, name)),
         }
     }
 
@@ -237,13 +238,6 @@ impl Store {
         EnrollResponse::Granted(Admission { grant: self.grant(server), replaces, former })
     }
 
-    /// The record of the host with a name, as far as this server knows.
-    pub(crate) async fn host_record(&self, node: &str) -> Option<EnrolledHost> {
-        let node = node.to_ascii_lowercase();
-        let all = self.own_entries(&format!("{HOSTS}{node}"), true, REQUEST_TIMEOUT).await?;
-        all.iter().map(|(_, entry)| EnrolledHost::of(entry)).find(|host| host.node == node)
-    }
-
     fn grant(&self, is_server: bool) -> Grant {
         let view = self.view.load();
         let ring = self.keys().get();
@@ -286,11 +280,11 @@ impl Store {
         loop {
             sleep(REAP_INTERVAL).await;
             // Followers scan, too, because they may lead later.
-            let Some(all) = self.own_entries(HOSTS, true, REQUEST_TIMEOUT).await else { continue };
+            let Some(all) = self.host_entries("", true).await else { continue };
             let before = std::mem::take(&mut hosts);
             let own = self.view.load().local_id;
             let leads = self.view.load().lead().is_some_and(|(id, _)| id == own);
-            for (_, entry) in all {
+            for entry in all {
                 let host = EnrolledHost::of(&entry);
                 let key = (entry.modify_index, host.node.clone());
                 if !host.is_ephemeral {

@@ -2,7 +2,7 @@
 
 use super::{AclState, Who};
 use crate::access::{
-    revocations::{Reason, Revocations},
+    revocations::Revocations,
     rules::{Kind, Rules},
 };
 
@@ -17,12 +17,6 @@ impl AclState {
     /// snapshot restore.
     pub(crate) fn revived_tokens(&self) -> impl Iterator<Item = &String> {
         self.revoked.by_accessor.values().filter_map(|one| self.secrets.get(&one.hash))
-    }
-
-    /// The IDs and names of revoked hosts whose policy exists again, as after a snapshot restore.
-    pub(crate) fn revived_hosts(&self) -> impl Iterator<Item = (&String, &String)> {
-        let ended = self.revoked.by_accessor.iter().filter(|(_, r)| r.reason != Reason::Deleted);
-        ended.filter(|(id, _)| self.policies.contains_key(*id)).map(|(id, one)| (id, &one.node))
     }
 
     /// Whether the secret of a token has this hash.

@@ -5,7 +5,7 @@ use super::{
     guards::check_token,
     identify::{Applicant, Evidence, HostRequest, Identity},
     invitation::{self, InvitationTerms, check_name},
-    policy::with_sidecars,
+    old_restores,
     registry::{HostState, Registration},
 };
 use crate::{
@@ -149,9 +149,7 @@ fn protected_owner(
                      if that agent has just stopped";
         return Some(owner.into());
     }
-    // Without an obstacle, the live member has an address that the applicant calls its own. That
-    // is believed only with an invitation for servers, which grants all permissions anyway.
-    let is_member = terms.is_server && evidence.proof.is_some() && evidence.obstacle.is_none();
+    let is_member = old_restores::is_displaced_server(evidence, terms);
     if is_alive && name.state == HostState::Active && is_other && !is_member {
         let owner = "another host now; to take it back, stop the agents with that name, and repeat \
                      (after a restore, that can be this host's own agent). If you rename this \
@@ -165,28 +163,16 @@ fn protected_owner(
         return Some(owner.into());
     }
     let advice = format!("choose another one with -node, or 'quorate force-leave -evict {node}'");
-    let lapsed = || name.lapsed.iter().map(|(_, note)| note).filter(|note| !evidence.reuses(note));
-    if !terms.is_server && (name.record.is_server() || lapsed().any(|note| note.is_server())) {
+    let record = &name.record;
+    let is_server = record.is_server() || old_restores::has_dropped_server(name, evidence);
+    if is_server && !terms.is_server {
         return Some(format!("a server; {advice}"));
     }
-    let record = &name.record;
-    let mut foreign = lapsed().filter(|note| !evidence.has_owned(note));
-    if foreign.any(|note| outranks(&note.services, note.revocation.is_ephemeral, terms))
-        || is_other && outranks(&record.services(cx.acls), record.is_ephemeral, terms)
+    if is_other && terms.is_outranked_by(&record.services(cx.acls), record.is_ephemeral)
+        || old_restores::has_dropped_superior(name, evidence, terms)
     {
         let owner = "a host that may announce other services than this invitation allows";
         return Some(format!("{owner}; {advice}"));
     }
     None
-}
-
-/// Whether a host may write a service that a limited invitation does not allow. Autoscaling groups
-/// reuse host names, so an ephemeral host never outranks an invitation with unlimited uses.
-fn outranks(services: &[String], is_ephemeral: bool, terms: &InvitationTerms) -> bool {
-    if terms.services.is_empty() || terms.is_server || is_ephemeral && terms.uses.is_none() {
-        return false;
-    }
-    let is_allowed =
-        |name: &String| with_sidecars(&terms.services).any(|own| own.eq_ignore_ascii_case(name));
-    !services.iter().all(is_allowed)
 }

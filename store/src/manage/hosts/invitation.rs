@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::policy::with_sidecars;
 use crate::manage::{
     operation::{Handled, Step},
     request::{Managed, PlanContext, Planned, answer, content, delete, done, put},
@@ -38,6 +39,17 @@ pub struct InvitationTerms {
 }
 
 impl InvitationTerms {
+    /// Whether a host may write a service that this invitation does not allow. Autoscaling groups
+    /// reuse host names, so an ephemeral host never outranks an invitation with unlimited uses.
+    pub(super) fn is_outranked_by(&self, services: &[String], is_ephemeral: bool) -> bool {
+        if self.services.is_empty() || self.is_server || is_ephemeral && self.uses.is_none() {
+            return false;
+        }
+        let is_allowed =
+            |name: &String| with_sidecars(&self.services).any(|own| own.eq_ignore_ascii_case(name));
+        !services.iter().all(is_allowed)
+    }
+
     fn check(&self) -> Result<(), String> {
         if !(1000..=365 * DAY_MS).contains(&self.ttl_ms) {
             return Err("the TTL of an invitation must be from 1s to 8760h".into());
@@ -131,7 +143,8 @@ pub(in crate::manage) fn create(
         old.expires + RETENTION_MS <= cx.now || is_full && old.end(cx.now).is_some()
     };
     // IDs are random, so each new invitation sweeps another 256th of the others.
-    let swept = key(KIND, new.id().get(..2).filter(|_| !is_full).unwrap_or_default());
+    let start = if is_full { "" } else { new.id().get(..2).unwrap_or_default() };
+    let swept = key(KIND, start);
     let obsolete =
         cx.state.own().entries_below(swept).map(content::<Invitation>).filter(is_obsolete);
     let mut ops: Vec<Op> = obsolete.take(100).map(|old| delete(key(KIND, old.id()))).collect();

@@ -188,10 +188,6 @@ impl EnrolledHost {
 }
 
 impl LapsedToken {
-    pub(super) fn is_server(&self) -> bool {
-        self.revocation.reason == Reason::Renewed
-    }
-
     /// The operations that replace this note by a revocation.
     pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> Vec<Op> {
         let index = cx.acls.revoked().index.saturating_add(1);

@@ -1,8 +1,9 @@
 //! The transitions that end a host: its removal by an operator, and its expiry.
 
 use super::{
-    encoding::{EnrolledHost, LapsedToken, lapsed_key, proof_of, save_revocation},
+    encoding::{EnrolledHost, LAPSED, LapsedToken, lapsed_key, proof_of, save_revocation},
     key_rotation::begin_eviction,
+    old_restores::is_dropped_server,
     policy,
     registry::{HostState, Registration, latest_revocation},
 };
@@ -41,7 +42,7 @@ pub(in crate::manage) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) ->
 fn was_server(cx: &PlanContext<'_>, name: &Registration<'_>) -> bool {
     match name.state {
         HostState::Active | HostState::TokenDeleted => name.record.is_server(),
-        HostState::Lapsed => name.lapsed.iter().any(|(_, note)| note.is_server()),
+        HostState::Lapsed => name.lapsed.iter().any(|(_, note)| is_dropped_server(note)),
         HostState::Unknown | HostState::Evicting | HostState::Revoked => {
             latest_revocation(cx.acls, &name.node).is_some_and(|(_, one)| one.node_id.is_some())
         }
@@ -78,6 +79,17 @@ fn note_gossip_keys(cx: &PlanContext<'_>, name: &Registration<'_>, keys: &[u32])
 }
 
 impl EnrolledHost {
+    /// The prefix of the entries that [`Self::expired_name`] reads.
+    #[doc(hidden)]
+    pub const LAPSED: &str = LAPSED;
+
+    /// The node name in the note that the expiry of a host has left.
+    #[doc(hidden)]
+    pub fn expired_name(note: &Entry) -> Option<String> {
+        let Revocation { node, is_ephemeral, .. } = content::<LapsedToken>(note).revocation;
+        is_ephemeral.then_some(node)
+    }
+
     /// The operations that delete the record of an ephemeral host, given its token and its policy.
     /// The token is not revoked, so that the host can enroll again by itself. Any invitation can
     /// take its name.

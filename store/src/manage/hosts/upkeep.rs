@@ -3,18 +3,15 @@
 use quorate_core::NodeId;
 
 use super::{
-    encoding::{EnrolledHost, LAPSED, LapsedToken, lapsed_key, proof_of, record_key},
-    policy,
-    registry::records,
+    encoding::{EnrolledHost, LAPSED, LapsedToken, record_key},
+    old_restores,
 };
 use crate::{
     access::{
         AclState,
-        records::Token,
         revocations::{self, MAX_REVOCATIONS, Reason, Revocation},
     },
-    encoding::to_json,
-    state::{Entry, Key, Op, State, Verb, content, delete, own::key, set},
+    state::{Entry, Key, Op, State, Verb, content, delete, own::key},
 };
 
 /// Maximum number of repairs of one kind in one entry of the log.
@@ -52,12 +49,7 @@ fn copy(state: &State, from: &str, to: &str, replaces: bool) -> Vec<Op> {
 pub(crate) fn keep_revoked(state: &State, acls: &AclState) -> Vec<Op> {
     let revived = acls.revived_tokens().take(MAX_REPAIRS);
     let mut ops: Vec<_> = revived.map(|id| delete(key("token", id))).collect();
-    for (id, node) in acls.revived_hosts().take(MAX_REPAIRS) {
-        ops.extend(["token", "policy"].map(|kind| delete(key(kind, id))));
-        let key = record_key(node);
-        let record = state.own().get(&key).filter(|e| EnrolledHost::of(e).accessor == *id);
-        ops.extend(record.map(|entry| Op { key, verb: Verb::DeleteCas(entry.modify_index) }));
-    }
+    ops.extend(old_restores::delete_revived_hosts(state, acls, MAX_REPAIRS));
     ops.extend(copy(state, revocations::SAVED, revocations::PREFIX, false));
     ops.extend(copy(state, revocations::PREFIX, revocations::SAVED, true));
     if ops.is_empty() {
@@ -78,25 +70,4 @@ pub(crate) fn forget_excess(state: &State, acls: &AclState) -> Vec<Op> {
         all.sort_by_cached_key(|(_, entry)| (is_lasting(entry), entry.modify_index));
     }
     all.into_iter().take(excess).map(|(key, _)| delete(key.clone())).collect()
-}
-
-/// The operations that write a note on each token of each host, before a restore that may drop the
-/// hosts' records.
-pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
-    let mut ops = Vec::new();
-    for host in records(state).map(EnrolledHost::of) {
-        let token = state.own().get(&key("token", &host.accessor)).map(content::<Token>);
-        let proof = token.map(|token| proof_of(&token.secret)).unwrap_or_default();
-        for id in host.tokens() {
-            let restrictions = acls.rules_of(id).map(|all| policy::restrictions(&host.node, all));
-            let note = LapsedToken {
-                proof: proof.clone(),
-                services: host.services(acls),
-                restrictions: restrictions.unwrap_or_default(),
-                revocation: host.revocation(state, acls, id, host.reason_for_renewal()),
-            };
-            ops.push(set(lapsed_key(&host.node, id), to_json(&note)));
-        }
-    }
-    ops
 }

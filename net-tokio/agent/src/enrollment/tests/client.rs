@@ -111,22 +111,6 @@ async fn a_forgotten_host_shows_its_invitation_only_if_that_is_for_clients() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_ends_as_soon_as_the_token_is_back() {
-    let host = TestHost::install();
-    let ca = authority("own");
-    let candidates = serve(&host, &ca, |_| Some(EnrollResponse::Failed(403, "unknown".into())));
-    let (agent, _tasks) = client(&ca, &[1], &enrolled());
-    // Without a leader, the agent still has a reason to ask the servers once its token is back.
-    agent.set_leader(None, &[LEADER]);
-    pass(FIRST_REQUEST_MS).await;
-    assert_eq!(*standing(&agent.handle).borrow(), Standing::Unknown);
-    agent.know(&[switch(true), token("host", SECRET)]);
-    pass(1500).await;
-    assert_eq!(*standing(&agent.handle).borrow(), Standing::Enrolled);
-    assert_eq!(candidates.locked().len(), 1);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_removed_host_is_told_once() {
     let host = TestHost::install();
     let ca = authority("own");

@@ -3,7 +3,7 @@
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use store::manage::{
-    HOSTS,
+    EnrolledHost, HOSTS,
     ops::{ConfirmServer, EnrollHost},
 };
 
@@ -84,11 +84,15 @@ async fn the_leader_prunes_the_failed_member_of_a_removed_host_but_no_successor(
 
     agent.set_member(member("seen", 23, Role::Client, Status::Failed));
     agent.set_leader(Some(LEADER), &voters);
-    assert_eq!(pruned().await, ["Old"]);
+    assert_eq!(pruned().await, ["Old", "seen"]);
 
     agent.change_view(|view| [20, 23].into_iter().for_each(|last| view.set_member(id(last), None)));
-    assert!(pruned().await.is_empty());
-    // An agent that was away brings it back.
-    agent.set_member(member("seen", 23, Role::Client, Status::Failed));
-    assert_eq!(pruned().await, ["seen"]);
+    // Version 0.6 has also left notes on lasting hosts, which `doctor` must keep reporting.
+    for (node, last, is_ephemeral) in [("expired", 25, true), ("dropped", 26, false)] {
+        let note = json!({"revocation": {"node": node, "is_ephemeral": is_ephemeral}});
+        agent.put(&format!("{}{node}/id", EnrolledHost::LAPSED), note);
+        agent.set_member(member(node, last, Role::Client, Status::Failed));
+    }
+    pass(60_000).await;
+    assert_eq!(pruned().await, ["expired"]);
 }

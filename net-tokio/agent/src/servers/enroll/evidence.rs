@@ -15,8 +15,6 @@ pub(super) struct Evidence {
     /// Whether the obstacle in the request lies in the cluster, so that it would not help to move
     /// the host's files away.
     pub(super) is_conflict: bool,
-    /// Whether a record that the enrollment replaces is an earlier one of the same machine.
-    pub(super) owns_name: bool,
 }
 
 /// Compares a request with one view of the cluster. `installation` comes from `join` on a host that
@@ -48,8 +46,6 @@ pub(super) fn collect(
     let member = agent.filter(|id| !view.quorum_needs(*id));
     Evidence {
         is_conflict: conflict.is_some(),
-        owns_name: former_name.is_none()
-            && installation.is_some_and(|(files, _)| owns_name(view, node, files)),
         request: EnrollHost {
             host: (host.clone(), holder.map(|m| m.status == Status::Alive)),
             former: installation.map(|(files, _)| files.proof.clone()),
@@ -118,11 +114,4 @@ fn last_copy(view: &View, node: &str, host: &Installation) -> Option<String> {
              are a majority and repeat this command, or see docs/recovery.md"
         )
     })
-}
-
-/// Whether this host is the only member with a name. If the record under that name has other
-/// secrets, a restore has brought back those that the host had before.
-fn owns_name(view: &View, node: &str, host: &Installation) -> bool {
-    let named = view.members().filter(|m| m.record.name.as_str().eq_ignore_ascii_case(node));
-    host.node_id.is_some_and(|own| named.map(|m| m.record.id).eq([own]))
 }

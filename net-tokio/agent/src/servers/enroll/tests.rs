@@ -4,6 +4,7 @@ use quorate_catalog::testing::view;
 use quorate_core::{ClusterId, NodeId};
 use quorate_fixtures::TestHost;
 use serde_json::json;
+use store::manage::HOSTS;
 
 use super::*;
 use crate::{
@@ -40,13 +41,12 @@ fn a_copy_of_a_live_member_or_of_another_cluster_cannot_enroll() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_host_that_replaces_its_own_record_has_replaced_no_other_host() {
+async fn the_leader_learns_whether_a_name_is_alive_and_says_whether_it_has_replaced_a_host() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup::default());
     for (node, id, is_alone, is_alive, replaces) in [
         ("new", 50, true, None, false),
-        ("Agent-Two", 11, false, Some(true), false),
-        ("down", 12, false, Some(false), false),
+        ("Agent-Two", 11, true, Some(true), false),
         ("down", 50, false, Some(false), true),
     ] {
         agent.answer(&EnrollHost::ROUTE, managed(200, is_alone));
