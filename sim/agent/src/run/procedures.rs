@@ -214,7 +214,6 @@ impl Operator {
                 ) {
                     self.await_votes()?;
                 }
-                self.observe_voters()?;
                 self.put_strays_away(step)?;
                 self.interruption = interruption;
                 if !self.inject(step)? && self.model.has_quorum() {
@@ -322,10 +321,23 @@ impl Operator {
         Random::new(self.world.scenario.seed, "clock").pick(&WRONG_HOURS)
     }
 
-    /// Lets hours pass for a running cluster.
-    fn age(&mut self, hours: i64) -> Option<()> {
+    /// Lets hours pass for a running cluster. If a host expires meanwhile, at least four days pass:
+    /// its three days may have begun anew with a restart of the leader, and the leader can act only
+    /// between the simulator's jumps of the clock.
+    fn age(&mut self, mut hours: i64) -> Option<()> {
+        if !self.model.expiring(hours).is_empty() {
+            hours = hours.max(REAP_HOURS + 24);
+        }
         self.world.age(Duration::from_secs(hours as u64 * 3600))?;
-        self.note_hours(hours)?;
+        self.note_hours(hours);
+        for machine in self.model.expiring(0) {
+            // A clock jump does not advance gossip's timers, so wait for gossip to reap the member.
+            // The leader then deletes the token in its second periodic scan for reaped hosts.
+            self.world.wait(REAP_INTERVAL)?;
+            (0..2).try_for_each(|_| self.world.age(LOOK_INTERVAL))?;
+            let name = self.host(machine).name.clone();
+            self.model.expire(&name);
+        }
         self.check_schedule()
     }
 
@@ -335,39 +347,17 @@ impl Operator {
         (0..self.world.machines.len()).for_each(|machine| self.power_off(machine));
         self.world.jump(Duration::from_secs(hours as u64 * 3600));
         running.into_iter().for_each(|machine| self.start(machine));
-        self.note_hours(0)
+        self.note_hours(0);
+        Some(())
     }
 
-    /// Adds `hours` to the downtime of failed hosts in the model. A host that has joined with an
-    /// invitation for unlimited uses loses its ACL token after three days of downtime.
-    fn note_hours(&mut self, hours: i64) -> Option<()> {
+    /// Adds `hours` to the downtime of failed hosts in the model.
+    fn note_hours(&mut self, hours: i64) {
         let has_quorum = self.model.has_quorum();
         for host in self.model.hosts.values_mut() {
             host.is_confirmed &= has_quorum;
             host.hours_down += if host.is_up() { 0 } else { hours };
         }
-        let is_reaped = |host: &HostModel| host.is_enrolled() && host.hours_down >= REAP_HOURS;
-        for machine in self.model.machines(is_reaped).into_iter().filter(|_| has_quorum) {
-            let HostModel { name, token, .. } = self.host(machine).clone();
-            let grant = self.model.state.grants.get(&token);
-            if grant.is_none_or(|grant| !grant.terms.is_ephemeral) {
-                continue;
-            }
-            // The simulator skips hours in jumps, and the leader can expire the host's token only
-            // between them, so allow one more day.
-            let is_due = hours >= REAP_HOURS + 24;
-            if is_due && self.is_valid(&token)? {
-                // A clock jump does not advance gossip's timers, so wait for gossip to reap the
-                // member. The leader then deletes the token in its second periodic scan for reaped
-                // hosts.
-                self.world.wait(REAP_INTERVAL)?;
-                (0..2).try_for_each(|_| self.world.age(LOOK_INTERVAL))?;
-            }
-            if is_due || !self.is_valid(&token)? {
-                self.model.expire(&name);
-            }
-        }
-        Some(())
     }
 
     /// Switches off strays before a procedure, as an operator would. A stray is an agent that runs

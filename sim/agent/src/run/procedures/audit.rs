@@ -16,7 +16,7 @@ use tokio::{task::spawn_local, time::timeout};
 use super::{
     Operator, PATIENCE, SHORT_PATIENCE, is_known,
     machines::RETRY_INTERVAL,
-    model::{Grant, HostModel, Model, REAP_HOURS, Status},
+    model::{Grant, HostModel, Model, Status},
 };
 use crate::{
     client::{Client, Response},
@@ -37,8 +37,6 @@ pub(super) const EXPIRY_MARGIN: Duration = Duration::from_secs(5);
 /// Each comparison with the model checks that this many of the latest revoked tokens are refused,
 /// and as many older ones.
 const REVOKED_SAMPLE: usize = 4;
-/// Autopilot removes a dead server only if this many voters are left.
-const MIN_QUORUM: usize = 3;
 const RAFT_CONFIGURATION: &str = "GET /v1/operator/raft/configuration";
 
 /// What a difference between the cluster and the model is about. If it is a known bug, this says
@@ -100,17 +98,6 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().into()
-}
-
-/// The names of the enrolled hosts that vote. They are matched by node ID, because the Raft
-/// configuration lacks the names of members that gossip has forgotten.
-fn voters(configuration: &Value, model: &Model, node_ids: &[String]) -> BTreeSet<String> {
-    let votes = |machine: &usize| {
-        let mut peers = items(&configuration["Servers"]);
-        peers.any(|peer| peer["Voter"] == true && peer["ID"] == *node_ids[*machine])
-    };
-    let enrolled = model.machines(HostModel::is_enrolled).into_iter();
-    enrolled.filter(votes).map(|machine| model.hosts[&machine].name.clone()).collect()
 }
 
 /// Whether a server that has lost its Raft log votes again. Its old entry in the Raft configuration
@@ -320,29 +307,30 @@ impl Audit {
         Ok(())
     }
 
-    /// Checks that each running server is a voter and no removed one is, and returns the voters'
-    /// names. A dead server may lose its vote only if three voters remain, it was down for three
-    /// days, or it has lost its Raft log.
+    /// Checks that exactly those servers vote that the model predicts, and returns their names.
     async fn check_voters(&self, server: &Client) -> Verdict<BTreeSet<String>> {
+        let model = &self.model;
         let listed = get(server, RAFT_CONFIGURATION, MANAGEMENT).await;
-        let (model, listed) = (&self.model, listed.map_err(of_cluster("voters"))?);
+        let listed = listed.map_err(of_cluster("voters"))?;
         let mut others: Vec<_> = items(&listed["Servers"]).collect();
-        let voters = voters(&listed, model, &self.node_ids);
         let is_server =
             |host: &HostModel| host.terms.is_server && (host.is_enrolled() || host.is_up());
+        let mut voting = Vec::new();
         for machine in model.machines(is_server) {
-            let host = &model.hosts[&machine];
+            // Match by node ID, because the list lacks the names that gossip has forgotten.
             let own = others.iter().position(|peer| peer["ID"] == *self.node_ids[machine]);
-            let votes = own.is_some_and(|at| others.remove(at)["Voter"] == true);
-            let may_go = voters.len() >= MIN_QUORUM
-                || host.hours_down >= REAP_HOURS
-                || host.awaits_vote
-                || !model.voters.contains(&host.name);
-            // A server without its token gets no new gossip key, so it need not regain a lost vote
-            // until `join` is repeated.
-            let is_due = host.is_up() && (model.knows(host) || model.voters.contains(&host.name));
-            if host.is_enrolled() && !host.is_adrift && !votes && (is_due || !may_go) {
-                return Err(self.of_host("voters", machine, "it is no voter"));
+            if own.is_some_and(|at| others.remove(at)["Voter"] == true) {
+                voting.push(machine);
+            }
+        }
+        let hosts = voting.iter().map(|machine| &model.hosts[machine]);
+        let open = hosts.filter(|host| host.is_enrolled() && model.has_open_vote(host));
+        let voters = model.due_voters(open.map(|host| host.name.clone()).collect());
+        for machine in model.machines(HostModel::is_enrolled) {
+            let is_due = voters.contains(&model.hosts[&machine].name);
+            if voting.contains(&machine) != is_due {
+                let why = if is_due { "it is no voter" } else { "it is dead, and still a voter" };
+                return Err(self.of_host("voters", machine, why));
             }
         }
         match others.first() {
@@ -421,21 +409,6 @@ impl Operator {
         let server = *self.model.live_voters().first()?;
         let listed = self.request((server, MANAGEMENT), RAFT_CONFIGURATION, "")?;
         Some(listed.ok().filter(|response| response.status == 200).map(|listed| listed.json()))
-    }
-
-    /// Notes which dead servers autopilot has removed.
-    pub(super) fn observe_voters(&mut self) -> Option<()> {
-        let is_reaped = |host: &HostModel| host.terms.is_server && host.hours_down >= REAP_HOURS;
-        let model = &self.model;
-        let may_shrink = model.voters.len() > MIN_QUORUM || model.hosts.values().any(is_reaped);
-        if may_shrink
-            && model.has_quorum()
-            && let Some(listed) = self.raft_configuration()?
-        {
-            let listed = voters(&listed, &self.model, &self.node_ids());
-            self.model.voters.retain(|name| listed.contains(name));
-        }
-        Some(())
     }
 
     /// Waits until the servers that have lost their Raft logs vote again. If the other servers have

@@ -136,9 +136,7 @@ impl Operator {
             self.await_votes()?;
             self.settle()?;
         }
-        // With more voters, autopilot may remove the dead one at any moment.
-        if self.model.doomed_key.is_some() && self.has_dead_voter() && self.model.voters.len() <= 3
-        {
+        if self.model.doomed_key.is_some() && self.has_dead_voter() {
             let (server, flags) = self.console("")?;
             let is_it = |finding: &Finding| finding.id == ROTATION_WAITING;
             self.await_finding((server, &flags), "a rotation that waits for a voter", is_it)?;
@@ -148,7 +146,7 @@ impl Operator {
             }
         }
         for clone in self.model.machines(HostModel::is_up) {
-            self.observe_clone(clone)?;
+            self.model.promote_clone(clone);
         }
         let mut all = self.model.machines(|_| true);
         // Repair `machine` first, because the operator is logged in there.
@@ -203,13 +201,9 @@ impl Operator {
     /// promise that `doctor` detects it.
     fn visible_fault(&self, host: &HostModel, defect: Defect) -> Option<String> {
         let is_reaped = host.hours_down >= REAP_HOURS;
-        let has_record = self.model.state.records.contains_key(&host.name);
         let is_replaced = host.terms.is_server && !self.model.voters.contains(&host.name);
         Some(match defect {
             Defect::Down if self.model.may_be_forgotten(host) => return None,
-            // The cluster has no trace of this server: a restore has dropped its record and tokens,
-            // and autopilot has removed its vote.
-            Defect::Down if is_replaced && !has_record => return None,
             Defect::Down if host.terms.is_server && is_reaped => {
                 "a server that has been down for three days".into()
             }
@@ -295,6 +289,7 @@ impl Operator {
         } else if finding.command("join").is_some() && fix.contains("invitation") && !is_hasty {
             self.rejoin(machine)?;
         } else if is_hasty {
+            self.stop_rival(machine)?;
             self.stop(machine)?;
             self.erase_data(machine);
             self.host(machine).services.clear();
@@ -336,10 +331,11 @@ impl Operator {
         for machine in self.model.machines(is_stray) {
             self.put_away(machine)?;
         }
-        // If the cluster has no record of a host's removal, an agent that was away can bring the
-        // host back as a gossip member. Prune such members again.
+        // If a host's removal was lost with the Raft log, an agent that was away can bring the host
+        // back as a gossip member. Prune such members again.
         let unrecorded = self.model.revoked.iter().filter(|revoked| !revoked.is_recorded);
-        let mut names: BTreeSet<_> = unrecorded.map(|revoked| revoked.grant.node.clone()).collect();
+        let lost = unrecorded.filter(|revoked| !self.model.expired.contains_key(&revoked.secret));
+        let mut names: BTreeSet<_> = lost.map(|revoked| revoked.grant.node.clone()).collect();
         if !names.is_empty() {
             names = &names & &self.member_names()?;
         }

@@ -64,7 +64,8 @@ impl Operator {
         if self.model.hosts.get(&machine).is_none_or(|host| !host.is_connected) {
             return Some(());
         }
-        self.observe_clone(machine)?;
+        self.model.promote_clone(machine);
+        self.stop_rival(machine)?;
         let host = &self.model.hosts[&machine];
         let is_replaced = self.model.holder(&host.name).is_some_and(|holder| holder != machine);
         // Skip a replaced host: `join` would take its name back, which the step `take-over` covers.
@@ -213,9 +214,6 @@ impl Operator {
         if !output.is_success {
             return Some(());
         }
-        // The rotation may have succeeded because autopilot has removed the dead voter, so update
-        // the model first.
-        self.observe_voters()?;
         let why = || format!("'{line:.60}' locks out a voter that is down");
         self.check("refusal", !self.has_dead_voter(), why)?;
         self.model.doomed_key = None;
@@ -301,7 +299,6 @@ impl Operator {
         // After a loss of the Raft log, the cluster may have no record of the host. Then only the
         // gossip key remains to be rotated.
         if self.interruption.is_some() && self.abandon_eviction(server, &line, &host)? {
-            self.observe_voters()?;
             self.await_rotation()?;
         } else {
             self.run_rotation((server, &line), !has_record)?;
@@ -363,7 +360,8 @@ impl Operator {
         has_joined?.then_some(())
     }
 
-    /// A client gets another address, and runs `join`.
+    /// A client gets another address, which its agent must follow by itself. Half of the time, the
+    /// operator runs `join` anyway.
     pub(super) fn renumber(&mut self, machine: usize) -> Option<()> {
         if self.working_host(machine).is_none_or(|host| host.terms.is_server) {
             return Some(());
@@ -375,6 +373,10 @@ impl Operator {
             if host.known_servers.remove(&machine) {
                 host.known_servers.insert(usize::MAX);
             }
+        }
+        // With a VPN, the agent has two addresses to choose from.
+        if self.read(machine, VPN_FILE).is_none() && self.writes.is_multiple_of(2) {
+            return Some(());
         }
         self.repeat_join(machine)?.then_some(())
     }
@@ -402,7 +404,16 @@ impl Operator {
         self.add(machine, Some(name), terms)
     }
 
-    /// A host loses its data directory. The manual says to run `join`.
+    /// Whether the settings of a host have the address of another server that runs, and suffice for
+    /// its agent to choose its own address.
+    fn lists_a_server(&self, machine: usize) -> bool {
+        let file = self.read(machine, SERVERS).unwrap_or_default();
+        let is_listed = |other: &usize| file.contains(&format!("{}:", self.world.leases[*other]));
+        self.model.live_voters().iter().any(is_listed) && self.read(machine, VPN_FILE).is_none()
+    }
+
+    /// A host loses its data directory. It must come back by itself if its settings lead to a
+    /// server. Otherwise, and half of the time anyway, the operator runs `join`.
     pub(super) fn lose_data(&mut self, machine: usize) -> Option<()> {
         if self.spare_host(machine).and(self.working_host(machine)).is_none() {
             return Some(());
@@ -414,11 +425,15 @@ impl Operator {
         let token = self.host(machine).token.clone();
         let copies = self.model.hosts.values_mut().filter(|h| h.is_copy() && h.token == token);
         copies.for_each(|copy| copy.status = Status::Copy);
-        let host = self.host(machine);
-        host.services.clear();
+        self.host(machine).services.clear();
+        if self.lists_a_server(machine) && self.writes.is_multiple_of(2) {
+            self.interruption = None;
+            self.start(machine);
+            return self.register_services(machine);
+        }
         // Until `join`, the host may know neither a member nor the gossip key. Mark it, so that it
         // is not chosen to run `invite`.
-        host.is_adrift = true;
+        self.host(machine).is_adrift = true;
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)?;
         if self.repeat_join(machine)? { Some(()) } else { self.discard(machine) }
@@ -445,19 +460,18 @@ impl Operator {
         self.world.wait(RETRY_INTERVAL)
     }
 
-    /// Asks the cluster whether a clone has replaced its original as a member, and updates the
-    /// model. The clone keeps that place even when the original returns.
-    pub(super) fn observe_clone(&mut self, machine: usize) -> Option<()> {
-        let HostModel { name, has_run_alone, .. } = self.host(machine).clone();
-        let mut is_member = false;
-        if let Some(server) = self.model.live_voters().pop().filter(|_| has_run_alone) {
-            let address = self.world.leases[machine].to_string();
-            let listed = self.request((server, MANAGEMENT), "GET /v1/agent/members", "")?;
-            let listed = listed.map(|response| response.json()).unwrap_or_default();
-            let mut members = listed.as_array().into_iter().flatten();
-            is_member = members.any(|m| m["Name"] == name && m["Addr"] == address);
+    /// Stops a clone that may have taken the member of its original, as `doctor` advises. Whichever
+    /// of the two was the member, the original must work afterwards.
+    pub(super) fn stop_rival(&mut self, machine: usize) -> Option<()> {
+        let host = self.host(machine);
+        if !host.is_copy() || !host.has_run_alone {
+            return Some(());
         }
-        self.model.promote_clone(machine, is_member);
+        host.has_run_alone = false;
+        let interruption = self.interruption.take();
+        self.kill(machine);
+        self.settle()?;
+        self.interruption = interruption;
         Some(())
     }
 

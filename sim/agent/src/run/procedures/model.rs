@@ -1,9 +1,9 @@
 //! The reference model: what the manual says that a cluster from `init` contains, and what is wrong
 //! with it. The rules are those of docs/reference/hosts.md, and the model never looks at an agent.
 //!
-//! The manual leaves three outcomes open, so the operator tells the model which one has occurred:
-//! when autopilot removes a dead voter, on which day an ephemeral host expires, and whether a clone
-//! or its original wins a race for their member.
+//! The model predicts the outcome of every procedure. Only where a fault strikes in the middle of a
+//! change does the manual allow two outcomes, and the operator then looks which one has occurred:
+//! see [`Model::has_open_vote`], and the interrupted eviction in `hosts.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,6 +13,8 @@ use std::{
 
 /// Gossip forgets a member that has been failed for this many hours.
 pub(super) const REAP_HOURS: i64 = 72;
+/// Autopilot removes a dead server only if this many voters are left.
+const MIN_QUORUM: usize = 3;
 /// The reason in `Revoked::history` for a token that has expired because gossip has reaped its
 /// host.
 const REAPED: &str = "its host has been failed for three days";
@@ -225,15 +227,14 @@ pub(super) struct Model {
     pub(super) state: State,
     /// The names of the hosts that have expired and that nobody has removed or replaced since, by
     /// the secret of their token.
-    expired: BTreeMap<String, String>,
+    pub(super) expired: BTreeMap<String, String>,
     /// The host tokens that the cluster has forgotten by losing its Raft log. It cannot revoke the
     /// certificates that were issued for them.
     pub(super) lost: BTreeSet<String>,
     /// The revoked secrets, oldest first.
     pub(super) revoked: Vec<Revoked>,
     pub(super) invitations: Vec<Invitation>,
-    /// The names of the voters. The model cannot predict when autopilot removes a dead one, so they
-    /// are copied from the cluster whenever it agrees with the model.
+    /// The names of the voters.
     pub(super) voters: BTreeSet<String>,
     /// The names of removed hosts that were started again, and so have become members.
     pub(super) returned: BTreeSet<String>,
@@ -312,6 +313,46 @@ impl Model {
         host.is_enrolled() && host.terms.is_server && self.voters.contains(&host.name)
     }
 
+    /// Whether the manual promises a server neither that it has a vote, nor that it has none: it is
+    /// exchanging the vote of its lost Raft log for a new one, or it runs and needs `join`.
+    pub(super) fn has_open_vote(&self, host: &HostModel) -> bool {
+        let needs_join = host.is_adrift || !self.knows(host) && !self.votes(host);
+        if host.is_up() { needs_join } else { host.awaits_vote }
+    }
+
+    /// The voters once autopilot has done its work, which needs a quorum. Each running server
+    /// votes, and a dead one loses its vote if three voters remain. `open` has the names of the
+    /// voters for which [`Self::has_open_vote`] holds.
+    pub(super) fn due_voters(&self, open: BTreeSet<String>) -> BTreeSet<String> {
+        let mut due = open;
+        let mut dead = Vec::new();
+        for host in self.hosts.values().filter(|h| h.is_enrolled() && h.terms.is_server) {
+            if !self.has_open_vote(host) && (host.is_up() || self.votes(host)) {
+                due.insert(host.name.clone());
+            }
+            if !host.is_up() {
+                dead.push(&host.name);
+            }
+        }
+        for name in dead {
+            if due.len() > MIN_QUORUM {
+                due.remove(name);
+            }
+        }
+        due
+    }
+
+    /// The hosts from invitations for unlimited uses that will have been down for three days after
+    /// another `hours`. They expire if the servers have a quorum.
+    pub(super) fn expiring(&self, hours: i64) -> Vec<usize> {
+        self.machines(|host| {
+            let grant = self.state.grants.get(&host.token);
+            let is_ephemeral = grant.is_some_and(|grant| grant.terms.is_ephemeral);
+            let is_reaped = !host.is_up() && host.hours_down + hours >= REAP_HOURS;
+            self.has_quorum() && host.is_enrolled() && is_ephemeral && is_reaped
+        })
+    }
+
     /// The voters that are up.
     pub(super) fn live_voters(&self) -> Vec<usize> {
         self.machines(|host| self.votes(host) && host.is_up() && !host.is_adrift)
@@ -340,12 +381,10 @@ impl Model {
     }
 
     /// Makes the clone on `machine` (a host with a copied disk) the enrolled host if its original
-    /// is down, because the cluster then sees only a change of address. It does so too if the
-    /// servers list the clone (`is_member`), and the clone has run while the original was down.
-    pub(super) fn promote_clone(&mut self, machine: usize, is_member: bool) {
+    /// is down, because the cluster then sees only a change of address.
+    pub(super) fn promote_clone(&mut self, machine: usize) {
         let clone = self.hosts[&machine].clone();
-        let has_yielded = |h: &HostModel| !h.is_up() || is_member && clone.has_run_alone;
-        let is_original = |h: &HostModel| h.is_enrolled() && has_yielded(h) && clone.is_rival_of(h);
+        let is_original = |h: &HostModel| h.is_enrolled() && !h.is_up() && clone.is_rival_of(h);
         if let Some(original) = self.machines(is_original).pop() {
             self.hosts.entry(original).and_modify(|host| host.status = clone.status);
             self.hosts.entry(machine).and_modify(|host| host.status = Status::Enrolled);
@@ -591,10 +630,10 @@ mod tests {
         add(&mut model, 0, "a");
         let original = model.hosts[&0].clone();
         model.hosts.insert(1, HostModel { status: Status::Clone, ..original.clone() });
-        model.promote_clone(1, true);
+        model.promote_clone(1);
         assert_eq!(model.holder("a"), Some(0));
         model.hosts.insert(0, HostModel { is_connected: false, ..original });
-        model.promote_clone(1, false);
+        model.promote_clone(1);
         model.note_strays();
         assert_eq!((model.holder("a"), model.hosts[&0].status), (Some(1), Status::Clone));
         model.remove("a", "it was pruned");

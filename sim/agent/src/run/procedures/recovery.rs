@@ -89,6 +89,11 @@ impl Operator {
         let returned = self.model.restore(state);
         self.model.refound(founder);
         self.world.wait(REACTION_TIME)?;
+        for secret in self.host(founder).clone().secrets() {
+            let is_valid = self.is_valid(secret)?;
+            let why = || "the restore of a lost Raft log leaves its own host without tokens".into();
+            self.check("procedure", is_valid, why)?.then_some(())?;
+        }
         self.repeat_removals(returned)
     }
 
