@@ -104,6 +104,24 @@ fn a_program_stops_with_its_lock() {
 }
 
 #[test]
+fn a_slot_is_given_away_only_after_its_program_has_stopped() {
+    let Some(lab) = lab!() else { return };
+    let a = lab.agent("agent-one", "127.0.0.11").server().start();
+    let pid = lab.path("pid");
+    let stubborn = format!("trap '' TERM; echo $$ > {}; exec sleep 100", pid.display());
+    let _holder = lock(&a, &["-n=2"], &stubborn);
+    let read = || text(&pid).trim().parse::<u32>().map_err(|e| e.to_string());
+    let child = until("the program runs", SOON, read).0;
+    let sessions = a.get("/v1/session/list").json();
+    let other = lock(&a, &["-n=2"], "exec sleep 100");
+    other.line("Starting handler", SOON);
+    let next = lock(&a, &["-n=2"], "true");
+    a.put(&format!("/v1/session/destroy/{}", sessions[0]["ID"].as_str().expect("a session")));
+    next.line("Starting handler", SOON * 2);
+    assert!(!exists(child));
+}
+
+#[test]
 fn a_program_outlasts_a_restart_of_its_agent() {
     let Some(lab) = lab!() else { return };
     let spec = lab.agent("agent-one", "127.0.0.11").server();

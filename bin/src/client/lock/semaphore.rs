@@ -3,6 +3,9 @@
 //! - `PREFIX/SESSION` exists for each process that has the lock or waits for it. It disappears with
 //!   the session.
 //! - `PREFIX/.lock` lists the holders. It changes only if nobody else has changed it meanwhile.
+//!
+//! A session can end while its program still runs, as when its agent leaves. The holder then stays
+//! in the list until the lock delay of its key has passed, which gives it time to stop the program.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +31,7 @@ struct Holders {
 }
 
 impl Holders {
-    /// Parses the semaphore's holders from its KV entries, without those whose session has ended.
+    /// Parses the semaphore's holders from its KV entries, even those whose session has ended.
     /// Also returns the `ModifyIndex` of `PREFIX/.lock`, or 0 if that key does not exist.
     fn find(slot: &Slot<'_>, entries: &[Entry]) -> CommandResult<(Self, u64)> {
         let lock_key = slot.lock_key();
@@ -38,11 +41,13 @@ impl Holders {
         if entry.flags != SEMAPHORE_FLAGS {
             return refuse("Existing key does not match semaphore use");
         }
-        let mut found: Self =
-            serde_json::from_slice(&entry.value).context("lock decoding failed")?;
-        found.holders.retain(|id, _| entries.iter().any(|e| e.session.as_ref() == Some(id)));
+        let found: Self = serde_json::from_slice(&entry.value).context("lock decoding failed")?;
         Ok((found, entry.modify_index))
     }
+}
+
+fn is_alive(entries: &[Entry], session: &str) -> bool {
+    entries.iter().any(|e| e.session.as_deref() == Some(session))
 }
 
 impl Slot<'_> {
@@ -52,11 +57,36 @@ impl Slot<'_> {
 
     /// Creates the key `PREFIX/SESSION`, which marks this process as a contender for a slot.
     pub(super) async fn enter(&self) -> CommandResult<()> {
-        let flags = SEMAPHORE_FLAGS.to_string();
-        let parameters = [("acquire", Some(&*self.session)), ("flags", Some(&*flags))];
-        let answer = self.keys.put(&self.own_key(), &parameters, Vec::new()).await;
+        let answer = self.acquire_key(&self.own_key()).await;
         let step = "failed to make contender entry";
         if answer.context(step)? { Ok(()) } else { refuse(step) }
+    }
+
+    async fn acquire_key(&self, key: &str) -> Result<bool, HttpError> {
+        let flags = SEMAPHORE_FLAGS.to_string();
+        let parameters = [("acquire", Some(&*self.session)), ("flags", Some(&*flags))];
+        self.keys.put(key, &parameters, Vec::new()).await
+    }
+
+    /// Whether the lock delay of an ended session has passed. Only acquiring its key shows that.
+    async fn has_delay_passed(&self, session: &str) -> Result<bool, HttpError> {
+        let key = format!("{}/{session}", self.settings.prefix);
+        let has_passed = self.acquire_key(&key).await?;
+        if has_passed {
+            self.keys.delete(&key, &[]).await?;
+        }
+        Ok(has_passed)
+    }
+
+    /// Removes the holders whose sessions have ended, once their lock delay has passed.
+    async fn drop_ended(&self, list: &mut Holders, entries: &[Entry]) -> Result<(), HttpError> {
+        let ended = list.holders.keys().filter(|id| !is_alive(entries, id));
+        for session in Vec::from_iter(ended.cloned()) {
+            if self.has_delay_passed(&session).await? {
+                list.holders.remove(&session);
+            }
+        }
+        Ok(())
     }
 
     /// Takes a slot if one is free.
@@ -67,8 +97,10 @@ impl Slot<'_> {
             let theirs = list.limit;
             return refuse(format!("semaphore limit conflict (lock: {theirs}, local: {limit})"));
         }
+        self.drop_ended(&mut list, entries).await.context("failed to update lock")?;
         if list.holders.len() >= limit as usize {
-            return Ok(Attempt::Busy);
+            let are_all_alive = list.holders.keys().all(|id| is_alive(entries, id));
+            return Ok(if are_all_alive { Attempt::Busy } else { Attempt::Delayed });
         }
         list.holders.insert(self.session.clone(), true);
         let is_held = self.write(&list, index).await.context("failed to update lock")?;
@@ -87,7 +119,9 @@ impl Slot<'_> {
 
     /// Whether this process is among the holders.
     pub(super) fn has_slot(&self, entries: &[Entry]) -> bool {
-        Holders::find(self, entries).is_ok_and(|(list, _)| list.holders.contains_key(&self.session))
+        is_alive(entries, &self.session)
+            && Holders::find(self, entries)
+                .is_ok_and(|(list, _)| list.holders.contains_key(&self.session))
     }
 
     /// Whether there are no holders.
@@ -100,7 +134,14 @@ impl Slot<'_> {
         loop {
             let (_, entries) = self.read(0).await?;
             let Ok((mut list, index)) = Holders::find(self, &entries) else { break };
-            if list.holders.remove(&self.session).is_none() || self.write(&list, index).await? {
+            if list.holders.remove(&self.session).is_none() {
+                break;
+            }
+            // A crashed holder would keep the list from being deleted. Asking needs a session.
+            if is_alive(&entries, &self.session) {
+                self.drop_ended(&mut list, &entries).await?;
+            }
+            if self.write(&list, index).await? {
                 break;
             }
         }

@@ -29,8 +29,8 @@ const SESSION_TTL: Duration = Duration::from_secs(15);
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a read is repeated by default if the agent refuses it, as with a deleted ACL token.
 const REFUSAL_RETRIES: u32 = 3;
-/// How often a semaphore repeats a read by default during an outage. No lock delay protects its
-/// slots, so a holder must give up before the leader ends the sessions of its failed node.
+/// How often a semaphore repeats a read by default during an outage. Consul's clients take a slot
+/// without a lock delay, so a holder gives up before the leader ends the sessions of a failed node.
 const SEMAPHORE_RETRIES: u32 = 9;
 /// Time to wait after a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
