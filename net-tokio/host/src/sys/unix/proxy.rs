@@ -58,7 +58,9 @@ pub fn duplicate(listener: &WatchedListener) -> io::Result<OwnedFd> {
 pub fn bind_unix(path: &str) -> io::Result<Socket> {
     let file = fs::symlink_metadata(path);
     let is_socket = file.is_ok_and(|file| file.file_type().is_socket());
-    if is_socket && UnixStream::connect(path).is_err() {
+    // Only a refusal shows that nobody listens. Another user's socket denies the permission.
+    let is_refused = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && UnixStream::connect(path).is_err_and(is_refused) {
         fs::remove_file(path)?;
     }
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
