@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::Path, process::ExitCode};
 
-use net_tokio::catalog::locality::Localities;
+use net_tokio::catalog::{doctor::path::is_malformed, locality::Localities};
 use net_tokio::http::responses::Change;
 use net_tokio::services::{AddressFields, Fields, ServiceFields, Slot};
 use serde_json::{Map, Value, json};
@@ -14,7 +14,12 @@ use super::{
     impact,
     request::Service,
 };
-use crate::{cli::parse::Parsed, config::settings::Settings, output, text::escape};
+use crate::{
+    cli::{confirm, parse::Parsed},
+    config::settings::Settings,
+    output,
+    text::escape,
+};
 
 pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
     let files = p.operands();
@@ -25,6 +30,10 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
         (true, true) => from_flags(p).map(|service| vec![(service, Localities::default())]),
         (false, false) => from_files(&files).map(|settings| settings.given_services),
     }?;
+    let known: BTreeMap<String, Service> =
+        impact::look(client, "/v1/agent/services").await.unwrap_or_default();
+    let warnings = Vec::from_iter(all.iter().flat_map(|(service, _)| hazards(service, &known)));
+    confirm::outage(p, &warnings)?;
     let path = p.with_query("/v1/agent/service/register", &[]);
     for (service, localities) in all {
         let name = service.name.clone().unwrap_or_default();
@@ -40,6 +49,27 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
         output::print(&format!("Registered service: {name}\n"));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The warnings about a registration. `known` has the agent's instances by their IDs.
+fn hazards(new: &ServiceFields, known: &BTreeMap<String, Service>) -> Vec<String> {
+    let name = new.name.as_deref().unwrap_or_default();
+    let id = new.id.as_deref().unwrap_or(name);
+    let mut warnings = Vec::new();
+    if let Some(old) = known.get(id).filter(|old| !old.service.eq_ignore_ascii_case(name)) {
+        warnings.push(format!(
+            "This removes the instance of {} that has the ID {id:?}. To keep it, give {name} \
+             another ID.",
+            old.service
+        ));
+    }
+    if let Some(address) = new.address.as_deref().filter(|address| is_malformed(address)) {
+        warnings.push(format!(
+            "DNS cannot answer with the address {address:?} of {name}. Give only an IP address or \
+             a host name, and the port separately."
+        ));
+    }
+    warnings
 }
 
 pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {

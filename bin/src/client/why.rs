@@ -1,9 +1,14 @@
 //! `why`: shows which instances of a service are not in DNS, since when and why, and which step
 //! on the path to them fails. Without a service, it shows all problems, the worst first.
 
+mod attempt;
 mod connections;
 mod dns_name;
+mod firewall;
 mod path;
+mod resolver;
+mod target;
+mod verdict;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,14 +20,21 @@ use net_tokio::{
     base::text::gist,
     catalog::{
         changes::changed_at,
-        doctor::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed, trace::Trace},
+        doctor::{
+            CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed, path::is_malformed,
+            trace::Trace,
+        },
     },
     http::responses::{Kind, Problem, Reason},
+};
+use quorate_host::{
+    system::{Feature, lacks},
+    user::{self, User},
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use self::dns_name::DnsName;
+use self::{dns_name::DnsName, target::Target};
 use super::{
     doctor,
     error::{CommandResult, Context as _, refuse},
@@ -56,7 +68,12 @@ struct Instance {
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the
 /// agent does not know the service.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let (name, port) = path::host_and_port(history::service(p)?.unwrap_or_default());
+    let mut target = Target::parse(history::service(p)?.unwrap_or_default());
+    target.user = p.given("user").map(program_user).transpose()?;
+    if target.is_address() {
+        return Ok(output::print(&path::of_address(&target).await));
+    }
+    let name = target.name.as_str();
     let second = history::flag(p, "at")?;
     let at = second.map(|second| second.to_string());
     let parameters = Vec::from_iter(at.as_deref().map(|at| ("at", Some(at))));
@@ -64,7 +81,12 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let now = second.and_then(|at| at.try_into().ok()).map_or(now, Duration::from_secs);
     // The path has no history, and begins at this host.
     let has_path = !name.is_empty() && at.is_none() && p.given("datacenter").is_none();
-    let trace = if has_path { path::follow(client, name, port).await } else { None };
+    if target.user.is_some() && !has_path {
+        return p.wrong_usage("-user needs a name, and takes neither -at nor -datacenter");
+    }
+    let followed = if has_path { path::follow(client, &target).await } else { None };
+    let (trace, successes) = followed.unzip();
+    let successes = successes.unwrap_or_default();
     let trace = trace.as_ref();
     let failures = trace.map(path::failures).unwrap_or_default();
     let cx = Inquiry { p, client, parameters: &parameters, now, trace };
@@ -84,10 +106,22 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if is_note {
         eprint!("{failures}");
     }
-    if let Some(note) = trace.and_then(|trace| path::coverage(trace, name)) {
+    if let Some(note) = trace.and_then(|trace| path::coverage(trace, name, successes)) {
         eprintln!("{note}");
     }
     Ok(code)
+}
+
+/// The user that `-user` names.
+fn program_user(name: &str) -> CommandResult<User> {
+    if lacks(Feature::PortOwners).is_some() || !user::is_privileged() {
+        return refuse("-user needs root on Linux; run this command with sudo");
+    }
+    let numeric = name.parse().ok().map(|id| User { id, group: id });
+    match user::find(name).or(numeric) {
+        Some(user) => Ok(user),
+        None => refuse(format!("-user: this host has no user '{name}'")),
+    }
 }
 
 /// The context of one `why` command: its flags, the HTTP client, and the query parameters that
@@ -214,6 +248,8 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
     for i in &mut all {
         if !wanted.selects(i.service.tags.as_deref().unwrap_or_default()) {
             i.left_out = Some(format!("it lacks a tag of this name: {}", wanted.tags));
+        } else if is_malformed(&i.service.address) {
+            i.left_out = Some("its address is neither an IP address nor a host name".to_owned());
         } else if is_denied {
             i.left_out = Some(format!("the DNS token of {node} may not read it"));
         } else {

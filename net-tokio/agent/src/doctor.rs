@@ -15,6 +15,7 @@
 //! - `scrape` fetches the metrics of other agents over the same connections.
 //! - `gauges` has the metrics about services and findings.
 //! - `wire` has the connections and their messages.
+//! - `routing` asks the kernel why a connection has failed.
 //! - `latest` shares results between callers.
 
 mod apart;
@@ -27,6 +28,8 @@ mod mesh;
 mod ports;
 mod probes;
 mod resolver;
+#[doc(hidden)]
+pub mod routing;
 mod scrape;
 mod stalls;
 mod wire;
@@ -40,7 +43,7 @@ use quorate_base::{
 use quorate_catalog::{
     doctor::{
         diagnose,
-        observation::{PROBED, is_observation},
+        observation::{Observation, PROBED, is_observation},
         report::{Notice, Reach, Report, Response, Survey, is_expected},
     },
     lead::obstacle,
@@ -61,6 +64,7 @@ pub use apart::report_left;
 pub use facts::DoctorConfig;
 pub use inquiry::inquire;
 use latest::{Latest, MAX_AGE, Reuse};
+pub use probes::ask_dns;
 pub use scrape::{ScrapeError, Scraper};
 use wire::{Dialer, REPORTS_SINCE, SessionKind};
 
@@ -306,9 +310,10 @@ impl Doctor {
             let probed = probes::run(&dialer.handle, own.scraper.has_started());
             let measured = facts::measure(&dialer.handle, config);
             let overrides = resolver::examine(&dialer.handle);
-            let (tests, mut probed, overrides, mut rest) =
+            let ((tests, obstacles), mut probed, overrides, mut rest) =
                 tokio::join!(biased; tests, probed, overrides, measured);
             probed.extend(overrides);
+            probed.extend(obstacles.into_iter().map(Observation::Obstructed));
             rest.notices.extend(probed.iter().map(|seen| seen.notice(PROBED)));
             facts::read(&dialer.handle, config, *started, Report { tests, ..rest })
         };

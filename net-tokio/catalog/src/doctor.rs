@@ -15,6 +15,7 @@
 //! - `settings` has the rules for changes that have not taken effect.
 //! - `domains` compares the DNS domains of the agents.
 //! - `records` compares the records of enrolled hosts with the members and voters.
+//! - `obstacles` has the causes that lie in the routes and limits of a connecting host.
 //! - `finding` has the result of the rules.
 //! - `observation` has what agents have observed on the path.
 //! - [`report`] has the input of the rules.
@@ -29,6 +30,8 @@ mod name;
 mod network;
 #[doc(hidden)]
 pub mod observation;
+#[doc(hidden)]
+pub mod obstacles;
 #[doc(hidden)]
 pub mod path;
 mod reader;
@@ -50,6 +53,7 @@ pub use finding::{
 };
 pub use mesh::own_connections;
 pub use network::is_closed_to_all;
+use obstacles::{HOST_EXHAUSTED, Obstacles};
 pub use reader::Reader;
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
 use repairs::{AGENT_TOKEN, Audience};
@@ -57,7 +61,10 @@ use report::{Survey, is_expected};
 
 /// Pairs of a cause and its symptom. A host with the cause is not reported for the symptom, whose
 /// repair would not help.
-const SYMPTOMS: [(&str, &str); 7] = [
+const SYMPTOMS: [(&str, &str); 10] = [
+    (HOST_EXHAUSTED, "dns-not-forwarded"),
+    (HOST_EXHAUSTED, "dns-unreachable"),
+    (HOST_EXHAUSTED, "virtual-ips-unreachable"),
     (HOST_TOKEN, AGENT_TOKEN),
     (HOST_TOKEN, DNS_DENIED),
     (AGENT_TOKEN, DNS_DENIED),
@@ -90,9 +97,11 @@ pub fn diagnose_hosts(
     let mut found = Vec::from_iter(network::isolation(survey));
     let is_connected = found.is_empty();
     hosts::causes(survey, &mut found);
+    let obstacles = Obstacles::new(survey);
+    found.extend(obstacles.findings());
     if is_connected {
         hosts::conflicts(survey, &mut found);
-        network::examine(survey, &mut found);
+        network::examine(survey, &obstacles, &mut found);
         servers::examine(survey, &mut found);
         services::examine(survey, &mut found);
         migration::examine(survey, &mut found);
@@ -111,7 +120,7 @@ pub fn diagnose_hosts(
     setup::examine(survey, &mut found);
     found.extend(repairs::observed(survey, Audience::Findings));
     if is_connected {
-        found.extend(mesh::examine(survey, &found));
+        found.extend(mesh::examine(survey, &obstacles, &found));
     }
     for (cause, symptom) in SYMPTOMS {
         let causes = found.iter().filter(|f| f.id == cause && may_read(f));

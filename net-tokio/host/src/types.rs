@@ -87,6 +87,15 @@ pub struct User {
     pub group: u32,
 }
 
+/// Where the kernel sends the packets for an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NextHop {
+    /// The name of the outgoing interface.
+    pub interface: String,
+    /// The router, unless the address is on the link.
+    pub gateway: Option<std::net::IpAddr>,
+}
+
 /// The size and use of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {

@@ -31,6 +31,10 @@ pub enum IncidentKind {
     Listener,
     /// The proxy gets no connections to virtual IPs.
     VirtualIps,
+    /// The service `other` has ended a new connection without sending a byte.
+    HungUp,
+    /// The service `other` has got data on a new connection, and has sent nothing since.
+    Unanswered,
     /// A kind that only newer versions know.
     #[default]
     #[serde(other)]

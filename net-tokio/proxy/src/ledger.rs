@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -13,6 +13,7 @@ use quorate_host::sync::Lock as _;
 use tokio::{task::AbortHandle, time::Instant};
 
 use super::{
+    incidents::{Incident, IncidentKind},
     pipe::{Bytes, Pipe},
     plan::Count,
     socket::Socket,
@@ -21,6 +22,8 @@ use super::{
 /// Two services with an open connection are reported to the agent at least this often, even without
 /// traffic.
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(3000);
+/// A service that ends an unused connection later than this has an idle timeout, and no fault.
+const HANG_UP_TIME: Duration = Duration::from_secs(2);
 /// Shortest time between two lines in the log with the same text.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of different warnings within [`WARNING_INTERVAL`].
@@ -44,6 +47,8 @@ pub(super) enum Side {
 pub(super) struct Pair {
     pub(super) refused: AtomicU64,
     pub(super) failed: AtomicU64,
+    /// Whether the other end has ended the latest connection at once, without sending a byte.
+    has_hung_up: AtomicBool,
     bytes: Bytes,
     open: Mutex<Open>,
 }
@@ -73,10 +78,13 @@ impl Pair {
         let mut open = self.open.locked();
         open.total += 1;
         let id = open.total;
+        let opened = Instant::now();
         let task = tokio::spawn(async move {
             // An error needs no handling, because dropping the failed pipe sends a TCP reset to
             // both ends.
             let _ = pipe.run(&pair.bytes).await;
+            let has_hung_up = pipe.has_peer_hung_up() && opened.elapsed() < HANG_UP_TIME;
+            pair.has_hung_up.store(has_hung_up, Relaxed);
             pair.open.locked().tasks.remove(&id);
             drop(kept);
         });
@@ -158,6 +166,17 @@ impl Ledger {
                 );
             }
         }
+    }
+
+    /// The destinations that have hung up on a local program since the last call.
+    pub(super) fn hang_ups(&self) -> Vec<Incident> {
+        let mut all = Vec::new();
+        for ((side, destination, source), pair) in self.pairs.locked().iter() {
+            if *side != Side::Here && pair.has_hung_up.swap(false, Relaxed) {
+                all.push(Incident::new(IncidentKind::HungUp, source, destination, ""));
+            }
+        }
+        all
     }
 
     /// Returns the traffic counts since the last call, and forgets the pairs without connections.

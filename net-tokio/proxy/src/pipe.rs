@@ -75,6 +75,8 @@ struct Unwritten {
     /// Number of writes to the socket so far, including the shutdown. Callers compare it with an
     /// earlier value to detect progress.
     writes: u64,
+    /// Whether the socket has taken any byte.
+    has_carried: bool,
     /// The error with which the socket has failed. All further bytes for that socket are dropped.
     error: Option<io::ErrorKind>,
 }
@@ -108,6 +110,7 @@ impl Unwritten {
                 Poll::Ready(Ok(0)) => self.error = Some(io::ErrorKind::WriteZero),
                 Poll::Ready(Ok(more)) => {
                     written += more;
+                    self.has_carried = true;
                     self.writes += 1;
                 }
                 Poll::Ready(Err(e)) => self.error = Some(e.kind()),
@@ -169,6 +172,8 @@ pub(super) struct Pipe<P: Socket, S: Socket> {
     partial_record: Vec<u8>,
     /// The state of each direction, indexed by [`OUTWARD`] and [`INWARD`].
     flows: [FlowState; 2],
+    /// Whether the TLS peer has ended its direction while the local program's was still open.
+    has_peer_ended_first: bool,
 }
 
 impl<P: Socket, S: Socket> Pipe<P, S> {
@@ -180,7 +185,16 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         let flows = [FlowState::Open, if is_ended { FlowState::Ending } else { FlowState::Open }];
         let [to_secure, to_plain] =
             [answer, data].map(|bytes| Unwritten { bytes, ..Unwritten::default() });
-        Self { plain, secure, tls, to_plain, to_secure, partial_record, flows }
+        Self {
+            plain,
+            secure,
+            tls,
+            to_plain,
+            to_secure,
+            partial_record,
+            flows,
+            has_peer_ended_first: is_ended,
+        }
     }
 
     /// Moves bytes until both directions have ended.
@@ -204,6 +218,11 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         }
         self.drain(bytes).await;
         self.error().map_or(Ok(()), |kind| Err(kind.into()))
+    }
+
+    /// Whether the TLS peer has ended the connection first, and without sending a byte.
+    pub(super) const fn has_peer_hung_up(&self) -> bool {
+        self.has_peer_ended_first && !self.to_plain.has_carried
     }
 
     fn is_ended(&self) -> bool {
@@ -276,6 +295,8 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                             }
                         }
                     }
+                    self.has_peer_ended_first |= self.flows[OUTWARD] == FlowState::Open
+                        && self.flows[INWARD] != FlowState::Open;
                 }
                 Poll::Ready(())
             })

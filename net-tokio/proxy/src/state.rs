@@ -145,6 +145,9 @@ impl Proxy {
     /// Why connections and listeners have failed since the last call.
     #[doc(hidden)]
     pub fn incidents(&self) -> Vec<Incident> {
+        for incident in self.ledger.hang_ups() {
+            self.incidents.add(incident);
+        }
         self.incidents.take()
     }
 

@@ -136,7 +136,7 @@ fn a_wrong_clock_is_the_repair_of_connections_that_no_proxy_takes() {
     });
     let mut view = view(&all);
     view.services.apply(instances.into(), 1, |_| None, &mut Default::default());
-    for (ahead, want) in [(0, "if you have repaired"), (3_600_000, "timedatectl")] {
+    for (ahead, want) in [(0, "repair the other findings"), (3_600_000, "timedatectl")] {
         let reports = [(json!({}), 0), (json!({}), 0), (failing.clone(), ahead)];
         let reports = reports.map(|(r, ms)| {
             Response::Report(Arc::new(serde_json::from_value(r).unwrap()), (ms, ms))

@@ -204,12 +204,15 @@ const DOCTOR: &[Flag] = &[
     ),
 ];
 
-const WHY: &[Flag] = &[one(
-    "at",
-    "time",
-    "Show the state at this time, such as 10m (ten minutes ago), 03:12, or '2026-12-24 \
+const WHY: &[Flag] = &[
+    one("user", "name", "Connect as the user who runs the program, also through the mesh."),
+    one(
+        "at",
+        "time",
+        "Show the state at this time, such as 10m (ten minutes ago), 03:12, or '2026-12-24 \
          18:00'.",
-)];
+    ),
+];
 
 const PRUNE: &[Flag] = &[
     switch("prune", "Remove the member from the member list at once."),

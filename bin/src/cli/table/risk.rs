@@ -85,8 +85,7 @@ impl Ask {
             | Self::KvImport
             | Self::KvPut
             | Self::KvRevert
-            | Self::Lock
-            | Self::Register => Guard::Unneeded,
+            | Self::Lock => Guard::Unneeded,
             // The leader never removes a voter that its quorum needs.
             Self::AutopilotChange | Self::RaftRemove | Self::RaftTransfer => Guard::Refuses,
             // An invalid CA or configuration leaves the old one in effect.
@@ -103,6 +102,7 @@ impl Ask {
             | Self::Leave
             | Self::Maint
             | Self::RaftRecover
+            | Self::Register
             | Self::SnapshotRestore => Guard::Asks,
             Self::Acl(acl) => acl.guard(),
         }

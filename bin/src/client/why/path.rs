@@ -1,64 +1,144 @@
 //! What `why NAME` says about the path from a program to that name. The agent examines the steps.
 //! This command adds the two that depend on where it runs: the resolver, and the way to the ports.
 
-use std::{collections::BTreeSet, io, process::Command, time::Duration};
+use std::time::Duration;
 
-use net_tokio::{
-    catalog::doctor::{
-        CHECK_FAILING, Finding, Severity, listed,
-        path::{LISTENING_PORT, NAME, RESOLVER},
-        trace::{ExpectedPort, Trace},
-    },
-    proxy::plan::join,
+use net_tokio::catalog::doctor::{
+    CHECK_FAILING, Finding, Severity,
+    path::{LISTENING_PORT, NAME, RESOLVER},
+    trace::{ExpectedPort, Trace},
 };
-use quorate_host::{
-    fs,
-    net::{TcpStream, lookup_host},
-    process::variable,
-    simulated::require_os,
-};
-use tokio::{task::JoinSet, time::timeout};
+use quorate_host::net::is_local;
+use tokio::{task::JoinSet, time::sleep};
 
+use super::{
+    attempt::{self, Outcome},
+    firewall::Firewall,
+    resolver,
+    target::Target,
+    verdict::Tried,
+};
 use crate::{
     client::{doctor::describe, http::Client},
-    text::{escape, printable},
+    text::{self, escape, printable},
 };
 
-/// Time for a lookup or a connection. It lets TCP repeat a lost packet once.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Splits what a program connects to, a URL or `HOST:PORT`. Any other text is a name, because a
-/// service's name may contain a colon.
-pub(super) fn host_and_port(text: &str) -> (&str, Option<u16>) {
-    let authority = match text.split_once("://") {
-        Some((_, rest)) => {
-            let with_user = rest.split(['/', '?']).next().unwrap_or(rest);
-            with_user.rsplit('@').next().unwrap_or(with_user)
-        }
-        None => text,
-    };
-    if let Some((host, port)) = authority.rsplit_once(':')
-        && host.contains('.')
-        && let Ok(port) = port.parse()
-    {
-        return (host, Some(port));
-    }
-    (authority, None)
-}
+/// Time in which the proxies report a connection to their agents.
+const REPORT_TIME: Duration = Duration::from_secs(2);
+/// The proxy ignores the port of a virtual IP.
+const ANY_PORT: u16 = 80;
 
 /// Follows the path for a name. `None` if the agent cannot, because it is too old, for example.
-pub(super) async fn follow(client: &Client, name: &str, port: Option<u16>) -> Option<Trace> {
+/// Also returns a line for each connection that has worked.
+pub(super) async fn follow(client: &Client, target: &Target) -> Option<(Trace, Vec<String>)> {
+    let name = target.name.as_str();
     let path = format!("/v1/quorate/path/{}", escape(name));
     let mut trace: Trace = client.get_raw(&path).await.ok()?;
-    let (of_resolver, mut of_ports) = tokio::join!(resolver(&trace, name), ports(&trace));
-    of_ports.extend(port.and_then(|port| wrong_port(&trace, port)));
-    let of_resolver = Vec::from_iter(of_resolver.into_iter().chain(web_proxy(&trace, name)));
-    for (name, found) in [(RESOLVER, of_resolver), (LISTENING_PORT, of_ports)] {
+    let results = match trace.addresses.first().copied() {
+        _ if !trace.is_mesh => {
+            let known = findings_at(&trace, LISTENING_PORT);
+            let mut ports = trace.ports.clone();
+            ports.retain(|to| !known.iter().any(|f| f.nodes.contains(&to.node)));
+            connect(target, &trace.service, ports).await
+        }
+        // As any user but the program's, the connection would have another identity.
+        Some(ip) if target.user.is_some() => {
+            let mut results = connect_to(target, ip.to_string()).await;
+            sleep(REPORT_TIME).await;
+            trace = client.get_raw(&path).await.ok()?;
+            // The proxies know more about a failure than their client does.
+            if fails(&trace) || trace.findings.iter().any(is_denial) {
+                results.findings.clear();
+            }
+            results
+        }
+        _ => {
+            let how = "a whole connection: on the program's host, give its virtual name or URL, \
+                       and -user=USER";
+            Results { untested: vec![how.to_owned()], ..Results::default() }
+        }
+    };
+    let mut of_resolver = Vec::from_iter(resolver::web_proxy(&trace, name));
+    let of_agents = findings_at(&trace, RESOLVER);
+    if of_agents.iter().all(|f| f.severity == Severity::Advice) {
+        of_resolver.extend(resolver::examine(&trace, name, !of_agents.is_empty()).await);
+    }
+    trace.findings.retain(|f| results.findings.iter().all(|own| own.fix != f.fix));
+    for (name, found) in [(RESOLVER, of_resolver), (LISTENING_PORT, results.findings)] {
         if let Some(step) = trace.steps.iter_mut().find(|step| step.name == name) {
             step.findings.extend(found);
         }
     }
-    Some(trace)
+    trace.untested.extend(results.untested);
+    if target.url.is_none() {
+        trace.untested.push("TLS and HTTP: give the program's URL, with its port".to_owned());
+    }
+    Some((trace, results.successes))
+}
+
+fn is_denial(f: &Finding) -> bool {
+    ["intention-denies", "caller-unidentified"].contains(&f.id.as_str())
+}
+
+/// Tests a fixed address, for which there are no other steps.
+pub(super) async fn of_address(target: &Target) -> String {
+    let results = connect_to(target, target.name.clone()).await;
+    let failures: String = results.findings.iter().map(describe).collect();
+    text::lines(results.successes) + failures.as_str()
+}
+
+/// What this command's own connections have shown.
+#[derive(Default)]
+struct Results {
+    findings: Vec<Finding>,
+    successes: Vec<String>,
+    untested: Vec<String>,
+}
+
+async fn connect_to(target: &Target, address: String) -> Results {
+    let port = target.port.unwrap_or(ANY_PORT);
+    connect(target, "", vec![ExpectedPort { address, port, ..ExpectedPort::default() }]).await
+}
+
+async fn connect(target: &Target, service: &str, ports: Vec<ExpectedPort>) -> Results {
+    let mut results = Results::default();
+    if ports.is_empty() {
+        return results;
+    }
+    let mut attempts = JoinSet::new();
+    for to in ports {
+        let target = target.clone();
+        attempts.spawn(async move {
+            let outcome = attempt::run(&target, &to.address, target.port.unwrap_or(to.port)).await;
+            (to, outcome)
+        });
+    }
+    let firewall = Firewall::read().await;
+    let mut all = attempts.join_all().await;
+    all.sort_by_key(|(to, _)| (to.node.clone(), to.port));
+    for (to, outcome) in &all {
+        // A host can have several instances, of which the program uses one.
+        let is_meant = |one: &ExpectedPort| Some(one.port) == target.port;
+        if !is_meant(to) && all.iter().any(|(one, _)| one.address == to.address && is_meant(one)) {
+            continue;
+        }
+        let tried = Tried { target, service, to, firewall: &firewall };
+        if let Some(finding) = tried.judge(outcome) {
+            results.findings.push(finding);
+            continue;
+        }
+        results.successes.push(match outcome {
+            Outcome::Answered(_, text) => format!("{} answers {text}", tried.place()),
+            _ => format!("{} accepts a connection from this host", tried.place()),
+        });
+        // A connection within the host does not pass the rules for other hosts.
+        if to.address.parse().is_ok_and(is_local)
+            && let Some(rules) = firewall.suspects(&[to.port.to_string()])
+        {
+            results.untested.push(format!("whether other hosts get past the rule {rules}"));
+        }
+    }
+    results
 }
 
 fn findings_at<'a>(trace: &'a Trace, step: &str) -> &'a [Finding] {
@@ -76,126 +156,9 @@ pub(super) fn has_only_checks(trace: &Trace) -> bool {
     all.all(|f| f.id == CHECK_FAILING)
 }
 
-/// Looks the name up as a program does, and compares the result with the agent's answer.
-async fn resolver(trace: &Trace, name: &str) -> Option<Finding> {
-    // Programs use a name with underscores only for SRV records, which this lookup cannot ask for.
-    let is_host_name = !name.starts_with('_');
-    if trace.addresses.is_empty() || !is_host_name || !findings_at(trace, RESOLVER).is_empty() {
-        return None;
-    }
-    let Ok(Ok(found)) = timeout(PROBE_TIMEOUT, lookup_host(name, 0)).await else {
-        let cause = format!("the agent answers {name}, but this host's resolver does not");
-        let fix = "run '/usr/lib/quorate/names add', or let the DNS server in /etc/resolv.conf \
-                   forward the domain to the agent; 'hosts' in /etc/nsswitch.conf needs 'dns'";
-        return Some(Finding::advice("dns-not-forwarded", cause, fix));
-    };
-    if found.iter().any(|addr| trace.addresses.contains(&addr.ip())) {
-        return private_resolver();
-    }
-    let cause = format!(
-        "this host resolves {name} to {}, but the agent answers {}",
-        listed(found.iter().map(|addr| addr.ip())),
-        listed(&trace.addresses)
-    );
-    let fix = "remove the name from /etc/hosts, or flush the cache of the host's DNS server, and \
-               let it forward the domain to the agent";
-    Some(Finding::fault("resolver-differs", cause, fix))
-}
-
-/// A lookup by root works even if no other user may read the resolver's file.
-fn private_resolver() -> Option<Finding> {
-    let path = "/etc/resolv.conf";
-    if require_os().is_err() || !fs::is_file(path) {
-        return None;
-    }
-    let closed = Command::new("find").args(["-L", path, "!", "-perm", "-004"]).output().ok()?;
-    let cause = format!("not every user may read {path}, so their programs do not ask the agent");
-    let fix = format!("run 'chmod a+r {path}' on this host");
-    (!closed.stdout.is_empty()).then(|| Finding::fault("dns-disabled", cause, fix))
-}
-
-/// Whether HTTP clients with this command's environment would hand the name to a web proxy.
-fn web_proxy(trace: &Trace, name: &str) -> Option<Finding> {
-    if trace.addresses.is_empty() {
-        return None;
-    }
-    let value = |key: &str| variable(key).filter(|value| !value.is_empty());
-    let keys = ["http_proxy", "https_proxy", "all_proxy", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
-    let key = keys.into_iter().find(|key| value(key).is_some())?;
-    let exempt = value("no_proxy").or_else(|| value("NO_PROXY")).unwrap_or_default();
-    let dotted = |name: &str| format!(".{}", name.trim_matches(['.', '*']).to_ascii_lowercase());
-    if exempt.split([',', ' ']).any(|one| one == "*" || dotted(name).ends_with(&dotted(one))) {
-        return None;
-    }
-    // The variable's value may contain a password, so it is not shown.
-    let cause = format!("{key} is set here, so HTTP clients hand {name} to a web proxy");
-    let fix = "add the name's domain to no_proxy and NO_PROXY in the program's environment";
-    Some(Finding::advice("web-proxy", cause, fix))
-}
-
-/// Whether a program that bypasses the mesh uses a port that no instance has.
-fn wrong_port(trace: &Trace, port: u16) -> Option<Finding> {
-    let registered = BTreeSet::from_iter(trace.ports.iter().map(|to| to.port));
-    if trace.is_mesh || registered.is_empty() || registered.contains(&port) {
-        return None;
-    }
-    let cause = format!("{} has port {}, not {port}", trace.service, listed(&registered));
-    let fix = "give the program the registered port, or let it look up the SRV record";
-    Some(Finding::fault("service-unreachable", cause, fix))
-}
-
-/// Connects to the instances on the nodes without a finding. Nothing is sent.
-async fn ports(trace: &Trace) -> Vec<Finding> {
-    let known = findings_at(trace, LISTENING_PORT);
-    let mut probes = JoinSet::new();
-    for port in trace.ports.iter().filter(|p| !known.iter().any(|f| f.nodes.contains(&p.node))) {
-        let port = port.clone();
-        let service = trace.service.clone();
-        probes.spawn(async move {
-            let result = timeout(PROBE_TIMEOUT, connect(&port)).await;
-            let error = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).err()?;
-            Some(unreachable(&service, port, &error))
-        });
-    }
-    let mut found: Vec<_> = probes.join_all().await.into_iter().flatten().collect();
-    found.sort_by(|a, b| a.cause.cmp(&b.cause));
-    found
-}
-
-async fn connect(to: &ExpectedPort) -> io::Result<()> {
-    let mut error = io::ErrorKind::NotFound.into();
-    for addr in lookup_host(&to.address, to.port).await? {
-        match TcpStream::connect(addr).await {
-            Ok(_) => return Ok(()),
-            Err(e) => error = e,
-        }
-    }
-    Err(error)
-}
-
-fn unreachable(service: &str, to: ExpectedPort, error: &io::Error) -> Finding {
-    let place = join(&to.address, to.port);
-    let cause = format!("TCP from this host to {service} on {} at {place} fails: {error}", to.node);
-    if error.kind() == io::ErrorKind::AddrNotAvailable {
-        let fix = "this host has no free source port or address for it: stop the program that \
-                   leaks connections (ss -tnp), or widen net.ipv4.ip_local_port_range";
-        return Finding::fault("service-unreachable", cause, fix);
-    }
-    let mut fix = format!(
-        "open the port in the outgoing rules of this host (nft list ruleset), in the network, and \
-         on {}, as in 'ufw allow from NETWORK to any port {} proto tcp'; if 'quorate why' passes \
-         on a third host, begin with this one; a NAT rule or a route can also divert it (ip route \
-         get {})",
-        to.node, to.port, to.address
-    );
-    if !to.is_listening {
-        fix = format!(
-            "correct the registered address, or let {service} listen there, and not only on \
-             loopback (ss -ltnp); if it does, {fix}"
-        );
-    }
-    // The finding names no node, because either end may drop the packets.
-    Finding::fault("service-unreachable", cause, fix)
+fn fails(trace: &Trace) -> bool {
+    trace.steps.iter().any(|step| !step.findings.is_empty())
+        || trace.findings.iter().any(|f| f.severity == Severity::Fault)
 }
 
 /// The steps that fail, in their order, and then the other findings about the service.
@@ -211,10 +174,8 @@ pub(super) fn failures(trace: &Trace) -> String {
 }
 
 /// Says how far a path to a service without a failure was examined.
-pub(super) fn coverage(trace: &Trace, name: &str) -> Option<String> {
-    let fails = trace.steps.iter().any(|step| !step.findings.is_empty())
-        || trace.findings.iter().any(|f| f.severity == Severity::Fault);
-    if trace.service.is_empty() || fails {
+pub(super) fn coverage(trace: &Trace, name: &str, successes: Vec<String>) -> Option<String> {
+    if trace.service.is_empty() || fails(trace) {
         return None;
     }
     let way = if trace.is_mesh { "through the mesh" } else { "without the mesh" };
@@ -223,12 +184,9 @@ pub(super) fn coverage(trace: &Trace, name: &str) -> Option<String> {
         true => " To test the resolver and the way that a program takes, give its DNS name.",
         false => "",
     };
-    let own = "the program's own port, TLS settings, environment, container and cached addresses";
-    let mut untested = Vec::from_iter(trace.untested.iter().map(String::as_str).chain([own]));
-    if trace.is_mesh {
-        untested.push("whether the service admits the proxy's source addresses in 240.0.0.0/8");
-    }
-    let untested = Vec::from_iter(untested.into_iter().map(|what| printable(what, &[])));
+    let own = "the program's own settings, environment, container and cached addresses";
+    let untested = trace.untested.iter().map(String::as_str).chain([own]);
+    let untested = Vec::from_iter(untested.map(|what| printable(what, &[])));
     let verdict = match trace.is_complete {
         true => format!("No step fails on the path {way}: {}.{hint}", printable(&steps, &[])),
         false => format!(
@@ -236,19 +194,6 @@ pub(super) fn coverage(trace: &Trace, name: &str) -> Option<String> {
              operator's ACL token."
         ),
     };
-    Some(format!("{verdict}\nNot tested:\n    {}", untested.join("\n    ")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::host_and_port;
-
-    #[test]
-    fn a_program_s_address_is_split() {
-        let host = "db.service.consul";
-        assert_eq!(host_and_port("db.service.consul:80"), (host, Some(80)));
-        assert_eq!(host_and_port("pg://u:p@db.service.consul:5432/a"), (host, Some(5432)));
-        assert_eq!(host_and_port("http://db.service.consul/a:1"), (host, None));
-        assert_eq!(host_and_port("db:1"), ("db:1", None));
-    }
+    let successes = text::lines(successes);
+    Some(format!("{successes}{verdict}\nNot tested:\n    {}", untested.join("\n    ")))
 }

@@ -86,6 +86,10 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
         },
         left_node: left_node(handle, &service).filter(|node| reads(Kind::Node, node)),
         last_host: last_host(handle, who, &service),
+        dns_addrs: match reads(Kind::Agent, handle.info.name.as_str()) {
+            true => handle.info.dns_addrs.clone(),
+            false => Vec::new(),
+        },
         is_protected: false,
         is_dns_name: full_name == name,
         domain,

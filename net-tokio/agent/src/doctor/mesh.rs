@@ -127,6 +127,8 @@ pub(super) fn observations(handle: &AgentHandle) -> Vec<Observation> {
                 };
                 Observation::Denied(denial)
             }
+            IncidentKind::HungUp => Observation::HungUp { source: own, destination: other },
+            IncidentKind::Unanswered => Observation::Unanswered { source: own, destination: other },
             IncidentKind::Unknown => continue,
         });
     }

@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use quorate_catalog::{
+    doctor::observation::Obstacle,
     doctor::report::{Port, PortTest, Reach, is_expected},
     record::{CheckStatus, HOST_PROXY},
     view::{Member, Status, View},
@@ -14,6 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use super::routing;
 use super::wire::{Dialer, MAX_MESSAGE_BYTES, OpenError, REPORTS_SINCE, Session, SessionKind};
 use crate::pool::gossip::DatagramCounter;
 
@@ -81,8 +83,11 @@ fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAdd
 }
 
 /// Tests concurrently whether this agent can reach the ports of the servers, and of the few members
-/// that follow it in node ID order.
-pub(super) async fn test(lan: &Dialer, wan: Option<&Dialer>) -> Vec<PortTest> {
+/// that follow it in node ID order. Also returns the reasons for failures that this host shows.
+pub(super) async fn test(
+    lan: &Dialer,
+    wan: Option<&Dialer>,
+) -> (Vec<PortTest>, BTreeSet<Obstacle>) {
     let pool = lan.handle.datacenters().map(|all| all.node().view());
     let mut tests = JoinSet::new();
     for (to, port, addr) in targets(&lan.handle.view(), pool.as_deref()) {
@@ -102,13 +107,22 @@ pub(super) async fn test(lan: &Dialer, wan: Option<&Dialer>) -> Vec<PortTest> {
                 }
             };
             let result = timeout(TEST_TIMEOUT, run).await.unwrap_or(Err(Reach::Unknown.into()));
-            let OpenError { reach, text } = result.err().unwrap_or(Reach::Works.into());
-            PortTest { to, port, addr, reach, error: text }
+            let OpenError { reach, text, shortage } = result.err().unwrap_or(Reach::Works.into());
+            (PortTest { to, port, addr, reach, error: text }, shortage)
         });
     }
-    let mut all = tests.join_all().await;
+    let (mut all, shortages): (Vec<PortTest>, Vec<Option<Obstacle>>) =
+        tests.join_all().await.into_iter().unzip();
     all.sort_by_key(|test| (test.port, test.addr));
-    all
+    let mut obstacles = BTreeSet::from_iter(shortages.into_iter().flatten());
+    for test in &all {
+        // An answer from any port of a host shows that the route to it works.
+        let mut of_host = all.iter().filter(|other| other.addr.ip() == test.addr.ip());
+        if of_host.all(|other| other.reach == Reach::Unreachable) {
+            obstacles.extend(routing::obstacle(test.addr));
+        }
+    }
+    (all, obstacles)
 }
 
 async fn send_datagrams(dialer: &Dialer, to: NodeId, addr: SocketAddr) -> Result<(), OpenError> {

@@ -42,6 +42,8 @@ use crate::{
 
 /// Maximum number of closed ports of local services that an agent reports.
 const MAX_CLOSED_PORTS: usize = 128;
+/// Maximum number of open ports of local services that an agent reports.
+const MAX_OPEN_PORTS: usize = 256;
 /// Time for a connection within this host. Only the kernel takes part in its handshake.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for the answer to a name. DNS itself waits up to 2 s for the leader.
@@ -82,8 +84,13 @@ fn dns_addrs(handle: &AgentHandle) -> Vec<SocketAddr> {
     all
 }
 
-async fn query(addr: SocketAddr, name: &str, patience: Duration) -> Option<Message> {
-    let query = Query::query(dns_name(name)?, RecordType::ANY);
+async fn query(
+    addr: SocketAddr,
+    name: &str,
+    kind: RecordType,
+    patience: Duration,
+) -> Option<Message> {
+    let query = Query::query(dns_name(name)?, kind);
     let mut message = Message::query();
     message.add_query(query.clone());
     Forwarder::new(Vec::new(), patience).ask(addr, &message.to_vec().ok()?, &query).await.ok()
@@ -92,7 +99,15 @@ async fn query(addr: SocketAddr, name: &str, patience: Duration) -> Option<Messa
 /// Asks the agent's own DNS port for a name in the agent's domain.
 pub(super) async fn resolve(handle: &AgentHandle, name: &str) -> DnsReply {
     let Some(addr) = dns_addrs(handle).first().copied() else { return DnsReply::Off };
-    let Some(reply) = query(addr, name, ANSWER_TIMEOUT).await else { return DnsReply::Unknown };
+    ask_dns(addr, name, RecordType::ANY).await
+}
+
+/// Asks the DNS server at `addr` for the addresses of a name.
+#[doc(hidden)]
+pub async fn ask_dns(addr: SocketAddr, name: &str, kind: RecordType) -> DnsReply {
+    let Some(reply) = query(addr, name, kind, ANSWER_TIMEOUT).await else {
+        return DnsReply::Unknown;
+    };
     let mut addresses = Vec::new();
     for record in &reply.answers {
         match &record.data {
@@ -115,7 +130,7 @@ async fn silent_dns(handle: &AgentHandle) -> Vec<Observation> {
         // This name encodes its address, so its answer needs neither the catalog nor a token.
         let name = format!("7f000001.addr.{}", handle.info.domain.trim_matches('.'));
         probes.spawn(async move {
-            let ask = || query(addr, &name, OPEN_TIMEOUT / 2);
+            let ask = || query(addr, &name, RecordType::ANY, OPEN_TIMEOUT / 2);
             let is_silent = ask().await.is_none() && ask().await.is_none();
             is_silent.then_some(Observation::DnsSilent { addr })
         });
@@ -227,9 +242,11 @@ async fn ports(handle: &AgentHandle) -> Vec<Observation> {
         let udp = sockets(Protocol::Udp).ok()?;
         let local = all.into_iter().filter(|one| local_interface(one.addr.ip()).is_some());
         let compared = local.map(|one| (compare(&one, &tcp, &udp), one));
-        Some(Vec::from_iter(compared.filter(|(found, _)| !found.is_empty())))
+        Some(compared.partition::<Vec<_>, _>(|(found, _)| found.is_empty()))
     });
-    let Ok(Ok(Some(mut suspects))) = timeout(OPEN_TIMEOUT, look).await else { return Vec::new() };
+    let Ok(Ok(Some((open, mut suspects)))) = timeout(OPEN_TIMEOUT, look).await else {
+        return Vec::new();
+    };
     let is_harmless = |seen: &Observation| match seen {
         Observation::PortClosed(port) => !port.is_usual,
         _ => *seen != Observation::ProxyDown,
@@ -240,5 +257,8 @@ async fn ports(handle: &AgentHandle) -> Vec<Observation> {
         // A port that NAT forwards to a container has no socket here, so confirm by connecting.
         probes.spawn(async move { if accepts(one.addr).await { Vec::new() } else { found } });
     }
-    probes.join_all().await.concat()
+    let mut found: Vec<Observation> = probes.join_all().await.concat();
+    let open = open.iter().map(|(_, one)| one.addr).take(MAX_OPEN_PORTS);
+    found.push(Observation::Listening(open.collect()));
+    found
 }

@@ -76,7 +76,9 @@ fn without_comments(text: &str) -> impl Iterator<Item = &str> {
 
 /// Whether `nsswitch.conf` has sources for host names, and none of them asks DNS.
 fn skips_dns(text: &str) -> bool {
-    let sources = without_comments(text).filter_map(|line| line.strip_prefix("hosts:")).last();
+    let sources = without_comments(text)
+        .filter_map(|line| line.strip_prefix("hosts")?.trim_start().strip_prefix(':'))
+        .last();
     sources.is_some_and(|sources| {
         !sources.split([' ', '\t', '[', ']']).any(|source| matches!(source, "dns" | "resolve"))
     })

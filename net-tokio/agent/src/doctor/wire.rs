@@ -4,13 +4,17 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use quorate_base::task::BoxFuture;
-use quorate_catalog::doctor::report::{Reach, shortened};
+use quorate_catalog::doctor::{
+    observation::Obstacle,
+    report::{Reach, shortened},
+};
 use quorate_certificates::tls::words;
 use quorate_core::{Label, NodeId};
 use quorate_host::{clock::now_ms, net::TcpStream, random};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{task::JoinSet, time::timeout};
 
+use super::routing::shortage;
 use crate::{
     handle::AgentHandle,
     pool::gossip::{DatagramCounter, TestSockets},
@@ -66,18 +70,20 @@ struct Greeting {
 pub(super) struct OpenError {
     pub(super) reach: Reach,
     pub(super) text: String,
+    /// What this host has lacked to open the connection.
+    pub(super) shortage: Option<Obstacle>,
 }
 
 impl From<Reach> for OpenError {
     fn from(reach: Reach) -> Self {
-        Self { reach, text: String::new() }
+        Self { reach, text: String::new(), shortage: None }
     }
 }
 
 /// Converts an IO error that occurred after the TCP connection was established.
 impl From<io::Error> for OpenError {
     fn from(e: io::Error) -> Self {
-        Self { reach: Reach::Rejected, text: shortened(&words(&e)) }
+        Self { reach: Reach::Rejected, text: shortened(&words(&e)), shortage: None }
     }
 }
 
@@ -150,7 +156,7 @@ impl Dialer {
                         biased;
                         Some(Ok(result)) = beginning.join_next() => return result,
                         Some(Ok(stream)) = connecting.join_next() => {
-                            let stream = stream.map_err(|e| connect_error(&e))?;
+                            let stream = stream.map_err(|e| connect_error(addr, &e))?;
                             let _ = stream.set_nodelay();
                             beginning.spawn(begin(self.clone(), stream));
                         }
@@ -210,7 +216,8 @@ impl Dialer {
                     .await?;
                 let Greeting { clock_ms } = session.receive(MAX_MESSAGE_BYTES).await?;
                 let text = "another agent answers there".into();
-                let theirs = clock_ms.ok_or(OpenError { reach: Reach::Stranger, text })?;
+                let theirs =
+                    clock_ms.ok_or(OpenError { reach: Reach::Stranger, text, shortage: None })?;
                 let ahead = |own: u64| theirs.wrapping_sub(own).cast_signed();
                 Ok((session, (ahead(now_ms()), ahead(sent))))
             })
@@ -242,9 +249,9 @@ impl Dialer {
     }
 }
 
-fn connect_error(e: &io::Error) -> Reach {
+fn connect_error(to: SocketAddr, e: &io::Error) -> OpenError {
     use io::ErrorKind as Kind;
-    match e.kind() {
+    let reach = match e.kind() {
         Kind::ConnectionRefused => Reach::Refused,
         Kind::HostUnreachable
         | Kind::NetworkUnreachable
@@ -254,7 +261,8 @@ fn connect_error(e: &io::Error) -> Reach {
         | Kind::PermissionDenied => Reach::Unreachable,
         // Local errors, such as too many open files, say nothing about the other host.
         _ => Reach::Unknown,
-    }
+    };
+    OpenError { reach, text: String::new(), shortage: shortage(to, e) }
 }
 
 #[cfg(test)]

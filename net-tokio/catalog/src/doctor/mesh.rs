@@ -6,15 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     finding::{CHECK_FAILING, CLOCK_SKEW, Finding},
     observation::{Failure, Observation, Way},
+    obstacles::Obstacles,
     path::{Evidence, Route},
     report::{Notice, NoticeKind, Port, Reach, Survey},
 };
 use crate::view::Member;
 
 const MESH_FAILING: &str = "mesh-failing";
-const BEHIND_PROXY: &str = "the port of the destination's proxy is open now, so look between that \
-    proxy and the service: the firewall there must accept everything on lo, also from \
-    240.0.0.0/8; if you have repaired something, connect again, which renews this finding";
+const BEHIND_PROXY: &str = "the port of the destination's proxy is open now, so this may be over: \
+    'quorate why -user=USER VIRTUAL-NAME' on the caller's host connects again. If the attempt gets \
+    no answer, the destination's firewall must accept everything on lo, also from 240.0.0.0/8, \
+    and the network must carry large packets (ping -M do -s 1472 ADDRESS)";
 
 /// What the path says about a destination, whichever service has connected to it.
 struct Destination<'a> {
@@ -48,7 +50,11 @@ impl<'a> Destination<'a> {
 }
 
 /// The findings about all failing connections. `found` has the findings of the other rules.
-pub(super) fn examine(survey: &Survey, found: &[Finding]) -> Vec<Finding> {
+pub(super) fn examine(
+    survey: &Survey,
+    obstacles: &Obstacles<'_>,
+    found: &[Finding],
+) -> Vec<Finding> {
     let known = Evidence::new(survey, found);
     let mut destinations = BTreeMap::new();
     let mut explained_pairs = BTreeSet::new();
@@ -74,6 +80,9 @@ pub(super) fn examine(survey: &Survey, found: &[Finding]) -> Vec<Finding> {
         } else if notice.kind == NoticeKind::InboundFails {
             all.push(not_accepted(&destination.route, m, notice, failure).on(m));
         } else if !refusing.contains(to) {
+            if destination.route.instances.iter().all(|(end, _)| obstacles.separate(m, end)) {
+                continue;
+            }
             let ends = destination.route.instances.iter().map(|(end, _)| *end).chain([m]);
             let clocks = found.iter().filter(|f| f.id == CLOCK_SKEW);
             let skewed: BTreeSet<_> = clocks.flat_map(|f| &f.nodes).map(String::as_str).collect();
@@ -167,8 +176,9 @@ fn not_taken(notice: &Notice, failure: Option<&Failure>) -> Finding {
              the destination's datacenter"
         }
         _ => {
-            "if you have repaired that, connect again. If the destination's proxy does not \
-             answer, open its port to this host in all firewalls, or restart it"
+            "repair the other findings about both hosts first, and connect again. If the \
+             destination's proxy does not answer, check the route (ip route get ADDRESS), open \
+             its port to this host in all firewalls, or restart it"
         }
     };
     failing(notice, &why, fix)
@@ -208,7 +218,7 @@ fn not_accepted(route: &Route<'_>, m: &Member, notice: &Notice, seen: Option<&Fa
     if seen.is_some() {
         fix = format!(
             "correct what the last attempt names: {fix}. After a repair, this finding stays until \
-             the client connects again"
+             the client connects again, as with 'quorate why -user=USER VIRTUAL-NAME' on its host"
         );
     }
     failing(notice, &(why + &last_error(seen)), &fix)

@@ -142,7 +142,11 @@ pub(super) fn unanswered(
             "all instances have a warning, and dns_config.only_passing leaves them out",
             "repair what their checks warn of, or remove that setting",
         ),
-        _ => ("the agent's token for DNS may not read the service or its nodes", SET_DNS_TOKEN),
+        _ => (
+            "DNS has no answer although the catalog has one, as when the agent's token for DNS \
+             may not read the service or its nodes",
+            SET_DNS_TOKEN,
+        ),
     };
     vec![Finding::fault(NOT_ANSWERED, cause, fix).on(own).observable()]
 }

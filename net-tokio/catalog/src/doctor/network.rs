@@ -10,6 +10,7 @@ use quorate_core::NodeId;
 use super::{
     finding::{CLOCK_SKEW, Finding, blames, listed},
     observation::{self, Observation},
+    obstacles::Obstacles,
     records::removal,
     report::{
         NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
@@ -24,7 +25,10 @@ const FETCH_KEY: &str =
 
 const SET_KEY: &str = "on the host without the current key, stop the agent, rename \
                        serf/local.keyring in data_dir, and start it with that key in encrypt";
-const READ_LOG: &str = "check the load of the host, and the log: journalctl -u quorate";
+const NO_FIREWALL: &str = "if it is open, look for a NAT rule (nft list ruleset) or a wrong route \
+                           (ip route get ADDRESS) at both ends";
+const READ_LOG: &str = "see whether its agent is frozen (ps), overloaded (top) or out of file \
+                        descriptors (journalctl -u quorate), and restart it if so";
 /// The end of a text such as "TCP to port 8300 from other agents", for a port that nobody reaches.
 const FROM_ALL: &str = "from other agents";
 
@@ -82,7 +86,7 @@ pub(super) fn doubts(survey: &Survey) -> impl Iterator<Item = Finding> {
     })
 }
 
-pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
+pub(super) fn examine(survey: &Survey, obstacles: &Obstacles<'_>, found: &mut Vec<Finding>) {
     let mut inbound = BTreeMap::<NodeId, Inbound<'_>>::new();
     // The port of a proxy that does not run is closed without any firewall.
     let stopped = observation::all(survey).filter(|(_, seen)| *seen == Observation::ProxyDown);
@@ -90,6 +94,11 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     for (from, report) in survey.reports() {
         let known = |test: &&PortTest| test.reach != Reach::Unknown && test.port != Port::Unknown;
         for test in report.tests.iter().filter(known) {
+            let is_obstructed = test.reach == Reach::Unreachable
+                && survey.view.member(test.to).is_some_and(|to| obstacles.separate(from, to));
+            if is_obstructed {
+                continue;
+            }
             if test.port != Port::Proxy || !stopped.contains(&test.to) {
                 inbound.entry(test.to).or_default().push((from, test));
             }
@@ -115,6 +124,9 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         match response {
             _ if link.is_some_and(|test| test.reach == Reach::Lossy) => {}
             Response::Missing(Reach::Unknown) if lacks_catalog => {}
+            Response::Missing(Reach::Unknown | Reach::Unreachable)
+                if m.status == Status::Alive
+                    && survey.view.local().is_some_and(|own| obstacles.separate(own, m)) => {}
             // Agents report addresses that send packets with a wrong gossip key. Such packets can
             // be forged, so believe it only if the member at that address also rejects the
             // handshake.
@@ -167,7 +179,12 @@ fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Fin
         Reach::Refused | Reach::Unreachable if is_reached => {
             let asker = survey.view.local().map_or("", |own| own.record.name.as_str());
             let cause = format!("TCP to port {port} from {asker} does not arrive");
-            Finding::fault("port-blocked", cause, allow(port, ""))
+            let fix = format!(
+                "other hosts reach it, so run 'quorate doctor' on a third host or there, which \
+                 examines the route back to {asker}; if that is right, {}",
+                allow(port, "")
+            );
+            Finding::fault("port-blocked", cause, fix)
         }
         Reach::Refused | Reach::Unreachable | Reach::Stranger if gossips => Finding::fault(
             "address-unreachable",
@@ -193,6 +210,13 @@ fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Fin
             "handshake-failed",
             "what answers at its address has another gossip key or datacenter, or is no agent",
             format!("run 'quorate doctor' there; {removal}"),
+        ),
+        Reach::Unknown if is_reached => Finding::fault(
+            "no-answer",
+            "the agent has sent no report in time, although it answers short requests",
+            "run 'quorate doctor' on a third host. If the report arrives there, test whether \
+             large packets from the agent get here (ping -M do -s 1472 ADDRESS), and correct the \
+             MTU; if not, check the load of its host",
         ),
         _ => Finding::fault("no-answer", "the agent has sent no report in time", READ_LOG),
     }
@@ -306,7 +330,7 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
             Finding::fault(
                 "port-blocked",
                 format!("{} {what}", tcp_path(port, end)),
-                allow(port, "tcp"),
+                format!("{}; {NO_FIREWALL}", allow(port, "tcp")),
             )
         }
     };

@@ -82,6 +82,39 @@ pub struct Failure {
     pub error: String,
 }
 
+/// What keeps a host from connecting, according to its own kernel.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// All source ports in this range are in use.
+    NoSourcePort { range: String },
+    /// The process cannot open another socket.
+    NoFiles,
+    /// The routing table rejects the address.
+    NoRoute { ip: IpAddr, error: String },
+    /// The address is in the network of `interface`, but `route` leads elsewhere.
+    Detour { ip: IpAddr, route: String, interface: String },
+    /// The address has a static ARP entry.
+    StaticNeighbor { ip: IpAddr, mac: String, interface: String },
+}
+
+impl Obstacle {
+    /// The address that the obstacle concerns. `None` if it concerns all.
+    pub const fn ip(&self) -> Option<IpAddr> {
+        match self {
+            Self::NoSourcePort { .. } | Self::NoFiles => None,
+            Self::NoRoute { ip, .. }
+            | Self::Detour { ip, .. }
+            | Self::StaticNeighbor { ip, .. } => Some(*ip),
+        }
+    }
+
+    /// Whether no connection can pass. An unusual route or ARP entry can be right, so it is a cause
+    /// only if the address answers other hosts, and this host on no port.
+    pub const fn is_certain(&self) -> bool {
+        !matches!(self, Self::Detour { .. } | Self::StaticNeighbor { .. })
+    }
+}
+
 /// A fact about one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observation {
@@ -126,6 +159,14 @@ pub enum Observation {
     OutboundFailed(Failure),
     /// The destination's proxy has reached no local instance.
     InboundFailed(Failure),
+    /// The destination of a mesh connection from this host has ended it without sending a byte.
+    HungUp { source: String, destination: String },
+    /// The destination of a mesh connection from this host has not answered its data.
+    Unanswered { source: String, destination: String },
+    /// Tests of other hosts have failed, and this host's kernel shows a reason.
+    Obstructed(Obstacle),
+    /// The registered addresses at which the kernel has a listening TCP socket.
+    Listening(Vec<SocketAddr>),
     /// An instance accepts no connections.
     PortClosed(ClosedPort),
     /// The instance with this ID listens only for UDP, so a TCP probe says nothing about it.

@@ -122,7 +122,11 @@ impl<'a> Evidence<'a> {
         self.observations.get(&m.record.id).map_or(&[], Vec::as_slice)
     }
 
-    fn described(&self, m: &Member, is_meant: impl Fn(&Observation) -> bool) -> Vec<Finding> {
+    pub(super) fn described(
+        &self,
+        m: &Member,
+        is_meant: impl Fn(&Observation) -> bool,
+    ) -> Vec<Finding> {
         let meant = self.observed(m).iter().filter(|seen| is_meant(seen));
         meant.filter_map(|seen| describe(m, seen)).collect()
     }
@@ -331,15 +335,20 @@ fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
             Observation::NotAccepting { id, .. } => id == i.id(),
             _ => false,
         }));
-        let is_loopback = matches!(i.address, Address::Ip(ip) if ip.is_loopback());
+        let is_loopback =
+            matches!(i.address, Address::Ip(ip) if ip.is_loopback() || ip.is_unspecified());
         let lacks_port = || {
             i.port == 0
                 && i.record().extra("SocketPath").is_none()
                 && known.survey.view.services.secure_listing(service).is_none()
         };
         let (cause, fix) = match route.way {
+            _ if i.port != 0 && is_malformed(&i.record().address) => (
+                "an address that is neither an IP address nor a host name",
+                "register it again, without a port, scheme, prefix length or space in its address",
+            ),
             Way::Direct if is_loopback && is_networked(m) => (
-                "a loopback address, so other hosts connect to themselves",
+                "a loopback or wildcard address, so other hosts connect to themselves",
                 "register it without an address, and let it listen on the address of its host",
             ),
             Way::Mesh if lacks_port() => (
@@ -352,5 +361,18 @@ fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         found
             .push(Finding::fault("address-unusable", cause, fix).on(m).about(service).observable());
     }
+    if found.is_empty() && route.way == Way::Mesh && !known.healthy(route).is_empty() {
+        for m in &route.hosts {
+            found.extend(known.described(m, |seen| match seen {
+                Observation::HungUp { destination, .. } => same(destination, service),
+                _ => false,
+            }));
+        }
+    }
     found
+}
+
+/// Whether DNS cannot answer with a registered address, as with `10.0.0.7:80` or a URL.
+pub fn is_malformed(address: &str) -> bool {
+    address.contains([':', '/', ' ', ',']) && address.parse::<std::net::IpAddr>().is_err()
 }

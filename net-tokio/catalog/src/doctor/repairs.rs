@@ -14,6 +14,7 @@ pub(super) const AGENT_TOKEN: &str = "agent-token";
 pub(super) const CLIENT_TOKEN: &str = "client-token";
 pub(super) const INTENTION_DENIES: &str = "intention-denies";
 pub(super) const CALLER_UNIDENTIFIED: &str = "caller-unidentified";
+const NO_REPLY: &str = "no-reply";
 pub(super) const START_PROXY: &str = "run 'quorate connect proxy' on that host, as with \
                                       'systemctl restart quorate-proxy'; 'journalctl -u \
                                       quorate-proxy' shows why it has stopped";
@@ -34,7 +35,7 @@ fn audience(m: &Member, seen: &Observation) -> Audience {
         Observation::Denied(denial) if denied(denial).severity == Severity::Advice => {
             Audience::Reminders
         }
-        Observation::ClientTokenRefused { .. } => Audience::Reminders,
+        Observation::ClientTokenRefused { .. } | Observation::HungUp { .. } => Audience::Reminders,
         // Agents on loopback addresses share a host, and often have services only as examples.
         Observation::PortClosed(ClosedPort { is_usual: matters, .. })
         | Observation::VirtualIpsFail { is_needed: matters, .. }
@@ -42,7 +43,9 @@ fn audience(m: &Member, seen: &Observation) -> Audience {
         {
             Audience::Paths
         }
-        Observation::LeftOut { .. } | Observation::NotAccepting { .. } => Audience::Paths,
+        Observation::LeftOut { .. }
+        | Observation::NotAccepting { .. }
+        | Observation::Unanswered { .. } => Audience::Paths,
         _ => Audience::Findings,
     }
 }
@@ -89,8 +92,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
             "dns-unreachable",
             format!("DNS queries from the host to its agent at {addr} get no answer"),
             format!(
-                "let the firewall accept everything on lo, and stop any other program on that \
-                 port: nft list ruleset; ss -lunp sport = {}",
+                "let the firewall accept everything on lo, and remove a NAT rule or program that \
+                 takes that port: nft list ruleset; ss -lunp sport = {}",
                 addr.port()
             ),
         ),
@@ -138,7 +141,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
             "resume or restart the program (ss -ltnp), and give it a health check that needs an \
              answer, such as an HTTP check",
         )
-        .about(service),
+        .about(service)
+        .observable(),
         Observation::ProxyPortClosed { service, addr, error } => Finding::fault(
             "proxy-port",
             format!("the proxy of {service} cannot listen on {addr}: {error}"),
@@ -156,7 +160,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
             "virtual-ips-unreachable",
             "the host's firewall keeps connections to virtual IPs (240.0.0.0/8) from its proxy",
             "accept everything on the interface lo, as with 'ufw allow in on lo', or with 'iif lo \
-             accept' and 'oif lo accept' at the start of the chains of nftables",
+             accept' and 'oif lo accept' at the start of the chains of nftables; exempt 240.0.0.0/8 \
+             from NAT rules",
         ),
         Observation::LeftOut { service, error } => Finding::fault(
             "service-left-out",
@@ -176,7 +181,33 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         .about(service),
         Observation::Denied(denial) => denied(denial),
         Observation::PortClosed(port) => closed(port),
+        Observation::HungUp { source, destination } => Finding::advice(
+            NO_REPLY,
+            format!(
+                "the mesh delivers the connections of {source}, but {destination} closes them at \
+                 once, without sending a byte"
+            ),
+            format!(
+                "if {destination} has a list of allowed clients, add 240.0.0.0/8: the host proxy \
+                 connects from there, not from 127.0.0.1. Otherwise, its log shows whether it \
+                 expects TLS, is at its limit of clients, or crashes"
+            ),
+        )
+        .about(source)
+        .about(destination),
+        Observation::Unanswered { source, destination } => Finding::advice(
+            NO_REPLY,
+            format!("{source} has sent data, and {destination} has sent nothing back"),
+            format!(
+                "if {destination} should answer, try it on its own host: if it hangs there, too, \
+                 restart it, or repair what it waits for; if not, check the MTU between the hosts"
+            ),
+        )
+        .about(source)
+        .about(destination),
         Observation::OutboundFailed(_)
+        | Observation::Obstructed(_)
+        | Observation::Listening(_)
         | Observation::InboundFailed(_)
         | Observation::Domain { .. }
         | Observation::SkippedServices(_)

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use serde::{Deserialize, Serialize};
@@ -14,9 +14,10 @@ use super::{
     finding::{CHECK_FAILING, Finding, Severity, listed, merge},
     name,
     observation::{Denial, Observation, Way},
+    obstacles::answering,
     path::{Evidence, HOST_LEFT, NO_INSTANCE, Route, StepResult},
     reader::Reader,
-    report::{Survey, is_networked},
+    report::{Reach, Response, Survey, is_networked},
 };
 use crate::{
     dns::meaning::Meaning,
@@ -31,6 +32,8 @@ const MAX_PROBED_PORTS: usize = 32;
 pub struct Inquiry {
     /// The agent's DNS domain.
     pub domain: String,
+    /// Where the agent serves DNS. Empty if the caller may not read the agent's settings.
+    pub dns_addrs: Vec<SocketAddr>,
     /// What the name asks for.
     pub meaning: Meaning,
     /// Whether the name was given as a DNS name, and not as that of a service or node.
@@ -56,8 +59,8 @@ pub struct Inquiry {
 }
 
 /// An instance that should accept TCP connections.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
 pub struct ExpectedPort {
     /// The node of the instance.
     pub node: String,
@@ -65,9 +68,25 @@ pub struct ExpectedPort {
     pub address: String,
     /// The port of the instance.
     pub port: u16,
-    /// Whether the instance's agent has found a program that listens there.
-    #[serde(rename = "Listens")]
-    pub is_listening: bool,
+    /// Whether the instance's agent has found a program that listens there, if it has looked.
+    pub listens: Option<bool>,
+    /// Who reaches the agent at the instance's address.
+    pub contact: Contact,
+}
+
+/// Who reaches the agent at an address. That tells a fault of one port from one between two hosts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Contact {
+    /// The local agent has just reached that agent.
+    Direct,
+    /// The local agent has not reached that agent, but another one has.
+    OnlyOthers,
+    /// The address is not that of the instance's agent.
+    OtherAddress,
+    /// Nobody is known to reach that agent.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// The answer of `/v1/quorate/path`.
@@ -91,6 +110,8 @@ pub struct Trace {
     pub findings: Vec<Finding>,
     /// The addresses that the caller's resolver may return. Empty if it need not be tested.
     pub addresses: BTreeSet<IpAddr>,
+    /// Where the agent serves DNS. Empty if the caller may not read the agent's settings.
+    pub dns_addrs: Vec<SocketAddr>,
     /// The ports that the caller can test from its own host.
     pub ports: Vec<ExpectedPort>,
     /// What no probe and no health check has shown to work.
@@ -139,9 +160,21 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         is_protected: asked.is_protected,
         findings: merge(others.cloned()),
         untested: untested(asked, &healthy),
+        dns_addrs: asked.dns_addrs.clone(),
         steps,
         ..Trace::default()
     };
+    // Some protocols have no replies, so silence makes no step fail.
+    if trace.is_mesh && trace.steps.iter().all(|step| step.findings.is_empty()) {
+        let is_silent = |seen: &Observation| match seen {
+            Observation::Unanswered { destination, .. } => {
+                destination.eq_ignore_ascii_case(&asked.service)
+            }
+            _ => false,
+        };
+        let silent = route.hosts.iter().flat_map(|m| known.described(m, is_silent));
+        trace.findings.extend(merge(silent.filter(|f| reader.may_read(f))));
+    }
     // An agent on a loopback address serves experiments, in which addresses are often made up.
     if !view.local().is_some_and(is_networked) {
         return trace;
@@ -161,15 +194,38 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
             let udp = Observation::UdpOnly { id: i.id().to_owned() };
             i.port != 0 && !i.has_tag("udp") && !known.observed(m).contains(&udp)
         };
+        let answering = answering(survey);
+        let contact = |m: &Member, i: &Instance| match survey.responses.get(&m.record.id) {
+            _ if m.external.is_some() || address(m, i) != m.address() => Contact::OtherAddress,
+            Some(Response::Report(..)) => Contact::Direct,
+            Some(Response::Missing(Reach::Unreachable | Reach::Refused))
+                if answering.contains(&m.record.addr.ip()) =>
+            {
+                Contact::OnlyOthers
+            }
+            _ => Contact::Unknown,
+        };
         let ports = healthy.iter().filter(|(m, i)| is_tcp(m, i)).map(|(m, i)| ExpectedPort {
             node: m.record.name.to_string(),
             address: address(m, i),
             port: i.port,
-            is_listening: is_examined(m) && address(m, i) == m.address(),
+            listens: listens(&known, m, i),
+            contact: contact(m, i),
         });
         trace.ports = ports.take(MAX_PROBED_PORTS).collect();
     }
     trace
+}
+
+fn listens(known: &Evidence<'_>, m: &Member, i: &Instance) -> Option<bool> {
+    let addr = SocketAddr::new(address(m, i).parse().ok()?, i.port);
+    known.observed(m).iter().find_map(|seen| match seen {
+        Observation::Listening(all) if all.contains(&addr) => Some(true),
+        Observation::PortClosed(port) if port.addr == addr && port.way == Way::Direct => {
+            Some(false)
+        }
+        _ => None,
+    })
 }
 
 fn untested(asked: &Inquiry, healthy: &[(&Member, &Instance)]) -> Vec<String> {
@@ -188,9 +244,6 @@ fn untested(asked: &Inquiry, healthy: &[(&Member, &Instance)]) -> Vec<String> {
             asked.service,
             listed(nodes)
         ));
-    }
-    if asked.way == Way::Mesh {
-        all.push("a whole connection as the program's user: let it try, and ask again".to_owned());
     }
     all
 }

@@ -86,7 +86,7 @@ pub mod kernel {
     };
 
     use crate::sys::BorrowedSocket;
-    pub use crate::types::{LOOPBACK, NETWORK, Owner, SOURCES_V6};
+    pub use crate::types::{LOOPBACK, NETWORK, NextHop, Owner, SOURCES_V6};
 
     fn none<T>() -> io::Result<T> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "they need Linux"))
@@ -122,6 +122,18 @@ pub mod kernel {
 
     pub fn may_use_sources() -> bool {
         false
+    }
+
+    pub fn next_hop(_: IpAddr) -> Option<NextHop> {
+        None
+    }
+
+    pub fn connect_as(
+        _: crate::types::User,
+        _: SocketAddr,
+        _: std::time::Duration,
+    ) -> io::Result<std::net::TcpStream> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     pub fn local_interface(_: IpAddr) -> Option<u32> {

@@ -1,5 +1,6 @@
 //! Kernel support for the mesh proxy: routes virtual IPs to it, and finds who owns a socket.
 //!
+//! - `as_user` connects as another user.
 //! - `extras` sets up the parts without which virtual addresses still work.
 //! - `nftables` keeps published ports and other users away from virtual addresses.
 //! - `openers` records who opens a connection.
@@ -7,6 +8,7 @@
 //! - `routes` reads and changes routes and addresses.
 //! - `netlink` sends requests, and asks who owns a socket.
 
+mod as_user;
 mod bpf;
 mod extras;
 mod netlink;
@@ -15,10 +17,11 @@ mod openers;
 mod routes;
 
 pub use self::{
+    as_user::connect_as,
     bpf::{attach, has_listener, may_use_sources, prepare},
     extras::{prepare_extras, remove, restore_rules},
     netlink::owner,
     openers::opener,
-    routes::{check_addresses, local_interface},
+    routes::{check_addresses, local_interface, next_hop},
 };
-pub use crate::types::{LOOPBACK, NETWORK, Owner, SOURCES_V6};
+pub use crate::types::{LOOPBACK, NETWORK, NextHop, Owner, SOURCES_V6};

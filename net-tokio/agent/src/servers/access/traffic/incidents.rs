@@ -58,11 +58,26 @@ impl RecentIncidents {
                 self.denials.insert(pair, Instant::now());
             }
         }
+        if !count.is_incoming {
+            self.note_answers(count);
+        }
         if count.connections > 0 && !count.is_incoming {
             self.incidents.retain(|_, (old, _)| {
                 let mut services = old.candidates.iter().chain(&old.former);
                 old.other != count.destination || !services.any(|name| *name == count.source)
             });
+        }
+    }
+
+    /// Keeps track of whether a destination answers the programs of this host.
+    fn note_answers(&mut self, count: &Count) {
+        let Count { source, destination, .. } = count;
+        if count.received > 0 || count.failed > 0 || count.refused > 0 {
+            for kind in [IncidentKind::HungUp, IncidentKind::Unanswered] {
+                self.incidents.remove(&(kind, source.clone(), destination.clone()));
+            }
+        } else if count.connections > 0 && count.sent > 0 {
+            self.add(Incident::new(IncidentKind::Unanswered, source, destination, ""));
         }
     }
 

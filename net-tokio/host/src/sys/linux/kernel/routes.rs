@@ -10,9 +10,12 @@ use nix::{ifaddrs::getifaddrs, libc, net::if_::if_indextoname};
 
 use super::{
     LOOPBACK, SOURCES_V6,
-    netlink::{REPLACE, ThreadSocket, ask_kept, attribute, change, find, message, octets, search},
+    netlink::{
+        REPLACE, ThreadSocket, ask, ask_kept, attribute, change, find, message, octets, open,
+        search,
+    },
 };
-use crate::types::NETWORK;
+use crate::types::{NETWORK, NextHop};
 
 /// Bytes of a route before its attributes (`struct rtmsg`).
 const ROUTE: usize = 12;
@@ -127,4 +130,20 @@ pub fn local_interface(ip: IpAddr) -> Option<u32> {
         return None;
     }
     find(&route, ROUTE, libc::RTA_OIF).map(u32::from_ne_bytes)
+}
+
+/// The route that packets to `ip` take, as `ip route get` shows it. `None` if there is no route.
+pub fn next_hop(ip: IpAddr) -> Option<NextHop> {
+    let (family, address) = octets(ip);
+    let mut request = vec![family, 8 * address.len() as u8];
+    request.resize(ROUTE, 0);
+    request.extend(attribute(libc::RTA_DST, &address));
+    let route = ask(&open(None).ok()?, &message(libc::RTM_GETROUTE, 0, &request)).ok()?;
+    let index = find(&route, ROUTE, libc::RTA_OIF).map(u32::from_ne_bytes)?;
+    let gateway = match ip {
+        IpAddr::V4(_) => find::<4>(&route, ROUTE, libc::RTA_GATEWAY).map(IpAddr::from),
+        IpAddr::V6(_) => find::<16>(&route, ROUTE, libc::RTA_GATEWAY).map(IpAddr::from),
+    };
+    let interface = if_indextoname(index).ok()?.to_string_lossy().into_owned();
+    Some(NextHop { interface, gateway })
 }
