@@ -5,6 +5,10 @@
 //! the request again with a [`Proof`]. Binding rules say what the new ACL token may do.
 
 mod config;
+#[doc(hidden)]
+pub mod oidc;
+
+use std::collections::BTreeMap;
 
 use crate::{
     debug::shows,
@@ -26,7 +30,7 @@ pub use config::{Config, Jwt, KeySource, Kubernetes};
 pub struct Method {
     /// The name.
     pub name: String,
-    /// `jwt` or `kubernetes`.
+    /// `jwt`, `kubernetes` or `oidc`.
     pub kind: String,
     pub(crate) display_name: String,
     pub(crate) description: String,
@@ -51,8 +55,8 @@ shows!(Method { name });
 pub struct Question {
     /// The auth method with which to verify the token.
     pub method: Method,
-    /// The bearer token to verify, such as a JWT. With `None`, the agent only checks that the auth
-    /// method works.
+    /// The bearer token to verify, such as a JWT. With `None`, the agent carries out the request's
+    /// step of an OIDC login, or for other requests only checks that the auth method works.
     pub bearer: Option<String>,
 }
 
@@ -71,6 +75,16 @@ pub struct Proof {
 /// The claims about the owner of a bearer token, in groups, such as `{"value": {"name": "web"}}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity(pub(crate) Value);
+
+/// Who has logged in with OIDC. An [`Identity`] has it in a group that binding rules cannot read.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Person {
+    pub(crate) name: String,
+    /// The provider's ID of the person, which unlike the name is unique and never changes.
+    pub(crate) subject: String,
+    /// The `Meta` with which the login has begun.
+    pub(crate) meta: BTreeMap<String, String>,
+}
 
 const JWT: &[Field] = &[Field("value", Kind::Map), Field("list", Kind::Lists)];
 const KUBERNETES: &[Field] = &[Field(
@@ -106,9 +120,15 @@ impl Method {
         Config::parse(&self.kind, &self.config)
     }
 
+    /// The client's settings, if the auth method has the type `oidc`.
+    pub(crate) fn oidc_client(&self) -> Option<oidc::Client> {
+        let Ok(Config::Jwt(jwt)) = self.parse_config() else { return None };
+        jwt.client
+    }
+
     /// The fields that the selectors of binding rules can use.
     pub(crate) fn fields(&self) -> &'static [Field] {
-        if self.kind == "jwt" { JWT } else { KUBERNETES }
+        if self.kind == "kubernetes" { KUBERNETES } else { JWT }
     }
 
     /// A placeholder identity with a value for every claim that this auth method maps. It serves to
@@ -131,7 +151,11 @@ impl Method {
     }
 
     /// The name of the ACL token for a login by `identity`, rendered from `TokenNameFormat`.
+    /// Without a format, a person's token has the person's name.
     pub(crate) fn token_name(&self, identity: &Identity) -> Result<String, BindNameError> {
+        if self.name_format.is_empty() {
+            return Ok(identity.person().name);
+        }
         let known = self.anybody();
         interpolate(&self.name_format, |name| match name {
             "auth_method_name" => Some(self.name.clone()),
@@ -164,6 +188,11 @@ impl Identity {
         Self(serde_json::json!({
             "serviceaccount": { "namespace": namespace, "name": name, "uid": uid }
         }))
+    }
+
+    /// The person who has logged in. All fields are empty for the login of a program.
+    pub(crate) fn person(&self) -> Person {
+        Person::deserialize(&self.0["person"]).unwrap_or_default()
     }
 
     /// The value of the variable `name`, or an empty text if this identity lacks it. `None` if the

@@ -11,6 +11,7 @@
 //! - `routes` has the table of requests, and answers them.
 //! - `route` says what the columns of that table mean.
 //! - `primary` copies tokens, policies and roles to other datacenters.
+//! - `oidc` lets people log in at an OIDC provider.
 //! - `login` exchanges a bearer token of another system for an ACL token.
 //! - `method` has the auth methods.
 //! - `binding` has the binding rules of auth methods.
@@ -54,6 +55,7 @@ mod login;
 pub(crate) mod method;
 mod migration;
 mod names;
+mod oidc;
 mod operation;
 mod pair;
 mod policy;

@@ -1,6 +1,8 @@
 //! `acl`: tokens, policies, roles, auth methods and binding rules.
 
+mod callback;
 mod login;
+mod oidc;
 mod show;
 mod suggest;
 mod templates;

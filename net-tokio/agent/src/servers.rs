@@ -50,6 +50,7 @@ pub(crate) mod tests;
 mod trust;
 
 use std::{
+    ops::ControlFlow,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -389,8 +390,8 @@ impl Store {
                 let request = Request::Manage(Box::new(request));
                 match self.hand_in(Call { request, caller: caller.clone(), attempt }).await? {
                     Response::Ask(question) => match self.find_out(*question, &asked).await {
-                        Ok(found) => proof = Some(found),
-                        Err(e) => return Some(Response::Managed(0, Managed::failed(e))),
+                        ControlFlow::Continue(found) => proof = Some(found),
+                        ControlFlow::Break(answer) => return Some(Response::Managed(0, answer)),
                     },
                     Response::AskPrimary(name) => {
                         return Some(self.forward_change(&caller, &name, &asked).await);
@@ -415,16 +416,18 @@ impl Store {
     }
 
     /// Verifies a login or signs a certificate for the store, which does no IO or signing itself.
-    async fn find_out(&self, question: Question, asked: &Manage) -> Result<Proof, String> {
+    /// Breaks with the response if the store has nothing more to do.
+    async fn find_out(&self, question: Question, asked: &Manage) -> ControlFlow<Managed, Proof> {
         match question {
             Question::Login(question) => {
-                let proof = self.logins.answer(question).await.map_err(|e| e.to_string())?;
-                Ok(Proof::Login(Box::new(proof)))
+                let proof = self.logins.handle(question, asked).await?;
+                ControlFlow::Continue(Proof::Login(Box::new(proof)))
             }
             Question::Sign(order) => {
-                service::make_for_host(order, &self.domain, SignLeaf::host_of(asked))
-                    .map(|made| Proof::Made(Box::new(made)))
-                    .map_err(|e| e.to_string())
+                match service::make_for_host(order, &self.domain, SignLeaf::host_of(asked)) {
+                    Ok(made) => ControlFlow::Continue(Proof::Made(Box::new(made))),
+                    Err(e) => ControlFlow::Break(Managed::failed(e.to_string())),
+                }
             }
         }
     }

@@ -40,7 +40,7 @@ const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
 /// The names of the secret fields in the `Config` of an auth method or CA. They are in lower case
 /// without underscores, and keys are compared in that form, because a stored `Config` spells its
 /// keys as the client did.
-const SECRET_SETTINGS: [&str; 2] = ["serviceaccountjwt", "privatekey"];
+const SECRET_SETTINGS: [&str; 3] = ["serviceaccountjwt", "oidcclientsecret", "privatekey"];
 const HIDDEN: &str = "<hidden>";
 
 /// Whether a client gets the whole response, or the response with its secrets hidden.
@@ -170,7 +170,9 @@ mod tests {
 
     #[test]
     fn the_secret_of_an_auth_method_is_hidden_in_any_spelling() {
-        for key in ["ServiceAccountJWT", "serviceaccountjwt", "service_account_jwt"] {
+        for key in
+            ["ServiceAccountJWT", "serviceaccountjwt", "service_account_jwt", "OIDCClientSecret"]
+        {
             let method = |jwt: &str| serde_json::json!({ "Config": { "Host": "a", key: jwt } });
             let reply = Reply::json(&method("secret"), Layout::Compact);
             let shown = Admitted::WithoutSecrets.apply(reply).body;

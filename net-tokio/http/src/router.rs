@@ -189,6 +189,10 @@ pub(crate) fn without_secrets(uri: &Uri) -> String {
         Some((at, _)) if path.starts_with("/v1/acl/") => format!("{}...", &path[..=at]),
         _ => path.to_string(),
     };
+    // The query of the web UI can have the authorization code of an OIDC login.
+    if path.starts_with("/ui/oidc/") {
+        return path;
+    }
     let shown = |pair| {
         let name = str::split(pair, '=').next().unwrap_or_default();
         let is_secret = percent_decode(name).is_none_or(|name| name == "token");

@@ -2,7 +2,11 @@
 // Logging in and out. Another token reloads every tab, so no data of the previous token remains.
 // Only a tab with unsaved text stays after a login in another one, and uses the new token.
 
-import { access, describe, send, UNKNOWN_TOKEN } from './api.js';
+import { access, describe, Refused, send, UNKNOWN_TOKEN } from './api.js';
+import { h } from './dom.js';
+import { beginLogin, endLogin, loadMethods, loginFailure, takeLoginFailure } from './sso.js';
+
+const METHODS_RETRY_MS = 5000;
 
 /** @param {string} id */
 const element = id => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -14,6 +18,7 @@ const input = /** @type {HTMLInputElement} */ (element('token'));
  */
 export let ownToken;
 let isLeaving = false;
+let hasAskedForMethods = false;
 
 /** @param {boolean} keepsView An address can contain a name that only the old token may read. */
 const reload = keepsView => {
@@ -42,11 +47,26 @@ const refusal = async token => {
 
 /** Who is logged in. Empty: nobody. */
 export const whoText = () => !access.token ? '' : access.isUnknown ? 'Invalid token'
-  : ownToken?.Description || ownToken?.AccessorID.slice(0, 8) || 'Logged in';
+  : ownToken?.Name || ownToken?.Description || ownToken?.AccessorID.slice(0, 8) || 'Logged in';
+
+/** Adds a button for each OIDC provider. Only the leader knows them, so this may take retries. */
+const offerProviders = async () => {
+  hasAskedForMethods = true;
+  try {
+    const buttons = (await loadMethods()).map(({ Name, DisplayName }) =>
+      h('button', { type: 'button', value: Name }, `Log in with ${DisplayName || Name}`));
+    element('providers').replaceChildren(...buttons);
+  } catch (error) {
+    const isFinal = error instanceof Refused && error.status < 500;
+    if (!isFinal) setTimeout(offerProviders, METHODS_RETRY_MS);
+  }
+};
 
 /** Updates the header. It has the login field only while no valid token is logged in. */
 export const showLogin = () => {
-  element('access').hidden = access.token ? !access.isUnknown : !access.isOn;
+  const needsLogin = access.token ? access.isUnknown : access.isOn;
+  element('access').hidden = element('providers').hidden = !needsLogin;
+  if (needsLogin && !hasAskedForMethods) offerProviders();
   element('account').hidden = !access.token;
   element('who').textContent = element('who').title = whoText();
 };
@@ -69,8 +89,20 @@ export const startLogin = (hasDrafts, onChange) => {
     reload(true);
   });
   input.addEventListener('input', () => element('refusal').replaceChildren());
+  element('refusal').textContent = takeLoginFailure();
+  element('providers').addEventListener('click', async ({ target }) => {
+    if (!(target instanceof HTMLButtonElement) || !mayLeave()) return;
+    try {
+      const address = await beginLogin(target.value);
+      isLeaving = true;
+      location.assign(address);
+    } catch (error) {
+      element('refusal').textContent = loginFailure(error);
+    }
+  });
   element('logout').addEventListener('click', () => {
     if (!mayLeave()) return;
+    endLogin();
     localStorage.removeItem('token');
     reload(false);
   });

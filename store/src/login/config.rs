@@ -1,6 +1,6 @@
 //! Parses the configuration of auth methods, and checks the claims of JWTs against it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     debug::shows,
@@ -8,7 +8,7 @@ use crate::{
 };
 use serde_json::{Map, Value, json};
 
-use super::Identity;
+use super::{Identity, Person, oidc};
 
 /// The assumed lifetime of a JWT without `exp`, or without `nbf` and `iat`, in seconds, as in
 /// Consul.
@@ -22,7 +22,8 @@ const ALGORITHMS: [&str; 10] =
 /// The configuration of a login method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Config {
-    /// JSON Web Tokens, which are verified with the issuer's public keys.
+    /// JSON Web Tokens, which are verified with the issuer's public keys. For the type `oidc`,
+    /// these are the provider's ID tokens.
     Jwt(Box<Jwt>),
     /// Tokens of Kubernetes service accounts, which the Kubernetes API verifies.
     Kubernetes(Kubernetes),
@@ -48,6 +49,9 @@ pub struct Jwt {
     pub keys: KeySource,
     /// The accepted algorithms. Empty: all.
     pub algorithms: Vec<String>,
+    /// The further settings of an auth method of type `oidc`.
+    #[doc(hidden)]
+    pub client: Option<oidc::Client>,
     audiences: Vec<String>,
     issuer: String,
     /// `ClaimMappings`: each claim's name, and the variable under which binding rules see it.
@@ -78,9 +82,12 @@ impl Config {
     pub(super) fn parse(kind: &str, config: &Value) -> Result<Self, BodyError> {
         let object = Field { name: "Config", value: config.clone() }.object()?;
         match kind {
-            "jwt" => jwt(object).map(|jwt| Self::Jwt(Box::new(jwt))),
+            "jwt" => jwt(object, None).map(|jwt| Self::Jwt(Box::new(jwt))),
+            "oidc" => {
+                jwt(object, Some(oidc::Client::default())).map(|jwt| Self::Jwt(Box::new(jwt)))
+            }
             "kubernetes" => kubernetes(object).map(Self::Kubernetes),
-            _ => Err("Type should be one of: [jwt kubernetes]".into()),
+            _ => Err("Type should be one of: [jwt kubernetes oidc]".into()),
         }
     }
 }
@@ -95,8 +102,9 @@ fn seconds(field: Field<'_>) -> Result<i64, BodyError> {
     Ok(i64::try_from(time.as_secs()).unwrap_or(i64::MAX / 4))
 }
 
-fn jwt(object: Map<String, Value>) -> Result<Jwt, BodyError> {
-    let mut jwt = Jwt::default();
+/// Parses the settings of the type `jwt`, or with an empty `client` those of the type `oidc`.
+fn jwt(object: Map<String, Value>, client: Option<oidc::Client>) -> Result<Jwt, BodyError> {
+    let mut jwt = Jwt { client, ..Jwt::default() };
     let mut jwks_ca = String::new();
     let mut oidc_ca = String::new();
     reader::each(object, |name, field| {
@@ -115,10 +123,29 @@ fn jwt(object: Map<String, Value>) -> Result<Jwt, BodyError> {
             "expirationleeway" => jwt.leeway_end = seconds(field)?,
             "notbeforeleeway" => jwt.leeway_start = seconds(field)?,
             "clockskewleeway" => jwt.skew = seconds(field)?,
-            _ => return Ok(reader::is_empty(&field.value)),
+            _ => {
+                let Some(client) = &mut jwt.client else {
+                    return Ok(reader::is_empty(&field.value));
+                };
+                return client.read(name, field);
+            }
         }
         Ok(true)
     })?;
+    if let Some(client) = &jwt.client {
+        client.validate(&jwt.keys.provider)?;
+        for (is_set, name) in [
+            (!jwt.keys.set.is_empty(), "JWKSURL"),
+            (!jwt.keys.given.is_empty(), "JWTValidationPubKeys"),
+            (!jwt.issuer.is_empty(), "BoundIssuer"),
+            (jwt.leeway_end != 0, "ExpirationLeeway"),
+            (jwt.leeway_start != 0, "NotBeforeLeeway"),
+        ] {
+            if is_set {
+                return Err(format!("'{name}' must not be set for type \"oidc\"").into());
+            }
+        }
+    }
     let keys = &mut jwt.keys;
     let sources = [!keys.given.is_empty(), !keys.set.is_empty(), !keys.provider.is_empty()];
     if sources.iter().filter(|is_set| **is_set).count() != 1 {
@@ -237,6 +264,40 @@ impl Jwt {
             lists.insert(to.clone(), json!(all?));
         }
         Ok(Identity(json!({ "value": values, "list": lists })))
+    }
+
+    /// Validates the claims of an OIDC ID token whose signature the caller has verified.
+    #[doc(hidden)]
+    pub fn check_id_token(
+        &self,
+        claims: &Value,
+        expected: oidc::Expected<'_>,
+        now: i64,
+    ) -> Result<(), ClaimError> {
+        let client = self.client.as_ref().ok_or(ClaimError::Invalid("the type is not oidc"))?;
+        client.check(claims, expected, &self.audiences).map_err(ClaimError::Invalid)?;
+        self.check_time(claims, now)
+    }
+
+    /// Whether `claims` has every claim that binding rules can use.
+    #[doc(hidden)]
+    pub fn has_mapped_claims(&self, claims: &Value) -> bool {
+        self.values.iter().chain(&self.lists).all(|(name, _)| claim(claims, name).is_some())
+    }
+
+    /// Like [`Jwt::identity`], for a person who has begun an OIDC login with `meta`.
+    #[doc(hidden)]
+    pub fn person(
+        &self,
+        claims: &Value,
+        meta: BTreeMap<String, String>,
+        now: i64,
+    ) -> Result<Identity, ClaimError> {
+        let mut identity = self.identity(claims, now)?;
+        let subject = text("sub", &claims["sub"])?;
+        let person = Person { name: oidc::person(claims).to_owned(), subject, meta };
+        identity.0["person"] = json!(person);
+        Ok(identity)
     }
 
     fn check_time(&self, claims: &Value, now: i64) -> Result<(), ClaimError> {

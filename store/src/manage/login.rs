@@ -84,9 +84,14 @@ fn bound_grants(
 /// Exchanges a bearer token of another system, such as a JWT, for a new ACL token.
 pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let wanted: LoginRequest = reader::parse(&request.body).map_err(decoding("Login"))?;
-    let method: Method = cx.record("method", &wanted.method).ok_or_else(|| {
-        Managed::denied(format!("ACL not found: there is no auth method {:?}", wanted.method))
-    })?;
+    let method = method(cx, &wanted.method)?;
+    // An ID token alone does not show that its bearer is the one who has logged in.
+    if method.kind == "oidc" {
+        return Err(Managed::wrong(format!(
+            "the auth method {:?} has the type oidc, and takes no bearer token; log in without one",
+            method.name
+        )));
+    }
     let bearer = wanted.bearer.trim();
     if bearer.is_empty() {
         return Err(Managed::failed("missing jwt"));
@@ -94,13 +99,38 @@ pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let Some(identity) = request.identity(&method) else {
         return ask_provider(method, Some(bearer.into()));
     };
-    let (grants, roles) = bound_grants(cx, &method, identity)?;
-    let mut description = "token created via login".to_owned();
-    if !wanted.meta.is_empty() {
-        description += &format!(": {}", json!(wanted.meta));
+    let description = with_meta("token created via login".to_owned(), &wanted.meta)?;
+    issue(cx, request, method, identity, description)
+}
+
+/// The auth method that a login names.
+pub(super) fn method(cx: &PlanContext<'_>, name: &str) -> Result<Method, Managed> {
+    cx.record("method", name)
+        .ok_or_else(|| Managed::denied(format!("ACL not found: there is no auth method {name:?}")))
+}
+
+/// Adds the `Meta` of a login to the description of its token.
+pub(super) fn with_meta(
+    mut description: String,
+    meta: &BTreeMap<String, String>,
+) -> Result<String, Managed> {
+    if !meta.is_empty() {
+        description += &format!(": {}", json!(meta));
         check_length("the token's description with Meta", &description, MAX_DESCRIPTION_BYTES)
             .map_err(Managed::wrong)?;
     }
+    Ok(description)
+}
+
+/// Creates the token that the binding rules give to a verified identity.
+pub(super) fn issue(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    method: Method,
+    identity: &Identity,
+    description: String,
+) -> Planned {
+    let (grants, roles) = bound_grants(cx, &method, identity)?;
     let token = Token {
         name: method.token_name(identity).map_err(|e| Managed::failed(e.to_string()))?,
         accessor: request.id(0),

@@ -79,8 +79,8 @@ fn problem(m: &Method, lifetime: Duration) -> Option<String> {
     if !is_name(&m.name, 128) {
         return invalid(&format!("invalid Name. {}", rule(&m.name, 128)));
     }
-    if !matches!(m.kind.as_str(), "jwt" | "kubernetes") {
-        return invalid("Type should be one of: [jwt kubernetes]");
+    if !matches!(m.kind.as_str(), "jwt" | "kubernetes" | "oidc") {
+        return invalid("Type should be one of: [jwt kubernetes oidc]");
     }
     if !matches!(m.locality.as_str(), "" | "local" | "global") {
         return invalid("TokenLocality should be one of 'local' or 'global'");

@@ -303,7 +303,7 @@ pub(super) fn answer(value: &Value) -> Planned {
 }
 
 /// Asks the agent on the leader to verify a bearer token with the auth method's provider. Without a
-/// token, the agent only checks that the method works.
+/// token, the agent carries out a step of an OIDC login, or only checks that the method works.
 pub(super) fn ask_provider(method: login::Method, bearer: Option<String>) -> Planned {
     Ok(Plan::Ask(Box::new(Question::Login(login::Question { method, bearer }))))
 }

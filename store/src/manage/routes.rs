@@ -15,7 +15,7 @@ use super::{
         invitation::{self, InvitationTerms},
         key_rotation,
     },
-    intention, legacy_acl, login, method, migration, names,
+    intention, legacy_acl, login, method, migration, names, oidc,
     operation::{self, Handled, Step},
     pair, policy, primary, query,
     request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, delete, done},
@@ -424,6 +424,16 @@ routes! {
         "get a token for one of another system: `{\"AuthMethod\": ..., \"BearerToken\": ...}`";
     POST "/v1/acl/logout" Token, Deletes, Copied, Acls, Here => |cx, _| login::logout(cx),
         "delete the token of the request";
+    GET "/v1/acl/oidc/methods" Public, Shows, Stays, Acls, Here => |cx, _| oidc::methods(cx),
+        "the auth methods with which people can log in";
+    POST "/v1/acl/oidc/auth-url" Public, Changes, Copied, Acls, Here => oidc::step,
+        "begin an OIDC login, and get the address for the browser";
+    POST "/v1/acl/oidc/callback" Public, Changes, Copied, Acls, Here => oidc::step,
+        "get a token for the code that the browser has brought back";
+    POST "/v1/acl/oidc/device-code" Public, Changes, Copied, Acls, Here => oidc::step,
+        "begin an OIDC login, and get a code to enter on another device";
+    POST "/v1/acl/oidc/device-token" Public, Changes, Copied, Acls, Here => oidc::step,
+        "get a token once that code is confirmed";
     POST "/v1/acl/rules/translate" Acl(Read), Changes, Copied, Acls, Here =>
         |_, r| legacy_acl::translated(&String::from_utf8_lossy(&r.body)),
         "rewrite rules of Consul before version 1.4";

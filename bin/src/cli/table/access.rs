@@ -169,7 +169,8 @@ const METHOD: &[Flag] = &[
         "Service account JWT that may call the TokenReview API of Kubernetes.",
     ),
 ];
-const METHOD_TYPE: &[Flag] = &[one("type", "type", "Type of the auth method: jwt or kubernetes.")];
+const METHOD_TYPE: &[Flag] =
+    &[one("type", "type", "Type of the auth method: jwt, kubernetes or oidc.")];
 const METHOD_NAME: &[Flag] = &[one("name", "name", "Name of the auth method.")];
 
 const RULE: &[Flag] = &[
@@ -195,8 +196,14 @@ const RULE_METHOD: &[Flag] = &[one("method", "name", "Name of the auth method.")
 
 const LOGIN: &[Flag] = &[
     one("method", "name", "Name of the auth method."),
-    one("type", "type", "Ignored: the auth method has its own type."),
-    one("bearer-token-file", "file", "File with the bearer token, such as a JWT."),
+    one("type", "type", "Not needed: the auth method has its own type."),
+    one("bearer-token-file", "file", "File with the bearer token, such as a JWT. Not for OIDC."),
+    switch("device", "Log in with OIDC in a browser on another device. The default over SSH."),
+    one(
+        "oidc-callback-listen-addr",
+        "address",
+        "Where to wait for the browser after an OIDC login. Default: localhost:8550.",
+    ),
     one("token-sink-file", "file", "File for the new ACL token. Only its owner can read it."),
     many("meta", "key=value", "Metadata for the token's description. May be repeated."),
 ];

@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{Object, Requests};
+use super::{Object, Requests, oidc::Browser};
 use crate::{
     cli::table::access::AclKind,
     client::{
@@ -25,6 +25,12 @@ const KUBERNETES: &[(&str, &str)] = &[
     ("kubernetes-ca-cert", "CACert"),
     ("kubernetes-service-account-jwt", "ServiceAccountJWT"),
 ];
+
+/// How a login proves who is logging in.
+enum Credential {
+    Bearer(String),
+    Person(Browser),
+}
 
 impl Requests<'_> {
     /// Sets the configuration of an auth method from the flags. A new method (`is_new`) of type
@@ -54,32 +60,67 @@ impl Requests<'_> {
             |flag| self.p.given(flag).ok_or_else(|| format!("Missing required '-{flag}' flag"));
         let method = needed("method")?;
         let sink = needed("token-sink-file")?;
-        let from = needed("bearer-token-file")?;
-        let bearer = net_tokio::base::input::read_text(from)
-            .map_err(|e| format!("open {}: {}", printable(from, &[]), reason(&e)))?;
-        if bearer.trim().is_empty() {
-            return refuse(format!("No bearer token found in {}", printable(from, &[])));
-        }
+        let credential = self.credential(method).await?;
         let unwritable = |e: io::Error| {
             format!("Error writing token to {}: {}", printable(sink, &[]), reason(&e))
         };
         // Create the file before the login, so that no token is created that cannot be saved.
         let new = format!("{sink}.new");
         let mut file = create_secret_file(sink, &new).map_err(unwritable)?;
-        let meta: Value = self.p.pairs("meta").collect();
-        let body = json!({ "AuthMethod": method, "BearerToken": bearer.trim(), "Meta": meta });
-        let path = self.p.with_query("/v1/acl/login", &[]);
-        let answer = self.client.post(&path, body.to_string()).await.map_err(|e| {
+        let token = match &credential {
+            Credential::Bearer(bearer) => self.log_program_in(method, bearer).await,
+            Credential::Person(browser) => self.log_person_in(method, *browser).await,
+        };
+        let token = token.map_err(|e| {
             // The temporary file is still empty, so it does no harm if it cannot be removed.
             let _ = fs::remove_file(&new);
             format!("Error logging in: {e}")
         })?;
-        let token: Value = serde_json::from_slice(&answer)?;
         let secret = token["SecretID"].as_str().ok_or("the answer has no SecretID")?;
         // The rename is atomic, so readers see either the old secret or the new one.
         let kept = file.write_all(secret.as_bytes()).and_then(|()| fs::rename(&new, sink));
         kept.map_err(unwritable)?;
-        Ok(String::new())
+        if matches!(credential, Credential::Bearer(_)) {
+            return Ok(String::new());
+        }
+        let field =
+            |name: &str| printable(token[name].as_str().unwrap_or_default(), &[]).into_owned();
+        Ok(format!(
+            "Logged in as {} until {}.\nTo use the token, set CONSUL_HTTP_TOKEN_FILE to {}\n",
+            field("Name"),
+            field("ExpirationTime"),
+            printable(sink, &[])
+        ))
+    }
+
+    async fn credential(&self, method: &str) -> CommandResult<Credential> {
+        let from = self.p.given("bearer-token-file");
+        let has_callback = self.p.given("oidc-callback-listen-addr").is_some();
+        let ways = [from.is_some(), self.p.is_on("device"), has_callback];
+        if ways.iter().filter(|is_chosen| **is_chosen).count() > 1 {
+            return refuse(
+                "Use only one of -bearer-token-file, -device and -oidc-callback-listen-addr",
+            );
+        }
+        let Some(from) = from else {
+            let browser = self.browser(method).await.context("Error logging in")?;
+            let browser = browser.ok_or("Missing required '-bearer-token-file' flag")?;
+            return Ok(Credential::Person(browser));
+        };
+        let bearer = net_tokio::base::input::read_text(from)
+            .map_err(|e| format!("open {}: {}", printable(from, &[]), reason(&e)))?;
+        if bearer.trim().is_empty() {
+            return refuse(format!("No bearer token found in {}", printable(from, &[])));
+        }
+        Ok(Credential::Bearer(bearer.trim().to_owned()))
+    }
+
+    /// Exchanges a bearer token for an ACL token.
+    async fn log_program_in(&self, method: &str, bearer: &str) -> CommandResult<Value> {
+        let meta: Value = self.p.pairs("meta").collect();
+        let body = json!({ "AuthMethod": method, "BearerToken": bearer, "Meta": meta });
+        let path = self.p.with_query("/v1/acl/login", &[]);
+        Ok(serde_json::from_slice(&self.client.post(&path, body.to_string()).await?)?)
     }
 
     pub(super) async fn logout(&self) -> CommandResult<String> {

@@ -16,7 +16,7 @@ const FILES: &[(&str, &str)] = files!(
     "connections.js" "distances.js" "dom.js" "editor.js" "forms.js" "grants.js" "graph.js"
     "intentions.js" "keys.js" "login.js" "parts.js" "permissions.js" "policies.js" "problems.js"
     "roles.js" "sessions.js" "store.js" "syntax.js" "timeline.js" "tokens.js" "topology.js"
-    "views.js" "words.js"
+    "views.js" "words.js" "callback.html" "callback.js" "sso.js"
 );
 
 /// A file of the web UI, or a redirect to one.
@@ -41,11 +41,15 @@ fn answer(method: &Method, path: &str) -> Option<Reply> {
     if path == "/" || path == "/ui" {
         return Some(Reply::moved("/ui/".into()));
     }
-    let name = path.strip_prefix("/ui/")?;
+    let name = match path.strip_prefix("/ui/")? {
+        "" => "index.html",
+        // Consul has the same redirect URI, so the settings at an OIDC provider stay valid.
+        "oidc/callback" => "callback.html",
+        name => name,
+    };
     if let Some((datacenter, view)) = name.split_once('/') {
         return Some(Reply::moved(format!("/ui/?dc={datacenter}#/{}", own_view(view))));
     }
-    let name = if name.is_empty() { "index.html" } else { name };
     let (name, text) = FILES.iter().find(|(known, _)| *known == name)?;
     let kind = match name.rsplit_once('.')?.1 {
         "html" => "text/html; charset=utf-8",
@@ -92,7 +96,7 @@ mod tests {
                 is_file && !t.contains(char::is_whitespace)
             };
             for needed in quoted.filter(local) {
-                let path = format!("/ui/{}", needed.trim_start_matches("./"));
+                let path = format!("/ui/{}", needed.trim_start_matches(['.', '/']));
                 assert!(answer(&Method::GET, &path).is_some(), "{name} needs {needed}");
             }
             assert!(!text.contains("innerHTML"), "{name}");

@@ -1,5 +1,7 @@
 //! Why a login fails, or an auth method is refused.
 
+use std::sync::Arc;
+
 use store::{login::ClaimError, text::reader::BodyError};
 
 use super::{
@@ -14,6 +16,8 @@ pub(crate) enum LoginError {
     Config(BodyError),
     #[error("Invalid Auth Method: {0}")]
     InvalidKeySource(KeySourceError),
+    #[error("Invalid Auth Method: {0}")]
+    InvalidProvider(Box<OidcError>),
     #[error("Invalid Auth Method: error parsing kubernetes ca cert: {0}")]
     InvalidCa(CaPemError),
     #[error("Invalid Auth Method: Config.ServiceAccountJWT is not a valid JWT: {0}")]
@@ -49,7 +53,7 @@ pub(crate) enum KeySourceError {
     #[error("error parsing public key JWTValidationPubKeys[{0}]: {1}")]
     Static(usize, JwtError),
     #[error("error checking {0}: {1}")]
-    Remote(&'static str, DiscoveryError),
+    Remote(&'static str, Arc<DiscoveryError>),
 }
 
 /// Why an OIDC provider or a JWKS URL gives no keys.
@@ -65,4 +69,55 @@ pub(crate) enum DiscoveryError {
     NoKeys,
     #[error("its jwks_uri {0:?} does not begin with https://")]
     PlainHttp(String),
+    #[error("the agent is stopping")]
+    Stopped,
+}
+
+/// Why a step of an OIDC login gives no result.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OidcError {
+    #[error("the login is not confirmed yet; ask again")]
+    Unconfirmed,
+    #[error("too many requests for OIDC logins; try again in some seconds")]
+    TooFast,
+    #[error(
+        "this login has expired or was used, or its ClientNonce, its auth method or the leader has \
+         changed; log in again"
+    )]
+    State,
+    #[error("the redirect does not name the auth method's provider as its issuer (iss)")]
+    OtherIssuer,
+    #[error("the provider's user info is about another person than its ID token")]
+    OtherSubject,
+    #[error("the OIDC provider has refused the login: {0}")]
+    Refused(FetchError),
+    #[error("the provider's ID token is refused: {0}")]
+    IdToken(#[from] LoginError),
+    #[error("the leader's request to the OIDC provider has failed: {0}")]
+    Unreachable(FetchError),
+    #[error(transparent)]
+    Discovery(#[from] KeySourceError),
+    #[error("the OIDC provider has sent no {0}")]
+    Missing(&'static str),
+    #[error("the OIDC provider's {0} does not begin with https://")]
+    UnsafeUrl(&'static str),
+    #[error("the leader could not prepare the login")]
+    Internal,
+}
+
+impl OidcError {
+    /// The HTTP status. A client of the device flow keeps polling after 202, 429 and 502.
+    pub(super) const fn status(&self) -> u16 {
+        match self {
+            Self::Unconfirmed => 202,
+            Self::TooFast => 429,
+            Self::State
+            | Self::OtherIssuer
+            | Self::OtherSubject
+            | Self::Refused(_)
+            | Self::IdToken(_) => 403,
+            Self::Unreachable(_) | Self::Discovery(_) => 502,
+            Self::Missing(_) | Self::UnsafeUrl(_) | Self::Internal => 500,
+        }
+    }
 }

@@ -31,6 +31,14 @@ pub(crate) struct FetchError {
     cause: FetchFailure,
 }
 
+impl FetchError {
+    /// The error code, if the server has refused the request as in RFC 6749, section 5.2.
+    pub(super) fn oauth_code(&self) -> Option<&str> {
+        let FetchFailure::Status { code, .. } = &self.cause else { return None };
+        code.as_deref()
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 enum FetchFailure {
     #[error("invalid URL: {0}")]
@@ -43,8 +51,8 @@ enum FetchFailure {
     TooManyRedirects,
     #[error("the answer is not complete: {0}")]
     Incomplete(Box<dyn std::error::Error + Send + Sync>),
-    #[error("{}", format!("{} {}", .0, .1).trim())]
-    Status(StatusCode, String),
+    #[error("{}", format!("{} {}", .status, .text).trim())]
+    Status { status: StatusCode, text: String, code: Option<String> },
     #[error("the answer is no JSON: {0}")]
     Json(serde_json::Error),
 }
@@ -64,10 +72,17 @@ pub(super) struct JsonRequest<'a> {
     pub(super) url: &'a str,
     /// The CAs that verify the server, in PEM. If empty, the system's trust store is used.
     pub(super) cas: &'a str,
-    /// The bearer token to send, or empty for none.
-    pub(super) token: &'a str,
+    /// The value of the `Authorization` header, or empty for none.
+    pub(super) authorization: &'a str,
     /// The body of a POST request. `None` makes it a GET request.
-    pub(super) body: Option<&'a Value>,
+    pub(super) body: Option<Body<'a>>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Body<'a> {
+    Json(&'a Value),
+    /// The encoded fields of a form.
+    Form(&'a str),
 }
 
 /// Sends an HTTP request, and parses the response as JSON. Gives up after `FETCH_TIMEOUT`.
@@ -87,7 +102,7 @@ async fn follow(wanted: JsonRequest<'_>, limit: Limit) -> Result<Value, FetchFai
             if wanted.body.is_none() { redirect(&url, &response).transpose()? } else { None };
         let Some(next) = next else { return content(response, limit).await };
         let is_same = next.authority() == url.authority() && next.scheme() == url.scheme();
-        let leaks_token = !is_same && !wanted.token.is_empty();
+        let leaks_token = !is_same && !wanted.authorization.is_empty();
         // Refuse a redirect from HTTPS to HTTP, where anybody on the path could change the
         // response.
         let drops_tls = url.scheme_str() == Some("https") && next.scheme_str() != Some("https");
@@ -101,19 +116,21 @@ async fn follow(wanted: JsonRequest<'_>, limit: Limit) -> Result<Value, FetchFai
 
 fn outgoing<'a>(wanted: &JsonRequest<'_>, url: &'a str) -> Outgoing<'a> {
     let mut headers = vec![("User-Agent", "quorate"), ("Accept", ACCEPTED_TYPES)];
-    let token = format!("Bearer {}", wanted.token);
-    if !wanted.token.is_empty() {
-        headers.push(("Authorization", &token));
+    if !wanted.authorization.is_empty() {
+        headers.push(("Authorization", wanted.authorization));
     }
-    if wanted.body.is_some() {
-        headers.push(("Content-Type", "application/json"));
-    }
+    let (content_type, body) = match wanted.body {
+        Some(Body::Json(value)) => (Some("application/json"), value.to_string()),
+        Some(Body::Form(fields)) => (Some("application/x-www-form-urlencoded"), fields.to_owned()),
+        None => (None, String::new()),
+    };
+    headers.extend(content_type.map(|value| ("Content-Type", value)));
     let headers = headers.iter().map(|(name, value)| ((*name).into(), vec![(*value).into()]));
     Outgoing {
         url,
         method: if wanted.body.is_some() { "POST" } else { "GET" },
         headers: headers.collect(),
-        body: wanted.body.map(Value::to_string).unwrap_or_default().into(),
+        body: body.into(),
         disable_redirects: true,
         is_confined: false,
     }
@@ -126,7 +143,9 @@ async fn content(response: Response<Incoming>, limit: Limit) -> Result<Value, Fe
     let body = body.map_err(FetchFailure::Incomplete)?.to_bytes();
     if !status.is_success() {
         let text = String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
-        return Err(FetchFailure::Status(status, text));
+        let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let code = if status.is_client_error() { answer["error"].as_str() } else { None };
+        return Err(FetchFailure::Status { status, text, code: code.map(str::to_owned) });
     }
     serde_json::from_slice(&body).map_err(FetchFailure::Json)
 }

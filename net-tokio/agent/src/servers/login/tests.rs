@@ -1,6 +1,9 @@
 //! Tests the verification of bearer tokens, and the discovery of their keys.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::{
@@ -16,6 +19,7 @@ use tokio::{
 
 use super::{
     jwt::{Key, Signed},
+    providers::{MIN_JWKS_INTERVAL, place_of_keys},
     *,
 };
 
@@ -294,8 +298,11 @@ async fn an_answer_may_be_at_another_address() {
         }
     }
     // A request with a bearer token must not follow a redirect to another server.
-    let wanted =
-        JsonRequest { url: &format!("{here}/b/d?e=1"), token: "secret", ..JsonRequest::default() };
+    let wanted = JsonRequest {
+        url: &format!("{here}/b/d?e=1"),
+        authorization: "Bearer a",
+        ..JsonRequest::default()
+    };
     assert!(fetch(wanted).await.unwrap_err().to_string().contains("not safe"));
 }
 
