@@ -139,12 +139,26 @@ impl Catalog {
     /// A snapshot of the catalog to save on disk. It shares the contents of the records instead of
     /// copying them.
     pub fn copy(&self) -> CatalogCopy {
-        let copy = |(id, set): (&NodeId, &Replica)| {
+        let mut copy = CatalogCopy::default();
+        self.extend_copy(&mut copy, usize::MAX);
+        copy
+    }
+
+    /// Adds the records of the next `owners` owners to an unfinished copy, and returns whether the
+    /// copy is complete. The catalog may change between two calls, because each owner's records
+    /// have their own version.
+    pub fn extend_copy(&self, copy: &mut CatalogCopy, owners: usize) -> bool {
+        let mut rest = self.sets_after(copy.sets.last().map(|(id, ..)| *id));
+        for (id, set) in rest.by_ref().take(owners) {
             let packed = set.packed().cloned().map(Copied::Packed);
-            (*id, set.top(), packed.unwrap_or_else(|| Copied::Plain(set.entries())))
-        };
-        let down = self.down.iter().copied().filter(|id| self.has_owner(*id));
-        CatalogCopy { sets: self.sets.iter().map(copy).collect(), down: down.collect() }
+            copy.sets.push((
+                *id,
+                set.top(),
+                packed.unwrap_or_else(|| Copied::Plain(set.entries())),
+            ));
+        }
+        copy.down = self.down.iter().copied().filter(|id| self.has_owner(*id)).collect();
+        rest.next().is_none()
     }
 
     /// A value that changes whenever the result of [`Catalog::copy`] does, so that the caller knows

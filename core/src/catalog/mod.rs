@@ -41,6 +41,7 @@ use alloc::{
     collections::{BTreeMap, BTreeSet},
     vec::Vec,
 };
+use core::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 pub use copy::{CatalogCopy, CatalogDecoder};
@@ -226,6 +227,11 @@ impl Catalog {
         !self.own.waiting.is_empty()
     }
 
+    /// Whether changed records wait for [`Node::poll_record`](crate::Node::poll_record).
+    pub fn has_changes(&self) -> bool {
+        !self.changed.is_empty() || !self.unreported.is_empty()
+    }
+
     pub(crate) fn owner_count(&self) -> usize {
         self.sets.len()
     }
@@ -244,6 +250,15 @@ impl Catalog {
     /// their records.
     pub fn owners(&self) -> impl Iterator<Item = NodeId> {
         self.sets.keys().copied()
+    }
+
+    /// Like [`Catalog::owners`], but continues behind `last`, for a pass in several steps.
+    pub fn owners_after(&self, last: Option<NodeId>) -> impl Iterator<Item = NodeId> {
+        self.sets_after(last).map(|(id, _)| *id)
+    }
+
+    fn sets_after(&self, last: Option<NodeId>) -> impl Iterator<Item = (&NodeId, &Replica)> {
+        self.sets.range((last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
     /// Estimated memory of the published records in bytes, without compression.
@@ -358,9 +373,20 @@ impl Catalog {
         new.into_iter().for_each(|f| self.digest.add(f));
         let is_changed = changed.is_some();
         if !self.unreported.contains(&owner) {
-            self.changed.extend(changed.into_iter().flatten().map(|key| (owner, key)));
+            self.report(owner, changed.into_iter().flatten());
         }
         is_changed
+    }
+
+    /// Queues changed records for [`Self::next_change`].
+    fn report(&mut self, owner: NodeId, keys: impl Iterator<Item = RecordKey>) {
+        let changed = keys.map(|key| (owner, key));
+        if self.changed.is_empty() {
+            // Building a tree from sorted keys is much faster than inserting each.
+            self.changed = changed.collect();
+        } else {
+            self.changed.extend(changed);
+        }
     }
 
     pub(crate) fn set_down(&mut self, owner: NodeId, is_down: bool) {

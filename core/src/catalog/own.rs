@@ -99,18 +99,19 @@ impl Catalog {
         // Counting the resulting records needs a full scan, so do it only if a cheap upper bound
         // exceeds the limit.
         let limit = OWN_RECORDS + RESERVED_RECORDS;
-        if published + self.own.waiting.len() + changes.len() > limit {
+        if published + self.own.waiting.len() + changes.values().flatten().count() > limit {
             let kept = self.records(self.me).filter(|(key, _)| !changes.contains_key(key)).count();
             let count = kept + changes.values().flatten().count();
             if count > limit {
                 return Err(TooManyRecords(count));
             }
         }
-        for (key, body) in changes {
-            if self.get(self.me, &key) != body.as_ref() {
-                self.own.waiting.insert(key.clone(), body);
-                self.changed.insert((self.me, key));
-            }
+        changes.retain(|key, body| self.get(self.me, key) != body.as_ref());
+        self.report(self.me, changes.keys().cloned());
+        if self.own.waiting.is_empty() {
+            self.own.waiting = changes;
+        } else {
+            self.own.waiting.extend(changes);
         }
         Ok(())
     }

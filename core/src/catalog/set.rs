@@ -5,7 +5,10 @@
 //! owner has published, and a missed change is detected when the next one arrives.
 
 use alloc::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{
+        BTreeMap, BTreeSet,
+        btree_map::Entry::{Occupied, Vacant},
+    },
     vec::Vec,
 };
 use core::hash::Hasher;
@@ -158,24 +161,32 @@ impl Set {
     fn take(&mut self, top: Top, changes: Vec<Entry>) -> Vec<RecordKey> {
         self.top = top;
         let mut changed = Vec::new();
+        let mut removed = Vec::new();
         for (key, body) in changes {
-            if self.get(&key) == body.as_ref() {
-                continue;
-            }
-            if let Some(old) = self.records.remove(&key) {
-                self.bytes -= size(&key, &old.body);
-            }
-            if let Some(body) = body {
-                self.removed.remove(&key);
-                self.bytes += size(&key, &body);
-                self.records.insert(key.clone(), Stored { number: top.number, body });
-            } else {
-                self.removed.insert(key.clone(), top.number);
-            }
+            let added = body.as_ref().map_or(0, |body| size(&key, body));
+            let new = body.map(|body| Stored { number: top.number, body });
+            // One search for each record, because a change can have thousands.
+            let old = match (self.records.entry(key.clone()), new) {
+                (Vacant(_), None) => continue,
+                (Occupied(old), Some(new)) if old.get().body == new.body => continue,
+                (Occupied(mut old), Some(new)) => Some(old.insert(new)),
+                (Vacant(place), Some(new)) => {
+                    place.insert(new);
+                    self.removed.remove(&key);
+                    None
+                }
+                (Occupied(old), None) => {
+                    removed.push((key.clone(), top.number));
+                    Some(old.remove())
+                }
+            };
+            self.bytes = self.bytes + added - old.map_or(0, |old| size(&key, &old.body));
             changed.push(key);
         }
-        if self.removed.len() > REMOVED_KEPT {
+        if self.removed.len() + removed.len() > REMOVED_KEPT {
             self.forget_history();
+        } else {
+            self.removed.extend(removed);
         }
         changed
     }

@@ -14,7 +14,7 @@ use core::{
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::{Body, Catalog, Entry, RecordKey, Records, Top, has_room, set::OVERHEAD};
+use super::{Body, Catalog, Entry, RecordKey, Records, Top, has_room, set::OVERHEAD, total_size};
 use crate::{identity::NodeId, time::Instant};
 
 /// Number of tombstones of shared records that are kept for good. If more records are removed while
@@ -156,7 +156,8 @@ impl Catalog {
     /// Whether the catalog can take all of these shared records within its size `limit`.
     pub(crate) fn can_share(&self, entries: &[Entry], limit: usize) -> bool {
         let old = |key: &RecordKey| self.find(shared_owner(key), key);
-        has_room(self.bytes, entries, old, self.bytes + self.room(limit))
+        let room = self.room(limit);
+        total_size(entries) <= room || has_room(self.bytes, entries, old, self.bytes + room)
     }
 
     /// Writes or removes a record that belongs to no agent. Returns the message that gossips the

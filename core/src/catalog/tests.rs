@@ -69,3 +69,15 @@ fn an_owner_that_is_forgotten_before_it_was_reported_leaves_nothing_behind() {
     assert_eq!((catalog.owner_count(), catalog.bytes(), catalog.unreported.len()), (0, 0, 0));
     assert_eq!(catalog.next_change(false), None);
 }
+
+#[test]
+fn a_copy_in_steps_equals_one_that_is_made_at_once() {
+    let mut catalog = packing();
+    for owner in 1..=5 {
+        learn(&mut catalog, owner, 1, owner);
+    }
+    catalog.set_down(id(2), true);
+    let mut copy = super::CatalogCopy::default();
+    assert_eq!([2; 3].map(|owners| catalog.extend_copy(&mut copy, owners)), [false, false, true]);
+    assert_eq!(copy, catalog.copy());
+}

@@ -61,6 +61,9 @@ const MAX_FORGOTTEN: usize = 4096;
 /// Maximum number of records that the gossip task reads or merges at a time. It answers probes
 /// between two such jobs.
 const RECORDS_PER_JOB: usize = 512;
+/// Number of records in each job of a change that needs several. Such jobs follow each other
+/// closely, and a probe over TCP waits for more than one of them.
+const RECORDS_PER_PART: usize = 128;
 
 /// Why a write to the catalog has failed.
 #[derive(Debug, thiserror::Error)]
@@ -167,7 +170,8 @@ async fn merge(handle: &AgentHandle, mut records: Vec<SharedRecord>) -> Result<(
             (r.body.is_some(), is_node_removal(r), rank(&r.key, r.body.is_none()))
         });
     }
-    for some in records.chunks(RECORDS_PER_JOB) {
+    let size = if records.len() > RECORDS_PER_JOB { RECORDS_PER_PART } else { RECORDS_PER_JOB };
+    for some in records.chunks(size) {
         merge_at_once(handle, some.to_vec()).await?;
     }
     Ok(())
@@ -381,8 +385,15 @@ async fn commit_locally(
             let body = bodies.remove(&copy.key).filter(|body| *body != copy.body)?;
             Some(SharedRecord { key: copy.key.clone(), number, body })
         });
-        // Without a log, nobody would complete a merge that is cancelled between two jobs.
-        merge_at_once(handle, changed.collect()).await?;
+        let changed = Vec::from_iter(changed);
+        if changed.len() <= RECORDS_PER_JOB {
+            merge_at_once(handle, changed).await?;
+        } else {
+            // Without a log, nobody would complete a merge that is cancelled between two jobs.
+            let handle = handle.clone();
+            let merging = tokio::spawn(async move { merge(&handle, changed).await });
+            merging.await.unwrap_or(Err(RequestError::Stopped))?;
+        }
     }
     Ok(Committed::Done(results))
 }
@@ -459,12 +470,24 @@ pub async fn replace(handle: &AgentHandle, changes: Vec<Entry>) -> Result<(), Wr
 
 /// The keys of all external nodes, services and checks in this agent's gossiped catalog.
 async fn copied_keys(handle: &AgentHandle) -> Result<Vec<RecordKey>, RequestError> {
-    on_node(handle, |node, _| {
-        let catalog = node.catalog();
-        let all = catalog.owners().filter(|id| is_shared(*id)).flat_map(|id| catalog.records(id));
-        all.map(|(key, _)| key).filter(|key| KINDS.contains(&key.kind)).cloned().collect()
-    })
-    .await
+    let mut keys = Vec::new();
+    let mut after = None;
+    loop {
+        let read = move |node: &mut Node, _| {
+            let catalog = node.catalog();
+            let shared = catalog.owners_after(after).filter(|id| is_shared(*id));
+            let owners = Vec::from_iter(shared.take(RECORDS_PER_JOB));
+            let records = owners.iter().flat_map(|id| catalog.records(*id));
+            let some = Vec::from_iter(records.map(|(key, _)| key.clone()));
+            (some, owners.get(RECORDS_PER_JOB - 1).copied())
+        };
+        let (some, last) = on_node(handle, read).await?;
+        keys.extend(some.into_iter().filter(|key| KINDS.contains(&key.kind)));
+        if last.is_none() {
+            return Ok(keys);
+        }
+        after = last;
+    }
 }
 
 /// Makes the external nodes in this agent's gossiped catalog and in Raft equal: both get the newer

@@ -223,6 +223,11 @@ impl History {
         self.knows_own.store(true, Ordering::Relaxed);
     }
 
+    /// Whether [`Self::know_own`] has been called.
+    pub(crate) fn knows_own(&self) -> bool {
+        self.knows_own.load(Ordering::Relaxed)
+    }
+
     /// Sets whether there is a cluster to join of which this agent knows no services yet.
     pub fn expect_cluster(&self, expects: bool) {
         self.expects_cluster.store(expects, Ordering::Relaxed);

@@ -198,6 +198,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             let has_shared = self.publisher.take_shared_news();
             if let Disk::Writer(writer) = &mut self.disk {
                 writer.save_catalog(now, self.node.catalog(), has_shared);
+                more |= writer.is_copying_catalog();
             }
             self.log_local_state();
             self.replies.send_all();
@@ -251,9 +252,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
     /// Passes waiting input to the node, in limited batches. Returns `true` if there may be more.
     fn read(&mut self) -> bool {
         // A job may merge hundreds of records, so probes and timers get their turn after each.
-        let job = self.next_job();
-        let had_job = job.is_some();
-        if let Some(job) = job {
+        let had_job = !self.jobs.is_empty() && !self.node.is_comparing();
+        if let Some(job) = self.next_job() {
             self.on_job(job);
         }
         (0..BATCHES).all(|_| self.read_batch()) || had_job
@@ -281,10 +281,12 @@ impl<N: Net, C: Clock> Driver<N, C> {
     }
 
     /// Takes the next closure that another task has queued to run on the gossip node. These wait
-    /// during the first catalog sync and a large update of the view, because readers could not see
-    /// their changes yet.
+    /// during the first catalog sync, because readers could not see their changes yet. They also
+    /// wait for an update of the view, which they would have to finish in one long step.
     fn next_job(&mut self) -> Option<Job> {
-        let must_wait = self.node.is_comparing() || self.publisher.is_preparing();
+        let must_wait = self.node.is_comparing()
+            || self.publisher.is_preparing()
+            || self.node.catalog().has_changes();
         if must_wait { None } else { self.jobs.try_recv().ok() }
     }
 
@@ -388,7 +390,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
                     changes.extend(meta::published(&self.node));
                 }
                 let done = self.node.command(now, Command::SetRecords { changes, replace });
-                if replace {
+                if replace && !self.publisher.published().history.knows_own() {
                     self.tell_all(now);
                     self.publisher.published().history.know_own();
                 }

@@ -39,6 +39,8 @@ const INTERVAL_PER_MB: Duration = Duration::from_secs(4);
 const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
 /// Time after a failed save until the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of owners whose records are copied at a time. Gossip answers probes in between.
+const OWNERS_PER_STEP: usize = 2048;
 
 /// The copy of the catalog that an earlier run left in this data directory, if it can be used.
 pub fn load_catalog(dir: &Path) -> Option<CatalogCopy> {
@@ -82,6 +84,8 @@ pub(super) struct CatalogFile {
     interval: Duration,
     /// The earliest time for another attempt after a failed save, even if the save is urgent.
     retry: Instant,
+    /// The unfinished copy for the next write.
+    copying: Option<CatalogCopy>,
     /// Receives whether the write in progress succeeded.
     writing: Option<oneshot::Receiver<bool>>,
 }
@@ -95,11 +99,19 @@ impl CatalogFile {
             next: Instant::ZERO,
             interval: FIRST_INTERVAL,
             retry: Instant::ZERO,
+            copying: None,
             writing: None,
         }
     }
 
+    pub(super) const fn is_copying(&self) -> bool {
+        self.copying.is_some()
+    }
+
     pub(super) fn save(&mut self, now: Instant, catalog: &Catalog) {
+        if self.is_copying() {
+            return self.copy_and_write(catalog, OWNERS_PER_STEP);
+        }
         match self.writing.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return,
             Some(Ok(true)) | None => {}
@@ -112,7 +124,7 @@ impl CatalogFile {
             }
         }
         self.writing = None;
-        if now >= self.next && self.write(catalog) {
+        if now >= self.next && self.write(catalog, OWNERS_PER_STEP) {
             if now >= self.next + INTERVAL {
                 self.interval = FIRST_INTERVAL;
             }
@@ -129,14 +141,28 @@ impl CatalogFile {
     }
 
     /// Starts a background write if the catalog has changed. Returns whether it started one.
-    fn write(&mut self, catalog: &Catalog) -> bool {
+    fn write(&mut self, catalog: &Catalog, owners: usize) -> bool {
         // An agent that has never seen a service needs no file.
         let digest = catalog.copy_digest();
         if self.saved == Some(digest) || self.saved.is_none() && digest == 0 {
             return false;
         }
         self.saved = Some(digest);
-        let copy = catalog.copy();
+        self.copy_and_write(catalog, owners);
+        true
+    }
+
+    /// Copies the records of some more owners, and writes the copy once it is complete.
+    fn copy_and_write(&mut self, catalog: &Catalog, owners: usize) {
+        if self.saved != Some(catalog.copy_digest()) {
+            // The copy mixes several states of the catalog, so no digest may match it.
+            self.saved = Some(!catalog.copy_digest());
+        }
+        let mut copy = self.copying.take().unwrap_or_default();
+        if !catalog.extend_copy(&mut copy, owners) {
+            self.copying = Some(copy);
+            return;
+        }
         let path = self.path.clone();
         let dir = Arc::clone(&self.dir);
         let (done, writing) = oneshot::channel();
@@ -152,11 +178,13 @@ impl CatalogFile {
             // The receiver is gone if the agent is shutting down.
             let _ = done.send(written.is_ok());
         });
-        true
     }
 
     /// Saves the catalog a last time at shutdown, and waits at most `limit` for the write.
     pub(super) async fn finish(mut self, limit: Duration, catalog: Option<&Catalog>) {
+        if self.copying.take().is_some() {
+            self.saved = catalog.map(|c| !c.copy_digest());
+        }
         let written = async {
             if let Some(writing) = self.writing.take() {
                 // If the write failed or panicked, set `saved` to a digest that differs from the
@@ -165,7 +193,7 @@ impl CatalogFile {
                     self.saved = catalog.map(|c| !c.copy_digest());
                 }
             }
-            if catalog.is_some_and(|c| self.write(c))
+            if catalog.is_some_and(|c| self.write(c, usize::MAX))
                 && let Some(writing) = self.writing.take()
             {
                 let _ = writing.await;

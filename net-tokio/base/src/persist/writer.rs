@@ -63,6 +63,12 @@ impl Writer {
         self.catalog.save(now, catalog);
     }
 
+    /// Whether [`Self::save_catalog`] has begun to copy a large catalog, and should be called again
+    /// without delay.
+    pub const fn is_copying_catalog(&self) -> bool {
+        self.catalog.is_copying()
+    }
+
     /// Waits until a submitted state is on disk, and returns its token. States that were replaced
     /// in the queue are never reported. Cancel safe.
     pub async fn saved(&mut self) -> PersistToken {

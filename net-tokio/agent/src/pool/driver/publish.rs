@@ -40,9 +40,9 @@ const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 /// all of a large catalog at once would double its memory use.
 const RECORD_BATCH: usize = 16_384;
 /// Number of catalog records in one step of [`Publisher::prepare`].
-const RECORDS_PER_STEP: usize = 512;
+const RECORDS_PER_STEP: usize = 256;
 /// Maximum number of such steps for one view, so that endless changes cannot keep it from readers.
-const MAX_STEPS: usize = 64;
+const MAX_STEPS: usize = 256;
 
 /// A large catalog decodes its services and nodes on demand. The decoded form is freed after one to
 /// two such periods without a read.

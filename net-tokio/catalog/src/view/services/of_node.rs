@@ -41,6 +41,24 @@ pub struct OfNode {
 /// The change of a check: its old state and its new one.
 type Written = [Option<Arc<Check>>; 2];
 
+/// The changed checks of one instance by their IDs. `None` if the instance has lost the check.
+type Edits<'a> = BTreeMap<&'a str, Option<&'a Arc<Check>>>;
+
+/// Applies `edits` to checks that are sorted by ID, without comparing all their IDs.
+fn edited<'a>(mut rest: &'a [Arc<Check>], edits: Edits<'a>) -> Vec<&'a Arc<Check>> {
+    let mut checks = Vec::with_capacity(rest.len() + edits.len());
+    for (id, new) in edits {
+        let (kept, later) = match rest.binary_search_by(|check| check.id().cmp(id)) {
+            Ok(at) => (&rest[..at], &rest[at + 1..]),
+            Err(at) => rest.split_at(at),
+        };
+        checks.extend(kept.iter().chain(new));
+        rest = later;
+    }
+    checks.extend(rest);
+    checks
+}
+
 impl OfNode {
     /// Builds a node from its instances and checks, both sorted by ID. Each check comes with the
     /// position of its instance, if it has one.
@@ -183,14 +201,12 @@ impl OfNode {
     /// a new instance need not search all checks of the node. An instance whose checks are
     /// unchanged keeps its `Arc`, because the caller detects changes by comparing pointers.
     fn assign_checks(&mut self, old: &Self, concerned: &Concerned, written: &[Written]) {
-        let ids = written.iter().filter_map(|[old, new]| old.as_ref().or(new.as_ref()));
-        let changed: BTreeSet<&str> = ids.map(|check| check.id()).collect();
-        let mut new: BTreeMap<&RecordKey, Vec<&Arc<Check>>> = BTreeMap::new();
-        // A check may have changed several times in one batch, and only its last version counts.
-        let is_last = |c: &&Arc<Check>| self.checks.get(c.id()).is_some_and(|l| Arc::ptr_eq(l, c));
-        for check in written.iter().filter_map(|[_, new]| new.as_ref()).filter(is_last) {
+        let mut edits: BTreeMap<&RecordKey, Edits<'_>> = BTreeMap::new();
+        for check in written.iter().flatten().flatten() {
             if let Some(key) = &check.service {
-                new.entry(key).or_default().push(check);
+                // A check may have changed several times in one batch, even its service.
+                let last = self.checks.get(check.id()).filter(|c| c.service == check.service);
+                edits.entry(key).or_default().insert(check.id(), last);
             }
         }
         if written.is_empty() && old.checks.is_empty() {
@@ -198,13 +214,11 @@ impl OfNode {
         }
         for key in concerned.iter().flatten() {
             let orphans = self.orphans.as_mut().and_then(|all| all.remove(key));
-            let before: Vec<&Arc<Check>> = match old.instance(key.id()) {
-                Some(instance) => instance.checks.iter().collect(),
-                None => orphans.iter().flatten().collect(),
+            let before = match old.instance(key.id()) {
+                Some(instance) => &instance.checks[..],
+                None => orphans.as_deref().unwrap_or_default(),
             };
-            let kept = before.iter().copied().filter(|check| !changed.contains(check.id()));
-            let mut checks: Vec<_> = kept.chain(new.remove(key).into_iter().flatten()).collect();
-            checks.sort_by(|a, b| a.id().cmp(b.id()));
+            let checks = edited(before, edits.remove(key).unwrap_or_default());
             let Some(instance) = self.instances.get(key.id()) else {
                 if !checks.is_empty() {
                     let checks = checks.into_iter().cloned().collect();

@@ -241,7 +241,7 @@ fn a_large_change_is_applied_in_steps_and_published_at_once() {
     node.command(now, Command::SetRecords { changes: changes.collect(), replace: false }).unwrap();
     let count = |view: &View| view.services.listing("web").map_or(0, |web| web.instance_count());
     let index = p.published.changes.index(&Topic::service("web"));
-    for applied in [512, 1024, 1100] {
+    for applied in [256, 512, 768, 1024, 1100] {
         p.view.is_synced = true;
         assert_eq!(p.prepare(&mut node, now), applied < 1100);
         assert_eq!([count(&p.view), count(&p.published.view.load())], [applied, 0]);
