@@ -273,6 +273,8 @@ fn no_route_parses_a_large_body_for_a_caller_without_permissions() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let login = answer(&agent, "", "POST /v1/acl/login", &invalid.repeat(2));
+    assert!(login.starts_with("400 the request body is too large"), "{login}");
     let reader = token(&agent, "reader", r#"key "a" { policy = "read" }"#).0;
     for (secret, request, status) in [
         (&writer, "PUT /v1/agent/service/register", "400"),

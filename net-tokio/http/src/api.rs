@@ -276,7 +276,7 @@ impl Api {
     ) -> Result<Reply, ApiError> {
         let Call { query, caller, .. } = call;
         if call.body.len() > CHEAP_BODY_BYTES {
-            Box::pin(large_bodies::admit(self, route, caller)).await?;
+            Box::pin(large_bodies::admit(self, route, caller, call.body.len())).await?;
         }
         // Box the future, because the compiler limits how deeply futures are nested.
         let mut reply = self.unless_stopped(Box::pin(self.dispatch(route, &call))).await??;

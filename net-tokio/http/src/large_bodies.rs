@@ -12,12 +12,15 @@ use store::{
 };
 
 use crate::{
+    error::ApiError,
     permit::Permission,
     routes::{Flag, Handler, Route},
 };
 
 /// A body above this size is not parsed just to tell the caller which permission is missing.
 pub(crate) const CHEAP_BODY_BYTES: usize = 64 << 10;
+/// Maximum size of a body on a route that needs no token, such as a login.
+const PUBLIC_BODY_BYTES: usize = 128 << 10;
 
 /// The access that the sender of a large body must have to at least one resource.
 fn needed_access(route: &Route) -> Option<Access> {
@@ -41,12 +44,22 @@ fn needed_access(route: &Route) -> Option<Access> {
     Some(if route.has(Flag::ForReaders) { Access::Read } else { Access::Write })
 }
 
-/// Fails if the caller may not send more than [`CHEAP_BODY_BYTES`] to this route.
+/// Fails if the caller may not send a body of this size, which exceeds [`CHEAP_BODY_BYTES`].
 pub(crate) async fn admit(
     handle: &AgentHandle,
     route: &Route,
     caller: &Caller,
-) -> Result<(), StoreError> {
+    bytes: usize,
+) -> Result<(), ApiError> {
+    let is_public = match route.handler {
+        Handler::Manage(of_leader) => of_leader.right == Right::Public,
+        _ => matches!(route.permission, Permission::Public),
+    };
+    if is_public && bytes > PUBLIC_BODY_BYTES {
+        return Err(ApiError::Body(format!(
+            "the request body is too large; the limit of this endpoint is {PUBLIC_BODY_BYTES} bytes"
+        )));
+    }
     let Some(access) = needed_access(route) else { return Ok(()) };
     // The route itself reports a token that cannot be resolved.
     let is_denied = || async move {
@@ -63,5 +76,6 @@ pub(crate) async fn admit(
     let verb = if access == Access::Read { "read" } else { "write" };
     Err(StoreError::Denied(format!(
         "Permission denied: the token may not {verb} anything; use another token for this request"
-    )))
+    ))
+    .into())
 }
