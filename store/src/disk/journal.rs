@@ -24,6 +24,9 @@ pub(super) const BYTES: u64 = 1 << 20;
 /// takes about a millisecond.
 const USED_BYTES: u64 = 16 << 10;
 const HEAD_BYTES: usize = 8;
+/// The journal's space is examined in pieces of this size. The allocator would keep a buffer for
+/// all of it, which is a third of an idle server's memory.
+const PIECE_BYTES: usize = 64 << 10;
 
 /// The write position in the current journal.
 #[derive(Debug)]
@@ -67,11 +70,39 @@ impl Journal {
 }
 
 /// Reads the journal's bytes up to the write position of `open`. If `open` is `None`, reads all the
-/// space that is reserved for the journal.
+/// space that may have records.
 pub(super) fn read(blocks: &dyn Blocks, open: Option<&Journal>) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; open.map_or(BYTES, |journal| journal.end) as usize];
+    let length = match open {
+        Some(journal) => journal.end as usize,
+        None if fits_first_piece(blocks)? => PIECE_BYTES,
+        None => BYTES as usize,
+    };
+    let mut bytes = vec![0; length];
     blocks.read(0, &mut bytes)?;
     Ok(bytes)
+}
+
+/// Whether nothing was ever written behind the first piece of the journal's space.
+fn fits_first_piece(blocks: &dyn Blocks) -> io::Result<bool> {
+    let zeros = vec![0; PIECE_BYTES];
+    let mut piece = zeros.clone();
+    for offset in (0..BYTES).step_by(PIECE_BYTES).skip(1) {
+        blocks.read(offset, &mut piece)?;
+        if piece != zeros {
+            return Ok(false);
+        }
+    }
+    // The zeros could still be the end of a large record, so follow the records' lengths.
+    blocks.read(0, &mut piece)?;
+    let mut end = 0_usize;
+    while let Some(length) = piece.get(end..).and_then(|rest| rest.first_chunk()) {
+        let length = u32::from_le_bytes(*length);
+        if length == 0 || u64::from(length) > BYTES {
+            return Ok(true);
+        }
+        end += HEAD_BYTES + length as usize;
+    }
+    Ok(false)
 }
 
 /// Iterates over the journal records in `rest`. It stops at a record that is damaged, or that has

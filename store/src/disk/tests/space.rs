@@ -107,3 +107,16 @@ fn the_journal_joins_only_writes_that_continue_the_log() {
     let bytes = journal::read(&file, Some(open)).unwrap();
     assert_eq!(Records { number: open.number, rest: &bytes }.joined(), [append(2, 3), clearing]);
 }
+
+#[test]
+fn all_of_the_journals_space_is_read_only_if_a_record_may_be_far_behind() {
+    // A small record, a large one that ends with zeros, and the rest of a record far behind.
+    for (offset, number, is_whole) in [(0, 100_u32, false), (0, 100_000, true), (900_000, 1, true)]
+    {
+        let file = Sparse::default();
+        file.set_len(journal::BYTES).unwrap();
+        file.write(offset, &number.to_le_bytes()).unwrap();
+        let bytes = journal::read(&file, None).unwrap();
+        assert_eq!(bytes.len() as u64 == journal::BYTES, is_whole, "{number}");
+    }
+}
