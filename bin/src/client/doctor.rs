@@ -8,8 +8,11 @@ use std::{
     time::Duration,
 };
 
-use net_tokio::catalog::doctor::{Diagnosis, Examination, Finding, Severity, listed};
-use quorate_host::{fs, simulated::require_os};
+use net_tokio::{
+    catalog::doctor::{Diagnosis, Examination, Finding, Severity, listed, obstacles::explain},
+    doctor::routing,
+};
+use quorate_host::{fs, process::variable, simulated::require_os};
 use regex::Regex;
 use serde::de::IgnoredAny;
 use tokio::{process::Command, time::timeout};
@@ -152,13 +155,38 @@ async fn is_consul(client: &Client) -> bool {
     matches!(answer, Err(HttpError::Status { code: 404, .. }))
 }
 
-async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> Finding {
+/// Why a request to the agent has failed.
+pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> Finding {
     let is_unknown = Refusal::of(&e) == Refusal::UnknownToken;
+    if let HttpError::Transport { cause: TransportError::Dial(to, error), .. } = &e
+        && let Some(obstacle) = routing::shortage(*to, error)
+    {
+        return explain(&obstacle);
+    }
     match e {
         HttpError::Transport { url, cause: cause @ TransportError::Refused(..), .. } => {
             let hosts = ["//127.0.0.1:", "//localhost", "//[::1]:"];
             let is_local = hosts.iter().any(|h| url.contains(h));
-            not_running(p.given("config-dir"), is_local, cause.to_string()).await
+            let mut finding = not_running(p.given("config-dir"), is_local, cause.to_string()).await;
+            if variable("CONSUL_HTTP_ADDR").is_some() {
+                finding.fix += "; if it runs, correct or unset CONSUL_HTTP_ADDR, which is set here";
+            } else {
+                finding.fix += "; if it runs, check its ports.http, client_addr and the firewall";
+            }
+            finding
+        }
+        HttpError::Transport { cause: TransportError::Timeout(_), .. } => {
+            let fix = "the port is open, so see whether the agent is frozen (ps), overloaded \
+                       (top) or out of file descriptors (journalctl -u quorate), and restart it";
+            Finding::fault("not-examined", e.to_string(), fix)
+        }
+        HttpError::Transport {
+            cause: TransportError::Dial(..) | TransportError::DialTimeout(_),
+            ..
+        } => {
+            let fix = "correct -http-addr or CONSUL_HTTP_ADDR; for a local agent, lo must be up, \
+                       and the firewall must accept everything on it (nft list ruleset)";
+            Finding::fault("not-examined", e.to_string(), fix)
         }
         HttpError::Transport { cause: ref cause @ TransportError::Socket(_, ref why), .. }
             if matches!(why.kind(), ConnectionRefused | NotFound) =>

@@ -5,6 +5,7 @@ mod attempt;
 mod connections;
 mod dns_name;
 mod firewall;
+mod key;
 mod path;
 mod resolver;
 mod target;
@@ -95,6 +96,10 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let shown = match answer(cx, name).await {
         Ok(shown) if is_note => shown,
         Ok(shown) => shown + &failures,
+        Err(_) if trace.is_some() && name.contains('/') => {
+            let shown = key::explain(p, client, name).await?;
+            return Ok(output::print(&shown));
+        }
         Err(e) if failures.is_empty() => return Err(e),
         Err(e) => return refuse(format!("{e}\n{failures}").trim_end()),
     };
@@ -142,6 +147,11 @@ impl Inquiry<'_> {
         match self.client.get_raw(&path).await {
             Err(e) if Refusal::of(&e) == Refusal::UnknownToken => {
                 refuse(format!("Error querying agent: {e}\n'quorate doctor' names the repair."))
+            }
+            Err(e @ HttpError::Transport { .. }) => {
+                let error = format!("Error querying agent: {e}");
+                let finding = Box::pin(doctor::not_examined(self.p, self.client, e)).await;
+                refuse(format!("{error}\n{}", doctor::describe(&finding).trim_end()))
             }
             answer => answer.context("Error querying agent"),
         }

@@ -34,7 +34,13 @@ mod scrape;
 mod stalls;
 mod wire;
 
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use quorate_base::{
     limit::ConnectionCount,
@@ -42,7 +48,7 @@ use quorate_base::{
 };
 use quorate_catalog::{
     doctor::{
-        diagnose,
+        ExplainedFailures, diagnose,
         observation::{Observation, PROBED, is_observation},
         report::{Notice, Reach, Report, Response, Survey, is_expected},
     },
@@ -50,7 +56,7 @@ use quorate_catalog::{
     view::{Member, Status},
 };
 use quorate_core::NodeId;
-use quorate_host::thread::spawn_blocking;
+use quorate_host::{sync::Lock as _, thread::spawn_blocking};
 use tokio::{
     task::{JoinSet, yield_now},
     time::{Instant, sleep, timeout, timeout_at},
@@ -104,6 +110,7 @@ pub struct Doctor {
     started: Instant,
     report: Latest<Report>,
     survey: Latest<Survey>,
+    explained: Mutex<ExplainedFailures>,
     scraper: Scraper,
 }
 
@@ -125,6 +132,7 @@ impl Doctor {
             started: Instant::now(),
             report: Latest::new(),
             survey: Latest::new(),
+            explained: Mutex::default(),
         });
         let lan = Arc::clone(&doctor).serve(doctor.dialer.clone());
         let wan = doctor.wan.clone().map(|dialer| Arc::clone(&doctor).serve(dialer));
@@ -215,7 +223,7 @@ impl Doctor {
         if_unchanged: Duration,
     ) -> BoxFuture<'_, Option<Arc<Survey>>> {
         let view = self.dialer.handle.view();
-        let work = Box::pin(Arc::clone(self).ask_all());
+        let work = Box::pin(Arc::clone(self).new_survey());
         let reuse = Reuse { always: self.reuse_time(), if_unchanged };
         Box::pin(async move { self.survey.get_or_run(&view, reuse, work).await })
     }
@@ -223,6 +231,19 @@ impl Doctor {
     fn reuse_time(&self) -> Duration {
         let others = self.dialer.handle.view().member_count().saturating_sub(1);
         MAX_REUSE.min(REUSE_PER_MEMBER * u32::try_from(others).unwrap_or(u32::MAX))
+    }
+
+    async fn new_survey(self: Arc<Self>) -> Survey {
+        let survey = Box::pin(Arc::clone(&self).ask_all()).await;
+        if !ExplainedFailures::concerns(&survey) {
+            return survey;
+        }
+        let mut current = survey.clone();
+        let work = spawn_blocking(move || {
+            self.explained.locked().remove_repaired(&mut current);
+            current
+        });
+        work.await.unwrap_or(survey)
     }
 
     async fn ask_all(self: Arc<Self>) -> Survey {

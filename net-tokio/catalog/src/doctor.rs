@@ -51,7 +51,7 @@ use store::manage::ops::HostSummary;
 pub use finding::{
     CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, Severity, listed, merge,
 };
-pub use mesh::own_connections;
+pub use mesh::{ExplainedFailures, own_connections};
 pub use network::is_closed_to_all;
 use obstacles::{HOST_EXHAUSTED, Obstacles};
 pub use reader::Reader;

@@ -59,6 +59,9 @@ pub struct Incident {
     pub candidates: Vec<String>,
     /// The service as which an unidentified program has connected before.
     pub former: Option<String>,
+    /// When the agent has got the incident, in ms since 1970.
+    #[serde(skip)]
+    pub at_ms: u64,
 }
 
 impl Incident {

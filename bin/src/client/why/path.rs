@@ -44,6 +44,10 @@ pub(super) async fn follow(client: &Client, target: &Target) -> Option<(Trace, V
         // As any user but the program's, the connection would have another identity.
         Some(ip) if target.user.is_some() => {
             let mut results = connect_to(target, ip.to_string()).await;
+            if target.url.is_none() {
+                results.successes.clear();
+                results.untested.push("timeouts behind the proxy: ask again in 15 s".to_owned());
+            }
             sleep(REPORT_TIME).await;
             trace = client.get_raw(&path).await.ok()?;
             // The proxies know more about a failure than their client does.

@@ -146,14 +146,18 @@ impl Tried<'_> {
     fn compare(&self, ip: IpAddr, is_refused: bool) -> (String, String) {
         let ExpectedPort { node, port, listens, contact, .. } = self.to;
         let service = self.service;
-        let verb = if is_refused { "rejects" } else { "drops" };
+        let filter = match is_refused {
+            true => "or a packet filter rejects it",
+            false => "a packet filter drops it, or the listener's queue is full",
+        };
         let rules = format!(
             "run 'nft list ruleset' or this command on {node}: delete a NAT rule (dnat, redirect) \
              for port {port}, or open the port, as in 'ufw allow from NETWORK to any port {port} \
              proto tcp'. If a third host connects, look at rules about this host's address, and \
              at the outgoing rules of this host"
         );
-        let listen = format!("let {service} listen there, and not only on loopback (ss -ltnp)");
+        let listen =
+            format!("let {service} listen there, and not only on loopback or IPv6 (ss -ltnp)");
         match (listens, contact) {
             _ if matches!(ip, IpAddr::V4(ip) if ip.octets()[0] == store::addresses::NETWORK) => (
                 "; the connection does not reach this host's proxy".to_owned(),
@@ -171,7 +175,7 @@ impl Tried<'_> {
             (Some(true), Contact::Direct) => (
                 format!(
                     "; {service} listens there, and this host reaches the agent at that address, \
-                     so a NAT rule diverts this port, or a packet filter {verb} it"
+                     so a NAT rule diverts this port, {filter}"
                 ),
                 rules,
             ),

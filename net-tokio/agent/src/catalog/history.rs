@@ -339,7 +339,13 @@ impl History {
         let log = self.log();
         let removals = log.within((after, u64::MAX)).filter_map(|(key, change)| {
             let is_service = matches!(&key.what, What::Record(r) if r.kind == RecordKind::SERVICE);
-            if !is_service || change.after.is_some() {
+            if !is_service {
+                return None;
+            }
+            // A registration with the same ID and another name removes the instance, too.
+            if let Some(after) = &change.after
+                && ServiceRecord::decode(after)?.name.eq_ignore_ascii_case(service)
+            {
                 return None;
             }
             let record = ServiceRecord::decode(change.before.as_ref()?)?;

@@ -104,14 +104,14 @@ pub(super) fn observations(handle: &AgentHandle) -> Vec<Observation> {
     let mut found: Vec<_> = held.map(|service| Observation::SidecarHeld { service }).collect();
     let (incidents, denials) = access.incidents();
     for incident in incidents {
-        let Incident { kind, own, other, detail: error, is_remote, .. } = incident.clone();
+        let Incident { kind, own, other, detail: error, is_remote, at_ms, .. } = incident.clone();
         found.push(match kind {
             IncidentKind::Outbound => {
-                let failure = Failure { source: own, destination: other, is_remote, error };
+                let failure = Failure { source: own, destination: other, is_remote, error, at_ms };
                 Observation::OutboundFailed(failure)
             }
             IncidentKind::Inbound => {
-                let failure = Failure { source: other, destination: own, is_remote, error };
+                let failure = Failure { source: other, destination: own, is_remote, error, at_ms };
                 Observation::InboundFailed(failure)
             }
             IncidentKind::Listener => {

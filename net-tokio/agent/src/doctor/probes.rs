@@ -2,7 +2,7 @@
 //! of virtual IPs to the proxy, and the ports of the local services. No probe leaves the host.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
@@ -20,7 +20,10 @@ use quorate_catalog::{
     record::{CheckStatus, HOST_PROXY},
 };
 use quorate_host::{
-    net::{TcpStream, kernel::local_interface},
+    net::{
+        TcpStream,
+        kernel::{LOOPBACK, local_interface, owner},
+    },
     simulated::require_os,
     thread::spawn_blocking,
 };
@@ -200,6 +203,12 @@ fn expected(handle: &AgentHandle) -> Vec<Expected> {
     })
 }
 
+/// Whether a listener on `::` takes no IPv4. The table of sockets does not show that option.
+fn is_ipv6_only(port: u16) -> bool {
+    let listens = |ip: IpAddr| owner(SocketAddr::new(ip, port), None, LOOPBACK).is_some();
+    listens(Ipv6Addr::LOCALHOST.into()) && !listens(Ipv4Addr::LOCALHOST.into())
+}
+
 /// Compares an instance with the kernel's tables of listening sockets.
 fn compare(one: &Expected, tcp: &[Socket], udp: &[Socket]) -> Vec<Observation> {
     let bound = |table: &[Socket]| -> Vec<IpAddr> {
@@ -210,7 +219,11 @@ fn compare(one: &Expected, tcp: &[Socket], udp: &[Socket]) -> Vec<Observation> {
     if listening.is_empty() && !bound(udp).is_empty() {
         return vec![Observation::UdpOnly { id: one.id.clone() }];
     }
-    let is_open = |ip: &IpAddr| listening.iter().any(|bound| covers(*bound, *ip));
+    let serves = |bound: IpAddr, ip: IpAddr| {
+        covers(bound, ip)
+            && !(bound == Ipv6Addr::UNSPECIFIED && ip.is_ipv4() && is_ipv6_only(one.addr.port()))
+    };
+    let is_open = |ip: &IpAddr| listening.iter().any(|bound| serves(*bound, *ip));
     if one.id == HOST_PROXY {
         return Vec::from_iter(listening.is_empty().then_some(Observation::ProxyDown));
     }

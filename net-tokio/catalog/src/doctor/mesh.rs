@@ -1,14 +1,20 @@
 //! Explains the mesh connections that proxies have reported as failed. The cause is the first step
 //! of the path that fails, or else the error that a proxy has got.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_core::NodeId;
 
 use super::{
     finding::{CHECK_FAILING, CLOCK_SKEW, Finding},
+    network,
     observation::{Failure, Observation, Way},
     obstacles::Obstacles,
     path::{Evidence, Route},
-    report::{Notice, NoticeKind, Port, Reach, Survey},
+    report::{Notice, NoticeKind, Port, Reach, Response, Survey},
 };
 use crate::view::Member;
 
@@ -42,11 +48,71 @@ impl<'a> Destination<'a> {
         Self { causes: steps.find(|found| !found.is_empty()).unwrap_or_default(), route }
     }
 
+    /// Whether routes or limits keep the host `from` away from all instances.
+    fn is_cut_off(&self, from: &Member, obstacles: &Obstacles<'_>) -> bool {
+        self.route.instances.iter().all(|(end, _)| obstacles.separate(from, end))
+    }
+
     /// Whether failed nodes and health checks explain everything. Other rules report those.
     fn is_down(&self, known: &Evidence<'_>) -> bool {
         known.healthy(&self.route).is_empty()
             && self.causes.iter().all(|f| f.id == CHECK_FAILING || f.services.is_empty())
     }
+}
+
+/// The failed connections for which an earlier survey has shown a cause.
+///
+/// An agent reports a failure until the client connects again. If the cause is repaired meanwhile,
+/// the failure would look like one without a known cause, and send the operator on another search.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct ExplainedFailures(BTreeSet<(NodeId, Notice, u64)>);
+
+impl ExplainedFailures {
+    /// Whether any agent has reported a failed connection.
+    pub fn concerns(survey: &Survey) -> bool {
+        failure_notices(survey).next().is_some()
+    }
+
+    /// Removes the failures from `survey` whose cause is gone, and that have not happened again.
+    pub fn remove_repaired(&mut self, survey: &mut Survey) {
+        for (id, notice) in self.update(survey) {
+            if let Some(Response::Report(report, _)) = survey.responses.get_mut(&id) {
+                Arc::make_mut(report).notices.retain(|other| *other != notice);
+            }
+        }
+    }
+
+    /// Remembers the failures that have a cause now, and returns the repaired ones.
+    fn update(&mut self, survey: &Survey) -> Vec<(NodeId, Notice)> {
+        let obstacles = Obstacles::new(survey);
+        let mut found = Vec::new();
+        network::examine(survey, &obstacles, &mut found);
+        let known = Evidence::new(survey, &found);
+        let before = std::mem::take(&mut self.0);
+        let mut destinations = BTreeMap::new();
+        let mut repaired = Vec::new();
+        for (m, notice) in failure_notices(survey) {
+            let Some(seen) = failure(&known, m, notice).filter(|seen| !seen.is_remote) else {
+                continue;
+            };
+            let to = &notice.subject;
+            let destination =
+                destinations.entry(to).or_insert_with(|| Destination::examine(&known, to));
+            let key = (m.record.id, notice.clone(), seen.at_ms);
+            if !destination.causes.is_empty() || destination.is_cut_off(m, &obstacles) {
+                self.0.insert(key);
+            } else if before.contains(&key) {
+                self.0.insert(key);
+                repaired.push((m.record.id, notice.clone()));
+            }
+        }
+        repaired
+    }
+}
+
+fn failure_notices(survey: &Survey) -> impl Iterator<Item = (&Member, &Notice)> {
+    survey.notices(NoticeKind::InboundFails).chain(survey.notices(NoticeKind::OutboundFails))
 }
 
 /// The findings about all failing connections. `found` has the findings of the other rules.
@@ -60,9 +126,9 @@ pub(super) fn examine(
     let mut explained_pairs = BTreeSet::new();
     let mut all = Vec::new();
     // The proxies at both ends report a failure. The destination's is nearer to the cause.
-    let inbound = || survey.notices(NoticeKind::InboundFails);
-    let refusing: BTreeSet<_> = inbound().map(|(_, notice)| &notice.subject).collect();
-    for (m, notice) in inbound().chain(survey.notices(NoticeKind::OutboundFails)) {
+    let inbound = survey.notices(NoticeKind::InboundFails);
+    let refusing: BTreeSet<_> = inbound.map(|(_, notice)| &notice.subject).collect();
+    for (m, notice) in failure_notices(survey) {
         let to = &notice.subject;
         let failure = failure(&known, m, notice);
         if failure.is_some_and(|failure| failure.is_remote) {
@@ -80,7 +146,7 @@ pub(super) fn examine(
         } else if notice.kind == NoticeKind::InboundFails {
             all.push(not_accepted(&destination.route, m, notice, failure).on(m));
         } else if !refusing.contains(to) {
-            if destination.route.instances.iter().all(|(end, _)| obstacles.separate(m, end)) {
+            if destination.is_cut_off(m, obstacles) {
                 continue;
             }
             let ends = destination.route.instances.iter().map(|(end, _)| *end).chain([m]);

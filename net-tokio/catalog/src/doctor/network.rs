@@ -193,8 +193,11 @@ fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Fin
         ),
         Reach::Refused => Finding::fault(
             "agent-down",
-            "the host is up, but its agent does not run",
-            format!("run 'systemctl start quorate' there; {removal}"),
+            format!("the host is up, but refuses connections to its agent's port {port}"),
+            format!(
+                "run 'systemctl start quorate' there, or if the agent runs, open that port; \
+                 {removal}"
+            ),
         ),
         Reach::Unreachable => Finding::fault(
             "host-unreachable",

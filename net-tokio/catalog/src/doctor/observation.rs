@@ -80,6 +80,9 @@ pub struct Failure {
     pub is_remote: bool,
     /// The proxy's error.
     pub error: String,
+    /// When the failure was reported, in ms since 1970. It tells one attempt from the next.
+    #[serde(default)]
+    pub at_ms: u64,
 }
 
 /// What keeps a host from connecting, according to its own kernel.

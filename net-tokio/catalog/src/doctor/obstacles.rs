@@ -33,7 +33,8 @@ pub fn explain(obstacle: &Obstacle) -> Finding {
             format!("the host has no usable route to {ip}: {error}"),
             format!(
                 "delete the blackhole, unreachable or prohibit entry (ip route show table all \
-                 match {ip}; ip rule); without one, bring the interface up, or add the route"
+                 match {ip}; ip rule); without one, bring the interface up, correct the prefix \
+                 length of its address, or add the route"
             ),
         ),
         Obstacle::Detour { ip, route, interface } => Finding::fault(

@@ -160,8 +160,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
             "virtual-ips-unreachable",
             "the host's firewall keeps connections to virtual IPs (240.0.0.0/8) from its proxy",
             "accept everything on the interface lo, as with 'ufw allow in on lo', or with 'iif lo \
-             accept' and 'oif lo accept' at the start of the chains of nftables; exempt 240.0.0.0/8 \
-             from NAT rules",
+             accept' and 'oif lo accept' at the start of the chains of nftables; exempt \
+             240.0.0.0/8 from NAT rules",
         ),
         Observation::LeftOut { service, error } => Finding::fault(
             "service-left-out",
@@ -255,6 +255,11 @@ fn closed(ClosedPort { service, id, addr, bound, .. }: &ClosedPort) -> Finding {
                  name and 'quorate intention create CLIENT {name}'",
                 addr.ip()
             ),
+        ),
+        Some(ip) if ip.is_ipv6() && addr.is_ipv4() => Finding::fault(
+            "listens-elsewhere",
+            format!("{service} listens only for IPv6 ({ip}), but is registered at {addr}"),
+            format!("let {service} listen on {}, too", addr.ip()),
         ),
         Some(ip) => Finding::fault(
             "listens-elsewhere",

@@ -130,6 +130,7 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         if let Some((host, seconds)) = &asked.last_host {
             for f in step.findings.iter_mut().filter(|f| f.id == NO_INSTANCE) {
                 f.cause += &format!("; {host} had one until {seconds} s ago");
+                f.fix += "; if another service has taken over its ID, give each its own";
             }
         }
     }

@@ -37,6 +37,7 @@ impl RecentIncidents {
     }
 
     pub(super) fn add(&mut self, mut new: Incident) {
+        new.at_ms = quorate_host::clock::now_ms();
         new.candidates.truncate(MAX_CANDIDATES);
         let names = new.candidates.iter_mut().chain(&mut new.former);
         for text in names.chain([&mut new.own, &mut new.other, &mut new.detail]) {
