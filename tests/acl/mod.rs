@@ -1,5 +1,6 @@
 //! Tests of ACLs: what each token may do on every HTTP route, also while all servers are down.
 
+mod audit;
 mod permissions;
 pub(crate) mod routes;
 pub(crate) mod tokens;

@@ -7,6 +7,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `server` accepts connections, reads requests and sends replies.
+//! - `audit` logs registrations and refusals with their caller.
 //! - `api` dispatches a request, after `admission` has restricted read-only clients.
 //! - `migration` forwards it to Consul during a live migration.
 //! - `router` finds its route, and `tenancy` refuses namespaces and partitions.
@@ -36,6 +37,7 @@
 
 mod admission;
 mod api;
+mod audit;
 mod blocking;
 mod body;
 mod bridge;

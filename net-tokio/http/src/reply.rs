@@ -104,6 +104,8 @@ pub(crate) struct Reply {
     /// Whether the reply lists a healthy service instance. If it does, the lookup does not fail
     /// over to another datacenter.
     pub(crate) has_healthy: bool,
+    /// What the request has done to a local service or check, in words for the log.
+    pub(crate) change: Option<Box<str>>,
     /// Whether to close the connection after the reply.
     pub(crate) close: bool,
     /// The body, if it is streamed.

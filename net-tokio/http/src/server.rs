@@ -42,6 +42,7 @@ use tokio::{
 use crate::{
     admission::admit,
     api::Api,
+    audit,
     config::HttpConfig,
     error::ApiError,
     forward, gzip,
@@ -422,6 +423,9 @@ async fn respond(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Respons
         Peer::Client(client) | Peer::Proxy(client) => answer(api, client, head, body).await,
         Peer::Agent { .. } => api.refuse(ApiError::BodyBroken),
     };
+    if let Peer::Client(origin) | Peer::Proxy(origin) = from {
+        audit::record(&api.handle, origin, head, &reply);
+    }
     tracing::debug!(
         method = %head.method, url = %without_secrets(&head.uri),
         "http: request finished: method={} url={} from={} latency={:?}",

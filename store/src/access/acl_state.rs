@@ -4,6 +4,7 @@
 mod connections;
 mod expired;
 mod hosts;
+mod label;
 pub(super) mod preview;
 mod rights_cache;
 

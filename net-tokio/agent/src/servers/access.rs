@@ -8,6 +8,7 @@ mod config;
 mod connections;
 mod deletions;
 mod file;
+mod label;
 mod primary;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -51,6 +51,11 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
     Ok(changed.map(|()| Reply::empty(StatusCode::OK))?)
 }
 
+/// Has a successful change logged with its caller.
+fn logged(reply: Reply, change: String) -> Reply {
+    Reply { change: Some(change.into()), ..reply }
+}
+
 /// `PUT /v1/agent/service/register`.
 pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let registered = |id: &str| Some(handle.local().registry().services().get(id)?.record.clone());
@@ -73,12 +78,14 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     }
     let is_set =
         |name| call.query.has(name) && !matches!(call.query.get(name), Some("false" | "0"));
+    let change = format!("registered service {:?}", service.id);
     if is_set("hold") {
-        return Ok(hold(handle.local().hold(service).await?));
+        return Ok(logged(hold(handle.local().hold(service).await?), change));
     }
     let replaces = is_set("replace-existing-checks");
     let is_by_host = call.who().is_host();
-    done(handle.local().register_by(service, replaces, is_by_host).await)
+    let reply = done(handle.local().register_by(service, replaces, is_by_host).await)?;
+    Ok(logged(reply, change))
 }
 
 /// Returns a reply with status 403 if the caller may not register this service.
@@ -107,7 +114,8 @@ pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<
     let id = call.param;
     let is_known = local.registry().services().contains_key(id);
     known(handle, is_known, || format!("service {id:?}"))?;
-    done(local.deregister(id).await)
+    let reply = done(local.deregister(id).await)?;
+    Ok(if is_known { logged(reply, format!("deregistered service {id:?}")) } else { reply })
 }
 
 /// `PUT /v1/agent/check/register`.
@@ -117,7 +125,9 @@ pub(crate) async fn register_check(
 ) -> Result<Reply, ApiError> {
     let check = CheckDefinition::new(definition::check(call.body)?)?;
     permit_local(handle, call.who(), call.caller, |own| own.register_check(&check))?;
-    done(handle.local().register_check(check).await)
+    let change = format!("registered check {:?}", check.id);
+    let reply = done(handle.local().register_check(check).await)?;
+    Ok(logged(reply, change))
 }
 
 /// `PUT /v1/agent/check/deregister/ID`.
@@ -129,7 +139,8 @@ pub(crate) async fn deregister_check(
     let id = call.param;
     let is_known = local.registry().checks().contains_key(id);
     known(handle, is_known, || format!("check {id:?}"))?;
-    done(local.deregister_check(id).await)
+    let reply = done(local.deregister_check(id).await)?;
+    Ok(if is_known { logged(reply, format!("deregistered check {id:?}")) } else { reply })
 }
 
 /// `PUT /v1/agent/check/pass/ID`, `warn` and `fail`.
@@ -216,7 +227,11 @@ pub(crate) async fn maintain(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let wrong = || ApiError::Body(format!("Invalid value for enable: {text:?}"));
     let enable = parse_bool(text).ok_or_else(wrong)?;
     let service = Some(call.param).filter(|id| !id.is_empty());
-    done(handle.local().set_maintenance(service, enable, call.query.get("reason")).await)
+    let reason = call.query.get("reason");
+    let reply = done(handle.local().set_maintenance(service, enable, reason).await)?;
+    let verb = if enable { "began" } else { "ended" };
+    let subject = service.map_or_else(|| "the node".to_owned(), |id| format!("service {id:?}"));
+    Ok(logged(reply, format!("{verb} maintenance of {subject}")))
 }
 
 /// `GET /v1/agent/service/ID`. A proxy is shown with its central settings, because `consul connect
