@@ -60,3 +60,24 @@ fn a_secure_cluster_offers_what_each_token_may_do() {
     let Some(_lab) = lab!() else { return };
     run("permissions.mjs");
 }
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn people_log_in_at_an_oidc_provider() {
+    let Some(_lab) = lab!() else { return };
+    run("login.mjs");
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn the_editor_has_line_numbers_colours_and_differences() {
+    let Some(_lab) = lab!() else { return };
+    run("editor.mjs");
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn the_journal_says_who_has_changed_what_and_undoes_it() {
+    let Some(_lab) = lab!() else { return };
+    run("journal.mjs");
+}

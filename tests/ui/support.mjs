@@ -15,9 +15,11 @@ export const ACLS = '-hcl=acl { enabled = true, default_policy = "deny", ' +
   `tokens { initial_management = "${ROOT}" } }`;
 const TIMEOUT_MS = 60_000;
 const SIZES = { desktop: [1280, 900, 'light'], phone: [375, 812, 'dark'] };
+const MEDIA_TYPES = { html: 'text/html', css: 'text/css', js: 'text/javascript' };
 const BROWSERS = ['chromium', 'chromium-browser', 'google-chrome', 'chrome'];
 const FLAGS = ['--headless', '--disable-gpu', '--no-first-run', '--remote-debugging-pipe',
   '--disable-background-networking', '--disable-component-update', '--disable-sync',
+  '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.*', '--no-proxy-server',
   '--disable-quic', '--disable-dev-shm-usage', ...process.getuid() === 0 ? ['--no-sandbox'] : []];
 
 // A row of the header begins with each element that is below all those before it.
@@ -26,7 +28,7 @@ const HEADER_ROWS = `[...document.querySelectorAll('header :is(a, button, input,
   .filter((box, i, all) => all.slice(0, i).every(other => other.bottom <= box.top)).length`;
 
 export const directory = mkdtempSync(join(tmpdir(), 'quorate-ui-'));
-const stops = [];
+export const stops = [];
 
 // Repeats a function until it does not throw.
 export const until = async attempt => {
@@ -39,7 +41,7 @@ export const until = async attempt => {
   }
 };
 
-const binary = () =>
+export const binary = () =>
   process.env.QUORATE_BIN ?? assert.fail('set QUORATE_BIN to the path of quorate');
 const identity = n =>
   [`-node=node-${n}`, `-bind=127.0.0.${n}`, `-data-dir=${join(directory, `data-${n}`)}`];
@@ -93,6 +95,7 @@ const startBrowser = () => {
     { stdio: ['ignore', 'ignore', 'ignore', 'pipe', 'pipe'] });
   const exit = once(child, 'exit');
   stops.push(() => child.kill() && exit);
+  child.setMaxListeners(0);
   let [sent, rest] = [0, ''];
   child.stdio[4].setEncoding('utf8').on('data', text => {
     const messages = (rest + text).split('\0');
@@ -123,11 +126,25 @@ class Tab {
     tab.another = () => Tab.create(browser);
     browser.events.on(sessionId, event => tab.#note(event));
     for (const domain of ['Page', 'Runtime', 'Network', 'Log']) await tab.call(`${domain}.enable`);
+    if (process.env.QUORATE_UI_DIR) {
+      await tab.call('Fetch.enable', { patterns: [{ urlPattern: 'http://*:8500/ui/*' }] });
+    }
     await tab.resize('desktop');
     return tab;
   }
 
+  // Answers with a file from QUORATE_UI_DIR, so that a change of the web UI needs no new binary.
+  #serve({ requestId, request }) {
+    const name = new URL(request.url).pathname.slice('/ui/'.length) || 'index.html';
+    const value = MEDIA_TYPES[name.split('.')[1]];
+    if (!value) return this.call('Fetch.continueRequest', { requestId });
+    const body = readFileSync(join(process.env.QUORATE_UI_DIR, name), 'base64');
+    return this.call('Fetch.fulfillRequest',
+      { requestId, responseCode: 200, responseHeaders: [{ name: 'Content-Type', value }], body });
+  }
+
   #note({ method, params }) {
+    if (method === 'Fetch.requestPaused') this.#serve(params).catch(() => { /* It has left. */ });
     if (method === 'Network.requestWillBeSent') this.requests.push(params.request.url);
     if (method === 'Runtime.exceptionThrown' || /security|rendering/.test(params.entry?.source)) {
       this.errors.push(JSON.stringify(params));
@@ -178,6 +195,13 @@ class Tab {
     const all = `JSON.stringify([document.documentElement.outerHTML, location.href, localStorage,
       sessionStorage, [...document.querySelectorAll('input, textarea')].map(e => e.value)])`;
     return until(async () => assert(!(await this.value(all)).includes(text), `${text} remains`));
+  }
+
+  // Waits until the differences on the page have exactly these removed and added lines.
+  differs(removed, added) {
+    const all = `['del', 'ins'].map(tag =>
+      [...document.querySelectorAll(tag)].map(e => e.textContent))`;
+    return until(async () => assert.deepEqual(await this.value(all), [removed, added]));
   }
 
   // Waits until the view has exactly these buttons and forms.

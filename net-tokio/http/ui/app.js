@@ -5,11 +5,13 @@ import {
   access, advice, datacenter, describe, follow, hasNoAnswer, poll, send, withParameters,
 } from './api.js';
 import * as changes from './changes.js';
+import { paintCode } from './code.js';
 import { distances, ZONES } from './distances.js';
 import { h, update } from './dom.js';
 import { intentions } from './intentions.js';
+import { journal } from './journal.js';
 import * as keys from './keys.js';
-import { showLogin, startLogin, whoText } from './login.js';
+import { loginHint, showLogin, startLogin, whoText } from './login.js';
 import { copy, forgetMore, heading, link, showMore } from './parts.js';
 import { isAsking, maySome, watchPermissions } from './permissions.js';
 import { policies } from './policies.js';
@@ -57,7 +59,7 @@ const VIEWS = {
   timeline: { show: time.timeline, open: time.open },
   access: { show: rules, once: () => '/v1/acl/suggestions', isStandalone: true, menu: 'tokens' },
   search: { show: views.search, once: searchQuery, catalog: views.wants.search },
-  intentions, policies, roles, tokens, topology,
+  intentions, journal, policies, roles, tokens, topology,
 };
 
 // The view that is shown: its name, what it shows, and the answer to its own query.
@@ -106,7 +108,7 @@ const noAccess = () => {
 const viewContent = () => {
   if (needsLogin() && access.token && !access.isUnknown) return noAccess();
   if (needsLogin()) {
-    return ['Log in', [heading('Log in'), h('p', {}, 'Enter the SecretID of an ACL token above.')]];
+    return ['Log in', [heading('Log in'), h('p', {}, loginHint())]];
   }
   const [title, parts] = VIEWS[page.name].show(page.rest, page);
   return [title, [parts, h('p', { id: 'hidden', class: 'quiet' }, hiddenText())]];
@@ -153,6 +155,7 @@ const draw = () => {
   }
   if (!focused.isConnected) content.querySelector('h1')?.focus({ preventScroll: true });
   keys.showSaved(page.rest, $('value'));
+  paintCode();
   const hasRows = !VIEWS[page.name].catalog || store.catalog;
   if (page.top !== undefined && hasRows && (!page.query || page.data !== undefined)) {
     scrollTo(0, page.top);
@@ -378,7 +381,7 @@ content.addEventListener('submit', event => {
 });
 
 content.addEventListener('input', event => {
-  const form = event.target.closest('form[data-do]');
+  const form = event.target.closest('form[data-do]:not([role=search])');
   if (event.target.id === 'filter') {
     page.filter = event.target.value;
     renderSoon();

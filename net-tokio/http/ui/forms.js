@@ -3,6 +3,7 @@
 // `data-key`. So a live update keeps its elements, and what somebody has typed into them.
 
 import { access, CHANGE_MS, send } from './api.js';
+import { code } from './code.js';
 import { h } from './dom.js';
 import { link, list, matcher } from './parts.js';
 import { isReadOnlyClient } from './permissions.js';
@@ -27,7 +28,7 @@ import { isReadOnlyClient } from './permissions.js';
 const VERBATIM = { autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' };
 
 /**
- * A text field with its label. With `rows`, it has several lines.
+ * A text field with its label. With `rows`, it has several lines of HCL.
  * @param {string} name
  * @param {string} label
  * @param {{hint?: string, value?: string, [attribute: string]: unknown}} [options]
@@ -37,7 +38,7 @@ export const field = (name, label, { hint, value, ...attributes } = {}) => {
     'aria-describedby': hint && `hint-${name}`, ...attributes };
   return h('div', { 'data-key': `field ${name}` },
     h('label', { for: `field-${name}` }, label),
-    attributes.rows ? h('textarea', all, value) : h('input', { ...all, value }),
+    attributes.rows ? code('.hcl', h('textarea', all, value)) : h('input', { ...all, value }),
     hint && h('small', { id: `hint-${name}`, class: 'quiet' }, hint));
 };
 

@@ -1,9 +1,11 @@
 // Keys: browse, show, create, change and delete.
 
 import { access, agentNow, CHANGE_MS, send } from './api.js';
+import { code } from './code.js';
+import { unsavedChanges } from './difference.js';
 import { h } from './dom.js';
 import { field, readOnly, result, textIn } from './forms.js';
-import { expiry, link, linkTo, list, none } from './parts.js';
+import { expiry, historyLink, link, linkTo, list, none } from './parts.js';
 import { may, maySome } from './permissions.js';
 import { check, formatOfValue, syntaxNote } from './syntax.js';
 import { count } from './words.js';
@@ -43,10 +45,10 @@ export const query = key => `${pathOf(key)}?${isFolder(key) ? 'keys&separator=%2
 // A refresh of the TTL does not end a blocking query.
 export const isVolatile = data => Boolean(data?.[0]?.ExpirationTime);
 
-const bytesOf = value => Uint8Array.from(atob(value ?? ''), c => c.charCodeAt(0));
+export const bytesOf = value => Uint8Array.from(atob(value ?? ''), c => c.charCodeAt(0));
 
 // The bytes as text, or undefined if they are something else.
-const textOf = bytes => {
+export const textOf = bytes => {
   try {
     const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes);
     return text.includes('\0') ? undefined : text;
@@ -59,7 +61,7 @@ const DUMPED = 128;
 const PER_LINE = 8;
 
 // The first bytes in hexadecimal and as ASCII characters.
-const dump = bytes => {
+export const dump = bytes => {
   const lines = [];
   for (let at = 0; at < Math.min(bytes.length, DUMPED); at += PER_LINE) {
     const part = [...bytes.subarray(at, at + PER_LINE)];
@@ -94,7 +96,7 @@ const createForm = (folder, isOpen, page) => {
     h('summary', {}, 'Create a key'),
     h('form', { 'data-do': 'create', 'data-folder': folder },
       h('label', { for: 'new-key' }, 'Key'), name,
-      h('label', { for: 'new-value' }, 'Value'), value, syntaxNote(page),
+      h('label', { for: 'new-value' }, 'Value'), code(name.value, value), syntaxNote(page),
       field('ttl', 'TTL',
         { value: draft?.ttl, hint: 'Such as 90s or 24h. Empty: the key does not expire.' }),
       h('button', { class: 'main' }, 'Create')));
@@ -138,12 +140,13 @@ const conflict = entry => h('div', { class: 'conflict' },
       `Somebody else has changed this key. It is now (${sizeOf(entry)}):`), preview(entry)]
     : h('p', { class: 'critical' }, 'Somebody else has deleted this key. Or its TTL has run out.'));
 
-const textForm = (entry, draft, page) => {
+const textForm = (key, entry, draft, page) => {
   const text = entry && textOf(bytesOf(entry.Value));
   const area = h('textarea', { id: 'value', name: 'value', rows: 14, spellcheck: 'false' }, text);
   if (draft) area.value = draft.text;
   const size = draft ? 'not saved yet' : sizeOf(entry);
-  return [h('label', { for: 'value' }, `Value (${size})`), area, syntaxNote(page, Boolean(draft))];
+  return [h('label', { for: 'value' }, `Value (${size})`), code(key, area),
+    syntaxNote(page, Boolean(draft))];
 };
 
 const fileForm = entry => [
@@ -164,7 +167,7 @@ const expiryNote = entry => h('p', { class: 'warning', hidden: !entry?.Expiratio
 const readOnlyView = (key, entry) => [
   readOnly('this key', false),
   h('section', { class: 'card' }, h('h2', {}, `Value (${sizeOf(entry)})`), expiryNote(entry),
-    preview(entry, 'whole'), h('div', { class: 'buttons' }, download(key, 'Download')),
+    code(key, preview(entry, 'whole')), h('div', { class: 'buttons' }, download(key, 'Download')),
     facts(entry))];
 
 // `entry` is null if the key does not exist any more, and the reader has typed a value for it.
@@ -184,7 +187,7 @@ const valueView = (key, entry, page) => {
     'data-crlf': text?.includes('\r\n'),
     'data-session': entry?.Session },
   expiryNote(entry),
-  draft || text !== undefined ? textForm(entry, draft, page) : fileForm(entry),
+  draft || text !== undefined ? textForm(key, entry, draft, page) : fileForm(entry),
   isChanged && conflict(entry),
   field('ttl', 'New TTL', { hint: ttlHint(entry) }),
   h('div', { class: 'buttons' },
@@ -193,7 +196,8 @@ const valueView = (key, entry, page) => {
     entry && download(key, 'Download'),
     entry && h('button', { type: 'button', 'data-do': 'delete', ...seen,
       'data-session': entry.Session }, 'Delete')),
-  entry && facts(entry));
+  entry && facts(entry),
+  draft && text !== undefined && unsavedChanges(text, draft.text));
 };
 
 const missingView = (key, page) => [
@@ -214,6 +218,8 @@ export const keys = (key, page) => {
     key !== '' && path(key), h('h1', { tabindex: -1 }, title),
     result(page),
     content(),
+    isFolder(key) ? historyLink({ kind: 'kv', prefix: key }, 'Changes in this folder')
+      : historyLink({ key }, 'Changes of this key'),
   ]];
 };
 

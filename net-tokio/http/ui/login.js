@@ -18,6 +18,7 @@ const input = /** @type {HTMLInputElement} */ (element('token'));
  */
 export let ownToken;
 let isLeaving = false;
+let redraw = () => {};
 let hasAskedForMethods = false;
 
 /** @param {boolean} keepsView An address can contain a name that only the old token may read. */
@@ -54,13 +55,20 @@ const offerProviders = async () => {
   hasAskedForMethods = true;
   try {
     const buttons = (await loadMethods()).map(({ Name, DisplayName }) =>
-      h('button', { type: 'button', value: Name }, `Log in with ${DisplayName || Name}`));
+      h('button', { type: 'button', class: 'main', value: Name },
+        `Log in with ${DisplayName || Name}`));
     element('providers').replaceChildren(...buttons);
+    redraw();
   } catch (error) {
     const isFinal = error instanceof Refused && error.status < 500;
     if (!isFinal) setTimeout(offerProviders, METHODS_RETRY_MS);
   }
 };
+
+/** What the page says to somebody who has to log in. */
+export const loginHint = () => element('providers').hasChildNodes()
+  ? 'Log in with your account, or enter the SecretID of an ACL token above.'
+  : 'Enter the SecretID of an ACL token above.';
 
 /** Updates the header. It has the login field only while no valid token is logged in. */
 export const showLogin = () => {
@@ -76,6 +84,7 @@ export const showLogin = () => {
  * @param {() => void} onChange
  */
 export const startLogin = (hasDrafts, onChange) => {
+  redraw = onChange;
   const mayLeave = () =>
     !hasDrafts() || confirm('Discard the text that you have not saved or copied?');
   element('access').addEventListener('submit', async event => {

@@ -2,6 +2,8 @@
 // ACL policies: list, show, create, edit and delete.
 
 import { aclHeading } from './access.js';
+import { code } from './code.js';
+import { unsavedChanges } from './difference.js';
 import { h } from './dom.js';
 import { editor, idIn, isEdit, saving } from './editor.js';
 import {
@@ -66,7 +68,7 @@ const details = ({ policy, tokens, roles }) => [
       h('code', {}, policy.ID), traits(policy)),
     h('div', { class: 'actions' }, buttons(policy))),
   h('section', { class: 'card' }, h('h2', {}, 'Rules'),
-    h('pre', { class: 'whole' }, policy.Rules || '# This policy has no rules.')),
+    code('.hcl', h('pre', { class: 'whole' }, policy.Rules || '# This policy has no rules.'))),
   usedBy('policy', tokens, roles),
 ];
 
@@ -121,11 +123,19 @@ const kind = {
   approves: checkRules,
 };
 
+/** What saving would do to the rules that the policy has now. @param {Policy} [policy] */
+const changedRules = policy => {
+  const area = document.getElementById('field-rules');
+  if (!policy || !(area instanceof HTMLTextAreaElement)) return false;
+  const isTyped = area.value !== area.defaultValue.replace(/\r\n?/g, '\n');
+  return isTyped && unsavedChanges(policy.Rules ?? '', area.value);
+};
+
 /** @type {(page: Page<Data>) => View} */
 const showEditor = page => {
   const policy = page.data?.one?.policy;
   return editor(kind, page, policy, {
-    fields: p => fields(page, p),
+    fields: p => [fields(page, p), page.isDirty && changedRules(policy)],
     mayWrite: may('acl', 'write'),
     obstacle: policy && isBuiltIn(policy) ? 'A built-in policy cannot be changed.' : undefined,
   });

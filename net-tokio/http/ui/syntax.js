@@ -16,6 +16,21 @@ const INVALID = { json: 'Not valid JSON', hcl: 'Not valid HCL', rules: 'The rule
 const JSON_START = /^\s*(\{\s*["}]|\[\s*[[{"])/;
 const HCL_SETTING = /^[ \t]*[\w-]+ += /m;
 const HCL_BLOCK = /^[\w-]+( "[^"\n]*")* \{/m;
+const YAML_START = /^(---|[\w.-]+:)(\s|$)/m;
+const GUESSED_CHARS = 2000;
+
+/**
+ * The language for colouring a text. Unlike a format, a wrong guess causes no warning.
+ * @type {(name: string, text: string) => string}
+ */
+export const languageOf = (name, text) => {
+  const ending = /\.(json|hcl|ya?ml)$/i.exec(name);
+  if (ending) return ending[1].toLowerCase();
+  const start = text.slice(0, GUESSED_CHARS);
+  if (JSON_START.test(start)) return 'json';
+  if (YAML_START.test(start)) return 'yaml';
+  return HCL_SETTING.test(start) || HCL_BLOCK.test(start) ? 'hcl' : 'plain';
+};
 
 /** @param {string} text */
 const isJson = text => {

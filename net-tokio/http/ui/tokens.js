@@ -13,7 +13,7 @@ import {
   loadPolicies,
 } from './grants.js';
 import { ownToken } from './login.js';
-import { copyButton, expiry } from './parts.js';
+import { copyButton, expiry, link, linkTo } from './parts.js';
 import { may } from './permissions.js';
 
 /** @import { Kind } from './editor.js' */
@@ -22,7 +22,7 @@ import { may } from './permissions.js';
 /**
  * @typedef {Grants & {AccessorID: string, SecretID?: string, Description: string, Hash: string,
  *   CreateIndex: number, Local: boolean, Legacy?: boolean, AuthMethod?: string,
- *   ExpirationTime?: string}} Token
+ *   ExpirationTime?: string, Name?: string}} Token
  */
 /**
  * `ofHosts`: the AccessorIDs of the tokens that `quorate init` and `join` have created.
@@ -99,15 +99,18 @@ const buttons = t => may('acl', 'write') && [
 
 /** @type {(data: Data) => (t: Token) => Element} */
 const row = ({ ofHosts }) => t => entry(t.AccessorID, !ofHosts.has(t.AccessorID) && buttons(t),
-  h('div', { class: 'line' }, h('b', {}, t.Description || '(no description)'),
+  h('div', { class: 'line' }, h('b', {}, t.Name || t.Description || '(no description)'),
+    t.Name && remark(t.Description),
     isOwn(t) && h('span', { class: 'badge passing' }, 'your token'),
     t.AccessorID === ANONYMOUS && remark('built-in'),
     t.ExpirationTime && remark(expiry(t.ExpirationTime))),
   h('div', { class: 'line' }, h('code', { title: 'AccessorID' }, t.AccessorID), grantTags(t),
-    traits(t).map(text => h('span', { class: 'tag' }, text))));
+    traits(t).map(text => h('span', { class: 'tag' }, text)),
+    link(linkTo.journal({ author: t.AccessorID }), 'its changes', { class: 'tag' })));
 
 /** @param {Token} t */
-const texts = t => [t.Description, t.AccessorID, ...traits(t), ...Object.values(grantFacts(t))];
+const texts = t =>
+  [t.Name ?? '', t.Description, t.AccessorID, ...traits(t), ...Object.values(grantFacts(t))];
 
 /** @param {Token} t */
 const secret = t => h('section',

@@ -264,6 +264,11 @@ var kinds = []kind{
 		config: reflect.TypeFor[api.OIDCAuthMethodConfig](),
 		seed: methodSeed + `, "Type": "jwt", "Config": {"JWTValidationPubKeys": ["$public"],
 			"BoundAudiences": ["quorate"], "ClaimMappings": {"sub": "name"}}`,
+		// These belong to the type oidc.
+		skipped: prefixed("Config.", []string{
+			"OIDCClientID", "OIDCClientSecret", "OIDCClientUsePKCE", "OIDCScopes", "OIDCACRValues",
+			"AllowedRedirectURIs", "VerboseOIDCLogging",
+		}),
 	},
 	{
 		name: "kubernetes-method", store: methods, fixed: []string{"Type"},

@@ -1,5 +1,7 @@
 //! Tests the verification of bearer tokens, and the discovery of their keys.
 
+mod people;
+
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
@@ -66,10 +68,13 @@ impl Signer {
 
     /// Signs a JWT for the user `name`.
     fn sign(&self, name: &str) -> String {
-        let head = json!({ "alg": "ES256", "kid": self.name }).to_string();
         let now = now_ms() / 1000;
-        let claims = json!({ "iat": now, "exp": now + 600, "name": name }).to_string();
-        let message = format!("{}.{}", encode(head), encode(claims));
+        self.sign_claims(&json!({ "iat": now, "exp": now + 600, "name": name }))
+    }
+
+    fn sign_claims(&self, claims: &Value) -> String {
+        let head = json!({ "alg": "ES256", "kid": self.name }).to_string();
+        let message = format!("{}.{}", encode(head), encode(claims.to_string()));
         let signature = self.key.sign(&SystemRandom::new(), message.as_bytes()).unwrap();
         format!("{message}.{}", encode(signature))
     }
@@ -189,6 +194,34 @@ async fn keys_are_fetched_again_when_another_one_signs() {
     tokio::time::advance(2 * JWKS_TTL).await;
     tokio::time::resume();
     assert!(ask(&logins, &by_set, Some(two.sign("web"))).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_failing_provider_is_not_asked_for_each_login() {
+    let fetches = Arc::new(Mutex::new(Vec::new()));
+    let times = Arc::clone(&fetches);
+    let address = serve_with(move |_| {
+        times.lock().unwrap().push(tokio::time::Instant::now());
+        None
+    });
+    let by_set = method(json!({ "JWKSURL": address.await }));
+    let logins = Logins::default();
+    let token = Signer::new("one").sign("web");
+    let login = || ask(&logins, &by_set, Some(token.clone()));
+    for _ in 0..2 {
+        for _ in 0..10 {
+            // This client hangs up before its answer.
+            let _ = tokio::time::timeout(Duration::ZERO, login()).await;
+            let (first, second) = tokio::join!(login(), login());
+            assert!(first.unwrap_err().contains("JWKSURL") && second.is_err());
+        }
+        tokio::time::pause();
+        tokio::time::advance(MIN_JWKS_INTERVAL).await;
+        tokio::time::resume();
+    }
+    let fetches = fetches.lock().unwrap();
+    assert!(fetches.len() >= 2, "the provider gets no second chance");
+    assert!(fetches.windows(2).all(|pair| pair[1] - pair[0] >= MIN_JWKS_INTERVAL), "{fetches:?}");
 }
 
 #[tokio::test]
