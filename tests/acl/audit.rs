@@ -27,7 +27,7 @@ fn changes_and_refusals_are_logged_with_their_caller() {
 
     // Guessed tokens share one budget, and do not use up that of a valid token.
     for n in 0..110 {
-        assert_eq!(ask(&agent, &format!("guess-{n}"), "GET", "/v1/acl/tokens", "").0, 403);
+        assert_eq!(ask(&agent, &format!("guess-{n}"), "GET", &format!("/v1/kv/{n}"), "").0, 403);
     }
     let check = r#"{"Name": "c", "ServiceID": "web", "TTL": "1h"}"#;
     for (path, body, logged) in [
@@ -45,7 +45,7 @@ fn changes_and_refusals_are_logged_with_their_caller() {
         let log = agent.tail();
         assert!(!log.contains(secret) && !log.contains("guess-"), "{log}");
     }
-    agent.line(r#"token=unknown name="": refused GET /v1/acl/tokens"#, SOON);
+    agent.line(r#"token=unknown name="": refused GET /v1/kv/0 "#, SOON);
     ask(&agent, MANAGEMENT, "PUT", "/v1/agent/maintenance?enable=true", "");
     agent.line(r#"Management Token": began maintenance of the node"#, SOON);
     agent.line("audit: from=127.0.0.1 uid=", SOON);

@@ -46,7 +46,7 @@ struct Budgets(Mutex<BTreeMap<Kind, Period>>);
 #[derive(Default)]
 struct Period {
     lines: usize,
-    lines_by_caller: BTreeMap<String, usize>,
+    lines_by_caller: BTreeMap<String, Vec<String>>,
     omitted: u64,
 }
 
@@ -66,7 +66,7 @@ pub(super) fn record(handle: &AgentHandle, origin: Origin, head: &Parts, reply: 
     };
     let (token, name) = token_of(handle, head);
     let from = origin.ip.map_or_else(|| "socket".to_owned(), |ip| ip.to_canonical().to_string());
-    if !BUDGETS.get().admit(kind, format!("{token} {from}")) {
+    if !BUDGETS.get().admit(kind, format!("{token} {from}"), &what) {
         return;
     }
     let ends = ENDS.try_with(|ends| *ends).ok().flatten();
@@ -115,7 +115,7 @@ fn cut(text: &str) -> String {
 
 impl Budgets {
     /// Counts a line, and returns whether to write it.
-    fn admit(self: Arc<Self>, kind: Kind, caller: String) -> bool {
+    fn admit(self: Arc<Self>, kind: Kind, caller: String, what: &str) -> bool {
         let (total, share) = match kind {
             Kind::Change => (MAX_CHANGES, MAX_CHANGES_PER_CALLER),
             Kind::Refusal => (MAX_REFUSALS, MAX_REFUSALS_PER_CALLER),
@@ -125,13 +125,15 @@ impl Budgets {
             tokio::spawn(Arc::clone(&self).end_period(kind));
             Period::default()
         });
-        let used = period.lines_by_caller.get(&caller).copied().unwrap_or(0);
-        if period.lines >= total || used >= share {
+        let earlier = period.lines_by_caller.get(&caller).map(Vec::as_slice).unwrap_or_default();
+        // A client that polls, such as the web UI, must not spend its share on one refusal.
+        let is_repeated = kind == Kind::Refusal && earlier.iter().any(|line| line == what);
+        if period.lines >= total || earlier.len() >= share || is_repeated {
             period.omitted += 1;
             return false;
         }
         period.lines += 1;
-        period.lines_by_caller.insert(caller, used + 1);
+        period.lines_by_caller.entry(caller).or_default().push(what.to_owned());
         true
     }
 
@@ -156,14 +158,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_flood_is_counted_and_hides_nobody_else() {
         let budgets = Arc::new(Budgets::default());
-        let admit = |kind, caller: usize| Arc::clone(&budgets).admit(kind, caller.to_string());
-        let of_one = (0..500).filter(|_| admit(Kind::Refusal, 0)).count();
+        let admit = |kind, caller: usize, what: usize| {
+            Arc::clone(&budgets).admit(kind, caller.to_string(), &what.to_string())
+        };
+        let of_one = (0..500).filter(|what| admit(Kind::Refusal, 0, *what)).count();
         assert_eq!(of_one, MAX_REFUSALS_PER_CALLER);
-        let of_others = (1..=500).filter(|caller| admit(Kind::Refusal, *caller)).count();
+        let of_others = (1..=500).filter(|caller| admit(Kind::Refusal, *caller, 0)).count();
         assert_eq!(of_one + of_others, MAX_REFUSALS);
-        assert!(admit(Kind::Change, 0));
+        assert!(admit(Kind::Change, 0, 0));
         assert_eq!(budgets.0.locked()[&Kind::Refusal].omitted, 900);
         tokio::time::sleep(2 * PERIOD).await;
-        assert!(admit(Kind::Refusal, 0));
+        assert!(admit(Kind::Refusal, 0, 0));
+        assert!(!admit(Kind::Refusal, 0, 0), "a repetition is only counted");
     }
 }
