@@ -14,6 +14,8 @@ use crate::error::ApiError;
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that are read and discarded from a request body that is too large.
 const MAX_DRAIN_BYTES: usize = 32 << 20;
+/// How much is allocated for a body that its client has only announced.
+const PREALLOCATED_BYTES: usize = 512 << 10;
 /// Maximum size of a snapshot that is forwarded to or from an agent of version 0.3.0. That version
 /// cannot stream snapshots, so they are buffered in memory.
 pub(super) const MAX_BUFFERED_SNAPSHOT_BYTES: usize = 1 << 30;
@@ -82,7 +84,7 @@ pub(super) async fn collect(
     }
     let mut deadline = Instant::now() + pause;
     let mut bytes = 0usize;
-    let mut kept = Vec::new();
+    let mut kept = Vec::with_capacity(announced.min(PREALLOCATED_BYTES));
     loop {
         let frame = match timeout_at(deadline, body.frame()).await {
             Err(_) | Ok(None) if bytes > limit_bytes => return Err(too_large),
