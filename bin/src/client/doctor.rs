@@ -3,6 +3,7 @@
 
 use std::{
     io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied},
+    net::SocketAddr,
     path::Path,
     process::{ExitCode, Stdio},
     time::Duration,
@@ -10,7 +11,7 @@ use std::{
 
 use net_tokio::{
     catalog::doctor::{Diagnosis, Examination, Finding, Severity, listed, obstacles::explain},
-    doctor::routing,
+    doctor::{has_listener, routing},
 };
 use quorate_host::{fs, process::variable, simulated::require_os};
 use regex::Regex;
@@ -19,6 +20,7 @@ use tokio::{process::Command, time::timeout};
 
 use super::{
     error::{CommandResult, Context as _},
+    firewall::{Firewall, quote_rules},
     http::{Client, HttpError, TransportError},
     migrate::agent_beside_consul,
     refusal::Refusal,
@@ -94,7 +96,11 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     }
     let examined = match answer {
         Ok(examined) if is_elsewhere => examined,
-        Ok(examined) => with_pending_restore(examined, &client),
+        Ok(examined) => {
+            let mut examined = with_pending_restore(examined, &client);
+            quote_rules(&mut examined.diagnosis.findings).await;
+            examined
+        }
         Err(e) => {
             let findings = vec![not_examined(p, &client, e).await];
             let diagnosis = Diagnosis { findings, ..Diagnosis::default() };
@@ -155,6 +161,17 @@ async fn is_consul(client: &Client) -> bool {
     matches!(answer, Err(HttpError::Status { code: 404, .. }))
 }
 
+/// Explains a failed connection to an address at which this host listens, if a rule names its port.
+async fn filtered(to: SocketAddr) -> Option<Finding> {
+    if require_os().is_err() || !has_listener(to) {
+        return None;
+    }
+    let rules = Firewall::read().await.suspects(&[to.port().to_string()])?;
+    let cause = format!("the agent listens at {to}, but TCP from its own host does not arrive");
+    let fix = format!("delete the rule {rules} (nft delete rule TABLE CHAIN handle N)");
+    Some(Finding::fault("port-blocked", cause, fix))
+}
+
 /// Why a request to the agent has failed.
 pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> Finding {
     let is_unknown = Refusal::of(&e) == Refusal::UnknownToken;
@@ -162,6 +179,14 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
         && let Some(obstacle) = routing::shortage(*to, error)
     {
         return explain(&obstacle);
+    }
+    if let HttpError::Transport { cause, .. } = &e
+        && let TransportError::Dial(to, _)
+        | TransportError::DialTimeout(to)
+        | TransportError::Refused(to, ..) = cause
+        && let Some(finding) = Box::pin(filtered(*to)).await
+    {
+        return finding;
     }
     match e {
         HttpError::Transport { url, cause: cause @ TransportError::Refused(..), .. } => {

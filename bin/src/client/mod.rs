@@ -10,6 +10,7 @@
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot` and `suggest` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
+//! - `firewall` quotes the rules of this host's firewall.
 //! - `ca_files` reads the files of a CA.
 //! - `watch` waits for changes.
 //! - `impact` warns before a command causes an outage.
@@ -33,6 +34,7 @@ mod entries;
 mod envoy;
 mod error;
 mod event;
+mod firewall;
 mod hidden;
 mod history;
 mod hosts;

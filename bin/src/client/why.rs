@@ -4,7 +4,6 @@
 mod attempt;
 mod connections;
 mod dns_name;
-mod firewall;
 mod key;
 mod path;
 mod resolver;
@@ -39,7 +38,7 @@ use self::{dns_name::DnsName, target::Target};
 use super::{
     doctor,
     error::{CommandResult, Context as _, refuse},
-    history,
+    firewall, history,
     http::{Client, HttpError},
     members::{MEMBERS, Member},
     refusal::Refusal,
@@ -211,6 +210,7 @@ async fn findings(cx: Inquiry<'_>) -> Diagnosis {
     let mut found = found.unwrap_or_default();
     found.findings.extract_if(.., |f| f.id == "permission-denied").for_each(|f| note(&f.fix));
     found.findings.retain(|f| f.id != CHECK_FAILING);
+    firewall::quote_rules(&mut found.findings).await;
     found
 }
 

@@ -10,6 +10,7 @@
 //! - `resolver` reads the settings of this host's resolver.
 //! - `inquiry` examines a name for `quorate why`.
 //! - `probes` tests the ports of this host.
+//! - `filters` finds the ports that a packet filter closes even to this host.
 //! - `stalls` finds the programs that listen, but take no connections.
 //! - `mesh` reads what the proxies have reported, and who uses the mesh.
 //! - `scrape` fetches the metrics of other agents over the same connections.
@@ -21,6 +22,7 @@
 mod apart;
 mod arrival;
 mod facts;
+mod filters;
 mod gauges;
 mod inquiry;
 mod latest;
@@ -68,9 +70,11 @@ use crate::{
 };
 pub use apart::report_left;
 pub use facts::DoctorConfig;
+pub use filters::has_listener;
 pub use inquiry::inquire;
 use latest::{Latest, MAX_AGE, Reuse};
 pub use probes::ask_dns;
+pub use resolver::names_script;
 pub use scrape::{ScrapeError, Scraper};
 use wire::{Dialer, REPORTS_SINCE, SessionKind};
 

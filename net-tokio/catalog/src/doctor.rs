@@ -46,6 +46,8 @@ mod setup;
 #[doc(hidden)]
 pub mod trace;
 
+use std::collections::BTreeSet;
+
 use store::manage::ops::HostSummary;
 
 pub use finding::{
@@ -77,7 +79,12 @@ const SYMPTOMS: [(&str, &str); 10] = [
 /// The advice that does not affect the exit code of `doctor`. See [`Examination::reminders`].
 #[doc(hidden)]
 pub fn reminders(survey: &Survey) -> Vec<Finding> {
-    [setup::reminders(survey), repairs::observed(survey, Audience::Reminders)].concat()
+    [
+        setup::reminders(survey),
+        repairs::observed(survey, Audience::Reminders),
+        repairs::maintenance(&survey.view),
+    ]
+    .concat()
 }
 
 /// Diagnoses the cluster from the agents' reports in `survey`. Returns the problems that `may_read`
@@ -111,6 +118,7 @@ pub fn diagnose_hosts(
     } else {
         found.extend(servers::last_voter(survey));
     }
+    records::explain_withheld(&mut found);
     rebuild::examine(survey, enrolled.unwrap_or_default(), &mut found);
     found.extend(network::doubts(survey));
     hosts::configuration(survey, &mut found);
@@ -127,6 +135,12 @@ pub fn diagnose_hosts(
         let explained = causes.flat_map(|f| f.nodes.clone()).collect();
         found.retain(|f| f.id != symptom || f.nodes.is_disjoint(&explained));
     }
+    // The check of an instance behind a blocked port needs no repair of its own.
+    let blocked = found.iter().filter(|f| f.id == "port-blocked" && !f.services.is_empty());
+    let blocked: BTreeSet<_> = blocked.map(|f| (f.nodes.clone(), f.services.clone())).collect();
+    found.retain(|f| {
+        f.id != CHECK_FAILING || !blocked.contains(&(f.nodes.clone(), f.services.clone()))
+    });
     let agents = survey.view.members().filter(|m| is_expected(&survey.view, m)).count();
     Diagnosis {
         node: survey.view.local().map(|m| m.record.name.to_string()).unwrap_or_default(),

@@ -25,6 +25,8 @@ pub enum IncidentKind {
     Outbound,
     /// A connection from the service `other` has reached no local instance.
     Inbound,
+    /// A program that was reported as unidentified has connected as the service `own`.
+    Identified,
     /// A program that matches no single service could not connect to the service `other`.
     Unidentified,
     /// The proxy cannot listen on the address `other`.
@@ -81,12 +83,21 @@ impl Incident {
 #[derive(Debug, Default)]
 pub(super) struct Incidents {
     unreported: Mutex<BTreeSet<Incident>>,
+    /// The programs that were reported as unidentified, and have not matched a service since.
+    unidentified: Mutex<BTreeSet<String>>,
     /// The service as which each program, given by its user and unit, has last connected.
     services: Mutex<BTreeMap<String, String>>,
 }
 
 impl Incidents {
     pub(super) fn add(&self, incident: Incident) {
+        if incident.kind == IncidentKind::Unidentified {
+            let mut programs = self.unidentified.locked();
+            if programs.len() >= MAX_PROGRAMS {
+                programs.pop_first();
+            }
+            programs.insert(incident.detail.clone());
+        }
         let mut all = self.unreported.locked();
         if all.len() < MAX_INCIDENTS {
             all.insert(incident);
@@ -99,6 +110,11 @@ impl Incidents {
 
     /// Remembers a program's service, to notice when a changed registration takes it away.
     pub(super) fn identified(&self, program: &str, service: &str) {
+        let was_reported = self.unidentified.locked().remove(program);
+        if was_reported {
+            self.unreported.locked().retain(|old| old.detail != program);
+            self.add(Incident::new(IncidentKind::Identified, service, service, program));
+        }
         let mut all = self.services.locked();
         if all.get(program).is_some_and(|known| known == service) {
             return;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use net_tokio::catalog::doctor::{
     CHECK_FAILING, Finding, Severity,
-    path::{LISTENING_PORT, NAME, RESOLVER},
+    path::{INTENTION, LISTENING_PORT, NAME, RESOLVER},
     trace::{ExpectedPort, Trace},
 };
 use quorate_host::net::is_local;
@@ -13,18 +13,22 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::{
     attempt::{self, Outcome},
-    firewall::Firewall,
     resolver,
     target::Target,
     verdict::Tried,
 };
 use crate::{
-    client::{doctor::describe, http::Client},
+    client::{
+        doctor::describe,
+        firewall::{Firewall, quote_rules},
+        http::Client,
+    },
     text::{self, escape, printable},
 };
 
 /// Time in which the proxies report a connection to their agents.
 const REPORT_TIME: Duration = Duration::from_secs(2);
+const UNIDENTIFIED: &str = "caller-unidentified";
 /// The proxy ignores the port of a virtual IP.
 const ANY_PORT: u16 = 80;
 
@@ -50,10 +54,7 @@ pub(super) async fn follow(client: &Client, target: &Target) -> Option<(Trace, V
             }
             sleep(REPORT_TIME).await;
             trace = client.get_raw(&path).await.ok()?;
-            // The proxies know more about a failure than their client does.
-            if fails(&trace) || trace.findings.iter().any(is_denial) {
-                results.findings.clear();
-            }
+            attribute(&mut trace, &mut results, target);
             results
         }
         _ => {
@@ -73,6 +74,14 @@ pub(super) async fn follow(client: &Client, target: &Target) -> Option<(Trace, V
             step.findings.extend(found);
         }
     }
+    for step in &mut trace.steps {
+        quote_rules(&mut step.findings).await;
+    }
+    quote_rules(&mut trace.findings).await;
+    // A program that was never allowed only distracts from a fault.
+    if trace.steps.iter().flat_map(|step| &step.findings).any(|f| f.severity == Severity::Fault) {
+        trace.findings.retain(|f| f.id != UNIDENTIFIED || f.severity == Severity::Fault);
+    }
     trace.untested.extend(results.untested);
     if target.url.is_none() {
         trace.untested.push("TLS and HTTP: give the program's URL, with its port".to_owned());
@@ -80,8 +89,24 @@ pub(super) async fn follow(client: &Client, target: &Target) -> Option<(Trace, V
     Some((trace, results.successes))
 }
 
-fn is_denial(f: &Finding) -> bool {
-    ["intention-denies", "caller-unidentified"].contains(&f.id.as_str())
+/// Matches this command's connection through the mesh with what the proxies have reported.
+fn attribute(trace: &mut Trace, results: &mut Results, target: &Target) {
+    let uid = format!("uid={}", target.user.map_or(0, |user| user.id));
+    let is_own = |f: &Finding| f.cause.split(['(', ' ', ')']).any(|word| word == uid);
+    let programs: Vec<_> = trace.findings.extract_if(.., |f| f.id == UNIDENTIFIED).collect();
+    if results.may_be_denied
+        && let Some(own) = programs.into_iter().find(is_own)
+        && let Some(step) = trace.steps.iter_mut().find(|step| step.name == INTENTION)
+    {
+        step.findings.push(Finding { severity: Severity::Fault, ..own });
+    }
+    let has_denial = trace.findings.iter().any(|f| f.id == "intention-denies");
+    // The proxies know more about a failure than their client does.
+    if fails(trace) || results.may_be_denied && has_denial {
+        for f in results.findings.drain(..) {
+            eprintln!("The test connection as {uid} has failed: {}", printable(&f.cause, &[]));
+        }
+    }
 }
 
 /// Tests a fixed address, for which there are no other steps.
@@ -97,6 +122,8 @@ struct Results {
     findings: Vec<Finding>,
     successes: Vec<String>,
     untested: Vec<String>,
+    /// Whether a connection has ended without an answer, as a denied one does.
+    may_be_denied: bool,
 }
 
 async fn connect_to(target: &Target, address: String) -> Results {
@@ -126,6 +153,8 @@ async fn connect(target: &Target, service: &str, ports: Vec<ExpectedPort>) -> Re
         if !is_meant(to) && all.iter().any(|(one, _)| one.address == to.address && is_meant(one)) {
             continue;
         }
+        results.may_be_denied |=
+            matches!(outcome, Outcome::Closed | Outcome::Unconnected(..) | Outcome::Tls(_));
         let tried = Tried { target, service, to, firewall: &firewall };
         if let Some(finding) = tried.judge(outcome) {
             results.findings.push(finding);

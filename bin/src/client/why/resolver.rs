@@ -14,7 +14,7 @@ use net_tokio::{
         Finding, listed,
         trace::{DnsReply, Trace},
     },
-    doctor::ask_dns,
+    doctor::{ask_dns, names_script},
 };
 use quorate_host::{
     net::lookup_host,
@@ -28,9 +28,9 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The C library ignores further `nameserver` lines.
 const MAX_NAMESERVERS: usize = 3;
 const NOBODY: User = User { id: 65_534, group: 65_534 };
-const FORWARD: &str = "run '/usr/lib/quorate/names add', or let each DNS server in \
-    /etc/resolv.conf forward the domain to the agent, and flush its cache. Programs believe the \
-    first server that answers, or any with 'options rotate'";
+const FORWARD: &str = "let each DNS server in /etc/resolv.conf forward the domain to the agent, \
+    and flush its cache. Programs believe the first server that answers, or any with \
+    'options rotate'";
 
 /// `is_suspect` says whether the agent's own lookup has failed, so that one success proves little.
 pub(super) async fn examine(trace: &Trace, name: &str, is_suspect: bool) -> Option<Finding> {
@@ -113,9 +113,16 @@ async fn ask_servers(trace: &Trace, name: &str, config: &str) -> Vec<Server> {
 
 /// A program begins its lookup with one of the first `asked` servers.
 fn repair(trace: &Trace, servers: &[Server], asked: usize) -> String {
+    let forward = match (names_script(), trace.dns_addrs.iter().find(|addr| addr.port() == 53)) {
+        (Some(script), _) => format!("run '{script} add', or {FORWARD}"),
+        (None, Some(addr)) => {
+            format!("put 'nameserver {}' first in {RESOLV_CONF}, or {FORWARD}", addr.ip())
+        }
+        (None, None) => FORWARD.to_owned(),
+    };
     let Some(wrong) = servers.iter().take(asked).find(|server| !server.agrees) else {
         if servers.is_empty() {
-            return format!("restore {RESOLV_CONF}, and {FORWARD}");
+            return format!("restore {RESOLV_CONF}, and {forward}");
         }
         let switch = read_text("/etc/nsswitch.conf").unwrap_or_default();
         let sources = values(&switch, "hosts:").last().unwrap_or_default();
@@ -131,7 +138,7 @@ fn repair(trace: &Trace, servers: &[Server], asked: usize) -> String {
         return format!("put {right} before {ip} in {RESOLV_CONF}, without 'options rotate'");
     }
     if trace.dns_addrs.is_empty() {
-        return FORWARD.to_owned();
+        return forward;
     }
     let served = format!("the agent serves DNS at {}", listed(&trace.dns_addrs));
     let is_absent = wrong.reply == DnsReply::Unknown && !trace.dns_addrs.contains(&wrong.addr);
@@ -142,7 +149,7 @@ fn repair(trace: &Trace, servers: &[Server], asked: usize) -> String {
             wrong.addr
         );
     }
-    format!("{served}; {FORWARD}")
+    format!("{served}; {forward}")
 }
 
 /// The rest of each line that begins with `key`.

@@ -18,7 +18,8 @@ use net_tokio::{
     proxy::plan::join,
 };
 
-use super::{attempt::Outcome, firewall::Firewall, target::Target};
+use super::{attempt::Outcome, target::Target};
+use crate::client::firewall::Firewall;
 
 /// An attempt to reach one instance.
 pub(super) struct Tried<'a> {
@@ -132,12 +133,7 @@ impl Tried<'_> {
         let (seen, mut fix) = self.compare(addr.ip(), is_refused);
         let mut words = vec![addr.port().to_string(), addr.ip().to_string()];
         words.extend(self.target.user.map(|user| user.id.to_string()));
-        if let Some(rules) = self.firewall.suspects(&words) {
-            fix = format!(
-                "this host has the rule {rules}: if it applies, delete it (nft delete rule TABLE \
-                 CHAIN handle N). Otherwise, {fix}"
-            );
-        }
+        self.firewall.quote(&words, &mut fix);
         // The finding names no node, because either end may drop the packets.
         Finding::fault("service-unreachable", cause + &seen, fix)
     }

@@ -24,7 +24,7 @@ use std::{
 
 use quorate_catalog::{
     history::encode,
-    record::{CheckRecord, ServiceRecord},
+    record::{CheckRecord, CheckStatus, ServiceRecord},
     topics::index_at,
     view::{Member, Services, Status, View},
 };
@@ -51,6 +51,8 @@ const WARMUP_SECONDS: u64 = 3;
 const WAN_SILENCE_SECONDS: u64 = 5;
 /// A user event is considered a possible cause of changes for this many seconds after it.
 const EVENT_CAUSE_SECONDS: u64 = 1800;
+/// A service replaces another one if it appears within this many seconds of that one's removal.
+const RENAME_SECONDS: u64 = 30;
 /// Maximum bytes of a user event's payload that the history keeps.
 const MAX_PAYLOAD_BYTES: usize = 256;
 
@@ -68,6 +70,25 @@ pub struct Expiring {
     pub end: u64,
     /// Why the renewal has failed.
     pub why: String,
+}
+
+/// When and where an instance was removed.
+pub(crate) struct Removal {
+    pub(crate) at: u64,
+    pub(crate) node: NodeId,
+    /// The service that appeared there at that time, and whether it has the same "ID" or "port".
+    pub(crate) successor: Option<(String, &'static str)>,
+}
+
+/// The instances that a change removes and adds. A new name under the same ID does both.
+fn removed_and_added(key: &Key, change: &Change) -> (Option<ServiceRecord>, Option<ServiceRecord>) {
+    if !matches!(&key.what, What::Record(r) if r.kind == RecordKind::SERVICE) {
+        return (None, None);
+    }
+    match [&change.before, &change.after].map(|body| ServiceRecord::decode(body.as_ref()?)) {
+        [Some(old), Some(new)] if old.name.eq_ignore_ascii_case(&new.name) => (None, None),
+        [old, new] => (old, new),
+    }
 }
 
 /// Wakes the task that saves the log.
@@ -313,50 +334,69 @@ impl History {
         self.expiring.locked().clone()
     }
 
-    /// The services that vanished because their node left later than `after` (seconds since 1970).
-    /// Maps each service name to the time and the node.
+    /// The services whose latest instance to vanish did so because its node left, later than
+    /// `after` (seconds since 1970). Maps each service name to the time and the node.
     pub fn left(&self, after: u64) -> BTreeMap<String, (u64, NodeId)> {
         let log = self.log();
-        let ends = || log.within((after, u64::MAX)).filter(|(_, change)| change.after.is_none());
-        let nodes = ends().filter(|(key, _)| matches!(key.what, What::Node));
+        let changes = || log.within((after, u64::MAX));
+        let nodes =
+            changes().filter(|(key, c)| matches!(key.what, What::Node) && c.after.is_none());
         let nodes: BTreeMap<NodeId, u64> = nodes.map(|(key, _)| (key.node, key.at)).collect();
-        let services = ends().filter_map(|(key, change)| {
+        let mut left = BTreeMap::new();
+        if nodes.is_empty() {
+            return left;
+        }
+        for (key, change) in changes() {
+            let (Some(removed), _) = removed_and_added(key, change) else { continue };
             // Ignore services that were deregistered well before their node left, as finished jobs
-            // are.
-            let is_left = nodes.get(&key.node).is_some_and(|at| key.at.abs_diff(*at) < 2);
-            let is_service = matches!(&key.what, What::Record(r) if r.kind == RecordKind::SERVICE);
-            if !is_left || !is_service {
-                return None;
+            // are, or after it had come back.
+            if nodes.get(&key.node).is_some_and(|at| key.at.abs_diff(*at) < 2) {
+                left.insert(removed.name, (key.at, key.node));
+            } else {
+                left.remove(&removed.name);
             }
-            let record = change.before.as_ref()?;
-            Some((ServiceRecord::decode(record)?.name, (key.at, key.node)))
-        });
-        services.collect()
+        }
+        left
     }
 
-    /// When and where an instance of `service` was last removed, after the second `after`.
-    pub(crate) fn last_removal(&self, service: &str, after: u64) -> Option<(u64, NodeId)> {
+    /// The latest removal of an instance of `service`, after the second `after`.
+    pub(crate) fn last_removal(&self, service: &str, after: u64) -> Option<Removal> {
         let log = self.log();
-        let removals = log.within((after, u64::MAX)).filter_map(|(key, change)| {
-            let is_service = matches!(&key.what, What::Record(r) if r.kind == RecordKind::SERVICE);
-            if !is_service {
+        let (end, old) = log.within((after, u64::MAX)).rev().find_map(|(key, change)| {
+            let old = removed_and_added(key, change).0?;
+            old.name.eq_ignore_ascii_case(service).then_some((key, old))
+        })?;
+        let near = (end.at.saturating_sub(RENAME_SECONDS), end.at.saturating_add(RENAME_SECONDS));
+        let of_node = log.within(near).filter(|(key, _)| key.node == end.node);
+        let successors = of_node.filter_map(|(key, change)| {
+            let new = removed_and_added(key, change).1?;
+            let shared = if key.what == end.what {
+                "ID"
+            } else if new.port != 0 && new.port == old.port && new.address == old.address {
+                "port"
+            } else {
                 return None;
-            }
-            // A registration with the same ID and another name removes the instance, too.
-            if let Some(after) = &change.after
-                && ServiceRecord::decode(after)?.name.eq_ignore_ascii_case(service)
-            {
-                return None;
-            }
-            let record = ServiceRecord::decode(change.before.as_ref()?)?;
-            record.name.eq_ignore_ascii_case(service).then_some((key.at, key.node))
+            };
+            Some((key.at.abs_diff(end.at), new.name, shared))
         });
-        removals.max()
+        let nearest = successors.filter(|(_, name, _)| *name != old.name).min();
+        let successor = nearest.map(|(_, name, shared)| (name, shared));
+        Some(Removal { at: end.at, node: end.node, successor })
     }
 
-    /// If `node` came back around `second`, returns the second at which its absence began.
+    /// If `node` came back around `second`, returns the second at which its absence began. `None`
+    /// if the check that changed at `second` had begun to pass in between.
     pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
-        self.log().away_before(node, second)
+        let log = self.log();
+        let away = log.away_before(node, second)?;
+        let had_recovered = log.within((second, second.saturating_add(1))).any(|(key, change)| {
+            let before = || CheckRecord::decode(change.before.as_ref()?);
+            key.node == node
+                && matches!(&key.what, What::Record(r) if r.kind == RecordKind::CHECK)
+                && before()
+                    .is_some_and(|old| old.status == CheckStatus::Passing && old.since > away)
+        });
+        (!had_recovered).then_some(away)
     }
 
     /// A counter that grows when another agent supplies history that this agent had missed, or when

@@ -7,7 +7,7 @@ use quorate_catalog::{
     },
     doctor::{
         observation::Way,
-        trace::{DnsReply, Inquiry},
+        trace::{DnsReply, Inquiry, LastInstance},
     },
     view::Status,
 };
@@ -85,7 +85,9 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
             false => DnsReply::Unknown,
         },
         left_node: left_node(handle, &service).filter(|node| reads(Kind::Node, node)),
-        last_host: last_host(handle, who, &service),
+        last_instance: last_instance(handle, who, &service),
+        dns_lacks: dns_lacks(handle, &service)
+            .filter(|_| reads(Kind::Agent, handle.info.name.as_str())),
         dns_addrs: match reads(Kind::Agent, handle.info.name.as_str()) {
             true => handle.info.dns_addrs.clone(),
             false => Vec::new(),
@@ -116,19 +118,40 @@ fn left_node(handle: &AgentHandle, service: &str) -> Option<String> {
     Some(node.record.name.to_string())
 }
 
-/// The host that had the last instance of a service, and how many seconds ago.
-fn last_host(handle: &AgentHandle, who: &Who, service: &str) -> Option<(String, u64)> {
+/// The permission for a service that the agent's token for DNS lacks.
+fn dns_lacks(handle: &AgentHandle, service: &str) -> Option<&'static str> {
+    let view = handle.view();
+    let resolver = handle.access();
+    let who = resolver.somebody(&resolver.dns_caller()).map(Who::unobserved)?;
+    let mut nodes = view.services.listing(service)?.nodes().filter_map(|id| view.by_id(id));
+    let reads_nodes = nodes.all(|m| who.may(Kind::Node, m.record.name.as_str(), Access::Read));
+    match (who.may(Kind::Service, service, Access::Read), reads_nodes) {
+        (true, true) => None,
+        (true, false) => Some("node:read"),
+        (false, true) => Some("service:read"),
+        (false, false) => Some("service:read and node:read"),
+    }
+}
+
+fn last_instance(handle: &AgentHandle, who: &Who, service: &str) -> Option<LastInstance> {
     let view = handle.view();
     if service.is_empty() || view.services.is_offered(service) {
         return None;
     }
-    let (at, id) = handle.history().last_removal(service, now().saturating_sub(LEFT_SECONDS))?;
-    let name = view.member(id).map(|m| m.record.name.as_str());
+    let removal = handle.history().last_removal(service, now().saturating_sub(LEFT_SECONDS))?;
+    let name = view.member(removal.node).map(|m| m.record.name.as_str());
     if !who.may(Kind::Node, name.unwrap_or_default(), Access::Read) {
         return None;
     }
     let host = name.unwrap_or("a node that is no member now");
-    Some((host.to_owned(), now().saturating_sub(at)))
+    let successor = removal.successor.filter(|(name, _)| {
+        view.services.is_offered(name) && who.may(Kind::Service, name, Access::Read)
+    });
+    Some(LastInstance {
+        host: host.to_owned(),
+        seconds: now().saturating_sub(removal.at),
+        successor,
+    })
 }
 
 /// Decides whether the name leads through the mesh, and adds the clients and intentions if so.

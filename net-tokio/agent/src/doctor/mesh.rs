@@ -129,7 +129,7 @@ pub(super) fn observations(handle: &AgentHandle) -> Vec<Observation> {
             }
             IncidentKind::HungUp => Observation::HungUp { source: own, destination: other },
             IncidentKind::Unanswered => Observation::Unanswered { source: own, destination: other },
-            IncidentKind::Unknown => continue,
+            IncidentKind::Identified | IncidentKind::Unknown => continue,
         });
     }
     for (source, destination) in denials {

@@ -33,7 +33,7 @@ use quorate_proxy::{
 };
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{mesh, stalls, wire::OPEN_TIMEOUT};
+use super::{filters, mesh, stalls, wire::OPEN_TIMEOUT};
 use crate::{
     handle::AgentHandle,
     services::{
@@ -62,8 +62,11 @@ pub(super) async fn run(handle: &AgentHandle, has_started: bool) -> Vec<Observat
     }
     let dns = async { if has_started { silent_dns(handle).await } else { Vec::new() } };
     let stalled = Box::pin(stalls::find(handle));
-    let (mut found, ports, is_blocked, stalled) =
-        tokio::join!(biased; dns, ports(handle), are_virtual_ips_blocked(handle), stalled);
+    let filtered = Box::pin(filters::find(handle));
+    let is_blocked = are_virtual_ips_blocked(handle);
+    let (mut found, ports, is_blocked, stalled, filtered) =
+        tokio::join!(biased; dns, ports(handle), is_blocked, stalled, filtered);
+    found.extend(filtered);
     found.extend(ports);
     found.extend(stalled);
     let is_explained =

@@ -5,10 +5,18 @@ use std::{io::ErrorKind, net::IpAddr};
 use quorate_base::input::read_text;
 use quorate_catalog::{
     dns::meaning::Meaning,
-    doctor::{observation::Observation, report::shortened, trace::DnsReply},
+    doctor::{
+        observation::{NAMES_SCRIPTS, Observation},
+        report::shortened,
+        trace::DnsReply,
+    },
     view::Address,
 };
-use quorate_host::{fs::File, simulated::require_os, thread::spawn_blocking};
+use quorate_host::{
+    fs::{File, is_file},
+    simulated::require_os,
+    thread::spawn_blocking,
+};
 use store::access::Who;
 use tokio::time::timeout;
 
@@ -27,7 +35,17 @@ pub(super) async fn examine(handle: &AgentHandle) -> Vec<Observation> {
     }
     let mut found = timeout(OPEN_TIMEOUT, Box::pin(compare(handle))).await.unwrap_or_default();
     found.push(Observation::Domain { name: info.domain.trim_matches('.').to_ascii_lowercase() });
+    if let Some(addr) = info.dns_addrs.iter().find(|addr| addr.port() == 53) {
+        let script = names_script().map(str::to_owned);
+        found.push(Observation::Nameserver { ip: addr.ip(), script });
+    }
     found
+}
+
+/// The script that connects this host's resolver to the agent, if it is installed.
+#[doc(hidden)]
+pub fn names_script() -> Option<&'static str> {
+    NAMES_SCRIPTS.into_iter().find(|path| is_file(*path))
 }
 
 fn is_closed(path: &str) -> bool {

@@ -16,7 +16,7 @@ use quorate_host::{
 };
 use tokio::{
     io::AsyncWriteExt as _,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::wire::OPEN_TIMEOUT;
@@ -25,8 +25,10 @@ use crate::{
     services::listening::{Protocol, covers, sockets},
 };
 
-/// A queue of connections is stuck if it does not shrink in this many further samples.
-const SAMPLES: usize = 10;
+/// A queue of connections is stuck if it does not shrink for this long. A fixed number of samples
+/// would miss the report's deadline on a busy host.
+const STUCK_TIME: Duration = Duration::from_secs(1);
+const MIN_SAMPLES: usize = 3;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for a handshake within this host, in which only the kernel takes part.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -78,8 +80,11 @@ async fn is_proxy_silent(handle: &AgentHandle) -> Option<bool> {
 }
 
 async fn stuck_listeners() -> Option<Vec<SocketAddr>> {
+    let began = Instant::now();
     let mut stuck = spawn_blocking(queues).await.ok()?;
-    for _ in 0..SAMPLES {
+    let mut samples = 1;
+    while samples < MIN_SAMPLES || began.elapsed() < STUCK_TIME {
+        samples += 1;
         if stuck.is_empty() {
             return None;
         }
@@ -90,6 +95,13 @@ async fn stuck_listeners() -> Option<Vec<SocketAddr>> {
     }
     let all = spawn_blocking(|| sockets(Protocol::Tcp)).await.ok()?.ok()?;
     Some(all.iter().filter(|one| stuck.contains_key(&one.inode)).map(|one| one.address).collect())
+}
+
+/// Whether connections wait at a listener with this port.
+pub(super) fn has_queue(port: u16) -> bool {
+    let waiting = queues();
+    let all = sockets(Protocol::Tcp).unwrap_or_default();
+    all.iter().any(|one| one.address.port() == port && waiting.contains_key(&one.inode))
 }
 
 /// The number of waiting connections by the inode of their listener. Only Linux shows them.

@@ -18,7 +18,10 @@ use super::{
         subject::{IN_DOUBT, LEFT_CLUSTER},
     },
 };
-use crate::view::{Member, Status};
+use crate::{
+    record::HOST_PROXY,
+    view::{Member, Status},
+};
 
 const FETCH_KEY: &str =
     "it gets the key within a minute; if not, run 'quorate join' there with a new invitation";
@@ -88,8 +91,10 @@ pub(super) fn doubts(survey: &Survey) -> impl Iterator<Item = Finding> {
 
 pub(super) fn examine(survey: &Survey, obstacles: &Obstacles<'_>, found: &mut Vec<Finding>) {
     let mut inbound = BTreeMap::<NodeId, Inbound<'_>>::new();
-    // The port of a proxy that does not run is closed without any firewall.
-    let stopped = observation::all(survey).filter(|(_, seen)| *seen == Observation::ProxyDown);
+    // The port of a proxy that does not run is closed without any firewall, and a filter that
+    // the host has noticed itself has its own finding.
+    let stopped = observation::all(survey)
+        .filter(|(_, seen)| *seen == Observation::ProxyDown || seen.filters(HOST_PROXY));
     let stopped: BTreeSet<_> = stopped.map(|(m, _)| m.record.id).collect();
     for (from, report) in survey.reports() {
         let known = |test: &&PortTest| test.reach != Reach::Unknown && test.port != Port::Unknown;

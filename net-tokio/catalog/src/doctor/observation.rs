@@ -14,6 +14,9 @@ pub const PROBED: &str = "probed";
 /// The subject of a notice with an observation that the agent has in memory.
 pub const OBSERVED: &str = "observed";
 
+/// Where the packages and the archive install the script that sets up the host's resolver.
+pub const NAMES_SCRIPTS: [&str; 2] = ["/usr/lib/quorate/names", "/usr/local/lib/quorate/names"];
+
 /// How a program reaches a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Way {
@@ -127,6 +130,8 @@ pub enum Observation {
     ResolverFileClosed { path: String },
     /// The DNS domain of the agent, in lower case.
     Domain { name: String },
+    /// The agent serves DNS on port 53 of `ip`, and the host has this one of [`NAMES_SCRIPTS`].
+    Nameserver { ip: IpAddr, script: Option<String> },
     /// Services that are defined only in files that the agent skips, each with its file.
     SkippedServices(Vec<(String, String)>),
     /// `/etc/hosts` gives a name of a service an address that DNS does not have for it.
@@ -147,6 +152,8 @@ pub enum Observation {
     ProxyStalled,
     /// Connections wait at the port of an instance, and its program accepts none of them.
     NotAccepting { service: String, id: String, port: u16 },
+    /// An instance listens and has room in its queue, but its own host cannot connect to it.
+    PortFiltered { service: String, id: String, port: u16 },
     /// A proxy cannot open one of the ports of a service.
     ProxyPortClosed { service: String, addr: String, error: String },
     /// Connections to virtual IPs do not reach the host proxy. Without an `error` from the proxy,
@@ -177,6 +184,11 @@ pub enum Observation {
 }
 
 impl Observation {
+    /// Whether this says that a packet filter closes the port of the instance with this ID.
+    pub(super) fn filters(&self, instance: &str) -> bool {
+        matches!(self, Self::PortFiltered { id, .. } if id == instance)
+    }
+
     /// Wraps the observation for a report. `subject` is [`PROBED`] or [`OBSERVED`].
     pub fn notice(&self, subject: &str) -> Notice {
         let detail = serde_json::to_string(self).unwrap_or_default();

@@ -31,6 +31,9 @@ use crate::{
 pub const RESOLVER: &str = "resolver";
 /// The name of the step that asks the agent's DNS server.
 pub const NAME: &str = "name";
+pub(super) const INSTANCES: &str = "instances";
+/// The name of the step at which a connection is allowed or denied.
+pub const INTENTION: &str = "intention";
 /// The name of the last step, which the CLI also probes.
 pub const LISTENING_PORT: &str = "listening port";
 
@@ -46,9 +49,9 @@ struct Step {
 const STEPS: [Step; 7] = [
     Step { name: RESOLVER, is_of_mesh: false, examine: resolver },
     Step { name: NAME, is_of_mesh: false, examine: |_, route| route.name_faults.clone() },
-    Step { name: "instances", is_of_mesh: false, examine: instances },
+    Step { name: INSTANCES, is_of_mesh: false, examine: instances },
     Step { name: "caller's proxy", is_of_mesh: true, examine: callers_proxy },
-    Step { name: "intention", is_of_mesh: true, examine: intention },
+    Step { name: INTENTION, is_of_mesh: true, examine: intention },
     Step { name: "destination's proxy", is_of_mesh: true, examine: destinations_proxy },
     Step { name: LISTENING_PORT, is_of_mesh: false, examine: listening_port },
 ];
@@ -235,6 +238,10 @@ fn unhealthy(known: &Evidence<'_>, service: &str, m: &Member, i: &Instance) -> V
     let checks = view.services.own_checks(i.node).chain(i.checks());
     let critical = checks.filter(|check| check.status == CheckStatus::Critical);
     let main = critical.max_by_key(|check| means_maintenance(check.id()));
+    let filtered = known.described(m, |seen| seen.filters(i.id()));
+    if !filtered.is_empty() && main.is_some_and(|check| !means_maintenance(check.id())) {
+        return filtered;
+    }
     Vec::from_iter(main.map(|check| repairs::critical(service, check).on(m)))
 }
 
@@ -297,7 +304,10 @@ fn destinations_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
             found.extend(faults);
         } else if let Some(own) = sidecars.get(&i.node) {
             let down = own.iter().filter(|sidecar| sidecar.status == CheckStatus::Critical);
-            found.extend(down.map(|sidecar| sidecar_down(service, sidecar).on(m)));
+            for sidecar in down {
+                let filtered = known.described(m, |seen| seen.filters(sidecar.id())).pop();
+                found.push(filtered.unwrap_or_else(|| sidecar_down(service, sidecar).on(m)));
+            }
             found.extend(known.described(m, |seen| match seen {
                 Observation::NotAccepting { id, .. } => {
                     own.iter().any(|sidecar| sidecar.id() == id)
@@ -306,7 +316,9 @@ fn destinations_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
             }));
         } else if let Some(proxy) = known.host_proxy(m).filter(|proxy| !known.is_down(m, proxy)) {
             found.extend(known.on(m, |f| is_closed_to_all(f, proxy.port)));
-            found.extend(known.described(m, |seen| *seen == Observation::ProxyStalled));
+            found.extend(known.described(m, |seen| {
+                *seen == Observation::ProxyStalled || seen.filters(HOST_PROXY)
+            }));
             proxy_ports.insert(proxy.port);
         } else {
             found.push(no_proxy(m));
@@ -333,7 +345,7 @@ fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         found.extend(known.described(m, |seen| match seen {
             Observation::PortClosed(port) => port.id == i.id() && port.way == route.way,
             Observation::NotAccepting { id, .. } => id == i.id(),
-            _ => false,
+            _ => seen.filters(i.id()),
         }));
         let is_loopback =
             matches!(i.address, Address::Ip(ip) if ip.is_loopback() || ip.is_unspecified());

@@ -30,6 +30,18 @@ pub(super) fn withheld(service: &str) -> Finding {
     Finding::fault(SERVICE_WITHHELD, cause, fix).about(service)
 }
 
+/// Gives a withheld service the repair of its host's token, if that token is the cause.
+pub(super) fn explain_withheld(found: &mut [Finding]) {
+    let causes = found.iter().filter(|f| f.id == HOST_TOKEN || f.id == "host-denied");
+    let causes: Vec<Finding> = causes.cloned().collect();
+    for f in found.iter_mut().filter(|f| f.id == SERVICE_WITHHELD) {
+        if let Some(token) = causes.iter().find(|token| token.nodes == f.nodes) {
+            f.cause += &format!(", because {}", token.cause);
+            f.fix.clone_from(&token.fix);
+        }
+    }
+}
+
 /// The advice for a host that does not answer.
 pub(super) fn removal(survey: &Survey) -> &'static str {
     match survey.is_enrolled() {

@@ -6,8 +6,9 @@ use super::{
     report::{Survey, is_networked},
 };
 use crate::{
+    record::HOST_PROXY,
     services::{NODE_MAINTENANCE, means_maintenance},
-    view::{Check, Member},
+    view::{Check, Member, View},
 };
 
 pub(super) const AGENT_TOKEN: &str = "agent-token";
@@ -43,9 +44,7 @@ fn audience(m: &Member, seen: &Observation) -> Audience {
         {
             Audience::Paths
         }
-        Observation::LeftOut { .. }
-        | Observation::NotAccepting { .. }
-        | Observation::Unanswered { .. } => Audience::Paths,
+        Observation::LeftOut { .. } | Observation::Unanswered { .. } => Audience::Paths,
         _ => Audience::Findings,
     }
 }
@@ -143,6 +142,20 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         )
         .about(service)
         .observable(),
+        Observation::PortFiltered { service, port, .. } => Finding::fault(
+            "port-blocked",
+            format!(
+                "{service} listens on port {port}, but the host's firewall stops TCP to it, even \
+                 from the host itself"
+            ),
+            format!(
+                "delete the rule that drops, rejects or diverts port {port} there, or accept that \
+                 port before it, also on lo; 'sudo quorate doctor' there quotes the rules with \
+                 that port, and 'nft -a list ruleset' shows all"
+            ),
+        )
+        .about(service)
+        .observable(),
         Observation::ProxyPortClosed { service, addr, error } => Finding::fault(
             "proxy-port",
             format!("the proxy of {service} cannot listen on {addr}: {error}"),
@@ -209,6 +222,7 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         | Observation::Obstructed(_)
         | Observation::Listening(_)
         | Observation::InboundFailed(_)
+        | Observation::Nameserver { .. }
         | Observation::Domain { .. }
         | Observation::SkippedServices(_)
         | Observation::UdpOnly { .. } => return None,
@@ -328,6 +342,28 @@ fn unidentified(denial: &Denial, program: &Program, allow: &str) -> Finding {
     };
     finding.services.extend(candidates.iter().chain(former).cloned());
     finding
+}
+
+/// Advice about the maintenance modes that leave a service without a healthy instance.
+pub(super) fn maintenance(view: &View) -> Vec<Finding> {
+    let counts = view.health_counts(&|m| m.is_some());
+    let is_down = |name: &str| matches!(counts.get(&store::names::key(name)), Some([0, 0, _]));
+    let mut found = Vec::new();
+    for m in view.nodes().filter(|m| view.is_up(m)) {
+        let Some(mut node) = view.services.notable_of(m.record.id) else { continue };
+        if node.own_checks().any(|check| means_maintenance(check.id())) {
+            node = view.services.of_node(m.record.id).unwrap_or(node);
+        }
+        for i in node.instances.iter().filter(|i| i.id() != HOST_PROXY && is_down(i.service())) {
+            let checks = node.own_checks().chain(i.checks());
+            for check in checks.filter(|check| means_maintenance(check.id())) {
+                let finding = critical(i.service(), check).on(m);
+                let cause = format!("{}, and no other instance is healthy", finding.cause);
+                found.push(Finding { severity: Severity::Advice, cause, ..finding });
+            }
+        }
+    }
+    found
 }
 
 /// The finding for a critical check that keeps an instance of `service` from getting connections.

@@ -2,6 +2,7 @@
 
 use super::{
     finding::{CHECK_FAILING, DNS_DENIED, Finding, SET_DNS_TOKEN},
+    observation::{NAMES_SCRIPTS, Observation, is_observation},
     records::{HOST_TOKEN, SERVICE_WITHHELD, lacks, withheld},
     report::{Notice, NoticeKind, Survey},
 };
@@ -57,9 +58,10 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         }
         if let Some(domain) = &report.unresolved_domain {
             let cause = format!("programs on the host do not resolve names in .{domain}");
-            let fix = "run '/usr/lib/quorate/names start' there (if that prints nothing, run \
-                       '/usr/lib/quorate/names add'), or forward the domain to the \
-                       agent in the host's DNS server (docs/install.md)";
+            let fix = format!(
+                "{}, or forward the domain to the agent in the host's DNS server (docs/install.md)",
+                resolver_repair(&report.notices)
+            );
             found.push(Finding::advice("dns-not-forwarded", cause, fix).on(m));
         }
         if let hidden @ [_, ..] = &report.hidden_from_dns[..] {
@@ -74,6 +76,25 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         }
     }
     checks(&survey.view, found);
+}
+
+/// How to connect a host's resolver to its agent, with what that host has installed.
+fn resolver_repair(notices: &[Notice]) -> String {
+    let mut path = NAMES_SCRIPTS[0];
+    for notice in notices.iter().filter(|notice| is_observation(notice)) {
+        if let Ok(Observation::Nameserver { ip, script }) = serde_json::from_str(&notice.detail) {
+            // Operators paste repairs into root's shell, so a report cannot choose any other path.
+            let known = NAMES_SCRIPTS.into_iter().find(|path| script.as_deref() == Some(*path));
+            let Some(known) = known else {
+                return format!(
+                    "put 'nameserver {ip}' first in /etc/resolv.conf there (for other domains, the \
+                     agent needs recursors)"
+                );
+            };
+            path = known;
+        }
+    }
+    format!("run '{path} start' there (if that prints nothing, run '{path} add')")
 }
 
 /// Adds the findings about critical health checks, except those that stand for a maintenance mode.

@@ -6,16 +6,16 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use store::access::{Access, Kind};
+use store::access::{Access, Kind, Whole};
 
 pub use super::name::DnsReply;
 use super::{
     domains::DOMAIN_DIFFERS,
-    finding::{CHECK_FAILING, Finding, Severity, listed, merge},
+    finding::{CHECK_FAILING, Finding, SET_DNS_TOKEN, Severity, listed, merge},
     name,
     observation::{Denial, Observation, Way},
     obstacles::answering,
-    path::{Evidence, HOST_LEFT, NO_INSTANCE, Route, StepResult},
+    path::{Evidence, HOST_LEFT, INSTANCES, NO_INSTANCE, Route, StepResult},
     reader::Reader,
     report::{Reach, Response, Survey, is_networked},
 };
@@ -52,10 +52,23 @@ pub struct Inquiry {
     pub denial: Option<Denial>,
     /// The node that has left the cluster with the last instance of `service`.
     pub left_node: Option<String>,
-    /// The host that had the last instance of `service`, and how many seconds ago.
-    pub last_host: Option<(String, u64)>,
+    /// What has become of the last instance of `service`, if none is left.
+    pub last_instance: Option<LastInstance>,
+    /// The permission for `service` that the agent's token for DNS lacks.
+    pub dns_lacks: Option<&'static str>,
     /// Whether `service` is used through the mesh, or has intentions of its own.
     pub is_protected: bool,
+}
+
+/// The removal of a service's last instance.
+#[derive(Clone, Debug)]
+pub struct LastInstance {
+    /// The host that had the instance.
+    pub host: String,
+    /// How long ago it was removed.
+    pub seconds: u64,
+    /// The service that appeared there at that time, and whether it has the same "ID" or "port".
+    pub successor: Option<(String, &'static str)>,
 }
 
 /// An instance that should accept TCP connections.
@@ -127,11 +140,9 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
     let mut steps = known.follow(&route);
     for step in &mut steps {
         step.findings = merge(step.findings.drain(..).filter(|f| reader.may_read(f)));
-        if let Some((host, seconds)) = &asked.last_host {
-            for f in step.findings.iter_mut().filter(|f| f.id == NO_INSTANCE) {
-                f.cause += &format!("; {host} had one until {seconds} s ago");
-                f.fix += "; if another service has taken over its ID, give each its own";
-            }
+        step.findings.iter_mut().for_each(|f| add_details(f, asked, reader));
+        if step.name == INSTANCES {
+            step.findings.extend(unreadable(&known, asked, reader));
         }
     }
     // A failing connection has the repair of the step that causes it.
@@ -216,6 +227,54 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         trace.ports = ports.take(MAX_PROBED_PORTS).collect();
     }
     trace
+}
+
+/// Adds what only the local agent's history and tokens show.
+fn add_details(f: &mut Finding, asked: &Inquiry, reader: Reader<'_>) {
+    let service = &asked.service;
+    if let Some(permission) = asked.dns_lacks.filter(|_| f.fix == SET_DNS_TOKEN) {
+        f.cause += &format!("; for {service}, that token lacks {permission}");
+    }
+    if f.id != NO_INSTANCE {
+        return;
+    }
+    if !reader.who.may_whole(Whole::Operator, Access::Read) {
+        f.fix += "; with an operator's token, as on a server, this command also shows \
+                  registrations that were refused";
+    }
+    let Some(LastInstance { host, seconds, successor }) = &asked.last_instance else { return };
+    f.cause += &format!("; {host} had one until {seconds} s ago");
+    if let Some((new, shared)) = successor {
+        f.cause += &format!(", which was removed when {new} appeared there with the same {shared}");
+        f.fix = format!(
+            "if it was renamed, let its clients and intentions use {new}; otherwise, register \
+             {service} on {host} again, with an ID of its own"
+        );
+    }
+}
+
+/// The permission without which the reader gets no instance. The text is the same for a hidden
+/// service as for one that does not exist, and names no node.
+fn unreadable(known: &Evidence<'_>, asked: &Inquiry, reader: Reader<'_>) -> Option<Finding> {
+    if !matches!(asked.meaning, Meaning::Service(..) | Meaning::Virtual(_) | Meaning::Connect(_)) {
+        return None;
+    }
+    let sees = |m: &Member| reader.who.may(Kind::Node, m.record.name.as_str(), Access::Read);
+    let all = known.instances_of(&asked.service);
+    let (permission, rules) = if asked.service.is_empty() {
+        ("service:read for this name", "service \"NAME\" and node_prefix \"\"")
+    } else if !all.is_empty() && !all.iter().any(|(m, _)| sees(m)) {
+        ("node:read for the nodes of this service", "node_prefix \"\"")
+    } else {
+        return None;
+    };
+    let cause = format!("this command's token lacks {permission}, so its lookups find no instance");
+    let fix = format!(
+        "if the program uses this token, give it policy = \"read\" in {rules} ('quorate acl policy \
+         update'); otherwise, set -token. Requests without a token use acl.tokens.default, or \
+         else the anonymous token"
+    );
+    Some(Finding::fault("permission-denied", cause, fix))
 }
 
 fn listens(known: &Evidence<'_>, m: &Member, i: &Instance) -> Option<bool> {

@@ -295,7 +295,9 @@ impl VisibleCatalog<'_> {
         let Self { view, info, call } = *self;
         let is_gone = |name: &str| view.services.listing(name).is_none() && call.sees_service(name);
         let all = left.iter().filter(|(name, _)| is_gone(name)).filter_map(|(name, (at, node))| {
-            let text = format!("its host {} left", view.by_id(*node)?.record.name);
+            let host = view.by_id(*node).filter(|m| self.has(m))?;
+            let what = if host.status == Status::Left { "left" } else { "came back without it" };
+            let text = format!("its host {} {what}", host.record.name);
             let dns = format!("{name}.service.{}", info.domain);
             let problem = problem(Kind::Gone, dns, &[vec![Cause::critical(*at, text)]]);
             Some(Problem { service: name.clone(), instances: 0, ..problem })
@@ -401,6 +403,9 @@ impl VisibleCatalog<'_> {
         let seen = [count(&services, "service"), count(&nodes, "node")];
         let text = match seen.into_iter().flatten().collect::<Vec<_>>().join(" and ") {
             nothing if nothing.is_empty() => "this token cannot read any service or node".into(),
+            seen if !nodes.contains(&true) => {
+                format!("this token can read only {seen}, and without node:read no instance")
+            }
             seen => format!("this token can read only {seen}"),
         };
         let cause = Cause { status: CheckStatus::Passing, ..Cause::critical(0, text) };

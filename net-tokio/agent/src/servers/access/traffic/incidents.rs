@@ -43,6 +43,12 @@ impl RecentIncidents {
         for text in names.chain([&mut new.own, &mut new.other, &mut new.detail]) {
             *text = shortened(text);
         }
+        if new.kind == IncidentKind::Identified {
+            self.incidents.retain(|_, (old, _)| {
+                old.kind != IncidentKind::Unidentified || old.detail != new.detail
+            });
+            return;
+        }
         let key = (new.kind, new.own.clone(), new.other.clone());
         self.incidents.remove(&key);
         if self.incidents.keys().filter(|(kind, ..)| *kind == new.kind).count() < MAX_OF_A_KIND {

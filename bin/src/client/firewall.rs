@@ -3,7 +3,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use net_tokio::catalog::doctor::{listed, report::shortened};
+use net_tokio::catalog::doctor::{Finding, listed, report::shortened};
 use quorate_host::simulated::require_os;
 use tokio::{process::Command, time::timeout};
 
@@ -27,6 +27,16 @@ impl Firewall {
         }
     }
 
+    /// Begins a repair with the rules that have one of these words, if there are any.
+    pub(super) fn quote(&self, wanted: &[String], fix: &mut String) {
+        if let Some(rules) = self.suspects(wanted) {
+            *fix = format!(
+                "this host has the rule {rules}: if it applies, delete it (nft delete rule TABLE \
+                 CHAIN handle N). Otherwise, {fix}"
+            );
+        }
+    }
+
     /// The rules with one of these words, each with its table and chain.
     pub(super) fn suspects(&self, wanted: &[String]) -> Option<String> {
         let mut table = String::new();
@@ -47,4 +57,26 @@ impl Firewall {
         }
         if found.is_empty() { None } else { Some(listed(found)) }
     }
+}
+
+/// Adds this host's rules to the findings about blocked ports. An agent may not read the rules.
+pub(super) async fn quote_rules(findings: &mut [Finding]) {
+    if findings.iter().all(|f| blocked_port(f).is_none()) {
+        return;
+    }
+    let firewall = Box::pin(Firewall::read()).await;
+    for f in findings {
+        if let Some(port) = blocked_port(f) {
+            firewall.quote(&[port.to_string()], &mut f.fix);
+        }
+    }
+}
+
+/// A finding has no field for its port, so this reads the text.
+fn blocked_port(f: &Finding) -> Option<u16> {
+    if !["port-blocked", "address-unreachable", "dns-unreachable"].contains(&f.id.as_str()) {
+        return None;
+    }
+    let (_, rest) = f.fix.split_once("port ")?;
+    rest.split([' ', '\'']).find_map(|word| word.parse().ok())
 }
