@@ -9,7 +9,6 @@ import { paintCode } from './code.js';
 import { distances, ZONES } from './distances.js';
 import { h, update } from './dom.js';
 import { intentions } from './intentions.js';
-import { journal } from './journal.js';
 import * as keys from './keys.js';
 import { loginHint, showLogin, startLogin, whoText } from './login.js';
 import { copy, forgetMore, heading, link, showMore } from './parts.js';
@@ -59,7 +58,7 @@ const VIEWS = {
   timeline: { show: time.timeline, open: time.open },
   access: { show: rules, once: () => '/v1/acl/suggestions', isStandalone: true, menu: 'tokens' },
   search: { show: views.search, once: searchQuery, catalog: views.wants.search },
-  intentions, journal, policies, roles, tokens, topology,
+  intentions, policies, roles, tokens, topology,
 };
 
 // The view that is shown: its name, what it shows, and the answer to its own query.
@@ -381,7 +380,7 @@ content.addEventListener('submit', event => {
 });
 
 content.addEventListener('input', event => {
-  const form = event.target.closest('form[data-do]:not([role=search])');
+  const form = event.target.closest('form[data-do]');
   if (event.target.id === 'filter') {
     page.filter = event.target.value;
     renderSoon();

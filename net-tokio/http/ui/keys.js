@@ -5,7 +5,7 @@ import { code } from './code.js';
 import { unsavedChanges } from './difference.js';
 import { h } from './dom.js';
 import { field, readOnly, result, textIn } from './forms.js';
-import { expiry, historyLink, link, linkTo, list, none } from './parts.js';
+import { expiry, link, linkTo, list, none } from './parts.js';
 import { may, maySome } from './permissions.js';
 import { check, formatOfValue, syntaxNote } from './syntax.js';
 import { count } from './words.js';
@@ -45,10 +45,10 @@ export const query = key => `${pathOf(key)}?${isFolder(key) ? 'keys&separator=%2
 // A refresh of the TTL does not end a blocking query.
 export const isVolatile = data => Boolean(data?.[0]?.ExpirationTime);
 
-export const bytesOf = value => Uint8Array.from(atob(value ?? ''), c => c.charCodeAt(0));
+const bytesOf = value => Uint8Array.from(atob(value ?? ''), c => c.charCodeAt(0));
 
 // The bytes as text, or undefined if they are something else.
-export const textOf = bytes => {
+const textOf = bytes => {
   try {
     const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes);
     return text.includes('\0') ? undefined : text;
@@ -61,7 +61,7 @@ const DUMPED = 128;
 const PER_LINE = 8;
 
 // The first bytes in hexadecimal and as ASCII characters.
-export const dump = bytes => {
+const dump = bytes => {
   const lines = [];
   for (let at = 0; at < Math.min(bytes.length, DUMPED); at += PER_LINE) {
     const part = [...bytes.subarray(at, at + PER_LINE)];
@@ -218,8 +218,6 @@ export const keys = (key, page) => {
     key !== '' && path(key), h('h1', { tabindex: -1 }, title),
     result(page),
     content(),
-    isFolder(key) ? historyLink({ kind: 'kv', prefix: key }, 'Changes in this folder')
-      : historyLink({ key }, 'Changes of this key'),
   ]];
 };
 
