@@ -74,6 +74,13 @@ const enterCode = async (tab, command) => {
 
 await scenario(setup, {
   async 'a group becomes a role, and the token names the person'(tab, two) {
+    // The first attempt at each callback meets the rate limit.
+    await tab.call('Page.addScriptToEvaluateOnNewDocument', { source: `{
+      const real = fetch;
+      let attempts = 0;
+      fetch = (path, how) => path.includes('oidc/callback') && attempts++ === 0
+        ? new Response('', { status: 429 }) : real(path, how);
+    }` });
     await tab.open(two, '');
     await tab.shows('Log in with your account');
     await tab.inspect('single-sign-on');
@@ -113,7 +120,8 @@ await scenario(setup, {
   async 'unsafe settings, other redirects and bearer tokens are refused'(_, two) {
     const post = (path, body) => two.api('POST', `acl/${path}`, { AuthMethod: 'sso', ...body });
     const RedirectURI = 'http://localhost:1234/oidc/callback';
-    await post('oidc/auth-url', { RedirectURI });
+    await post('oidc/auth-url', { RedirectURI, ClientNonce: 'mine' });
+    await assert.rejects(post('oidc/auth-url', { RedirectURI }), /400 missing ClientNonce/);
     for (const other of ['', `${RedirectURI}/`, `${RedirectURI}?a`, REDIRECTS[0].replace('85', ''),
       ...['.invalid', ':1@a.invalid'].map(end => `http://localhost${end}/oidc/callback`)]) {
       await assert.rejects(post('oidc/auth-url', { RedirectURI: other }), /400 unauthorized/);

@@ -33,10 +33,11 @@ export const startProvider = async redirectUris => {
     pkce: { required: () => true },
     findAccount,
   });
-  // Its pages would load a font from the internet.
+  // Its pages would load a font from the internet, and race with the test for the focus.
   provider.use(async (context, next) => {
     await next();
-    if (typeof context.body === 'string') context.body = context.body.replace(/@import .*?;/g, '');
+    if (typeof context.body !== 'string') return;
+    context.body = context.body.replace(/@import .*?;|autofocus(="on")?/g, '');
   });
   const { port, hostname } = new URL(ISSUER);
   const listener = provider.listen(port, hostname);

@@ -3,7 +3,7 @@
 // it keeps a secret without which the code is useless, so a link from somebody else's login does
 // nothing here.
 
-import { CHANGE_MS, describe, Refused, send } from './api.js';
+import { CHANGE_MS, describe, Refused, send, sleep } from './api.js';
 
 /** @typedef {{ Name: string, DisplayName: string }} Method */
 /** @typedef {{ method: string, nonce: string, state: string, page: string }} Begun */
@@ -11,14 +11,25 @@ import { CHANGE_MS, describe, Refused, send } from './api.js';
 const BEGUN = 'login';
 const FAILURE = 'login-failure';
 const ISSUED = 'login-token';
+const RETRY_MS = 500;
+const MAX_ATTEMPTS = 120;
 
 /**
+ * Repeats a step while the leader's rate limit refuses it, which leaves the login valid.
  * @param {string} path
  * @param {object} body
  */
 const post = async (path, body) => {
   const how = { method: 'POST', body: JSON.stringify(body), token: '', limit: CHANGE_MS };
-  return (await send(`/v1/acl/oidc/${path}`, how)).data;
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return (await send(`/v1/acl/oidc/${path}`, how)).data;
+    } catch (error) {
+      const isLimited = error instanceof Refused && error.status === 429;
+      if (!isLimited || attempt === MAX_ATTEMPTS) throw error;
+    }
+    await sleep(RETRY_MS);
+  }
 };
 
 /** @param {unknown} error */

@@ -28,6 +28,7 @@ const CALLBACK_ADDRESS: &str = "localhost:8550";
 const PATIENCE: Duration = Duration::from_secs(600);
 /// What each request to slow down adds to the time between polls (RFC 8628, section 3.5).
 const SLOW_DOWN: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Where the person's browser runs.
 #[derive(Clone, Copy)]
@@ -91,6 +92,16 @@ impl Requests<'_> {
         Ok(serde_json::from_slice(&self.client.post(&path, body.to_string()).await?)?)
     }
 
+    /// Repeats a step while the leader's rate limit refuses it, which leaves the login valid.
+    async fn patient_step(&self, name: &str, body: &Value) -> Result<Value, HttpError> {
+        loop {
+            match self.oidc_step(name, body).await {
+                Err(HttpError::Status { code: 429, .. }) => sleep(RETRY_PAUSE).await,
+                done => return done,
+            }
+        }
+    }
+
     /// The authorization code flow. `first` and `second` are the bodies of its two requests.
     async fn code_flow(&self, mut first: Value, mut second: Value) -> CommandResult<Value> {
         let address = self.p.given("oidc-callback-listen-addr").unwrap_or(CALLBACK_ADDRESS);
@@ -123,12 +134,12 @@ impl Requests<'_> {
         second["State"] = state.into();
         second["Code"] = code.into();
         second["Iss"] = parameter(&redirect, "iss").into();
-        Ok(self.oidc_step("callback", &second).await?)
+        Ok(self.patient_step("callback", &second).await?)
     }
 
     /// The device flow. `first` is the body of its first request, and `poll` that of the others.
     async fn device_flow(&self, first: Value, mut poll: Value) -> CommandResult<Value> {
-        let begun = self.oidc_step("device-code", &first).await?;
+        let begun = self.patient_step("device-code", &first).await?;
         let begun: DeviceCode = serde_json::from_value(begun)?;
         output::note(&format!(
             "Open {} in a browser on any device, and enter the code {}\n",

@@ -78,6 +78,8 @@ pub(crate) enum DiscoveryError {
 pub(crate) enum OidcError {
     #[error("the login is not confirmed yet; ask again")]
     Unconfirmed,
+    #[error("missing ClientNonce; send a random secret, and repeat it to finish the login")]
+    NoClientNonce,
     #[error("too many requests for OIDC logins; try again in some seconds")]
     TooFast,
     #[error(
@@ -110,6 +112,7 @@ impl OidcError {
     pub(super) const fn status(&self) -> u16 {
         match self {
             Self::Unconfirmed => 202,
+            Self::NoClientNonce => 400,
             Self::TooFast => 429,
             Self::State
             | Self::OtherIssuer

@@ -90,6 +90,11 @@ fn form(pairs: &[(&str, &str)]) -> String {
 impl Flow<'_> {
     pub(super) async fn run(&self, step: Step, given: Parameters) -> Result<Progress, OidcError> {
         match step {
+            // The state has the PKCE verifier, and travels with the code. So only the nonce keeps
+            // somebody who has seen the redirect from finishing the login.
+            Step::AuthUrl | Step::DeviceCode if given.client_nonce.is_empty() => {
+                Err(OidcError::NoClientNonce)
+            }
             Step::AuthUrl => self.auth_url(given).map(Progress::Begun),
             Step::Callback => self.callback(&given).await.map(Progress::Identified),
             Step::DeviceCode => self.device_code(given).await.map(Progress::Begun),
@@ -139,7 +144,7 @@ impl Flow<'_> {
             return Err(OidcError::State);
         };
         self.check_issuer(given.issuer.as_deref())?;
-        self.states.admit()?;
+        self.states.admit(Step::Callback)?;
         self.states.consume(id)?;
         let pairs = [
             ("grant_type", "authorization_code"),
@@ -163,7 +168,7 @@ impl Flow<'_> {
     }
 
     async fn device_code(&self, given: Parameters) -> Result<Value, OidcError> {
-        self.states.admit()?;
+        self.states.admit(Step::DeviceCode)?;
         let scope = self.scope();
         let classes = self.client.acr_values.join(" ");
         let pairs = [("scope", scope.as_str()), ("acr_values", classes.as_str())];
@@ -189,7 +194,7 @@ impl Flow<'_> {
         let opened = self.states.open(&given.state, &self.binding(given));
         let (id, Pending { grant, meta }) = opened.ok_or(OidcError::State)?;
         let Grant::Device { code } = grant else { return Err(OidcError::State) };
-        self.states.admit()?;
+        self.states.admit(Step::DeviceToken)?;
         let pairs = [("grant_type", DEVICE_GRANT), ("device_code", code.as_str())];
         let tokens = self.post(TOKEN, &pairs).await?;
         self.states.consume(id)?;

@@ -16,13 +16,14 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quorate_host::sync::Lock as _;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
+use store::login::oidc::Step;
 use tokio::time::Instant;
 
 use super::error::OidcError;
 
 /// The time that a person has for a login.
 pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum number of steps per second that send a request to an OIDC provider.
+/// Maximum number of requests per second to OIDC providers, for each kind of step.
 pub(super) const MAX_STEPS_PER_SECOND: usize = 50;
 
 /// What the second step of a login has to know from the first.
@@ -55,8 +56,8 @@ struct StateKey {
 pub(super) struct States {
     key: OnceLock<StateKey>,
     used: Mutex<BTreeSet<StateId>>,
-    /// The times of the steps that were admitted in the last second.
-    admitted: Mutex<VecDeque<Instant>>,
+    /// The steps that were admitted in the last second.
+    admitted: Mutex<VecDeque<(Instant, Step)>>,
 }
 
 pub(super) fn random<const N: usize>() -> Result<[u8; N], OidcError> {
@@ -111,14 +112,15 @@ impl States {
         if now < id.expires && used.insert(id) { Ok(()) } else { Err(OidcError::State) }
     }
 
-    /// Fails if another request to a provider would exceed the rate limit.
-    pub(super) fn admit(&self) -> Result<(), OidcError> {
+    /// Fails if another request to a provider would exceed the rate limit. Each kind of step has
+    /// its own, so that the polls of the device flow do not keep browsers out.
+    pub(super) fn admit(&self, step: Step) -> Result<(), OidcError> {
         let mut admitted = self.admitted.locked();
-        admitted.retain(|time| time.elapsed() < Duration::from_secs(1));
-        if admitted.len() >= MAX_STEPS_PER_SECOND {
+        admitted.retain(|(time, _)| time.elapsed() < Duration::from_secs(1));
+        if admitted.iter().filter(|(_, kind)| *kind == step).count() >= MAX_STEPS_PER_SECOND {
             return Err(OidcError::TooFast);
         }
-        admitted.push_back(Instant::now());
+        admitted.push_back((Instant::now(), step));
         Ok(())
     }
 }

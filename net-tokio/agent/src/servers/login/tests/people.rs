@@ -179,7 +179,10 @@ async fn a_provider_needs_safe_endpoints() {
 async fn requests_to_providers_have_a_rate_limit() {
     let states = States::default();
     for _ in 0..2 {
-        assert_eq!((0..500).filter(|_| states.admit().is_ok()).count(), MAX_STEPS_PER_SECOND);
+        for step in [Step::DeviceToken, Step::Callback] {
+            let admitted = (0..500).filter(|_| states.admit(step).is_ok()).count();
+            assert_eq!(admitted, MAX_STEPS_PER_SECOND);
+        }
         tokio::time::advance(Duration::from_secs(1)).await;
     }
 }
