@@ -5,6 +5,7 @@ use std::{
     collections::BTreeSet,
     fs,
     net::{IpAddr, SocketAddr, TcpListener},
+    ops::Range,
     path::Path,
 };
 
@@ -25,6 +26,8 @@ use crate::cli::table::VIRTUAL_STATUS_FILE;
 const NAME: &str = "web.virtual.consul";
 /// How many HTTP requests are sent through the proxies to show the effect of each step.
 const REQUESTS: usize = 6;
+/// Below the ephemeral ports, which an agent's connection could take before the proxy listens.
+const PROXY_PORTS: Range<u16> = 22_000..32_000;
 
 /// Runs the mesh part of the demo. `last` is the instance of `web` on the last agent.
 pub(super) async fn tour(
@@ -78,9 +81,12 @@ pub(super) async fn tour(
     last.start().await
 }
 
+/// A free address for a proxy. The search starts at random, because demos can run side by side.
 fn free(ip: IpAddr) -> Result<SocketAddr, DemoError> {
-    let found = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
-    found.map_err(system("cannot find a free port"))
+    let bind = |port: u16| TcpListener::bind((ip, port)).and_then(|listener| listener.local_addr());
+    let any = bind(0).map_err(system("cannot find a free port"))?;
+    let first = PROXY_PORTS.start + any.port() % (PROXY_PORTS.end - PROXY_PORTS.start);
+    Ok((first..PROXY_PORTS.end).find_map(|port| bind(port).ok()).unwrap_or(any))
 }
 
 /// The virtual IP of `web`, if the first proxy reports in the file `status` that it serves virtual
