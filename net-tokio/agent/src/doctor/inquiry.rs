@@ -86,8 +86,10 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
         },
         left_node: left_node(handle, &service).filter(|node| reads(Kind::Node, node)),
         last_instance: last_instance(handle, who, &service),
-        dns_lacks: dns_lacks(handle, &service)
-            .filter(|_| reads(Kind::Agent, handle.info.name.as_str())),
+        dns_lacks: match reads(Kind::Agent, handle.info.name.as_str()) {
+            true => dns_lacks(handle, &service),
+            false => None,
+        },
         dns_addrs: match reads(Kind::Agent, handle.info.name.as_str()) {
             true => handle.info.dns_addrs.clone(),
             false => Vec::new(),

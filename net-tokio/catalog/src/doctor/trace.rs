@@ -232,7 +232,9 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
 /// Adds what only the local agent's history and tokens show.
 fn add_details(f: &mut Finding, asked: &Inquiry, reader: Reader<'_>) {
     let service = &asked.service;
-    if let Some(permission) = asked.dns_lacks.filter(|_| f.fix == SET_DNS_TOKEN) {
+    if f.fix == SET_DNS_TOKEN
+        && let Some(permission) = asked.dns_lacks
+    {
         f.cause += &format!("; for {service}, that token lacks {permission}");
     }
     if f.id != NO_INSTANCE {
