@@ -113,6 +113,9 @@ pub(crate) struct Bootstrap {
     /// Since when enough servers have been available to propose a quorum.
     enough_since: Option<Instant>,
     propose_after: Instant,
+    /// A random time that is added to all other waits after an aborted attempt. Servers with
+    /// different contacts can have the same turn, and would otherwise collide again.
+    retry_jitter: Duration,
     /// Whether the disk was empty when the process started. An empty disk is never treated as an
     /// outdated one.
     fresh: bool,
@@ -166,6 +169,7 @@ impl Bootstrap {
             candidates_since: Instant::ZERO,
             enough_since: None,
             propose_after: Instant::ZERO,
+            retry_jitter: Duration::ZERO,
             fresh,
             stale: false,
             observer_wait: OBSERVER_WAIT.0,
@@ -434,7 +438,8 @@ impl Bootstrap {
     pub(crate) fn persisted(&mut self, cx: &mut Context, members: &Members, token: PersistToken) {
         let Some((_, memory)) = self.writing.take_if(|w| w.0 <= token) else { return };
         if matches!(self.memory().stage, Stage::Promised { .. }) && memory.stage == Stage::Free {
-            self.propose_after = cx.now + RETRY_BACKOFF + cx.rng.part_of(2 * RETRY_BACKOFF);
+            self.propose_after = cx.now + RETRY_BACKOFF;
+            self.retry_jitter = cx.rng.part_of(2 * RETRY_BACKOFF);
             self.setbacks = self.setbacks.saturating_add(1);
         }
         if round(&memory) > round(self.memory()) {
@@ -514,7 +519,7 @@ impl Bootstrap {
         let steps = u32::try_from(rank.min(MAX_PROPOSE_STEPS)).unwrap_or(0);
         let settled = (self.candidates_since + SETTLE_TIME).max(enough + PROPOSE_STEP * steps);
         let alone = if expect == 1 { self.started + SINGLE_SERVER_WAIT } else { Instant::ZERO };
-        let extra_wait = PROPOSE_STEP * steps * (self.backoff() - 1);
+        let extra_wait = PROPOSE_STEP * steps * (self.backoff() - 1) + self.retry_jitter;
         let at = settled.max(alone).max(self.propose_after) + extra_wait;
         if cx.now < at {
             cx.timers.set_earlier(Timer::Bootstrap, at);

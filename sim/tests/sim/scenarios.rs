@@ -79,6 +79,18 @@ fn long_simulation_of_scenarios_with_encryption() {
     }
 }
 
+/// Few seeds give two servers the same turn to propose.
+#[test]
+fn servers_with_different_contacts_bootstrap_with_many_seeds() {
+    let text = include_str!("../../scenarios/bootstrap/lowest-sees-too-few.scn");
+    for seed in 1..=60 {
+        let mut scenario = Scenario::parse(text).unwrap();
+        scenario.cluster.seed = seed;
+        let failures = run(&scenario, Sink::Hash).failures;
+        assert!(failures.is_empty(), "seed {seed}: {failures:?}");
+    }
+}
+
 #[test]
 fn every_scenario_begins_with_a_description() {
     let all = scenarios();
