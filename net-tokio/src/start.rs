@@ -183,6 +183,9 @@ impl Agent {
         let own = own_node(&config, &sockets, stored.durable.clone())?;
         let keys = Keys::new(tls.for_servers(&info, is_enrolled));
         keys.set_configured(configured.as_ref());
+        if let Some(token) = &config.enrollment.host_token {
+            keys.set_host_token(token);
+        }
         let pool =
             Pool::new(&config.pool, own.clone(), info.clone(), stored, sockets.pool, keys.clone())
                 .await?;

@@ -4,7 +4,9 @@
 //!
 //! - `acl_replica` is an agent's copy of the ACLs.
 //! - `acl_state` knows who has which rights.
+//! - `enforcement` has the switch by which servers hold hosts to their policies.
 //! - `initial` remembers which initial management tokens were created.
+//! - `sender` says which agent has sent a request.
 //! - `revocations` has the revoked tokens of hosts.
 //! - `seen` records the accesses that only the default ACL policy allows.
 //! - `translate` reads rules of Consul before version 1.4.
@@ -15,6 +17,7 @@
 
 mod acl_replica;
 mod acl_state;
+pub(crate) mod enforcement;
 mod caller;
 pub(crate) mod initial;
 pub(crate) mod records;
@@ -22,6 +25,7 @@ pub(crate) mod records;
 pub mod revocations;
 mod rules;
 mod seen;
+mod sender;
 pub(crate) mod templates;
 mod translate;
 
@@ -35,6 +39,7 @@ pub use records::{Switch, is_uuid};
 pub(crate) use rules::NamedRule;
 pub use rules::{Access, Kind, Rules, Whole};
 pub use seen::{Need, Seen};
+pub use sender::{HostProof, Sender};
 pub(crate) use translate::NAMED;
 pub use translate::translate;
 

@@ -65,7 +65,8 @@ impl Addresses {
         &self.moved
     }
 
-    pub(crate) const fn all(&self) -> &BTreeMap<String, Ipv4Addr> {
+    #[doc(hidden)]
+    pub const fn all(&self) -> &BTreeMap<String, Ipv4Addr> {
         &self.by_name
     }
 

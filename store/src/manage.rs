@@ -88,6 +88,7 @@ pub(crate) use hosts::{
 pub use request::UNKNOWN_TOKEN;
 pub use request::{Manage, Managed, News, Proof, Question};
 pub(crate) use request::{Plan, PlanContext, ReplicationStatus, Then};
+pub(crate) use route::SERVERS_ONLY;
 pub use route::{Right, Route};
 pub use routes::ROUTES;
 pub(crate) use routes::{finish, handed_over, plan};

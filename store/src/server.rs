@@ -48,7 +48,7 @@ pub use rates::{LimitMode, RequestLimits};
 pub use request::{Call, Elsewhere, Request, Response};
 
 use crate::{
-    access::{Caller, Who},
+    access::{Caller, Sender, Who},
     manage::{Manage, ReplicationStatus, Then, is_removed_server},
     replica::{
         Ack, Body, Health, Image, Judge, LogId, MIN_STEP_MS, Output as ReplicaOutput, Packet,
@@ -113,6 +113,14 @@ pub enum Event {
     Outdated(Vec<NodeId>),
 }
 
+/// Who waits for the answer to a request.
+#[derive(Debug)]
+struct Client<C> {
+    /// The handle by which the driver routes the reply.
+    handle: C,
+    sender: Sender,
+}
+
 /// A client's request that waits for Raft to apply a write or to confirm a linearizable read.
 #[derive(Debug)]
 enum Pending<C> {
@@ -166,17 +174,17 @@ pub struct Server<C> {
     earlier_writes: u64,
     /// Why the disk cannot be used.
     problem: Option<String>,
-    requests: BTreeMap<Ticket, Pending<C>>,
+    requests: BTreeMap<Ticket, Pending<Client<C>>>,
     last_ticket: u64,
     /// The writes that wait for room in the log. Those in `requests` fill its window.
-    backlog: Backlog<(Call, C)>,
+    backlog: Backlog<(Call, Client<C>)>,
     rates: Rates,
     /// Number of requests that have exceeded a rate limit.
     above_limits: u64,
-    waiting: WaitingQueries<C>,
+    waiting: WaitingQueries<Client<C>>,
     attempts: Attempts,
     /// Requests for a lock whose lock delay is about to end. They are retried on each tick.
-    postponed: Vec<(Call, C)>,
+    postponed: Vec<(Call, Client<C>)>,
     is_leaving: bool,
     /// The term in which this server was first told to stop or to leave.
     stops_since: Option<u64>,

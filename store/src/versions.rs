@@ -20,3 +20,7 @@ pub const FORWARDING: u8 = 6;
 /// The version in which a restore replaces the external nodes in the same log entry as all other
 /// data, and keeps the enrolled hosts.
 pub(crate) const WHOLE_RESTORES: u8 = 7;
+/// The version in which agents show their host token to servers, and a server that forwards a
+/// request says whose it is.
+#[doc(hidden)]
+pub const SENDERS: u8 = 7;

@@ -332,9 +332,7 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     }
     tracing::info!("this agent has missed a rotation of the gossip key; a server has sent it");
     replace_keys((handle.node(), handle.store().keys()), &keys).await;
-    if let Some(wan) = handle.datacenters() {
-        replace_keys((wan.node(), wan.keys()), &keys).await;
-    }
+    replace_wan_keys(handle, &keys).await;
     rejoin(handle, grant).await;
     true
 }
@@ -351,8 +349,19 @@ async fn follow_lan_keys(handle: AgentHandle) {
         let is_exposed =
             || handle.access().with_book(|acls| !acls.revoked().key_holders(&extra).is_empty());
         if lan.keys().all(|key| key.id() != own.primary()) || !extra.is_empty() && is_exposed() {
-            replace_keys((wan.node(), wan.keys()), &Vec::from_iter(lan.keys().cloned())).await;
+            replace_wan_keys(&handle, &Vec::from_iter(lan.keys().cloned())).await;
         }
+    }
+}
+
+/// Gives the WAN pool the keys of the LAN pool. If a new key must stay secret from the holders of
+/// the old one, the WAN pool gets only the primary key, because it lists its keys to any member.
+async fn replace_wan_keys(handle: &AgentHandle, keys: &[Key]) {
+    let Some((wan, primary)) = handle.datacenters().zip(keys.first()) else { return };
+    if handle.access().with_book(|acls| acls.enforces_hosts()) {
+        eviction::keep_only_in_wan(handle, primary.clone()).await;
+    } else {
+        replace_keys((wan.node(), wan.keys()), keys).await;
     }
 }
 

@@ -8,6 +8,8 @@
 //!
 //! The leader also keeps the checks of the type `session` in step with their sessions.
 
+mod confirm;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -40,6 +42,8 @@ use crate::{
     pool::node::RequestError,
     servers::{StoreError, followed_session},
 };
+#[doc(hidden)]
+pub use confirm::confirm_copies;
 
 /// The kinds of external records that the Raft log stores, each depending on those before it.
 /// Network coordinates are not among them, because they are only gossiped.

@@ -152,6 +152,7 @@ impl AgentHandle {
         let resolver =
             AclResolver::new(access, data_dir, name, datacenter, published, Arc::clone(&store));
         let access = Arc::new(resolver);
+        store.resolver.get_or_init(|| Arc::downgrade(&access));
         let distances = Arc::default();
         let proxies = Arc::default();
         (Self { node, local, store, access, distances, proxies }, parts, requests)

@@ -2,6 +2,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `raw` is a connection for tests, which choose every message.
 //! - `peers` has the connections for Raft packets.
 //! - `remote` keeps a connection to each server that this agent sends requests to.
 //! - `requests` sends the requests of one connection, and holds back excess writes.
@@ -17,5 +18,7 @@ pub mod keys;
 pub(crate) mod link;
 pub mod message;
 pub(crate) mod peers;
+#[doc(hidden)]
+pub mod raw;
 pub(crate) mod remote;
 mod requests;

@@ -14,6 +14,7 @@
 //! - `disk` writes in the background, many changes at a time.
 //! - `datacenters` forwards requests to other datacenters.
 //! - `listener` accepts connections of other agents.
+//! - `peer` says who is at the other end of such a connection.
 //! - `history` synchronizes this agent's history of changes with the leader's.
 //! - `sign` signs certificates for agents. `leaves` caches the certificates of local services.
 //! - `enroll` answers hosts with an invitation.
@@ -37,6 +38,7 @@ pub mod leaves;
 mod listener;
 pub mod login;
 mod outbox;
+mod peer;
 mod reads;
 mod reconnect;
 mod replication;
@@ -52,7 +54,7 @@ mod trust;
 use std::{
     ops::ControlFlow,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -65,11 +67,11 @@ use quorate_certificates::service;
 use quorate_core::{ClusterId, NodeId};
 use quorate_host::{random, standby::Standby, sync::Lock as _};
 use store::{
-    access::Caller,
+    access::{Caller, Sender},
     client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
     manage::{
         Manage, Managed, Proof, Question, UNKNOWN_TOKEN,
-        ops::{Operation, Refusal, SignLeaf},
+        ops::{FetchGossipKeys, Operation, Refusal, SignLeaf},
     },
     replica::{Ack, Position},
     server::{Attempt, Call, Request, RequestLimits, Response},
@@ -140,7 +142,7 @@ pub enum StoreError {
 }
 
 /// A request to the server in this process.
-pub type LocalRequest = (Call, oneshot::Sender<Response>);
+pub type LocalRequest = (Call, Sender, oneshot::Sender<Response>);
 
 /// A copy of the local Raft server's state, from which a snapshot is saved.
 pub(crate) struct ReplicaCopy {
@@ -182,6 +184,8 @@ pub struct Store {
     /// The WAN pool, if this agent is a server in it.
     datacenters: Option<Arc<Datacenters>>,
     logins: Logins,
+    /// This agent's replica of the ACLs, by which a server knows the hosts that call it.
+    pub(crate) resolver: OnceLock<Weak<access::AclResolver>>,
     pub(crate) host: enroll::OwnHost,
     /// The certificates of services.
     pub leaves: leaves::Leaves,
@@ -239,6 +243,7 @@ impl Store {
             sessions_request: Mutex::default(),
             request_limits: Mutex::default(),
             logins: Logins::default(),
+            resolver: OnceLock::new(),
             host: enroll::OwnHost::default(),
             replication: Mutex::default(),
             // The default is never used: an agent without a source of randomness does not start.
@@ -344,11 +349,15 @@ impl Store {
 
     /// Sends a request to the server in this process.
     pub async fn ask_self(&self, call: impl Into<Call>) -> Option<Response> {
-        let call = call.into();
+        self.ask_self_for(Sender::Server(self.keys().host_proof()), call.into()).await
+    }
+
+    /// Passes the request of the agent `sender` to the server in this process.
+    pub(crate) async fn ask_self_for(&self, sender: Sender, call: Call) -> Option<Response> {
         let Call { request: Request::Manage(asked), caller, attempt } = call else {
-            return self.hand_in(call).await;
+            return self.hand_in(sender, call).await;
         };
-        self.manage_self(asked, caller, attempt).await
+        self.manage_self(sender, asked, caller, attempt).await
     }
 
     /// Reads the cluster's internal entries under `prefix`, such as CAs, from the local Raft
@@ -374,6 +383,7 @@ impl Store {
     #[inline(never)]
     fn manage_self(
         &self,
+        sender: Sender,
         asked: Box<Manage>,
         caller: Caller,
         attempt: Option<Attempt>,
@@ -388,11 +398,16 @@ impl Store {
             for _ in 0..3 {
                 let request = Manage { proof: proof.take(), ..(*asked).clone() };
                 let request = Request::Manage(Box::new(request));
-                match self.hand_in(Call { request, caller: caller.clone(), attempt }).await? {
-                    Response::Ask(question) => match self.find_out(*question, &asked).await {
-                        ControlFlow::Continue(found) => proof = Some(found),
-                        ControlFlow::Break(answer) => return Some(Response::Managed(0, answer)),
-                    },
+                let call = Call { request, caller: caller.clone(), attempt };
+                match self.hand_in(sender.clone(), call).await? {
+                    Response::Ask(question) => {
+                        match self.find_out(*question, &sender, &asked).await {
+                            ControlFlow::Continue(found) => proof = Some(found),
+                            ControlFlow::Break(answer) => {
+                                return Some(Response::Managed(0, answer));
+                            }
+                        }
+                    }
                     Response::AskPrimary(name) => {
                         return Some(self.forward_change(&caller, &name, &asked).await);
                     }
@@ -400,6 +415,12 @@ impl Store {
                         if !self.learn_token(&caller).await {
                             return Some(Response::Denied(why));
                         }
+                    }
+                    Response::Managed(index, Managed { status: 200, .. })
+                        if FetchGossipKeys::ROUTE.is_for(&asked) =>
+                    {
+                        let body = serde_json::json!(self.keys().in_base64()).to_string();
+                        return Some(Response::Managed(index, Managed { status: 200, body }));
                     }
                     Response::Managed(index, here) if asked.reads_global_acls() => {
                         let answer = self.complete_read(&caller, &asked, here).await;
@@ -417,14 +438,21 @@ impl Store {
 
     /// Verifies a login or signs a certificate for the store, which does no IO or signing itself.
     /// Breaks with the response if the store has nothing more to do.
-    async fn find_out(&self, question: Question, asked: &Manage) -> ControlFlow<Managed, Proof> {
+    async fn find_out(
+        &self,
+        question: Question,
+        sender: &Sender,
+        asked: &Manage,
+    ) -> ControlFlow<Managed, Proof> {
         match question {
             Question::Login(question) => {
                 let proof = self.logins.handle(question, asked).await?;
                 ControlFlow::Continue(Proof::Login(Box::new(proof)))
             }
             Question::Sign(order) => {
-                match service::make_for_host(order, &self.domain, SignLeaf::host_of(asked)) {
+                let known = if SignLeaf::ROUTE.is_for(asked) { sender.host_tag() } else { None };
+                let host = known.or_else(|| SignLeaf::host_of(asked));
+                match service::make_for_host(order, &self.domain, host) {
                     Ok(made) => ControlFlow::Continue(Proof::Made(Box::new(made))),
                     Err(e) => ControlFlow::Break(Managed::failed(e.to_string())),
                 }
@@ -432,9 +460,9 @@ impl Store {
         }
     }
 
-    async fn hand_in(&self, call: Call) -> Option<Response> {
+    async fn hand_in(&self, sender: Sender, call: Call) -> Option<Response> {
         let (tx, rx) = oneshot::channel();
-        self.server()?.send((call, tx)).await.ok()?;
+        self.server()?.send((call, sender, tx)).await.ok()?;
         // If the server stops without replying, the request may still have been carried out.
         Some(rx.await.unwrap_or(Response::Unknown))
     }

@@ -39,6 +39,16 @@ pub fn is_reserved(name: &str, zones: &[String], is_server: bool) -> bool {
         || zones.iter().any(is_of_service)
 }
 
+/// The node for which a DNS name can stand: `NODE` in `NODE.node.consul`, or else the whole name.
+pub fn node_in(name: &str, zones: &[String]) -> String {
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    let is_in_zone = zones.iter().any(|zone| name.ends_with(&format!(".{zone}")));
+    match name.rsplit_once(".node.") {
+        Some((node, _)) if is_in_zone => node.to_owned(),
+        _ => name,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -40,6 +40,7 @@ use tokio_rustls::{
 };
 use x509_parser::prelude::GeneralName;
 
+use crate::names::stable_server_name;
 use files::{Expiry, Files, ForCheck, client, is_valid, server};
 use system::now;
 
@@ -428,6 +429,17 @@ impl Certificates {
             timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream)).await??;
         let peer = accepted.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
         Ok((Box::new(accepted), peer.map(PeerCertificate)))
+    }
+
+    /// Whether `peer` is a server with the `name` `server.DATACENTER.DOMAIN`. The name that servers
+    /// have under every domain counts only from the cluster's own CAs, because another CA may serve
+    /// several clusters whose names differ only in the domain.
+    pub fn is_server(&self, peer: &PeerCertificate, name: &str) -> bool {
+        if peer.has_name(name) {
+            return true;
+        }
+        stable_server_name(name).is_some_and(|stable| peer.has_name(&stable))
+            && self.loaded.load().files.is_from_cluster(&peer.0)
     }
 
     /// Accepts an HTTPS connection, and agrees with the client on the version of HTTP.

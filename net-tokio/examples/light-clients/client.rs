@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use quorate_agent::{
     catalog::published::Published,
-    enrollment::{self, EnrollmentConfig, Invitation},
+    enrollment::{self, Contact, EnrollmentConfig, Invitation},
     handle::{AgentHandle, HandleConfig},
     pool::node::NodeHandle,
     rpc::keys::{Keys, ServerTls},
@@ -37,7 +37,7 @@ use quorate_host::clock::now_ms;
 use rcgen::PublicKeyData as _;
 use store::{
     access::{AclState, Caller},
-    manage::{HostRequest, ops::EnrollHost},
+    manage::HostRequest,
     state::{Answer, Behavior, Command, Key, Query, Session, SessionId},
 };
 use tempfile::TempDir;
@@ -120,6 +120,7 @@ fn agent(
     let domain = node.info.domain.clone();
     let keys = Keys::new(Some(ServerTls { certificates, domain, issuer: None, is_enrolled: true }));
     keys.set(Some(&Keyring::new(settings.key.clone())));
+    keys.set_host_token(&dns.clone().unwrap_or_else(|| token(settings.hosts.start)));
     let tokens = AgentTokens { dns, ..AgentTokens::default() };
     let access = AccessConfig { tokens, ..AccessConfig::default() };
     let config = HandleConfig { access, keys, ..HandleConfig::default() };
@@ -161,8 +162,7 @@ impl Clients {
         Ok(Self { settings, members, dir, own, history: None, all: Vec::new() })
     }
 
-    /// Registers the token of each simulated host with the leader, all over one connection as a
-    /// shortcut. `scripts/enroll-many` measures real enrollment.
+    /// Registers the token of each simulated host with the leader.
     pub(crate) async fn enroll(&mut self, invitation: &Invitation) -> Result {
         let store = Arc::clone(self.own.store());
         self.history = Some(tokio::spawn(async move {
@@ -172,22 +172,15 @@ impl Clients {
             sleep(Duration::from_millis(STEP * 1000 - now_ms() % (STEP * 1000))).await;
             drop(timeout(HISTORY_TIME, store.follow_history()).await);
         }));
+        let contact = Arc::new(Contact::find(invitation).await?);
         let enroll = |host| {
             let node = gossip::name(host);
             let token = token(host);
             let invitation = Some(invitation.secret());
-            let host = (HostRequest { node, token, invitation, ..HostRequest::default() }, None);
-            let store = Arc::clone(self.own.store());
+            let host = HostRequest { node, token, invitation, ..HostRequest::default() };
+            let contact = Arc::clone(&contact);
             async move {
-                let request = EnrollHost {
-                    host,
-                    former: None,
-                    obstacle: None,
-                    member: None,
-                    rival: None,
-                    renamed: None,
-                };
-                store.run(&Caller::Anybody, request).await??;
+                contact.enroll(&host).await?;
                 Result::Ok(())
             }
         };

@@ -19,7 +19,7 @@ use quorate_base::{
 };
 use quorate_catalog::{topics::Topic, view::View};
 use store::{
-    access::Caller,
+    access::{Caller, NOBODY},
     state::migration::Phase,
     text::{filter::Filter, pattern},
 };
@@ -79,9 +79,11 @@ pub(crate) struct Api {
     /// Limits the open requests on all HTTP/2 connections.
     pub(super) http2_requests: ConnectionLimit,
     /// The certificate orders and nonces of ACME clients.
-    orders: Orders,
+    pub(super) orders: Orders,
     /// Whether this API serves only the agent's own watches.
     pub(super) is_for_watches: bool,
+    /// Whether this API serves other agents, which must not get this agent's default token.
+    pub(super) is_for_agents: bool,
 }
 
 impl Deref for Api {
@@ -114,6 +116,7 @@ impl Api {
             http2_requests,
             orders: Orders::default(),
             is_for_watches: false,
+            is_for_agents: false,
         }
     }
 
@@ -217,7 +220,10 @@ impl Api {
         let query = query::Query::parse(uri.query().unwrap_or_default())?;
         let param = query::percent_decode(raw).ok_or_else(|| ApiError::Encoding(raw.to_owned()))?;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
-        let caller = &self.access().caller(&permit::caller(&query, headers));
+        let caller = &match permit::caller(&query, headers) {
+            Caller::Anybody if self.is_for_agents => Caller::new(NOBODY),
+            given => self.access().caller(&given),
+        };
         tenancy::check(route, &query, headers)?;
         if let Some(dc) = router::datacenter(self.info.label.as_str(), route, &query, body) {
             let request = forward::RemoteRequest { method, uri: &plain_uri(uri), headers, body };

@@ -3,6 +3,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `vet` checks the requests of client agents at the leader.
 //! - `acme` and `ca` issue certificates, and `proxy` configures proxies.
 //! - `leader` passes on what only the leader can answer, and `ui` serves the web UI.
 //! - `dry_run` says what a token may do, whether a text is valid, and what a change would break.
@@ -71,3 +72,4 @@ pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod txn;
 pub(crate) mod ui;
+pub(crate) mod vet;

@@ -32,6 +32,7 @@ use quorate_base::{
 };
 use quorate_certificates::tls::{Certificates, HttpVersion, is_tls};
 use quorate_host::net::TcpStream;
+use store::{access::Sender, server as rpc};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, copy, sink},
     sync::watch,
@@ -152,6 +153,25 @@ impl HttpStreams {
         let mut api = Api::new(handle, HttpConfig::default(), stopped);
         api.is_for_watches = true;
         Self { api: Arc::new(api), stop }
+    }
+
+    /// Creates a server without sockets for the requests that other agents send over RPC.
+    #[doc(hidden)]
+    pub fn for_agents(handle: AgentHandle, config: HttpConfig) -> Self {
+        let (stop, stopped) = watch::channel(false);
+        let mut api = Api::new(handle, config, stopped);
+        api.is_for_agents = true;
+        Self { api: Arc::new(api), stop }
+    }
+
+    /// Does the work of [`Answers::vet`](quorate_agent::servers::Answers::vet).
+    #[doc(hidden)]
+    pub fn vet<'a>(
+        &'a self,
+        sender: &'a Sender,
+        call: &'a mut rpc::Call,
+    ) -> BoxFuture<'a, Result<(), rpc::Response>> {
+        Box::pin(crate::handlers::vet::check(&self.api.handle, &self.api.orders, sender, call))
     }
 
     /// Answers an HTTP request that another agent has forwarded over RPC.

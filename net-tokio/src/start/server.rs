@@ -13,7 +13,10 @@ use quorate_agent::{
 use quorate_base::task::{BoxFuture, Task};
 use quorate_host::{net::TcpListener, random};
 use quorate_http::{HttpConfig, HttpStreams};
-use store::{access::Caller, server::Control};
+use store::{
+    access::{Caller, Sender},
+    server::{Call, Control, Response},
+};
 use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
 use super::{
@@ -108,7 +111,7 @@ fn answers(
     dns: Arc<dns::Responder>,
 ) -> Arc<dyn Answers> {
     let http = HttpConfig { ui: false, reload: None, ..config.http.clone() };
-    Arc::new(ForwardedRequests { http: HttpStreams::new(handle.clone(), http), dns })
+    Arc::new(ForwardedRequests { http: HttpStreams::for_agents(handle.clone(), http), dns })
 }
 
 impl Answers for ForwardedRequests {
@@ -126,6 +129,14 @@ impl Answers for ForwardedRequests {
                 }
             }
         })
+    }
+
+    fn vet<'a>(
+        &'a self,
+        sender: &'a Sender,
+        call: &'a mut Call,
+    ) -> BoxFuture<'a, Result<(), Response>> {
+        self.http.vet(sender, call)
     }
 
     fn serve(&self, stream: DuplexStream, is_near: bool) -> BoxFuture<'_, ()> {

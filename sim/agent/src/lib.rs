@@ -1,5 +1,5 @@
 //! Runs whole agents and proxies on simulated hosts, from configuration files, and checks what
-//! their users see over DNS and HTTP. It knows nothing of an agent's inside.
+//! their users see over DNS and HTTP. Only the dishonest client knows an agent's inside.
 //!
 //! turmoil gives each process an event loop in virtual time. Hosts have a network and a disk of our
 //! own: turmoil's cannot block a port, move an address, or keep a connection through a partition.

@@ -10,7 +10,7 @@ const MAX_HOSTS: usize = 18;
 const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
-pub(crate) const DRILL_COUNT: usize = 40;
+pub(crate) const DRILL_COUNT: usize = 41;
 /// The faults that the step `aim` can inject at the leader, each with its numeric argument.
 pub(crate) const LEADER_FAULTS: [(Kind, i64); 14] = [
     (Kind::Crash, 0),
@@ -179,7 +179,7 @@ impl Step {
 
 /// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
 /// each.
-pub(crate) const FEATURES: [&str; 15] = [
+pub(crate) const FEATURES: [&str; 16] = [
     "acl",
     "tls",
     "mesh",
@@ -195,6 +195,7 @@ pub(crate) const FEATURES: [&str; 15] = [
     "operator",
     "drills",
     "outages",
+    "lenient",
 ];
 
 /// A cluster, and what happens to it.

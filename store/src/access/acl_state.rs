@@ -16,6 +16,7 @@ use std::{
 use siphasher::sip::SipHasher13;
 
 use super::{
+    enforcement,
     caller::NOBODY,
     records::{ANONYMOUS, MANAGEMENT, Policy, Role, Switch, Token, hash},
     revocations::{self, Revocations},
@@ -52,6 +53,7 @@ pub struct AclState {
     /// The revoked tokens of hosts. They are refused even if a snapshot restore has put them back
     /// into `tokens`.
     revoked: Revocations,
+    enforcement: Option<enforcement::Settings>,
     /// The accessor ID of each token, by the hash of its secret.
     secrets: BTreeMap<String, String>,
     policies: BTreeMap<String, (Rules, Policy)>,
@@ -176,6 +178,10 @@ impl AclState {
         if let Some(accessor) = key.strip_prefix(revocations::PREFIX) {
             return self.revoked.set(accessor, from_json(value));
         }
+        if key == enforcement::PREFIX {
+            self.enforcement = from_json(value);
+            return;
+        }
         let Some((kind, id)) = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split_once('/'))
         else {
             return;
@@ -297,6 +303,7 @@ impl AclState {
         all.extend(self.addresses.all().iter().map(|(id, address)| entry("address", id, address)));
         all.extend(self.configs.iter().map(|(id, config)| entry("config", id, config)));
         all.extend(self.revoked.entries());
+        all.extend(self.enforcement.map(|set| (enforcement::PREFIX.to_owned(), to_json(&set))));
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));
         all.extend(self.accounts.iter().map(|(id, account)| entry("acme", id, account)));

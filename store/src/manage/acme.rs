@@ -1,5 +1,6 @@
 //! The accounts of ACME clients, and the certificates that they have revoked. Only agents send
-//! these requests, after they have checked the client's signature.
+//! these requests, after they have checked the client's signature. If the cluster enforces the
+//! policies of hosts, the leader's agent has checked that signature, too.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +9,7 @@ use super::{
     request::{Managed, PlanContext, content, delete, put},
 };
 use crate::{
+    access::records::{Token, hash, is_uuid},
     authority::{Account, AccountKey, REVOCATION_PREFIX},
     state::{Op, own::key},
 };
@@ -21,6 +23,18 @@ const MAX_REVOCATIONS: usize = 10_000;
 /// When one of the limits above is reached, old records are evicted. An ACL token with at most this
 /// many ACME accounts, or revocations, never loses a valid one to make room for another token's.
 const RESERVED_PER_TOKEN: usize = 100;
+
+/// The value from which the key of a token's external account binding is derived. Unlike the plain
+/// hash of the token's `secret`, no client agent has it.
+pub fn binding_seed(secret: &str) -> String {
+    hash(&format!("ACME binding of {secret}"))
+}
+
+/// The [`binding_seed`] of a token. `None` if the token does not exist, or has a guessable secret.
+pub(super) fn seed_of(cx: &PlanContext<'_>, accessor: &str) -> Option<String> {
+    let token: Token = cx.record("token", accessor)?;
+    is_uuid(&token.secret).then(|| binding_seed(&token.secret))
+}
 
 /// Writes an ACME account. Without `signer`, this creates the account or binds it to another ACL
 /// token. With `signer`, which must be the thumbprint of the account's current key, this changes

@@ -14,7 +14,7 @@ use super::{
     },
 };
 use crate::{
-    access::{Access, AclState, Denied, Kind, Who},
+    access::{Access, AclState, Denied, Kind, Sender, Who},
     intentions::{ALL, Intention},
     mesh::{self, Settings},
     shape,
@@ -116,9 +116,27 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     Ok(Sent { kind, name, fields })
 }
 
+/// Whether the caller has a host token whose rules do not name `service`. Most hosts may register
+/// any service on their own node, which must not let them reconfigure it on all other nodes.
+fn is_foreign_to_host(cx: &PlanContext<'_>, service: &str) -> bool {
+    if !cx.who.is_host() || !cx.acls.enforces_hosts() {
+        return false;
+    }
+    let service = crate::names::canonical(service);
+    let names_it = |rule: &String| match rule.strip_suffix('*') {
+        Some(prefix) => !prefix.is_empty() && service.starts_with(prefix),
+        None => rule.as_str() == &*service,
+    };
+    cx.who.may(Kind::Service, &service, Access::Write)
+        && !cx.who.writable(Kind::Service).iter().any(names_it)
+}
+
 fn permit(cx: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Result<(), Denied> {
     match kind {
         INTENTIONS => cx.who.check(Kind::Intention, name, access),
+        SERVICE if access == Access::Write && is_foreign_to_host(cx, name) => {
+            cx.who.check_mesh_write()
+        }
         SERVICE => cx.who.check(Kind::Service, name, access),
         _ if access == Access::Write => cx.who.check_mesh_write(),
         _ => Ok(()),
@@ -270,6 +288,7 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
         acls: &AclState::default(),
         who: &Who::unrestricted(),
         secret: "",
+        sender: &Sender::Server(None),
         now: 0,
         reset: None,
         primary: None,

@@ -1,6 +1,5 @@
-//! Writes and lists external nodes, which are catalog nodes without an agent. The leader checks no
-//! ACLs here, because the requesting agent has checked them against its copies of the catalog
-//! records. Trusting the agent adds no risk: any member could also write these records by gossip.
+//! Writes and lists external nodes, which are catalog nodes without an agent. The leader's agent
+//! has checked the ACLs for a client's write, because the store cannot decode catalog records.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::catalog::{RecordKey, SharedRecord};
@@ -42,4 +41,9 @@ pub(super) fn list(
     after: Option<&RecordKey>,
 ) -> Handled<Binary<Vec<SharedRecord>>> {
     Ok(Step::Done(Vec::new(), Binary(external::page(cx.state.own(), after))))
+}
+
+pub(super) fn read(cx: &PlanContext<'_>, keys: &[RecordKey]) -> Handled<Binary<Vec<SharedRecord>>> {
+    let records = keys.iter().map(|key| external::stored(cx.state.own(), key));
+    Ok(Step::Done(Vec::new(), Binary(records.collect())))
 }

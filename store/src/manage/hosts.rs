@@ -18,6 +18,7 @@
 //! - `summary` lists the hosts.
 //! - `guards` refuses ACL changes that would break a host.
 //! - `credentials` writes the tokens and the policy of a host.
+//! - `sender` finds the host that has sent a request.
 //! - `registry` reads the state of a node name.
 //! - `key_rotation` has the evictions and key rotations that the leader must finish.
 //! - `invitation` has the invitations with which hosts enroll.
@@ -37,6 +38,7 @@ pub(super) mod old_restores;
 mod policy;
 pub(super) mod registry;
 pub(super) mod remove;
+mod sender;
 pub(super) mod server_report;
 pub(super) mod summary;
 pub(super) mod upkeep;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    access::{AclState, Denied, Who},
+    access::{AclState, Denied, Sender, Who},
     authority::{Made, Order},
     debug::shows,
     login,
@@ -100,6 +100,8 @@ pub(crate) struct PlanContext<'a> {
     /// The caller's resolved ACL permissions.
     pub(crate) who: &'a Who,
     pub(crate) secret: &'a str,
+    /// The agent that has sent the request.
+    pub(crate) sender: &'a Sender,
     /// The leader's wall clock, in milliseconds since 1970.
     pub(crate) now: u64,
     /// The reset index with which an operator allows another ACL bootstrap.
@@ -149,7 +151,9 @@ impl Manage {
         self.method == "GET"
     }
 
-    pub(super) fn parameter(&self, name: &str) -> Option<&str> {
+    /// The value of a query parameter, unless it is empty.
+    #[doc(hidden)]
+    pub fn parameter(&self, name: &str) -> Option<&str> {
         let (_, value) = self.query.iter().find(|(key, _)| key == name)?;
         Some(value).filter(|value| !value.is_empty()).map(String::as_str)
     }

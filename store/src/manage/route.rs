@@ -24,6 +24,38 @@ pub enum Right {
     Operator(Access),
 }
 
+/// The agents from which the leader takes a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Senders {
+    /// Any agent. The caller's token decides, by the route's [`Right`] and in its handler.
+    Agents,
+    /// Servers and enrolled hosts. Any agent, unless the cluster enforces the policies of hosts.
+    Hosts,
+    /// Servers, and clients whose request the leader's agent has checked. That check needs the
+    /// catalog or a signature, which the store cannot read.
+    Vetted,
+    /// Only servers.
+    Servers,
+}
+
+/// The refusal of a client's request that only servers may send.
+pub(crate) const SERVERS_ONLY: &str = "Permission denied: only servers may send this request";
+
+impl Senders {
+    fn check(self, cx: &PlanContext<'_>) -> Result<(), Managed> {
+        match self {
+            Self::Servers if !cx.sender.is_server() => Err(Managed::denied(SERVERS_ONLY)),
+            Self::Hosts if cx.acls.confines(cx.sender) && cx.acls.host(cx.sender).is_none() => {
+                Err(Managed::denied(
+                    "Permission denied: this agent has shown no valid host token; upgrade it, or \
+                     run 'quorate join' there with a new invitation",
+                ))
+            }
+            Self::Agents | Self::Hosts | Self::Vetted | Self::Servers => Ok(()),
+        }
+    }
+}
+
 /// Whether a route writes or reveals secrets. That decides what an HTTP client gets that the agent
 /// limits to read-only access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +140,8 @@ pub struct Route {
     /// The permission that the caller needs.
     pub right: Right,
     #[doc(hidden)]
+    pub senders: Senders,
+    #[doc(hidden)]
     pub effect: Effect,
     #[doc(hidden)]
     pub forwarding: Forwarding,
@@ -149,6 +183,7 @@ impl Route {
         if self.subject == Subject::Acls && !cx.acls.is_on() {
             return Err(Managed { status: 401, body: "ACL support disabled".into() });
         }
+        self.senders.check(cx)?;
         let primary = match self.owner {
             Owner::Here | Owner::Both => None,
             Owner::Primary if self.subject == Subject::Rules => cx.primary_for(primary::RULES),

@@ -43,6 +43,7 @@ use crate::{
 };
 
 pub use super::{
+    acme::binding_seed,
     ca::Certificate,
     external::Binary,
     hosts::{
@@ -53,26 +54,28 @@ pub use super::{
     },
     operation::{Operation, Refusal},
     primary::{Digests, Followed, Groups, ReadScope, Used},
-    route::{Effect, Forwarding, Subject},
+    route::{Effect, Forwarding, Senders, Subject},
     token::OwnToken,
 };
 
 /// Defines [`ROUTES`]. Each row lists the fields of a [`Route`] in their order.
 ///
 /// A row before `@http` also defines a typed [`Operation`], as
-/// `Name { argument: Type as place } -> Output`. `place` is the function of the module `operation`
-/// that encodes the argument. The row's handler can use the decoded arguments by name. Such a row
-/// must have exactly one line of doc comment.
+/// `Name { argument: Type as place } -> Output, Senders`. `place` is the function of the module
+/// `operation` that encodes the argument. The row's handler can use the decoded arguments by name.
+/// Such a row must have exactly one line of doc comment. Any agent may send the rows after `@http`,
+/// because any user may.
 macro_rules! routes {
-    (@row $method:ident $pattern:literal $right:expr, $effect:ident, $forwarding:ident,
-        $subject:ident, $owner:expr => $handler:expr, $about:literal) => {
+    (@row $senders:ident $method:ident $pattern:literal $right:expr, $effect:ident,
+        $forwarding:ident, $subject:ident, $owner:expr => $handler:expr, $about:literal) => {
         Route {
             method: stringify!($method), pattern: $pattern, right: $right, effect: Effect::$effect,
             forwarding: Forwarding::$forwarding, subject: Subject::$subject, owner: $owner,
-            handler: $handler, about: $about,
+            handler: $handler, about: $about, senders: Senders::$senders,
         }
     };
-    ($(#[$doc:meta] $name:ident { $($field:ident: $type:ty as $place:ident),* } -> $output:ty =
+    ($(#[$doc:meta] $name:ident { $($field:ident: $type:ty as $place:ident),* } -> $output:ty,
+        $by:ident =
         $m:ident $p:literal $r:expr, $e:ident, $f:ident, $s:ident, $o:expr => $h:expr, $a:literal;)+
     @http $($method:ident $pattern:literal $right:expr, $effect:ident, $forwarding:ident,
         $subject:ident, $owner:expr => $handler:expr, $about:literal;)+) => {
@@ -83,10 +86,18 @@ macro_rules! routes {
         impl $name {
             /// The route of this operation.
             #[allow(unused_variables)]
-            pub const ROUTE: Route = routes!(@row $m $p $r, $e, $f, $s, $o => |cx, request| {
+            pub const ROUTE: Route = routes!(@row $by $m $p $r, $e, $f, $s, $o => |cx, request| {
                 $(let $field: $type = (operation::$place().read)(request, stringify!($field))?;)*
                 handle::<$output>(cx, request, $h)
             }, $a);
+
+            /// Reads the arguments of a request for this route. `None` if they are damaged.
+            #[allow(unused_variables)]
+            pub fn decode(request: &Manage) -> Option<Self> {
+                Some(Self {
+                    $($field: (operation::$place().read)(request, stringify!($field)).ok()?),*
+                })
+            }
         }
 
         impl Operation for $name {
@@ -101,8 +112,8 @@ macro_rules! routes {
         })+
 
         /// All requests that only the leader can answer.
-        pub static ROUTES: &[Route] = &[$($name::ROUTE,)+ $(routes!(@row $method $pattern $right,
-            $effect, $forwarding, $subject, $owner => $handler, $about),)+];
+        pub static ROUTES: &[Route] = &[$($name::ROUTE,)+ $(routes!(@row Agents $method $pattern
+            $right, $effect, $forwarding, $subject, $owner => $handler, $about),)+];
     };
 }
 
@@ -116,108 +127,124 @@ fn handle<T: serde::Serialize>(
 
 routes! {
     /// Reads the caller's own token.
-    ReadOwnToken {} -> OwnToken =
+    ReadOwnToken {} -> OwnToken, Agents =
     GET "/v1/acl/token/self" Token, ShowsTokens, Repeatable, Acls, Here =>
         |cx, r| token::own(cx, r).map(Step::Plan), "the token of the request";
     /// Reads the status of ACL replication from the primary datacenter.
-    ReadReplication {} -> Value =
+    ReadReplication {} -> Value, Agents =
     GET "/v1/acl/replication" Public, ShowsTokens, Repeatable, Acls, Here =>
         |cx, _| primary::status(cx).map(Step::Plan), "whether tokens come from another datacenter";
     /// Bootstraps the ACL system, which creates the first management token.
-    BootstrapAcls {} -> Value =
+    BootstrapAcls {} -> Value, Agents =
     PUT "/v1/acl/bootstrap" Public, Changes, Copied, Acls, Primary =>
         |cx, r| token::first(cx, r).map(Step::Plan),
         "create the first token, which may do everything";
     /// Writes a config entry.
-    WriteConfigEntry { entry: Vec<u8> as body, cas: Option<String> as parameter } -> bool =
+    WriteConfigEntry { entry: Vec<u8> as body, cas: Option<String> as parameter } -> bool, Agents =
     PUT "/v1/config" Token, Changes, Copied, Rules, Primary => config::write,
         "write a config entry, such as all intentions for a service; `?cas=`";
     /// Reads the settings of autopilot.
-    ReadAutopilot {} -> Value =
+    ReadAutopilot {} -> Value, Agents =
     GET "/v1/operator/autopilot/configuration" Operator(Read), Shows, Stays, Servers, Here =>
         |cx, _| autopilot::read(cx.state).map(Step::Plan), "how these servers replace each other";
     /// Signs a leaf certificate for a service.
     // `host` is a number that identifies the requesting host. It goes into the certificate, which
-    // can thus be revoked together with the host's token.
+    // can thus be revoked together with the host's token. It counts only if the agent has not shown
+    // that token.
     SignLeaf {
         service: String as item, key: Vec<u8> as base64, host: Option<String> as parameter
-    } -> Certificate =
+    } -> Certificate, Hosts =
     POST "/v1/connect/ca/sign/{*service}" Token, Changes, Stays, Replicated, Here =>
         |cx, r| ca::sign(cx, r, service, key), "";
     /// Creates the CA of the service mesh if there is none.
-    EnsureCa {} -> Value =
+    EnsureCa {} -> Value, Agents =
     POST "/v1/connect/ca/sign" Token, Changes, Stays, Replicated, Here =>
         |cx, r| ca::signed(cx, r, None).map(|step| Step::Plan(step.into_plan())), "";
     /// Gives a service a virtual IP.
-    AssignAddress { service: String as item } -> bool =
+    AssignAddress { service: String as item } -> bool, Vetted =
     POST "/v1/connect/address/{*service}" Public, Changes, Stays, Replicated, Here =>
         |cx, _| address::give(cx, &service), "";
     /// Asks the primary datacenter for intentions, config entries and CAs.
-    CompareMesh { digests: Digests as json } -> Groups =
+    CompareMesh { digests: Digests as json } -> Groups, Agents =
     POST "/v1/connect/replicate" Acl(Write), Changes, Copied, Replicated, Here =>
         |cx, r| primary::compare_connections(cx, r, digests),
         "what the copy of another datacenter lacks: rules and authorities for connections";
     /// Applies `news`, the primary datacenter's answer to `CompareMesh`.
     // Without `news`, it returns the digests of the local records, to be sent in `CompareMesh`.
-    FollowMesh { news: Option<Box<News>> as unsent } -> Followed =
+    FollowMesh { news: Option<Box<News>> as unsent } -> Followed, Servers =
     POST "/v1/connect/follow" Token, Changes, Stays, Replicated, Here =>
         |cx, _| primary::follow_connections(cx, news.as_deref()), "";
     /// Signs a certificate for an ACME client.
-    SignAcmeLeaf { leaf: AcmeLeaf as json, account: Option<String> as parameter } -> Certificate =
+    SignAcmeLeaf {
+        leaf: AcmeLeaf as json, account: Option<String> as parameter
+    } -> Certificate, Vetted =
     POST "/v1/acme/sign" Token, Changes, Stays, Replicated, Here =>
         |cx, r| ca::sign_names(cx, r, leaf, account), "";
     /// Creates or changes an ACME account.
     PutAcmeAccount {
         id: String as item, account: Account as json, signer: Option<String> as parameter
-    } -> bool =
+    } -> bool, Vetted =
     PUT "/v1/acme/account/{id}" Token, Changes, Stays, Replicated, Here =>
         |cx, _| acme::account(cx, &id, &account, signer.as_deref()), "";
     /// Revokes the certificate of an ACME client.
-    RevokeAcmeLeaf { serial: String as item, record: Account as json } -> bool =
+    RevokeAcmeLeaf { serial: String as item, record: Account as json } -> bool, Vetted =
     PUT "/v1/acme/revocation/{serial}" Token, Changes, Stays, Replicated, Here =>
         |cx, _| acme::revoke(cx, &serial, &record), "";
+    /// Says whether the external account binding in an ACME client's request is valid.
+    // The leader's agent answers `true` in place of the store, after checking the signature.
+    CheckAcmeBinding {} -> bool, Vetted =
+    GET "/v1/acme/binding" Token, Shows, Stays, Cluster, Here =>
+        |_, _| Ok(Step::Done(Vec::new(), false)), "";
+    /// Reads the secret from which the external account binding of a token is derived.
+    ReadBindingSeed { accessor: String as item } -> Option<String>, Servers =
+    GET "/v1/acme/binding/{accessor}" Token, ShowsSecret, Stays, Cluster, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), acme::seed_of(cx, &accessor))), "";
     /// Adds the agent CAs of a snapshot.
-    RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool =
+    RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool, Agents =
     PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, r| agent_ca::restore(cx, r, cas), "";
     /// Writes external nodes, unless the agent has based the change on outdated catalog records.
-    WriteExternal { change: Change as binary } -> Binary<Verdict> =
+    WriteExternal { change: Change as binary } -> Binary<Verdict>, Vetted =
     PUT "/v1/quorate/external" Token, Changes, Stays, Cluster, Here =>
         |cx, _| external::write(cx, &change), "";
     /// Reads the next page of the records of external nodes.
-    ListExternal { after: Option<RecordKey> as binary } -> Binary<Vec<SharedRecord>> =
+    ListExternal { after: Option<RecordKey> as binary } -> Binary<Vec<SharedRecord>>, Agents =
     GET "/v1/quorate/external" Token, Shows, Stays, Cluster, Here =>
         |cx, _| external::list(cx, after.as_ref()), "";
+    /// Reads the records of external nodes that have these keys.
+    ReadExternal { keys: Vec<RecordKey> as binary } -> Binary<Vec<SharedRecord>>, Servers =
+    GET "/v1/quorate/external/records" Token, Shows, Stays, Cluster, Here =>
+        |cx, _| external::read(cx, &keys), "";
     /// Begins a leadership transfer.
-    TransferLeadership { id: Option<String> as parameter } -> Value =
+    TransferLeadership { id: Option<String> as parameter } -> Value, Agents =
     POST "/v1/operator/raft/transfer-leader" Operator(Write), Changes, Stays, Servers, Here =>
         |cx, _| transfer(cx, id).map(Step::Plan), "";
     /// Asks the primary datacenter for all tokens, policies and roles.
-    CompareAcls { digests: Digests as json } -> Groups =
+    CompareAcls { digests: Digests as json } -> Groups, Agents =
     POST "/v1/acl/replicate" Acl(Write), Changes, Copied, Acls, Here =>
         |cx, _| primary::compare(cx, &digests), "what the copy of another datacenter lacks";
     /// Asks the primary datacenter for the tokens with given secrets, and their roles and policies.
-    CompareUsedAcls { tokens: Used as json, used: Option<String> as parameter } -> Groups =
+    CompareUsedAcls { tokens: Used as json, used: Option<String> as parameter } -> Groups, Agents =
     POST "/v1/acl/used" Token, Changes, Copied, Acls, Here =>
         |cx, _| primary::compare_used(cx, &tokens),
         "the same for the tokens that somebody has used there";
     /// Like `CompareUsedAcls`, and also asks for the roles and policies that local tokens link to.
-    CompareLinkedAcls { tokens: Used as json } -> Groups =
+    CompareLinkedAcls { tokens: Used as json } -> Groups, Servers =
     POST "/v1/acl/linked" Token, Changes, Copied, Acls, Here =>
         |cx, _| primary::compare_linked(cx, &tokens), "";
     /// Says whether and how a secondary datacenter merges the primary's answer into an ACL read.
-    ScopeAclRead { item: String as item } -> ReadScope =
+    ScopeAclRead { item: String as item } -> ReadScope, Servers =
     GET "/v1/acl/scope" Token, Shows, Stays, Acls, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), primary::read_scope(cx, &item))), "";
     /// Applies the ACL records in `news`, a response of the primary datacenter.
     // Without `news`, it returns the next request to send to the primary.
     FollowAcls {
         news: Option<Box<News>> as unsent, used: Option<String> as parameter
-    } -> Followed =
+    } -> Followed, Servers =
     POST "/v1/acl/follow" Token, Changes, Stays, Acls, Here =>
         |cx, _| primary::follow(cx, news.as_deref(), used.is_some()), "";
     /// Creates the invitation whose secret has this hash.
-    CreateInvitation { hash: String as item, terms: InvitationTerms as json } -> Value =
+    CreateInvitation { hash: String as item, terms: InvitationTerms as json } -> Value, Agents =
     PUT "/v1/quorate/invitation/{hash}" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, _| invitation::create(cx, hash, terms), "";
     /// Enrolls a host. The flag in `host` says whether a gossip member with its name is alive.
@@ -226,7 +253,7 @@ routes! {
         former: Option<String> as parameter, obstacle: Option<String> as parameter,
         member: Option<String> as parameter, rival: Option<String> as parameter,
         renamed: Option<String> as parameter
-    } -> bool =
+    } -> bool, Servers =
     PUT "/v1/quorate/host" Token, Changes, Stays, Cluster, Here =>
         |cx, r| {
             let (host, is_alive) = host;
@@ -236,88 +263,93 @@ routes! {
         }, "";
     /// Returns the name of an enrolled host and, for a server, its node ID.
     // `tag` is the number that identifies the host in its certificates.
-    FindHost { tag: u64 as json } -> Option<(String, Option<String>)> =
+    FindHost { tag: u64 as json } -> Option<(String, Option<String>)>, Servers =
     POST "/v1/quorate/host" Token, Shows, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), hosts::registry::find(cx, tag))), "";
     /// Updates the enrollment record of a server from that server's own report.
-    ConfirmServer { report: ServerReport as json } -> bool =
+    ConfirmServer { report: ServerReport as json } -> bool, Servers =
     PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
         |cx, r| hosts::server_report::confirm(cx, r, report), "";
     /// Notes that the agent `member` runs with the caller's host token under another name.
-    ReportAlias { member: NodeId as json } -> bool =
+    ReportAlias { member: NodeId as json } -> bool, Agents =
     PUT "/v1/quorate/alias" Token, Changes, Stays, Cluster, Here =>
         |cx, _| hosts::alias::report(cx, member), "";
     /// Returns the names under which the agent `member` is enrolled, if not as `node`.
-    ResolveAlias { node: String as item, member: NodeId as json } -> Vec<String> =
+    ResolveAlias { node: String as item, member: NodeId as json } -> Vec<String>, Agents =
     GET "/v1/quorate/alias/{node}" Operator(Write), Shows, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), hosts::alias::find(cx, &node, member))), "";
     /// Lists the enrolled hosts.
-    ListHosts { node: Option<String> as parameter } -> Vec<HostSummary> =
+    ListHosts { node: Option<String> as parameter } -> Vec<HostSummary>, Agents =
     GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), hosts::summary::list(cx, node))),
         "all enrolled hosts; `?node=`";
     /// Revokes the tokens of a host. Returns whether it is or was enrolled.
-    RemoveHost { node: String as item, keys: Option<String> as parameter } -> bool =
+    RemoveHost { node: String as item, keys: Option<String> as parameter } -> bool, Agents =
     DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
         |cx, _| hosts::remove::remove(cx, &node, &keys.unwrap_or_default()), "";
     /// Asks the leader to rotate the gossip key. Returns the number of the request.
-    RequestRotation { evicted: Option<String> as parameter } -> u64 =
+    RequestRotation { evicted: Option<String> as parameter } -> u64, Agents =
     POST "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
         |cx, _| key_rotation::request(cx, evicted.as_deref()), "";
     /// Reads the progress of evictions and of rotations of the gossip key.
-    ReadRotation {} -> Rotation =
+    ReadRotation {} -> Rotation, Agents =
     GET "/v1/quorate/rotation" Token, Shows, Stays, Cluster, Here =>
         |cx, _| key_rotation::progress(cx), "unfinished evictions and rotations of the gossip key";
+    /// Fetches the leader's gossip keys, in Base64.
+    // The store only checks the sender. The leader's agent puts the keys into the answer.
+    FetchGossipKeys {} -> Vec<String>, Hosts =
+    GET "/v1/quorate/rotation/keys" Token, ShowsSecret, Stays, Cluster, Here =>
+        |cx, _| key_rotation::permit_fetch(cx), "";
     /// Takes or renews the lease for a rotation of the gossip key, unless another rotation has it.
-    HoldRotation { holder: u64 as json } -> bool =
+    HoldRotation { holder: u64 as json } -> bool, Agents =
     PUT "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
         |cx, _| key_rotation::hold(cx, holder), "";
     /// Releases the lease for a rotation of the gossip key.
-    ReleaseRotation { holder: u64 as json } -> bool =
+    ReleaseRotation { holder: u64 as json } -> bool, Agents =
     DELETE "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
         |cx, _| key_rotation::release(cx, holder), "";
     /// Replaces the token with which the leader copies from Consul during a live migration.
-    ReplaceMigrationToken { secret: Vec<u8> as body } -> bool =
+    ReplaceMigrationToken { secret: Vec<u8> as body } -> bool, Hosts =
     PUT "/v1/quorate/migration/token" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::replace_token(cx, &secret), "";
     /// Records that a host has switched from Consul to quorate during a live migration.
-    MoveHost { node: String as item } -> bool =
+    MoveHost { node: String as item } -> bool, Agents =
     PUT "/v1/quorate/migration/host/{node}" Token, Changes, Stays, Cluster, Here =>
         |cx, _| migration::host(cx, &node, true), "";
     /// Records that a host goes back to Consul.
-    MoveHostBack { node: String as item } -> bool =
+    MoveHostBack { node: String as item } -> bool, Agents =
     DELETE "/v1/quorate/migration/host/{node}" Token, Deletes, Stays, Cluster, Here =>
         |cx, _| migration::host(cx, &node, false), "";
     /// Reads the phase of the migration.
-    ReadMigration { node: String as item } -> Progress =
+    ReadMigration { node: String as item } -> Progress, Agents =
     GET "/v1/quorate/migration/progress/{node}" Public, Shows, Stays, Cluster, Here =>
         |cx, _| migration::progress(cx, &node), "";
     /// Reads the topics, such as `gateways`, in which the migration from Consul would lose data.
-    ReadLosses { node: String as item } -> Vec<String> =
+    ReadLosses { node: String as item } -> Vec<String>, Agents =
     GET "/v1/quorate/migration/losses/{node}" Public, Shows, Stays, Cluster, Here =>
         |cx, _| migration::losses(cx), "";
     /// Records that the clients on a migrated host reach Consul again instead of quorate.
-    ReportLostRedirect { node: String as item } -> bool =
+    ReportLostRedirect { node: String as item } -> bool, Hosts =
     PUT "/v1/quorate/migration/lost/{node}" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::lose_host(cx, &node), "";
     /// Restarts a live migration's final import, whose snapshot may lack a recent write to Consul.
-    DelayHandover { node: String as item } -> bool =
+    DelayHandover { node: String as item } -> bool, Hosts =
     PUT "/v1/quorate/migration/delay" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::delay(cx), "";
     /// Has the leader copy Consul's records again, and returns the sequence number of that copy.
-    RequestCopy { node: String as item } -> u64 =
+    RequestCopy { node: String as item } -> u64, Hosts =
     PUT "/v1/quorate/migration/copy" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::want_copy(cx, false), "";
     /// Like `RequestCopy`, and also checks again what the migration would lose.
-    RecheckLosses { node: String as item } -> u64 =
+    RecheckLosses { node: String as item } -> u64, Hosts =
     PUT "/v1/quorate/migration/recheck" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::want_copy(cx, true), "";
     /// Records which services an agent has seen connect to each other.
-    ReportPairs { pairs: Vec<Sighting> as json } -> bool =
+    ReportPairs { pairs: Vec<Sighting> as json } -> bool, Vetted =
     PUT "/v1/quorate/pairs" Token, Changes, Stays, Replicated, Here =>
         |cx, _| pair::add(cx, &pairs), "";
     /// Records accesses that only the default policy has allowed, for `acl suggest`.
-    ReportNeeds { seen: Vec<(String, Need)> as json } -> bool =
+    ReportNeeds { seen: Vec<(String, Need)> as json } -> bool, Hosts =
     PUT "/v1/acl/seen" Token, Changes, Stays, Acls, Here => |cx, _| suggest::add(cx, seen), "";
 
     @http
@@ -475,6 +507,11 @@ impl Manage {
     #[doc(hidden)]
     pub fn is_about(&self, subject: Subject) -> bool {
         self.route().is_some_and(|route| route.subject == subject)
+    }
+
+    /// Whether the leader's agent must check this request if a client has sent it.
+    pub(crate) fn needs_vetting(&self) -> bool {
+        self.route().is_some_and(|route| route.senders == Senders::Vetted)
     }
 
     /// Whether the request reads tokens, policies or roles.

@@ -36,6 +36,10 @@ type Rules = BTreeMap<(bool, String), Access>;
 
 /// Stores the accesses that an agent has observed, each with its token's accessor.
 pub(super) fn add(cx: &PlanContext<'_>, new: Vec<(String, Need)>) -> Handled<bool> {
+    // Under default deny, agents observe nothing. A report could only plant suggestions.
+    if cx.acls.confines(cx.sender) && !cx.acls.allows_by_default() {
+        return commit(Vec::new());
+    }
     let mut all = BTreeMap::<String, Needs>::new();
     for (accessor, need) in new.into_iter().filter(|(accessor, _)| cx.acls.has_token(accessor)) {
         all.entry(accessor).or_default().insert(need);

@@ -169,6 +169,7 @@ impl Cluster {
             acls,
             who,
             secret,
+            sender: &crate::access::Sender::Server(None),
             now: NOW,
             reset,
             primary,

@@ -11,13 +11,13 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Caller, Denied, Kind, Seen, Switch, Who, Whole, initial,
+        Access, Caller, Denied, Kind, Seen, Sender, Switch, Who, Whole, initial,
         records::{ALL_RULES, ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Token},
     },
     debug::shows,
     encoding::to_json,
     manage::{
-        self, Plan, UNKNOWN_TOKEN,
+        self, Plan, SERVERS_ONLY, UNKNOWN_TOKEN,
         ops::{Operation as _, WriteConfigEntry},
         query::{has_session, removal},
     },
@@ -76,6 +76,10 @@ shows!(Control { switch });
 
 fn refuse(denied: Denied) -> Response {
     Response::Denied(denied.to_string())
+}
+
+fn require_server(sender: &Sender) -> Result<(), Response> {
+    if sender.is_server() { Ok(()) } else { Err(Response::Denied(SERVERS_ONLY.into())) }
 }
 
 impl<C> Server<C> {
@@ -138,8 +142,9 @@ impl<C> Server<C> {
     }
 
     /// Checks the ACLs for a request, and returns the caller's permissions. For queries, see
-    /// [`Server::permit_query`].
-    pub(super) fn permit(&self, call: &Call) -> Result<Who, Response> {
+    /// [`Server::permit_query`]. Neither has a wildcard arm, so that a new request must say who may
+    /// send it.
+    pub(super) fn permit(&self, call: &Call, sender: &Sender) -> Result<Who, Response> {
         let who = self.who(&call.caller)?;
         if matches!(call.request, Request::Write(Command::Keys(_) | Command::CreateSession(_))) {
             self.check_owner()?;
@@ -155,23 +160,44 @@ impl<C> Server<C> {
                 Ok(())
             }
             Request::Write(Command::CreateSession(session)) => {
+                // The agent chooses the ID, and a new session replaces one with the same ID.
+                may_change_session(&who, state, session.id).map_err(refuse)?;
                 who.check(Kind::Session, &session.node, Access::Write)
             }
-            Request::Write(Command::End { sessions, .. }) => {
+            Request::Write(Command::End { sessions, delays }) => {
+                if !delays.is_empty() {
+                    require_server(sender)?;
+                }
                 sessions.iter().try_for_each(|id| may_change_session(&who, state, *id))
             }
             Request::Renew(id) => may_change_session(&who, state, *id),
             Request::Write(Command::Restore { .. }) => who.check_whole(Whole::Acl, Access::Write),
-            // Agents send the other requests on their own behalf, and every agent is trusted to do
-            // so.
-            _ => Ok(()),
+            // Without a token, a server removes itself, or makes the leader step down.
+            Request::Remove(_) if sender.is_server() => Ok(()),
+            Request::Remove(_) => who.check_whole(Whole::Operator, Access::Write),
+            Request::Write(Command::Own(_) | Command::Expire(_))
+            | Request::Leave
+            | Request::Recover
+            | Request::Retire => return require_server(sender).map(|()| who),
+            // The answer has only a term and an index, from which agents compute a server's health.
+            Request::LogEnd => Ok(()),
+            // `permit_query` and the table of routes decide about these.
+            Request::Query { .. } | Request::Manage(_) => Ok(()),
+            Request::Sign(never) | Request::Pass(never) | Request::History(never) => {
+                match *never {}
+            }
         };
         allowed.map(|()| who).map_err(refuse)
     }
 
     /// Checks the ACLs for a query, and returns the caller's permissions. Listings are filtered
     /// later, by [`Server::visible`].
-    pub(super) fn permit_query(&self, caller: &Caller, query: &Query) -> Result<Who, Response> {
+    pub(super) fn permit_query(
+        &self,
+        caller: &Caller,
+        sender: &Sender,
+        query: &Query,
+    ) -> Result<Who, Response> {
         let who = self.who(caller)?;
         if !matches!(query, Query::Own(_) | Query::Access(_) | Query::Servers) {
             self.check_owner()?;
@@ -190,7 +216,11 @@ impl<C> Server<C> {
                 }
                 Ok(())
             }
-            _ => Ok(()),
+            Query::Own(_) => return require_server(sender).map(|()| who),
+            // `visible` filters these.
+            Query::Tree(_) | Query::Names(..) | Query::Session(_) | Query::Sessions(_) => Ok(()),
+            // Every agent needs these: the ACL replica also tells a host that it was revoked.
+            Query::Servers | Query::Access(_) => Ok(()),
         };
         allowed.map(|()| who).map_err(refuse)
     }
@@ -342,7 +372,7 @@ impl<C> Server<C> {
         let Some(state) = self.state() else { return Vec::new() };
         let who = Who::unrestricted();
         let caller = Caller::Anybody;
-        let cx = self.plan_context(state, &who, &caller);
+        let cx = self.plan_context(state, &who, &caller, &Sender::Server(None));
         let random = |n: u64| {
             let hasher = SipHasher13::new_with_keys(self.settings.seed, n);
             let parts = [0, 1, 2, 3_u64].map(|part| hasher.hash(&part.to_le_bytes()).to_le_bytes());
@@ -446,7 +476,7 @@ impl<C> Server<C> {
 fn refused(who: &Who, ops: &[Op]) -> Vec<(u32, Refused)> {
     let denied = |op: &Op| match op.verb {
         Verb::Get | Verb::GetTree => Ok(()),
-        // The agent checks the ACLs for a change of external nodes, as for any catalog write.
+        // The leader's agent has checked a change of external nodes, see `Request::needs_vetting`.
         _ if is_change(op) => Ok(()),
         Verb::CheckIndex(_) | Verb::CheckSession(_) => who.check(Kind::Key, &op.key, Access::Read),
         Verb::DeleteTree => who.check_tree(&op.key),

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    access::{AclState, INDEX_BITS, records::for_agents, revocations},
+    access::{AclState, INDEX_BITS, enforcement, records::for_agents, revocations},
     encoding::encode,
     replica::LogId,
     state::{
@@ -18,7 +18,7 @@ use crate::{
 const MAX_CHANGES: usize = 8192;
 
 /// The key prefixes of the records that agents replicate.
-pub(super) const PREFIXES: [&str; 2] = [ACL_PREFIX, revocations::PREFIX];
+pub(super) const PREFIXES: [&str; 3] = [ACL_PREFIX, revocations::PREFIX, enforcement::PREFIX];
 
 fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
     PREFIXES.into_iter().flat_map(|prefix| state.own().tree(prefix))

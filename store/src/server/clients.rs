@@ -1,28 +1,28 @@
 //! Handles the requests of clients: checks them, passes them to the replica, and answers them.
 
 use super::{
-    Attempt, Call, Output, Pending, Request, Response, Server, access::hide, backlog::weight_of,
-    waiting::Waiting,
+    Attempt, Call, Client, Output, Pending, Request, Response, Server, access::hide,
+    backlog::weight_of, waiting::Waiting,
 };
 use crate::{
-    access::{Caller, Who},
+    access::{Caller, Sender, Who},
     manage::{self, Manage, Plan, PlanContext},
     replica::{Ack, Position, Refusal, Replica, Reply, Ticket},
     state::{Command, Outcome, State, Topic},
 };
 
 impl<C> Server<C> {
-    pub(super) fn reply(&mut self, client: C, mut response: Response) {
+    pub(super) fn reply(&mut self, client: Client<C>, mut response: Response) {
         // Convert the Raft index to the index that clients see, which is higher after an import
         // from Consul. Agents compare it with the indexes of keys, and send it back with a retry.
         if let Response::Written(index, _) | Response::Managed(index, _) = &mut response {
             *index += self.state().map_or(0, State::index_offset);
         }
-        self.outputs.push_back(Output::Reply(client, response));
+        self.outputs.push_back(Output::Reply(client.handle, response));
     }
 
     /// Handles a request that is new, retried or was postponed.
-    pub(super) fn handle(&mut self, mut call: Call, client: C) {
+    pub(super) fn handle(&mut self, mut call: Call, client: Client<C>) {
         // If gossip shows no quorum, refuse immediately: a leader would step down soon anyway.
         let is_alone = call.request.needs_others() && self.obstacle.is_some();
         if is_alone || self.replica().is_none() {
@@ -42,7 +42,7 @@ impl<C> Server<C> {
         if matches!(call.request, Request::Query { .. } | Request::Manage(_)) {
             return self.carry_out_request(call, Who::default(), client);
         }
-        let permitted = self.permit(&call);
+        let permitted = self.permit(&call, &client.sender);
         // A new leader, or a deposed one that does not know it yet, may lack the latest tokens. So
         // a linearizable read precedes any refusal, and any decision of a leader that has not
         // caught up.
@@ -58,7 +58,7 @@ impl<C> Server<C> {
         self.carry_out_if(permitted, call, client);
     }
 
-    fn carry_out_if(&mut self, permitted: Result<Who, Response>, call: Call, client: C) {
+    fn carry_out_if(&mut self, permitted: Result<Who, Response>, call: Call, client: Client<C>) {
         let who = match permitted {
             Ok(who) => who,
             Err(refusal) => return self.reply(client, refusal),
@@ -102,7 +102,12 @@ impl<C> Server<C> {
         applied >= self.led_from.index
     }
 
-    fn carry_out_request(&mut self, Call { request, caller, attempt }: Call, who: Who, client: C) {
+    fn carry_out_request(
+        &mut self,
+        Call { request, caller, attempt }: Call,
+        who: Who,
+        client: Client<C>,
+    ) {
         let is_late = attempt.is_some_and(|attempt| !self.counts(&attempt));
         self.finish_recovery();
         let has_problem = self.problem.clone();
@@ -173,7 +178,7 @@ impl<C> Server<C> {
         *self.stops_since.get_or_insert(term) < term && is_new
     }
 
-    fn leave(&mut self, client: C) {
+    fn leave(&mut self, client: Client<C>) {
         if !self.keeps_lead()
             && let Some(replica) = self.running()
         {
@@ -185,18 +190,18 @@ impl<C> Server<C> {
 
     /// Transfers leadership before a shutdown. Answers `Busy` until the transfer is over and only
     /// reads are pending, and then `Done`.
-    fn retire(&mut self, client: C) {
+    fn retire(&mut self, client: Client<C>) {
         let keeps_lead = self.keeps_lead();
         let replica = self.running().filter(|replica| replica.is_serving());
         let leads = keeps_lead || replica.is_some_and(|replica| replica.hand_over(None));
-        let is_read = |waiting: &Pending<C>| matches!(waiting, Pending::Read(_));
+        let is_read = |waiting: &Pending<Client<C>>| matches!(waiting, Pending::Read(_));
         let is_needed = leads || !self.requests.values().all(is_read);
         self.reply(client, if is_needed { Response::Busy } else { Response::Done });
     }
 
     /// Handles a management request, such as one for ACLs or config entries: answers it from the
     /// state, or proposes the writes that it needs. All earlier writes must be applied by now.
-    fn manage(&mut self, client: C, caller: Caller, request: Box<Manage>) {
+    fn manage(&mut self, client: Client<C>, caller: Caller, request: Box<Manage>) {
         self.learn();
         let who = match self.who(&caller) {
             Ok(who) => who,
@@ -226,7 +231,7 @@ impl<C> Server<C> {
             return self.await_write(Pending::Plan(client, caller, request), &Command::Own(ended));
         }
         let Some(state) = self.state() else { return };
-        let cx = self.plan_context(state, &who, &caller);
+        let cx = self.plan_context(state, &who, &caller, &client.sender);
         let is_late = request.attempt.is_some_and(|attempt| !self.counts(&attempt));
         let response = match (manage::plan(&cx, &request), self.problem.clone()) {
             (Plan::Answer(managed), _) => Response::Managed(state.index(), managed),
@@ -259,7 +264,7 @@ impl<C> Server<C> {
     /// [`Server::on_reply`] gets the reply.
     pub(super) fn await_replica(
         &mut self,
-        pending: Pending<C>,
+        pending: Pending<Client<C>>,
         ask: impl Fn(&mut Replica, Ticket),
     ) {
         self.last_ticket += 1;
@@ -273,23 +278,23 @@ impl<C> Server<C> {
         self.requests.insert(ticket, pending);
     }
 
-    fn await_read(&mut self, pending: Pending<C>, ack: Option<Ack>) {
+    fn await_read(&mut self, pending: Pending<Client<C>>, ack: Option<Ack>) {
         self.await_replica(pending, |replica, ticket| replica.confirm_read(ticket, ack));
     }
 
-    fn await_write(&mut self, pending: Pending<C>, command: &Command) {
+    fn await_write(&mut self, pending: Pending<Client<C>>, command: &Command) {
         self.await_replica(pending, |replica, ticket| replica.propose(ticket, command));
     }
 
     /// Answers a query, or lets it wait until the answer has changed.
-    fn answer(&mut self, waiting: Waiting<C>) {
+    fn answer(&mut self, waiting: Waiting<Client<C>>) {
         // Refuse a stale read if the cluster has ACLs enabled but this server has not applied that
         // yet, because it would answer without checking the token.
         if waiting.is_stale && self.is_controlled() && !self.ledger.acls.is_on() {
             return self.reply(waiting.client, Response::NotLeader);
         }
         // A token may have been deleted or changed while its query waited.
-        let who = match self.permit_query(&waiting.caller, &waiting.query) {
+        let who = match self.permit_query(&waiting.caller, &waiting.client.sender, &waiting.query) {
             Ok(who) => who,
             Err(refusal) => return self.reply(waiting.client, refusal),
         };
@@ -345,7 +350,7 @@ impl<C> Server<C> {
 
     /// Forgets the queries of clients that no longer wait.
     pub fn forget_clients(&mut self, has_gone: impl Fn(&C) -> bool) {
-        self.waiting.take_all(|waiting| has_gone(&waiting.client));
+        self.waiting.take_all(|waiting| has_gone(&waiting.client.handle));
     }
 
     pub(super) fn on_reply(&mut self, ticket: Ticket, reply: Reply) {
@@ -363,7 +368,7 @@ impl<C> Server<C> {
             }
             (Pending::Authorize(client, call), Reply::Current) => {
                 self.learn();
-                let permitted = self.permit(&call);
+                let permitted = self.permit(&call, &client.sender);
                 return self.carry_out_if(permitted, *call, client);
             }
             (Pending::Repeat(client, call), Reply::Current) => return self.repeat(*call, client),
@@ -385,7 +390,8 @@ impl<C> Server<C> {
                 self.learn();
                 let Some(state) = self.state() else { return };
                 let who = self.who(&caller).unwrap_or_default();
-                let managed = manage::finish(&self.plan_context(state, &who, &caller), &then);
+                let managed =
+                    manage::finish(&self.plan_context(state, &who, &caller, &client.sender), &then);
                 (client, Response::Managed(state.index(), managed))
             }
             (Pending::Write(client, who, _), Reply::Applied(index, mut outcome)) => {
@@ -408,6 +414,7 @@ impl<C> Server<C> {
         state: &'a State,
         who: &'a Who,
         caller: &'a Caller,
+        sender: &'a Sender,
     ) -> PlanContext<'a> {
         let acls = &self.ledger.acls;
         PlanContext {
@@ -415,6 +422,7 @@ impl<C> Server<C> {
             acls,
             who,
             secret: caller.secret(),
+            sender,
             now: self.clock,
             reset: self.reset,
             primary: self.control.primary.as_deref(),

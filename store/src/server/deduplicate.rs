@@ -7,8 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Attempt, Call, Pending, Request, Response, Server, access::hide};
+use super::{Attempt, Call, Client, Pending, Request, Response, Server, access::hide};
 use crate::{
+    access::Sender,
     manage::{self, Then},
     replica::Replica,
     state::{Answered, Command, Outcome, WriteStatus},
@@ -56,7 +57,7 @@ impl Attempts {
 
 impl<C> Server<C> {
     /// Handles an admitted request. A retried write first waits until the log is applied.
-    pub(super) fn accept(&mut self, call: Call, client: C) {
+    pub(super) fn accept(&mut self, call: Call, client: Client<C>) {
         let Some(attempt) = call.attempt else { return self.handle(call, client) };
         let term = self.replica().map_or(0, Replica::term);
         if !self.attempts.accept(term, &attempt) || self.replica().is_none() {
@@ -77,10 +78,10 @@ impl<C> Server<C> {
 
     /// Answers a retried write with its first result, or carries it out if no attempt was applied.
     /// All entries from earlier attempts must be applied by now.
-    pub(super) fn repeat(&mut self, call: Call, client: C) {
+    pub(super) fn repeat(&mut self, call: Call, client: Client<C>) {
         self.learn();
         let response = match self.known(&call) {
-            WriteStatus::Done(answered) => self.answer_again(&call, answered),
+            WriteStatus::Done(answered) => self.answer_again(&call, &client.sender, answered),
             WriteStatus::Forgotten => None,
             WriteStatus::Not => return self.handle(call, client),
         };
@@ -114,13 +115,14 @@ impl<C> Server<C> {
 
     /// Rebuilds the response to a write that was already applied. `None` if its result was not
     /// kept, or the caller's token is gone.
-    fn answer_again(&self, call: &Call, answered: Answered) -> Option<Response> {
+    fn answer_again(&self, call: &Call, sender: &Sender, answered: Answered) -> Option<Response> {
         let who = self.who(&call.caller).ok()?;
         let mut outcome = answered.outcome?;
         if matches!(call.request, Request::Manage(_)) {
             let then: Then = serde_json::from_str(&answered.note).ok()?;
             let state = self.state()?;
-            let managed = manage::finish(&self.plan_context(state, &who, &call.caller), &then);
+            let managed =
+                manage::finish(&self.plan_context(state, &who, &call.caller, sender), &then);
             return Some(Response::Managed(state.index(), managed));
         }
         if let Outcome::Found(found) = &mut outcome {

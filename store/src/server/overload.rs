@@ -2,8 +2,16 @@
 
 use std::time::Duration;
 
-use super::{Call, LimitMode, Pending, RequestLimits, Response, Server, Turn, backlog::weight_of};
-use crate::replica::{Replica, TICK};
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    Call, Client, LimitMode, Pending, Request, RequestLimits, Response, Server, Turn,
+    backlog::weight_of,
+};
+use crate::{
+    access::Sender,
+    replica::{Replica, TICK},
+};
 
 /// How much more a server is asked than it takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,9 +38,22 @@ impl<C> Pending<C> {
 }
 
 impl<C> Server<C> {
-    /// Handles a client's request. If the server stops before it has answered, `client` is dropped
-    /// without a reply.
+    /// Handles a request of this server's own agent. If the server stops before it has answered,
+    /// `client` is dropped without a reply.
     pub fn request(&mut self, call: Call, client: C) {
+        self.request_from(Sender::Server(None), call, client);
+    }
+
+    /// Like [`Server::request`], for a request of any agent.
+    pub fn request_from(&mut self, sender: Sender, mut call: Call, client: C) {
+        if !sender.is_server()
+            && let Request::Manage(request) = &mut call.request
+        {
+            // New IDs come from these bytes. If a client could choose them, its new record would
+            // replace an existing one.
+            request.random = Sha256::digest(request.random).into();
+        }
+        let client = Client { handle: client, sender };
         let now = self.uptime();
         if self.rates.exceeds(now, &call) {
             self.above_limits += 1;

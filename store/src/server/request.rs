@@ -12,7 +12,7 @@ use crate::{
         ops::{ListExternal, RestoreAgentCas},
     },
     replica::{Ack, Position},
-    state::{Answer, Attempt, Command, Outcome, Query, SessionId},
+    state::{Answer, Attempt, Command, Outcome, Query, SessionId, external::is_change},
     versions::{NAMES, OWN, RELEASED},
 };
 
@@ -149,10 +149,21 @@ impl Request {
         matches!(
             self,
             Self::Recover
+                | Self::Leave
                 | Self::Retire
                 | Self::Write(Command::Own(_) | Command::Expire(_))
                 | Self::Query { query: Query::Own(_), .. }
         )
+    }
+
+    /// Whether the leader's agent must check this request before the store gets it from a client.
+    #[doc(hidden)]
+    pub fn needs_vetting(&self) -> bool {
+        match self {
+            Self::Write(Command::Keys(ops)) => ops.iter().any(is_change),
+            Self::Manage(request) => request.needs_vetting(),
+            _ => false,
+        }
     }
 
     /// Whether a restore depends on this request. A restore is one request of the client, which has

@@ -24,6 +24,7 @@ use siphasher::sip::SipHasher13;
 use super::{
     keys::{Entry, Found, Op, Table, Verb},
     own::Key,
+    write_ids::Name,
 };
 use crate::encoding::{decode, decode_all, encode};
 
@@ -74,6 +75,16 @@ impl Change {
         Op { key: Key::default(), verb: Verb::Set(encode(self).into(), CHANGE_FLAGS) }
     }
 
+    /// Decodes the change among the operations of a KV transaction, and returns it with its
+    /// position. `None` unless there is exactly one, at the place where servers look for it.
+    #[doc(hidden)]
+    pub fn find(ops: &[Op]) -> Option<(usize, Self)> {
+        let mut before = ops.to_vec();
+        Name::take(&mut before);
+        let change = Self::take(&mut before)??;
+        if before.iter().any(is_change) { None } else { Some((before.len(), change)) }
+    }
+
     /// Removes and decodes the last operation if it comes from [`Change::to_op`]. `Some(None)` if
     /// it cannot be decoded.
     pub(super) fn take(ops: &mut Vec<Op>) -> Option<Option<Self>> {
@@ -111,7 +122,7 @@ fn record(place: &str, entry: &Entry) -> Option<SharedRecord> {
     Some(SharedRecord { key, number: entry.flags, body: decode(&entry.value)? })
 }
 
-fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
+pub(crate) fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
     let place = place(key);
     let found = own.get(&place).and_then(|entry| record(&place, entry));
     found.unwrap_or_else(|| SharedRecord { key: key.clone(), number: 0, body: None })

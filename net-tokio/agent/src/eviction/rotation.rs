@@ -1,7 +1,7 @@
 //! Replaces the gossip key on all live members.
 //!
 //! Invariant: a rotation succeeds only if no evicted host was a live member after any of its steps,
-//! because a member gets the new key like any other.
+//! because a member gets the new key like any other, unless the key is delivered over TLS.
 
 use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
@@ -11,7 +11,7 @@ use quorate_host::random;
 use store::access::Caller;
 use tokio::time::{Instant, sleep};
 
-use super::{members::await_departure, records::enrolled_names};
+use super::{delivery, members::await_departure, records::enrolled_names};
 use crate::{
     handle::AgentHandle,
     keyring::{self, KeyringError, PoolReport, gossip_key_ids},
@@ -128,14 +128,58 @@ impl<'a> Rotator<'a> {
         let mut bytes = [0; 32];
         random::fill(&mut bytes).map_err(incomplete)?;
         let new = Key::new(&bytes).map_err(incomplete)?;
-        let pools = self.step(&KeyOp::List).await?;
+        let mut pools = self.step(&KeyOp::List).await?;
+        let is_private = self.can_deliver_privately(&pools)?;
+        if is_private {
+            pools.retain(|pool| matches!(pool, PoolReport::Own { is_wan: false, .. }));
+        }
         for op in plan(&pools, &new) {
-            self.step(&op).await?;
+            if is_private {
+                self.private_step(&op).await?;
+            } else {
+                self.step(&op).await?;
+            }
             if self.await_evicted().await? {
                 return Ok(None);
             }
         }
         Ok(Some(new))
+    }
+
+    /// Whether all members of the `pools` can fetch a key over TLS. Those of other datacenters
+    /// cannot. A datacenter counts only if it has answered, because an evicted host could make one
+    /// up in the WAN pool.
+    fn can_deliver_privately(&self, pools: &[PoolReport]) -> Result<bool, KeyringError> {
+        if !self.handle.access().with_book(|acls| acls.is_on() && acls.enforces_hosts()) {
+            return Ok(false);
+        }
+        for pool in pools {
+            if let PoolReport::Failed { datacenter, why } = pool {
+                return Err(incomplete(format!(
+                    "a new gossip key would cut off the datacenter {datacenter}: {why} (if it is \
+                     gone for good, remove its servers with 'force-leave')"
+                )));
+            }
+        }
+        Ok(!pools.iter().any(|pool| matches!(pool, PoolReport::Remote(_))))
+    }
+
+    /// Like [`Self::step`], but never sends a new key under an old one.
+    async fn private_step(&self, op: &KeyOp) -> Result<(), KeyringError> {
+        let handle = self.handle;
+        await_members(handle).await?;
+        match op {
+            KeyOp::Install(new) => delivery::install(handle, new).await,
+            KeyOp::Use(new) => {
+                handle.node().change_own_keyring(op.clone()).await?;
+                keyring::run(handle, self.caller, op, true).await?;
+                delivery::switch_wan(handle, new).await;
+                Ok(())
+            }
+            KeyOp::List | KeyOp::Remove(_) => {
+                keyring::run(handle, self.caller, op, true).await.map(drop)
+            }
+        }
     }
 
     /// Runs one operation on all keyrings.

@@ -1,9 +1,11 @@
 //! What protects connections between agents: the keys of gossip, and certificates.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_certificates::{issuer::Issuer, names::stable_server_name, tls::Certificates};
 use quorate_core::wire::Keyring;
+use store::access::{Caller, HostProof};
 
 use crate::rpc::failures::Failures;
 
@@ -15,6 +17,8 @@ pub struct Keys {
     /// The ID of the gossip key in the `encrypt` setting.
     configured: Arc<RwLock<Option<[u8; 4]>>>,
     tls: Option<Arc<ServerTls>>,
+    /// The token of this host, if it is enrolled.
+    host: Arc<OnceLock<(Caller, HostProof)>>,
     /// Recent failures of the connections that use these keys.
     pub(crate) failures: Failures,
 }
@@ -60,9 +64,29 @@ impl Keys {
         Self { tls: self.tls.clone(), ..Self::default() }
     }
 
+    /// Sets the token that this host shows to the servers of its datacenter.
+    #[doc(hidden)]
+    pub fn set_host_token(&self, secret: &str) {
+        self.host.get_or_init(|| (Caller::new(secret), HostProof::new(secret)));
+    }
+
+    pub(crate) fn host_token(&self) -> Option<&str> {
+        self.host.get().map(|(token, _)| token.secret())
+    }
+
+    pub(crate) fn host_proof(&self) -> Option<HostProof> {
+        self.host.get().map(|(_, proof)| proof.clone())
+    }
+
     /// The gossip keys, if traffic is encrypted.
     pub fn get(&self) -> Option<Keyring> {
         self.ring.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The gossip keys as a server sends them to a host, the primary one first.
+    pub(crate) fn in_base64(&self) -> Vec<String> {
+        let ring = self.get();
+        ring.iter().flat_map(|ring| ring.keys()).map(|key| STANDARD.encode(key.reveal())).collect()
     }
 
     /// Remembers the key in the `encrypt` setting, to notice later if it leaves the keyring.

@@ -9,7 +9,7 @@
 use std::{io, time::Duration};
 
 use quorate_base::transport::Duplex;
-use quorate_certificates::tls::is_tls;
+use quorate_certificates::tls::{PeerCertificate, is_tls};
 use quorate_core::{
     Label, NodeId,
     wire::{CHECKSUM_BYTES, Keyring, SALT_BYTES, Salt, StreamCipher, TAG_BYTES, checksum},
@@ -220,26 +220,28 @@ pub(crate) async fn open(
 }
 
 /// Accepts TLS on an incoming connection if the peer starts it. Also returns whether the peer may
-/// do everything, or only request a certificate. `has_key` says whether gossip is encrypted.
+/// do everything, or only request a certificate, and the peer's verified certificate. `has_key`
+/// says whether gossip is encrypted.
 pub(crate) async fn accept(
     stream: TcpStream,
     tls: Option<&ServerTls>,
     has_key: bool,
-) -> io::Result<(Connection, Purpose)> {
+) -> io::Result<(Connection, Purpose, Option<PeerCertificate>)> {
     let _ = stream.set_silence_timeout(DEAD_PEER_TIMEOUT);
-    let everything = |stream| Ok((Connection::Plain(stream), Purpose::Everything));
+    let everything = |stream| Ok((Connection::Plain(stream), Purpose::Everything, None));
     let Some(ServerTls { certificates, .. }) = tls else { return everything(stream) };
     let settings = certificates.current();
     if is_tls(&stream).await? {
-        let (stream, is_known) = certificates.accept(stream).await?;
+        let (stream, peer) = certificates.accept_peer(stream).await?;
+        let is_known = peer.is_some() || !settings.verify_incoming;
         let purpose = if is_known { Purpose::Everything } else { Purpose::Certificate };
-        return Ok((Connection::Tls(stream), purpose));
+        return Ok((Connection::Tls(stream), purpose, peer));
     }
     if !settings.verify_incoming || certificates.are_awaited() {
         return everything(stream);
     }
     if settings.admits_applicants && has_key {
-        return Ok((Connection::Plain(stream), Purpose::Certificate));
+        return Ok((Connection::Plain(stream), Purpose::Certificate, None));
     }
     Err(invalid("it has no TLS, which verify_incoming requires"))
 }

@@ -16,22 +16,24 @@ use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use store::{
-    access::{Caller, NOBODY},
+    access::{Caller, HostProof, NOBODY, Sender},
     replica::Packet,
     server::{self, Call},
 };
 
-/// The tags that tell a Raft packet from a request.
+/// The tags of the kinds of messages.
 const PACKET: u32 = 0;
 const REQUEST: u32 = 1;
+const HOST: u32 = 2;
 
 /// The wire tags of requests that the agent handles itself instead of passing them to the store.
-/// The next free tag is 66, because unused lower tags are reserved for new store requests.
+/// The next free tag is 67, because unused lower tags are reserved for new store requests.
 const SIGN: u32 = 7;
 const PASS: u32 = 9;
 const HISTORY: u32 = 10;
 const FORWARD: u32 = 64;
 const FORWARD_HISTORY: u32 = 65;
+const RELAYED: u32 = 66;
 
 /// The tags of responses that do not come from the store.
 const SIGNED: u32 = 10;
@@ -44,7 +46,8 @@ pub(crate) const SINCE: u8 = 3;
 
 /// What an agent asks a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Request {
+#[doc(hidden)]
+pub enum Request {
     /// A request for the receiving server's store.
     Store(Call),
     /// The sending agent wants a certificate.
@@ -58,11 +61,14 @@ pub(crate) enum Request {
     Forward(NodeId, Call),
     /// A [`Request::History`] that the receiver should forward to the leader with this ID.
     ForwardHistory(NodeId, Bytes),
+    /// The request of another agent, which a server has got in a [`Request::Forward`].
+    Relayed(Sender, Call),
 }
 
 /// A server's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Response {
+#[doc(hidden)]
+pub enum Response {
     /// The store's response. Its error variants also serve to refuse other kinds of requests.
     Store(server::Response),
     /// The store's answer to a stale read, and how long ago the server was last caught up with a
@@ -81,11 +87,12 @@ pub(crate) enum Response {
 
 /// A request forwarded to a datacenter, whose servers answer as if the client had asked them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Passed {
+#[doc(hidden)]
+pub struct Passed {
     /// The datacenter that has to answer.
-    pub(crate) datacenter: String,
+    pub datacenter: String,
     /// The HTTP request, DNS query or ping to answer.
-    pub(crate) asked: Asked,
+    pub asked: Asked,
 }
 
 /// A request that agents forward to another datacenter.
@@ -158,6 +165,7 @@ impl Request {
         match self {
             Self::Store(call) => call.request.since(),
             Self::Forward(..) | Self::ForwardHistory(..) => store::versions::FORWARDING,
+            Self::Relayed(..) => store::versions::SENDERS,
             Self::Sign(_) | Self::Pass(..) | Self::History(_) => SINCE,
         }
     }
@@ -182,6 +190,8 @@ pub(crate) enum Received {
     Packet(Box<Packet>),
     /// A request with its sequence number, which the response repeats so that they can be matched.
     Request(u64, Request),
+    /// The agent has shown its host token, which counts for all later requests on the connection.
+    Host(HostProof),
     /// A request of a kind that only newer versions know. Holds its number, for the response.
     UnknownRequest(u64),
     /// A message of a newer version that is not a request, and so needs no answer.
@@ -203,6 +213,11 @@ pub(crate) fn encode_packet(packet: &Packet) -> Vec<u8> {
     encode(&(PACKET, packet))
 }
 
+/// Encodes the message with which an enrolled agent begins a connection.
+pub(crate) fn encode_host(token: &str) -> Vec<u8> {
+    encode(&(HOST, token))
+}
+
 /// Encodes a request with its sequence `number`, which the response will repeat.
 pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
     let (mut bytes, caller, attempt) = match request {
@@ -211,6 +226,9 @@ pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
         }
         Request::Forward(leader, Call { request, caller, attempt }) => {
             (encode(&(REQUEST, number, FORWARD, leader, request)), caller, attempt.as_ref())
+        }
+        Request::Relayed(sender, Call { request, caller, attempt }) => {
+            (encode(&(REQUEST, number, RELAYED, sender, request)), caller, attempt.as_ref())
         }
         Request::Sign(wanted) => return encode(&(REQUEST, number, SIGN, wanted)),
         Request::Pass(caller, passed) => (encode(&(REQUEST, number, PASS, passed)), caller, None),
@@ -237,6 +255,9 @@ pub(crate) fn decode_message(bytes: &[u8]) -> Received {
             Some(request) => Received::Request(number, request),
             None => Received::UnknownRequest(number),
         }),
+        Some((HOST, rest)) => {
+            decode::<String>(rest).map(|(token, _)| Received::Host(HostProof::new(&token)))
+        }
         _ => None,
     };
     received.unwrap_or(Received::Unknown)
@@ -264,6 +285,10 @@ fn decode_request(bytes: &[u8]) -> Option<Request> {
         FORWARD => {
             let (leader, rest) = decode(rest)?;
             Request::Forward(leader, decode_call(rest)?)
+        }
+        RELAYED => {
+            let (sender, rest) = decode(rest)?;
+            Request::Relayed(sender, decode_call(rest)?)
         }
         _ => Request::Store(decode_call(bytes)?),
     })

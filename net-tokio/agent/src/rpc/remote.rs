@@ -15,7 +15,7 @@ use quorate_catalog::view::{Member, Status, View};
 use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
 use quorate_host::{net::TcpStream, sync::Lock as _};
-use store::server;
+use store::{server, versions::SENDERS};
 use tokio::{
     runtime::Handle,
     sync::{OnceCell, mpsc, oneshot},
@@ -24,8 +24,8 @@ use tokio::{
 
 use crate::rpc::{
     keys::Keys,
-    link::{self, Purpose, Reader, Writer},
-    message::{Request, Response, decode_response, encode_request},
+    link::{self, Connection, Purpose, Reader, Writer},
+    message::{Request, Response, decode_response, encode_host, encode_request},
     requests::{Submitted, run},
 };
 
@@ -82,7 +82,20 @@ impl Route {
         let node = reads_id.then_some(view.local_id);
         link::set_timeout(&stream, purpose, datacenter == view.label.as_str());
         let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
-        link::begin(connection, &view.label, ring.as_ref(), purpose, node).await
+        let shows_host = match purpose {
+            // Without TLS, whoever has the gossip key could read the token.
+            _ if matches!(connection, Connection::Plain(_)) => false,
+            // Older servers skip the token, but end a connection that is only for a certificate.
+            Purpose::Everything => true,
+            Purpose::Certificate => server.is_some_and(|m| m.record.protocol.1 >= SENDERS),
+            Purpose::Raft | Purpose::Stream => false,
+        };
+        let (rd, mut wr) =
+            link::begin(connection, &view.label, ring.as_ref(), purpose, node).await?;
+        if shows_host && let Some(token) = keys.host_token() {
+            wr.send(encode_host(token)).await?;
+        }
+        Ok((rd, wr))
     }
 }
 

@@ -16,7 +16,12 @@ use quorate_base::task::{BoxFuture, Task};
 use quorate_catalog::view::{Status, View};
 use quorate_core::{Coordinate, NodeId};
 use quorate_host::{random, sync::Lock as _};
-use store::{access::Caller, limits::MAX_FAILOVER_DATACENTERS, prepared::Failover, server};
+use store::{
+    access::{Caller, Sender},
+    limits::MAX_FAILOVER_DATACENTERS,
+    prepared::Failover,
+    server,
+};
 use tokio::{
     io::DuplexStream,
     time::{Instant, sleep, timeout},
@@ -53,6 +58,16 @@ pub trait Answers: fmt::Debug + Send + Sync {
     /// Serves HTTP requests for snapshots on `stream`. `is_near` says whether the forwarding agent
     /// is in this datacenter.
     fn serve(&self, stream: DuplexStream, is_near: bool) -> BoxFuture<'_, ()>;
+
+    /// Checks a client's request whose permissions the store cannot check, and removes the parts
+    /// that the client may not send. An error is the answer to the client.
+    fn vet<'a>(
+        &'a self,
+        _sender: &'a Sender,
+        _call: &'a mut server::Call,
+    ) -> BoxFuture<'a, Result<(), server::Response>> {
+        Box::pin(async { Err(server::Response::NotLeader) })
+    }
 }
 
 /// A datacenter, with the coordinates of its servers by their names.

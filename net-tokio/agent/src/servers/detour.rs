@@ -7,10 +7,11 @@ use quorate_base::task;
 use quorate_core::NodeId;
 use quorate_host::sync::Lock as _;
 use store::{
+    access::Sender,
     client::Delivery,
     server::{self, Call},
     state::Query,
-    versions::FORWARDING,
+    versions::{FORWARDING, SENDERS},
 };
 use tokio::time::{Duration, Instant};
 
@@ -94,7 +95,7 @@ impl Store {
     }
 
     /// Forwards another agent's request to the leader, which checks it as if it had come directly.
-    pub(super) async fn forward(&self, leader: NodeId, call: Call) -> Response {
+    pub(super) async fn forward(&self, leader: NodeId, sender: Sender, mut call: Call) -> Response {
         // Refuse if this server is the leader itself: the request would be handed in as a local
         // one, and skip the restrictions on what other agents may ask.
         if leader == self.view.load().local_id {
@@ -104,7 +105,18 @@ impl Store {
             server::Request::Query { time, .. } => time,
             _ => REQUEST_TIMEOUT,
         };
-        match self.attempt(leader, call, time.min(MAX_WAIT), true).await {
+        if let server::Request::Query { ack, .. } = &mut call.request {
+            *ack = *self.ack.locked();
+        }
+        let request = if self.links.knows(leader, SENDERS) {
+            Request::Relayed(sender, call)
+        } else if self.with_acls(|acls| acls.confines(&sender)) {
+            // The leader would take the request for one of this server.
+            return Response::NoPath(false);
+        } else {
+            Request::Store(call)
+        };
+        match of_store(self.attempt_there(leader, request, time.min(MAX_WAIT), true).await) {
             Delivery::Answered(response) => response.into(),
             Delivery::NotSent => Response::NoPath(false),
             Delivery::Lost => Response::NoPath(true),

@@ -7,12 +7,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quorate_base::transport::Duplex;
+use quorate_base::{task::BoxFuture, transport::Duplex};
 use quorate_catalog::{
     doctor::report::{Notice, subject::HOST_REFUSED},
     lead,
@@ -68,6 +67,11 @@ pub enum Standing {
     Replaced,
 }
 
+/// Asks the member with an ID and a gossip address to fetch the gossip key with an ID. Returns
+/// whether the member has that key now.
+pub(crate) type KeyPrompt =
+    dyn Fn(NodeId, SocketAddr, u32) -> BoxFuture<'static, bool> + Send + Sync;
+
 /// The enrollment of this host.
 #[derive(Default)]
 pub(crate) struct OwnHost {
@@ -75,6 +79,8 @@ pub(crate) struct OwnHost {
     pub(crate) tag: OnceLock<u64>,
     /// The secret of the host token.
     pub(crate) token: OnceLock<String>,
+    /// Comes from the module `doctor`, which has the connections between clients.
+    pub(crate) key_prompt: Mutex<Option<Arc<KeyPrompt>>>,
     pub(crate) standing: watch::Sender<Standing>,
     /// The ACL tokens in this host's service definitions.
     pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
@@ -240,12 +246,10 @@ impl Store {
 
     fn grant(&self, is_server: bool) -> Grant {
         let view = self.view.load();
-        let ring = self.keys().get();
-        let keys = ring.iter().flat_map(|ring| ring.keys()).map(|k| STANDARD.encode(k.reveal()));
         let servers =
             view.live_servers().filter_map(|m| Some((m.record.addr, View::server_addr(m)?)));
         let ca = if is_server { self.enrollment_ca().map(Authority::to_pem) } else { None };
-        Grant { keys: keys.collect(), servers: servers.take(16).collect(), ca }
+        Grant { keys: self.keys().in_base64(), servers: servers.take(16).collect(), ca }
     }
 
     pub(super) async fn serve_enrollment(

@@ -155,7 +155,7 @@ fn request(data: &[u8]) -> bool {
     let again = match &received {
         Received::Packet(packet) => encode_packet(packet),
         Received::Request(number, request) => encode_request(*number, request),
-        Received::UnknownRequest(_) | Received::Unknown => return false,
+        Received::Host(_) | Received::UnknownRequest(_) | Received::Unknown => return false,
     };
     assert_eq!(decode_message(&again), received);
     if let Received::Request(_, Request::Sign(application)) = received {

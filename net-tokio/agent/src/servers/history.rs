@@ -10,7 +10,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize};
-use store::server;
+use store::{
+    access::{Access, Kind, Sender},
+    server,
+};
 use tokio::time::sleep;
 
 use super::{Delivery, REQUEST_TIMEOUT, Store, reconnect::jitter};
@@ -131,6 +134,25 @@ impl Store {
             }
             _ => None,
         }
+    }
+
+    /// Empties an offer that a host makes in the name of another member.
+    pub(super) fn vet_history(&self, sender: &Sender, question: Bytes) -> Bytes {
+        if !self.with_acls(|acls| acls.confines(sender)) {
+            return question;
+        }
+        let Ok((SyncRequest::Offer(agent, _), _)) = postcard::take_from_bytes(&question) else {
+            return question;
+        };
+        let host = self.with_acls(|acls| acls.host(sender)).unwrap_or_default();
+        let view = self.view.load();
+        if view
+            .by_id(agent)
+            .is_some_and(|m| host.may(Kind::Node, m.record.name.as_str(), Access::Write))
+        {
+            return question;
+        }
+        postcard::to_allocvec(&SyncRequest::Offer(agent, Vec::new())).unwrap_or_default().into()
     }
 
     /// Forwards a history request to the leader, on behalf of an agent that cannot reach it.

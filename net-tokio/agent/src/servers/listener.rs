@@ -2,6 +2,7 @@
 //!
 //! Only cluster members may connect, and if gossip is encrypted they need a gossip key. An agent
 //! sends its node ID, because behind NAT its connections do not come from its advertised address.
+//! That ID proves nothing: a server is known by its certificate, and a host by its token.
 
 use std::{
     io,
@@ -15,6 +16,7 @@ use quorate_base::{
     task,
 };
 use quorate_catalog::view::Member;
+use quorate_certificates::tls::PeerCertificate;
 use quorate_core::NodeId;
 use quorate_host::{
     net::{TcpListener, TcpStream},
@@ -23,6 +25,7 @@ use quorate_host::{
     thread::spawn_blocking,
 };
 use store::{
+    access::Sender,
     replica::Packet,
     server::{self, Call},
     state::{Answer, State},
@@ -34,11 +37,16 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Answers, REQUEST_TIMEOUT, Store, stream};
+use super::{
+    Answers, REQUEST_TIMEOUT, Store,
+    peer::{Certified, Peer},
+    stream,
+};
 use crate::{
     pool::node::NodeHandle,
     rpc::{
         enroll::FIRST_BYTE,
+        keys::ServerTls,
         link::{self, Connection, PoolCredentials, Purpose, Reader, Writer, invalid},
         message::{Received, Request, Response, decode_message, encode_response},
     },
@@ -133,11 +141,7 @@ struct Accepted {
     rd: Reader,
     wr: Writer,
     purpose: Purpose,
-    /// Whether the agent on the other side is in this datacenter.
-    is_near: bool,
-    may_replicate: bool,
-    /// Whether the agent on the other side is a server of this datacenter.
-    is_from_server: bool,
+    peer: Peer,
 }
 
 /// Whether a connecting agent is a member of `pool`. `named` is the node ID that it claims. Agents
@@ -192,8 +196,7 @@ async fn admit(
 struct Secured {
     connection: Connection,
     purpose: Purpose,
-    /// Whether the peer may send Raft packets.
-    may_replicate: bool,
+    certified: Certified,
 }
 
 /// Accepts TLS where it is configured. If the peer is a host that wants to join by invitation,
@@ -204,19 +207,28 @@ async fn secure(
     from: SocketAddr,
 ) -> io::Result<Option<Secured>> {
     let keys = port.store.keys();
+    let role_in = |tls: &ServerTls, peer: &PeerCertificate| {
+        let name = tls.server_name(port.node.info.label.as_str());
+        if tls.certificates.is_server(peer, &name) { Certified::Server } else { Certified::Client }
+    };
     let Some(tls) = keys.tls().filter(|tls| tls.is_enrolled) else {
-        let (connection, purpose) = link::accept(stream, keys.tls(), keys.get().is_some()).await?;
-        return Ok(Some(Secured { connection, purpose, may_replicate: true }));
+        let (connection, purpose, peer) =
+            link::accept(stream, keys.tls(), keys.get().is_some()).await?;
+        let certified = match keys.tls().zip(peer) {
+            Some((tls, peer)) if tls.certificates.current().verify_server_hostname => {
+                role_in(tls, &peer)
+            }
+            _ => Certified::Nothing,
+        };
+        return Ok(Some(Secured { connection, purpose, certified }));
     };
     let _ = stream.set_silence_timeout(link::DEAD_PEER_TIMEOUT);
     let (stream, peer) = tls.certificates.accept_peer(stream).await?;
     if let Some(peer) = peer {
-        let names = tls.issued_server_names(port.node.info.label.as_str());
-        let is_server = names.iter().any(|name| peer.has_name(name));
         return Ok(Some(Secured {
             connection: Connection::Tls(stream),
             purpose: Purpose::Everything,
-            may_replicate: is_server,
+            certified: role_in(tls, &peer),
         }));
     }
     let mut stream = BufReader::new(stream);
@@ -224,7 +236,7 @@ async fn secure(
         return Box::pin(port.store.serve_enrollment(&mut stream, from)).await.map(|()| None);
     }
     let connection = Connection::Tls(Box::new(stream));
-    Ok(Some(Secured { connection, purpose: Purpose::Certificate, may_replicate: false }))
+    Ok(Some(Secured { connection, purpose: Purpose::Certificate, certified: Certified::Client }))
 }
 
 /// Runs the TLS and RPC handshakes. Returns `None` if the peer only wanted to join by invitation,
@@ -239,8 +251,7 @@ async fn begin(
     // Members of the WAN pool connect with that pool's label and keys.
     let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
     let socket = stream.options()?;
-    let Some(Secured { connection, purpose, may_replicate }) = secure(port, stream, from).await?
-    else {
+    let Some(Secured { connection, purpose, certified }) = secure(port, stream, from).await? else {
         return Ok(None);
     };
     let own = &node.info.label;
@@ -248,9 +259,9 @@ async fn begin(
     if let Some((view, keys)) = &others {
         pools.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
     }
-    let mut peer = None;
+    let mut claimed = None;
     let admit = |label, named| {
-        peer = named;
+        claimed = named;
         admit(port, from, label == own, named)
     };
     let (rd, wr, label, purpose) = link::answer(connection, &pools, purpose, admit).await?;
@@ -258,17 +269,19 @@ async fn begin(
         // Allow more time, because the receiver of a snapshot stream may read slowly.
         socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
     }
-    let is_from_server = node.view().servers().any(|m| Some(m.record.id) == peer);
-    Ok(Some(Accepted { rd, wr, purpose, is_near: label == own, may_replicate, is_from_server }))
+    let is_near = label == own;
+    let ip = from.ip().to_canonical();
+    let peer = Peer { ip, named: claimed, is_near, certified, host: None, keys: keys.clone() };
+    Ok(Some(Accepted { rd, wr, purpose, peer }))
 }
 
 async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     let Some(accepted) = begin(port, stream, from).await? else { return Ok(()) };
     if accepted.purpose == Purpose::Stream {
-        stream::answer(&port.answers, accepted.rd, accepted.wr, accepted.is_near).await;
+        stream::answer(&port.answers, accepted.rd, accepted.wr, accepted.peer.is_near).await;
         return Ok(());
     }
-    if !accepted.is_from_server || !accepted.may_replicate {
+    if !accepted.peer.is_server(&port.node.view()) {
         return receive(port, accepted, from).await;
     }
     // Raft packets may arrive here, which must be read even while the event loop is stalled.
@@ -282,9 +295,10 @@ async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> i
 
 /// Reads messages until the connection ends, and starts a task for each request.
 async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -> io::Result<()> {
-    let Accepted { mut rd, mut wr, purpose, is_near, may_replicate, .. } = accepted;
+    let Accepted { mut rd, mut wr, purpose, mut peer } = accepted;
+    let is_near = peer.is_near;
     let (answers, mut waiting) = mpsc::channel(64);
-    let sender = tokio::spawn(async move {
+    let writer = tokio::spawn(async move {
         let encode = |(number, response)| encode_response(number, &response);
         wr.send_all(waiting.recv().await, &mut waiting, encode).await
     });
@@ -293,7 +307,8 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
             Ok(bytes) => decode_message(&bytes),
             Err(e) => break Err(e),
         };
-        let is_application = matches!(message, Received::Request(_, Request::Sign(_)));
+        let is_application =
+            matches!(message, Received::Host(_) | Received::Request(_, Request::Sign(_)));
         if purpose == Purpose::Certificate && !is_application {
             break Err(invalid("it only wanted a certificate"));
         }
@@ -301,7 +316,8 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
             break Err(invalid("other datacenters may only ask questions"));
         }
         match message {
-            Received::Packet(_) if !may_replicate => {
+            Received::Host(proof) => peer.host = Some(proof),
+            Received::Packet(_) if peer.certified == Certified::Client => {
                 break Err(invalid("it acts as a server, but has the certificate of a client"));
             }
             Received::Packet(packet) => {
@@ -310,12 +326,16 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
                 }
             }
             Received::Request(number, request) => {
+                let sender = peer.sender(&port.node.view());
+                if is_near && peer.is_evicted(&port.store, &sender) {
+                    break Ok(());
+                }
                 let port = Arc::clone(port);
                 let answers = answers.clone();
                 task::spawn(async move {
                     // Cancel the request when its connection closes.
                     tokio::select! {
-                        response = respond(&port, from, request, is_near) => {
+                        response = respond(&port, from, sender, request, is_near) => {
                             let _ = answers.send((number, response)).await;
                         }
                         () = answers.closed() => {}
@@ -331,7 +351,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
             Received::Unknown => {}
         }
     };
-    sender.abort();
+    writer.abort();
     result
 }
 
@@ -341,41 +361,89 @@ fn is_allowed_over_wan(message: &Received) -> bool {
         Received::Request(_, Request::Sign(wanted)) => wanted.is_for_authorities(),
         Received::Request(_, Request::Pass(..)) => true,
         Received::UnknownRequest(_) | Received::Unknown => true,
-        Received::Request(..) | Received::Packet(_) => false,
+        Received::Request(..) | Received::Packet(_) | Received::Host(_) => false,
     }
 }
 
-/// Answers a request. `is_near`: the agent that sends it is in this datacenter.
-async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near: bool) -> Response {
+/// Answers a request. `is_near`: the agent that sends it is in this datacenter. Each arm decides
+/// whether `sender` may ask, or passes `sender` to the code that does.
+async fn respond(
+    port: &ServerPort,
+    from: SocketAddr,
+    sender: Sender,
+    request: Request,
+    is_near: bool,
+) -> Response {
     let store = &port.store;
     match request {
-        Request::Store(
-            call @ Call { request: server::Request::Query { is_stale: true, .. }, .. },
-        ) => Box::pin(store.answer_stale(call)).await,
-        Request::Store(call) => ask_store(store, call).await.into(),
-        Request::Forward(leader, call) => Box::pin(store.forward(leader, call)).await,
+        Request::Store(mut call) => {
+            // Only a server can confirm that it still follows the leader.
+            if !sender.is_server()
+                && let server::Request::Query { ack, .. } = &mut call.request
+            {
+                *ack = None;
+            }
+            answer_call(port, sender, call).await
+        }
+        Request::Forward(leader, call) => Box::pin(store.forward(leader, sender, call)).await,
+        Request::Relayed(original, call) if sender.is_server() => {
+            answer_call(port, original, call).await
+        }
+        Request::Relayed(..) => server::Response::NotLeader.into(),
+        // Any agent may pass on a request, because the HTTP API and DNS check its token.
         Request::Pass(caller, passed) => {
             store.answer(&port.answers, &caller, *passed, is_near).await
         }
-        Request::History(question) => store.answer_about_history(&question),
-        Request::ForwardHistory(leader, question) => {
-            Box::pin(store.forward_history(leader, question)).await
+        Request::History(question) => {
+            store.answer_about_history(&store.vet_history(&sender, question))
         }
-        Request::Sign(application) => match store.keys().issuer() {
-            Some(issuer) => store.answer_application(issuer, from.ip(), &application).await,
-            None => server::Response::NotLeader.into(),
-        },
+        Request::ForwardHistory(leader, question) => {
+            Box::pin(store.forward_history(leader, store.vet_history(&sender, question))).await
+        }
+        Request::Sign(mut application) => {
+            let Some(issuer) = store.keys().issuer() else {
+                return server::Response::NotLeader.into();
+            };
+            if store::limits::check_certificate_names(&application.names).is_err() {
+                return server::Response::NotLeader.into();
+            }
+            store.drop_foreign_names(issuer, &sender, from.ip(), &mut application);
+            store.answer_application(issuer, from.ip(), &application).await
+        }
+    }
+}
+
+/// Answers a request for the store. The store checks the permissions, except for those that depend
+/// on the catalog or on a signature.
+async fn answer_call(port: &ServerPort, sender: Sender, mut call: Call) -> Response {
+    let store = &port.store;
+    if !sender.is_server() && call.request.needs_vetting() {
+        let Some(answers) = port.answers.upgrade() else {
+            return server::Response::NotLeader.into();
+        };
+        if let Err(response) = answers.vet(&sender, &mut call).await {
+            // Another server may have refused only because its data are outdated.
+            let leads =
+                store.known_leader().is_some_and(|leader| leader.id == port.node.view().local_id);
+            return Response::Store(if leads { response } else { server::Response::NotLeader });
+        }
+    }
+    match call.request {
+        server::Request::Query { is_stale: true, .. } => {
+            Box::pin(store.answer_stale(sender, call)).await
+        }
+        _ => ask_store(store, sender, call).await.into(),
     }
 }
 
 /// Passes another agent's request to the local Raft server, and waits for the response.
-pub(super) async fn ask_store(store: &Store, call: Call) -> server::Response {
+pub(super) async fn ask_store(store: &Store, sender: Sender, call: Call) -> server::Response {
     let time = match &call.request {
         request if request.stays_here() => return server::Response::NotLeader,
         server::Request::Query { time, .. } => *time,
         _ => REQUEST_TIMEOUT,
     };
-    match timeout(time, store.ask_self(call)).await {
+    match timeout(time, store.ask_self_for(sender, call)).await {
         Ok(Some(server::Response::Answer(index, Answer::Copy(state)))) => {
             encoded(index, *state).await
         }

@@ -10,7 +10,7 @@ use quorate_catalog::view::UNKNOWN_AGE;
 use quorate_core::NodeId;
 use quorate_host::sync::Lock as _;
 use store::{
-    access::Caller,
+    access::{Caller, Sender},
     client::{Delivery, ReadOptions},
     replica::{Replica, TICK},
     server::{Call, Request, Response},
@@ -209,8 +209,9 @@ impl Store {
     }
 
     /// Answers the stale read of another agent.
-    pub(super) async fn answer_stale(&self, call: Call) -> message::Response {
-        let response = self.unless_left_behind(call, |call| ask_store(self, call)).await;
+    pub(super) async fn answer_stale(&self, sender: Sender, call: Call) -> message::Response {
+        let response =
+            self.unless_left_behind(call, |call| ask_store(self, sender.clone(), call)).await;
         message::Response::Aged(response, self.freshness.locked().age())
     }
 

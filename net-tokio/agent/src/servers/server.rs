@@ -482,7 +482,7 @@ impl Driver {
         }
     }
 
-    fn on_request(&mut self, (call, reply): LocalRequest) {
+    fn on_request(&mut self, (call, sender, reply): LocalRequest) {
         self.look();
         let is_acl_bootstrap =
             matches!(&call.request, Request::Manage(m) if BootstrapAcls::ROUTE.is_for(m));
@@ -490,7 +490,11 @@ impl Driver {
             self.server.set_reset(self.reset.as_deref().and_then(take_reset));
         }
         self.server.set_request_limits(*self.store.request_limits.locked());
-        self.server.request(call, Client { reply, since: Instant::now(), is_acl_bootstrap });
+        self.server.request_from(
+            sender,
+            call,
+            Client { reply, since: Instant::now(), is_acl_bootstrap },
+        );
     }
 
     /// Carries out all pending outputs of the server.

@@ -3,13 +3,14 @@
 
 use std::{io, net::IpAddr};
 
-use quorate_catalog::view::View;
+use quorate_catalog::view::{Member, Status, View};
 use quorate_certificates::{
     issuer::{Application, Issuer, StoredCa, now},
+    names::node_in,
     tls::{Authority, CaError, is_usable, words},
 };
 use store::{
-    access::Caller,
+    access::{Access, Caller, Kind, Sender},
     limits::LimitError,
     manage::ops::{Refusal, RestoreAgentCas},
     server::{self, Request},
@@ -96,6 +97,38 @@ impl Store {
             }
             _ => Ok(Some(known)),
         }
+    }
+
+    /// Removes the names and addresses of other nodes from a client's request for a certificate.
+    /// Names that the catalog does not know stay, such as that of a load balancer in `dns_san`.
+    pub(super) fn drop_foreign_names(
+        &self,
+        issuer: &Issuer,
+        sender: &Sender,
+        from: IpAddr,
+        application: &mut Application,
+    ) {
+        if !self.with_acls(|acls| acls.confines(sender)) {
+            return;
+        }
+        let host = self.with_acls(|acls| acls.host(sender)).unwrap_or_default();
+        let view = self.view.load();
+        // The address counts as well, because this server may not know a new host's token yet.
+        let is_foreign = |m: &Member| {
+            m.record.addr.ip() != from.to_canonical()
+                && !host.may(Kind::Node, m.record.name.as_str(), Access::Write)
+        };
+        // Look at all members with an address, because the host may advertise that of another.
+        let is_taken = |ip: IpAddr| {
+            let mut live = view.members().filter(|m| m.status == Status::Alive);
+            view.hosts.by_ip(ip).is_some_and(is_foreign)
+                || live.any(|m| m.record.addr.ip() == ip && is_foreign(m))
+        };
+        application.names.retain(|name| match name.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+            Ok(ip) => ip.is_loopback() || ip == from.to_canonical() || !is_taken(ip),
+            Err(_) if name == "localhost" => true,
+            Err(_) => !view.by_name(&node_in(name, &issuer.zones)).is_some_and(is_foreign),
+        });
     }
 
     /// Answers another agent's request for a certificate, or for the list of CAs.

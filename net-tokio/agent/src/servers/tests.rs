@@ -281,7 +281,7 @@ async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     let store = Store::new(links, history, Some(sender), None, "consul".into());
     store.is_reading.store(false, Ordering::Relaxed);
     tokio::spawn(async move {
-        while let Some((_, reply)) = requests.recv().await {
+        while let Some((_, _, reply)) = requests.recv().await {
             reply.send(Response::Done).unwrap();
         }
     });
@@ -298,8 +298,13 @@ async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
         (Request::Write(Command::Keys(Vec::new())), Response::Done),
         (Request::Write(Command::Own(Vec::new())), Response::NotLeader),
         (Request::Recover, Response::NotLeader),
+        (Request::Leave, Response::NotLeader),
     ] {
-        assert_eq!(ask_store(&store, request.clone().into()).await, want, "{request:?}");
+        assert_eq!(
+            ask_store(&store, store::access::Sender::Client, request.clone().into()).await,
+            want,
+            "{request:?}"
+        );
     }
 }
 
@@ -326,7 +331,7 @@ async fn a_write_that_the_leader_does_not_remember_fails_soon() {
     let store = Store::new(links, history, Some(sender), None, "consul".into());
     store.is_reading.store(false, Ordering::Relaxed);
     tokio::spawn(async move {
-        while let Some((_, reply)) = requests.recv().await {
+        while let Some((_, _, reply)) = requests.recv().await {
             reply.send(Response::Unknown).unwrap();
         }
     });

@@ -109,7 +109,9 @@ impl NewTags {
 }
 
 /// The parsed key of a shared record, which is a catalog record that belongs to no agent.
-enum About {
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum About {
     Node,
     /// The coordinate of a node without an agent.
     Coordinate(NodeId),
@@ -123,7 +125,7 @@ enum About {
 impl About {
     /// Parses the key of a catalog record that belongs to no agent. Returns `None` if it is
     /// malformed, or of a kind that only a later version knows.
-    fn new(key: &RecordKey) -> Option<Self> {
+    pub fn new(key: &RecordKey) -> Option<Self> {
         match key.kind {
             RecordKind::NODE => Some(Self::Node),
             RecordKind::COORDINATE => host_id(key.id()).map(Self::Coordinate),

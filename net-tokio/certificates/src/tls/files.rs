@@ -23,7 +23,7 @@ use super::{
     EARLY, RemoteCas, TlsSettings, UNSAVED,
     ca::is_generated,
     diagnosis::about,
-    direct::Direct,
+    direct::{Direct, Side},
     keys, now,
     pem::{self, PemError},
     signer::parse,
@@ -293,6 +293,16 @@ impl Files {
     fn cluster_cas(&self) -> Vec<CertificateDer<'static>> {
         let (configured, sent) = self.cas.split_at(self.configured_cas);
         configured.iter().filter(|ca| is_generated(ca)).chain(sent).cloned().collect()
+    }
+
+    /// Whether a connecting agent's certificate is from one of the cluster's own CAs.
+    pub(super) fn is_from_cluster(&self, certificate: &CertificateDer<'_>) -> bool {
+        let algorithms = keys::provider().signature_verification_algorithms;
+        Direct { cas: self.cluster_cas(), algorithms }.accepts(
+            certificate,
+            Side::Client,
+            unix_time(),
+        )
     }
 
     /// The trusted CAs as a root store, or `None` if none is usable.

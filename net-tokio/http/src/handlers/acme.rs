@@ -7,6 +7,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `evidence` lets the leader check a request again.
 //! - `renewal` says when to renew, and revokes certificates.
 //! - `issuance` takes orders, and has them signed.
 //! - `accounts` has accounts. They are in the Raft log, so a client can ask another agent later.
@@ -18,6 +19,7 @@
 mod accounts;
 mod context;
 mod csr;
+mod evidence;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz_tests;
 mod issuance;
@@ -31,12 +33,13 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use hyper::{Method, StatusCode, header::HeaderName, http::request::Parts};
 use quorate_agent::handle::AgentHandle;
 use serde_json::json;
-use store::access::NOBODY;
+use store::{access::NOBODY, manage::ops::binding_seed};
 
 use crate::{call::Call, error::ApiError, permit::Permit, reply::Reply, upload::Origin};
 use context::{AcmeContext, AcmeResponse, base_url, not_found};
 use message::{Problem, SignedRequest, binding_key, decode, malformed};
 
+pub(crate) use evidence::vet;
 pub(crate) use orders::Orders;
 
 /// The prefix of all ACME paths.
@@ -50,8 +53,14 @@ pub(crate) async fn answer(
     head: &Parts,
     body: &[u8],
 ) -> Reply {
-    let server =
-        AcmeContext { handle, orders, from, head, base: base_url(from.is_tls, &head.headers) };
+    let server = AcmeContext {
+        handle,
+        orders,
+        from,
+        head,
+        body,
+        base: base_url(from.is_tls, &head.headers),
+    };
     let path = head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
     let done = match (&head.method, path.split_once('/').unwrap_or((path, ""))) {
         (&Method::GET | &Method::HEAD, ("directory", "")) => Ok(server.directory()),
@@ -174,6 +183,10 @@ pub(crate) async fn key(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
              have chosen"
         }
     });
-    let key = URL_SAFE_NO_PAD.encode(binding_key(&hash.ok_or(none)?));
+    let hash = hash.ok_or(none)?;
+    // Older agents know only the key that follows from the hash, which every agent has.
+    let is_enforced = gate.with_book(|acls| acls.enforces_hosts());
+    let seed = if is_enforced { binding_seed(call.caller.secret()) } else { hash };
+    let key = URL_SAFE_NO_PAD.encode(binding_key(&seed));
     Ok(call.reply(&json!({ "KeyID": accessor, "HMACKey": key })))
 }

@@ -198,7 +198,7 @@ fn check_service(
 
 /// Whether a registration leaves a node unchanged. For a node with an agent, only the address is
 /// compared, because the other fields are ignored.
-fn keeps_node(m: &Member, r: &Registration) -> bool {
+pub(super) fn keeps_node(m: &Member, r: &Registration) -> bool {
     let content = |n: &NodeRecord| {
         let [meta, tagged] =
             [&n.meta, &n.tagged_addresses].map(|all| BTreeSet::from_iter(all.clone()));

@@ -11,7 +11,7 @@ const NEEDS_ONE_SERVER: usize = 30;
 /// The drills that do nothing in a cluster that was set up with `quorate init`.
 const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 38, 39];
 /// The drills that take long. To keep runs short, they occur only as a scenario's first drill.
-const ONLY_FIRST: [usize; 3] = [37, 38, 39];
+const ONLY_FIRST: [usize; 4] = [37, 38, 39, 40];
 
 /// The minimum number of servers and the scenario features that the scripted test with the index
 /// `drill` needs. Without them, the test does nothing.
@@ -26,6 +26,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
         31 => (1, &["mesh", "acl"]),
         36 => (1, &["mesh", "invite"]),
         39 => (3, &["wan", "tls"]),
+        40 => (3, &["invite"]),
         _ => (1, &[]),
     }
 }

@@ -25,6 +25,7 @@ mod backups;
 mod changes;
 mod data_dir;
 mod datacenters;
+mod dishonest;
 mod docker;
 mod enrolled;
 mod external;
@@ -97,6 +98,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("new-cluster", joins::begin_clusters),
     ("server-change", changes::change_servers),
     ("wan-change", datacenters::change),
+    ("dishonest-client", dishonest::overreach),
 ];
 
 impl World {

@@ -4,9 +4,27 @@ use super::{AclState, Who};
 use crate::access::{
     revocations::Revocations,
     rules::{Kind, Rules},
+    sender::Sender,
 };
 
 impl AclState {
+    /// The permissions of the enrolled host that has sent a request. Their accessor is the host's
+    /// ID. `None` unless the agent has shown a host token that exists and is not revoked.
+    pub fn host(&self, sender: &Sender) -> Option<Who> {
+        let hash = &sender.proof()?.hash;
+        if self.revoked.has_hash(hash) {
+            return None;
+        }
+        // The time does not matter, because host tokens do not expire.
+        self.owner(self.secrets.get(hash)?, 0).filter(Who::is_host).map(Who::unobserved)
+    }
+
+    /// Whether `sender` is limited to what its host may do: it is a client, and the cluster
+    /// enforces the policies of hosts.
+    pub fn confines(&self, sender: &Sender) -> bool {
+        !sender.is_server() && self.is_on() && self.enforces_hosts()
+    }
+
     /// The revoked tokens of hosts.
     #[doc(hidden)]
     pub const fn revoked(&self) -> &Revocations {
@@ -45,6 +63,17 @@ impl AclState {
 }
 
 impl Who {
+    /// The names that the caller's rules allow it to write. A prefix ends with `*`, and an
+    /// exception from a prefix begins with `!`.
+    #[doc(hidden)]
+    pub fn writable(&self, kind: Kind) -> Vec<String> {
+        self.rights.rules.writable(kind)
+    }
+
+    pub(crate) fn description(&self) -> &str {
+        &self.description
+    }
+
     /// Whether the caller has the token of an enrolled host. Such a token is recognized by a policy
     /// whose ID equals its accessor.
     #[doc(hidden)]

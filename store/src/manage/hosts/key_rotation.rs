@@ -203,3 +203,11 @@ pub(in crate::manage) fn release(cx: &PlanContext<'_>, holder: u64) -> Handled<b
     cx.who.check_whole(Whole::Keyring, Access::Write)?;
     commit(Vec::from_iter(RotationLease::release(cx.state.own().get(RotationLease::KEY), holder)))
 }
+
+/// Fails unless the sender's host was checked, which it is only where its policy is enforced.
+pub(in crate::manage) fn permit_fetch(cx: &PlanContext<'_>) -> Handled<Vec<String>> {
+    if !cx.acls.is_on() || !cx.acls.enforces_hosts() {
+        return Err(crate::manage::Managed::denied("gossip keys travel by gossip in this cluster"));
+    }
+    Ok(Step::Done(Vec::new(), Vec::new()))
+}

@@ -252,3 +252,13 @@ fn a_forwarded_request_keeps_its_encoding_and_its_caller() {
     assert_eq!(bytes, [&[1, 7, 64][..], &[9; 16], &encode_request(7, &call.into())[2..]].concat());
     assert_eq!(decode_message(&bytes), Received::Request(7, forwarded));
 }
+
+#[test]
+fn the_host_of_a_connection_and_of_a_relayed_request_keep_their_encoding() {
+    assert_eq!(encode_host("ab"), b"\x02\x02ab");
+    assert_eq!(decode_message(b"\x02\x02ab"), Received::Host(HostProof::new("ab")));
+    let relayed = |sender| Request::Relayed(sender, server::Request::LogEnd.into());
+    assert_eq!(encode_request(7, &relayed(Sender::Client)), [1, 7, 66, 0, 6]);
+    let of_host = relayed(Sender::Host(HostProof::new("ab")));
+    assert_eq!(decode_message(&encode_request(7, &of_host)), Received::Request(7, of_host));
+}

@@ -4,7 +4,8 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use store::{
     authority::{Account, AccountKey},
-    manage::ops::PutAcmeAccount,
+    manage::ops::{CheckAcmeBinding, PutAcmeAccount, ReadBindingSeed},
+    versions::SENDERS,
 };
 
 use super::{
@@ -18,7 +19,7 @@ pub(super) struct Requester {
     pub(super) id: String,
     /// The accessor ID of the account's token. Empty if the account was created without ACLs.
     pub(super) accessor: String,
-    key: AccountKey,
+    pub(super) key: AccountKey,
 }
 
 fn deactivated() -> Problem {
@@ -82,7 +83,7 @@ impl AcmeContext<'_> {
         let binding = &payload["externalAccountBinding"];
         let binding = if only_finds || binding.is_null() { None } else { Some(binding) };
         let accessor = match (binding, &known) {
-            (Some(binding), _) => self.bound(&key, binding, &signed.url)?,
+            (Some(binding), _) => self.bound(&key, binding, &signed.url).await?,
             (None, Some((_, known))) => known.accessor.clone(),
             (None, None) if only_finds => {
                 return Err(Problem::new("accountDoesNotExist", "this key has no account"));
@@ -130,7 +131,12 @@ impl AcmeContext<'_> {
     }
 
     /// Verifies an external account binding for `key`, and returns the accessor ID of its token.
-    fn bound(&self, key: &AccountKey, binding: &Value, url: &str) -> Result<String, Problem> {
+    pub(super) async fn bound(
+        &self,
+        key: &AccountKey,
+        binding: &Value,
+        url: &str,
+    ) -> Result<String, Problem> {
         let binding = SignedRequest::of(binding)?;
         let accessor = match &binding.kid {
             Some(kid) if binding.url == url && binding.nonce.is_none() => kid.clone(),
@@ -141,13 +147,40 @@ impl AcmeContext<'_> {
             }
         };
         let hash = self.handle.access().with_book(|acls| acls.hash_of(&accessor));
-        let is_by_token = hash.is_some_and(|hash| binding.is_by_secret(&binding_key(&hash)));
+        let is_by_hash = hash.is_some_and(|hash| binding.is_by_secret(&binding_key(&hash)));
+        if is_by_hash && !self.accepts_hash(key, &accessor) {
+            let what = "this HMAC key creates no more accounts, because every agent can compute \
+                        it; 'quorate acme' prints the new one for the same token";
+            return Err(Problem::new("unauthorized", what));
+        }
+        let is_by_token = is_by_hash || self.is_by_seed(&binding, &accessor).await?;
         if is_by_token && AccountKey::new(&binding.payload()?).as_ref() == Some(key) {
             return Ok(accessor);
         }
         let what = "the external account binding is wrong: its token was deleted, or the HMAC key \
                     belongs to another one; 'quorate acme' prints what to set";
         Err(Problem::new("unauthorized", what))
+    }
+
+    /// Whether a binding counts whose key follows from the hash of the token. If the cluster
+    /// enforces the policies of hosts, it counts only for an account that has this token already.
+    fn accepts_hash(&self, key: &AccountKey, accessor: &str) -> bool {
+        !self.handle.access().with_book(|acls| acls.enforces_hosts())
+            || self.account_with(key).is_some_and(|(_, known)| known.accessor == accessor)
+    }
+
+    /// Whether a binding is signed with the key that only servers and the token's owner have.
+    async fn is_by_seed(&self, binding: &SignedRequest, accessor: &str) -> Result<bool, Problem> {
+        let has_old_server =
+            self.handle.view().live_servers().any(|m| m.record.protocol.1 < SENDERS);
+        if has_old_server || !self.handle.store().is_enrolled() {
+            return Ok(false);
+        }
+        if !self.handle.info.role.is_server() {
+            return self.ask_leader(CheckAcmeBinding {}).await;
+        }
+        let seed = self.ask_leader(ReadBindingSeed { accessor: accessor.into() }).await?;
+        Ok(seed.is_some_and(|seed| binding.is_by_secret(&binding_key(&seed))))
     }
 
     /// Shows or deactivates an account. No mail is ever sent, so contacts are not kept.

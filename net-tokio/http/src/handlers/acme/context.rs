@@ -8,7 +8,10 @@ use quorate_host::net::interfaces;
 use serde_json::{Value, json};
 use store::{
     access::Caller,
-    manage::ops::{Operation, Refusal},
+    manage::{
+        Manage,
+        ops::{Operation, Refusal},
+    },
 };
 
 use super::{
@@ -108,12 +111,32 @@ fn is_local(from: Origin, headers: &HeaderMap) -> bool {
     from.ip.is_none_or(is_own) && forwarded(headers, "for").all(is_local)
 }
 
+/// The parameter of an operation that has the ACME client's signed request.
+pub(super) const EVIDENCE: &str = "signed";
+
+struct WithEvidence<'a, O> {
+    operation: O,
+    signed: &'a [u8],
+}
+
+impl<O: Operation> Operation for WithEvidence<'_, O> {
+    type Output = O::Output;
+
+    fn encode(self, random: [u8; 32]) -> Manage {
+        let mut request = self.operation.encode(random);
+        request.query.push((EVIDENCE.into(), String::from_utf8_lossy(self.signed).into_owned()));
+        request
+    }
+}
+
 /// One request, with what its handlers need.
 pub(super) struct AcmeContext<'a> {
     pub(super) handle: &'a AgentHandle,
     pub(super) orders: &'a Orders,
     pub(super) from: Origin,
     pub(super) head: &'a Parts,
+    /// The signed request of the ACME client.
+    pub(super) body: &'a [u8],
     /// The base of all ACME URLs, such as `https://HOST/acme`.
     pub(super) base: String,
 }
@@ -141,10 +164,12 @@ impl AcmeContext<'_> {
         check()
     }
 
+    /// Runs an operation at the leader, which gets the client's signed request as evidence.
     pub(super) async fn ask_leader<O: Operation>(
         &self,
         operation: O,
     ) -> Result<O::Output, Problem> {
+        let operation = WithEvidence { operation, signed: self.body };
         self.handle.store().run(&Caller::Anybody, operation).await?.map_err(|e| match &e {
             Refusal::Invalid(why) => malformed(why),
             Refusal::Denied(why) => Problem::new("unauthorized", why),

@@ -292,6 +292,22 @@ impl AcmeContext<'_> {
         })
     }
 
+    /// Checks the CSR in a request, and returns the operation that signs it.
+    pub(super) async fn signing(
+        &self,
+        by: &Requester,
+        names: &[String],
+        payload: &Value,
+    ) -> Result<SignAcmeLeaf, Problem> {
+        let request = decode(payload["csr"].as_str().unwrap_or_default()).unwrap_or_default();
+        let (key, as_account) = csr::public_key(&request, names)?;
+        if self.account_with(&as_account).is_some() {
+            return Err(Problem::new("badCSR", "the CSR has the key of an account; use another"));
+        }
+        let leaf = AcmeLeaf { key, ..self.permit(by, names).await? };
+        Ok(SignAcmeLeaf { leaf, account: Some(by.id.clone()) })
+    }
+
     /// Lets the leader sign the CSR in a request.
     async fn sign(
         &self,
@@ -299,13 +315,8 @@ impl AcmeContext<'_> {
         names: &[String],
         payload: &Value,
     ) -> Result<String, Problem> {
-        let request = decode(payload["csr"].as_str().unwrap_or_default()).unwrap_or_default();
-        let (key, as_account) = csr::public_key(&request, names)?;
-        if self.account_with(&as_account).is_some() {
-            return Err(Problem::new("badCSR", "the CSR has the key of an account; use another"));
-        }
-        let leaf = AcmeLeaf { key, ..self.permit(by, names).await? };
-        let answer = self.ask_leader(SignAcmeLeaf { leaf, account: Some(by.id.clone()) }).await?;
+        let operation = self.signing(by, names, payload).await?;
+        let answer = self.ask_leader(operation).await?;
         let names = names.join(", ");
         tracing::info!(%names, "certificate for {names}: given over ACME");
         Ok(answer.pem)

@@ -181,7 +181,7 @@ fn bad_key() -> Problem {
     Problem::new("badPublicKey", &format!("the account's key must be {KEY_TYPES}"))
 }
 
-/// Derives the HMAC key for an external account binding from the `hash` of a token's secret. The
+/// Derives the HMAC key for an external account binding from a `hash` of a token's secret. The
 /// derivation is one-way, because ACME clients keep the key in their files.
 pub(super) fn binding_key(hash: &str) -> Vec<u8> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, hash.as_bytes());

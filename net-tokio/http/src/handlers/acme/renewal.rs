@@ -67,9 +67,12 @@ impl AcmeContext<'_> {
         Ok(AcmeResponse { retry_after: Some((life / 20).clamp(1, 21_600)), ..done })
     }
 
-    /// Revokes a certificate. The request must be signed by the certificate's key, or by an account
-    /// that may have all of its names.
-    pub(super) async fn revoke(&self, signed: &SignedRequest) -> Result<AcmeResponse, Problem> {
+    /// The operation that revokes a certificate, and the certificate's subject. The request must be
+    /// signed by the certificate's key, or by an account that may have all of its names.
+    pub(super) async fn revocation(
+        &self,
+        signed: &SignedRequest,
+    ) -> Result<(RevokeAcmeLeaf, String), Problem> {
         let by = match signed.kid {
             Some(_) => Ok(self.requester(signed).await?),
             None => Err(signed.own_key()?),
@@ -106,14 +109,18 @@ impl AcmeContext<'_> {
         };
         let id = URL_SAFE_NO_PAD.encode(serial);
         let record = Account::revocation(accessor, (begin + life) * 1000);
-        match self.ask_leader(RevokeAcmeLeaf { serial: id, record }).await {
+        Ok((RevokeAcmeLeaf { serial: id, record }, certificate.subject().to_string()))
+    }
+
+    pub(super) async fn revoke(&self, signed: &SignedRequest) -> Result<AcmeResponse, Problem> {
+        let (operation, subject) = self.revocation(signed).await?;
+        match self.ask_leader(operation).await {
             Err(e) if e.status == StatusCode::CONFLICT => {
                 return Err(Problem::new("alreadyRevoked", &e.what));
             }
             answer => answer?,
         };
         self.handle.access().catch_up().await;
-        let subject = certificate.subject();
         tracing::info!(%subject, "certificate for {subject}: revoked over ACME");
         Ok(AcmeResponse::empty(StatusCode::OK))
     }

@@ -13,13 +13,13 @@ use crate::{
 };
 
 /// The ID of a host, which its token and its policy have, too.
-fn id_of(w: &mut World, host: usize) -> Checked<String> {
+pub(super) fn id_of(w: &mut World, host: usize) -> Checked<String> {
     let record = &w.get(0, &format!("quorate/hosts?node=n{}", host + 1))?[0];
     Ok(record["ID"].as_str().ok_or("it has no record")?.to_owned())
 }
 
 /// Lets a host register only `web`, or all services.
-fn limit(w: &mut World, host: usize, is_limited: bool) -> Checked {
+pub(super) fn limit(w: &mut World, host: usize, is_limited: bool) -> Checked {
     let path = format!("acl/policy/{}", id_of(w, host)?);
     let mut policy = w.get(0, &path)?;
     let rules = policy["Rules"].as_str().unwrap_or_default().lines();

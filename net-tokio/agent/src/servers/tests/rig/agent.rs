@@ -154,12 +154,12 @@ async fn listen_in(
     mut requests: mpsc::Receiver<LocalRequest>,
     pass: mpsc::Sender<LocalRequest>,
 ) {
-    while let Some((call, reply)) = requests.recv().await {
+    while let Some((call, sender, reply)) = requests.recv().await {
         let mut tap = tap.locked();
         tap.calls.push(call.clone());
         match tap.script.as_mut().and_then(|script| script(&call)) {
             Some(response) => drop(reply.send(response)),
-            None => drop(pass.try_send((call, reply))),
+            None => drop(pass.try_send((call, sender, reply))),
         }
     }
 }

@@ -1,0 +1,71 @@
+//! What a server knows about the agent at the other end of a connection.
+
+use std::net::IpAddr;
+
+use quorate_catalog::view::View;
+use quorate_core::{NodeId, wire::Keyring};
+use store::access::{AclState, HostProof, Sender};
+
+use super::Store;
+
+/// What the TLS handshake has proven about an agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Certified {
+    Server,
+    Client,
+    /// The cluster does not verify the names of servers, so gossip says who is one.
+    Nothing,
+}
+
+/// An agent that is connected to the server port.
+pub(super) struct Peer {
+    pub(super) ip: IpAddr,
+    /// The node ID that the agent claims. Version 0.4.0 sends none.
+    pub(super) named: Option<NodeId>,
+    /// Whether the agent is in this datacenter.
+    pub(super) is_near: bool,
+    pub(super) certified: Certified,
+    pub(super) host: Option<HostProof>,
+    /// The gossip keys at the time of the handshake. The agent knows one of them.
+    pub(super) keys: Option<Keyring>,
+}
+
+impl Peer {
+    /// Whether the agent is a server of this datacenter.
+    pub(super) fn is_server(&self, view: &View) -> bool {
+        let is_listed = || match self.named {
+            Some(id) => view.by_id(id).is_some_and(|m| m.record.role.is_server()),
+            None => view.servers().any(|m| m.record.addr.ip() == self.ip),
+        };
+        match self.certified {
+            Certified::Server => self.is_near,
+            Certified::Client => false,
+            Certified::Nothing => self.is_near && is_listed(),
+        }
+    }
+
+    pub(super) fn sender(&self, view: &View) -> Sender {
+        Sender::new(self.is_server(view), self.host.clone())
+    }
+
+    /// Whether the connection has outlived the agent's eviction: the agent is no enrolled host, and
+    /// a gossip key with which it may have connected is gone. If it has a current key, it can
+    /// connect again.
+    pub(super) fn is_evicted(&self, store: &Store, sender: &Sender) -> bool {
+        if !store.with_acls(|acls| acls.confines(sender) && acls.host(sender).is_none()) {
+            return false;
+        }
+        let Some((then, now)) = self.keys.as_ref().zip(store.keys().get()) else { return false };
+        then.keys().any(|old| now.keys().all(|key| key != old))
+    }
+}
+
+impl Store {
+    /// Reads this agent's replica of the ACLs.
+    pub(super) fn with_acls<T>(&self, read: impl FnOnce(&AclState) -> T) -> T {
+        match self.resolver.get().and_then(std::sync::Weak::upgrade) {
+            Some(resolver) => resolver.with_book(read),
+            None => read(&AclState::default()),
+        }
+    }
+}

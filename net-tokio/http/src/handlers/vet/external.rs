@@ -1,0 +1,129 @@
+//! Checks the caller's token for each record in a client's write of the catalog.
+
+use quorate_agent::{external::confirm_copies, handle::AgentHandle, servers::access::AccessError};
+use quorate_catalog::{
+    record::{CheckRecord, NodeRecord, ServiceRecord},
+    view::{
+        View,
+        shared::{About, anticipate},
+    },
+};
+use quorate_core::catalog::{Body, RecordKey, RecordKind};
+use store::{
+    access::{Caller, Denied, Sender, Who},
+    server::Response,
+    state::external::Change,
+};
+
+use super::damaged;
+use crate::{
+    handlers::{definition::Registration, register::keeps_node},
+    ownership::{Ownership, registered_by_name},
+};
+
+pub(super) async fn check(
+    handle: &AgentHandle,
+    sender: &Sender,
+    caller: &Caller,
+    change: &mut Change,
+) -> Result<(), Response> {
+    if handle.access().with_book(|acls| acls.confines(sender)) {
+        confirm_copies(handle, change).await.map_err(|_| Response::Busy)?;
+    }
+    if change.writes.is_empty() || check_token(handle, caller, change).await.is_ok() {
+        return Ok(());
+    }
+    // The client's replica of the ACLs may be a moment ahead of this agent's.
+    handle.access().catch_up().await;
+    check_token(handle, caller, change).await
+}
+
+async fn check_token(
+    handle: &AgentHandle,
+    caller: &Caller,
+    change: &Change,
+) -> Result<(), Response> {
+    // `Caller::Anybody` would get the default token of this server.
+    let caller = Caller::Token(caller.secret().to_owned());
+    match handle.access().who(&caller).await {
+        Ok(who) => check_writes(View::clone(&handle.view()), &who.unobserved(), change),
+        Err(AccessError::NoCopy(_)) => Err(Response::NotLeader),
+        Err(e) => Err(Response::Denied(e.to_string())),
+    }
+}
+
+/// Checks each write against the catalog as the earlier writes leave it.
+///
+/// The leader's `view` can be behind the log, so the client's copies are laid over it. A client
+/// gains nothing by false copies, because the log takes the change only if they are current.
+fn check_writes(mut view: View, who: &Who, change: &Change) -> Result<(), Response> {
+    let kinds = [RecordKind::NODE, RecordKind::SERVICE, RecordKind::CHECK];
+    let copies = change.seen.iter().filter(|copy| kinds.contains(&copy.key.kind));
+    anticipate(
+        &mut view,
+        &Vec::from_iter(copies.map(|copy| (copy.key.clone(), copy.body.clone()))),
+    );
+    // Adjacent removals are checked together, while the service of a removed check still exists.
+    for step in change.writes.chunk_by(|a, b| a.1.is_none() && b.1.is_none()) {
+        for (key, body) in step {
+            let checked = check_write(&view, who, key, body.as_ref()).ok_or_else(damaged)?;
+            checked.map_err(|denied| Response::Denied(denied.to_string()))?;
+        }
+        anticipate(&mut view, step);
+    }
+    Ok(())
+}
+
+/// Checks one write. `None` if no agent would write such a record.
+fn check_write(
+    view: &View,
+    who: &Who,
+    key: &RecordKey,
+    body: Option<&Body>,
+) -> Option<Result<(), Denied>> {
+    let about = About::new(key)?;
+    let node = match &about {
+        About::Node | About::Coordinate(_) => key.id(),
+        About::On(_) => key.id().split_once('\0')?.0,
+        About::Removal((agent, _)) | About::Temporary((agent, _)) | About::Tags((agent, _)) => {
+            view.by_id(*agent)?.record.name.as_str()
+        }
+    };
+    let own = Ownership { who, view, node, registry: None };
+    if let Err(denied) = own.check_host() {
+        return Some(Err(denied));
+    }
+    Some(match (&about, body) {
+        (About::Node, Some(body)) => {
+            let record = NodeRecord::decode(body)?;
+            if record.name.to_ascii_lowercase() != node {
+                return None;
+            }
+            let new = Registration { node: record, ..Registration::default() };
+            let old = registered_by_name(view, node).filter(|m| m.external.is_some());
+            if old.is_some_and(|m| keeps_node(m, &new)) { Ok(()) } else { own.change_node() }
+        }
+        (About::On((_, key)) | About::Temporary((_, key)), Some(body)) => match key.kind {
+            RecordKind::SERVICE => own.register_record(key.id(), &ServiceRecord::decode(body)?),
+            RecordKind::CHECK => {
+                let service = CheckRecord::decode(body)?.service_id;
+                own.change_instance_or_node(&service)
+                    .and_then(|()| own.take_check_id(key.id(), &service))
+            }
+            _ => return None,
+        },
+        (About::On((_, key)) | About::Temporary((_, key)), None)
+        | (About::Removal((_, key)), Some(_)) => {
+            let service = match key.kind {
+                RecordKind::SERVICE => key.id().to_owned(),
+                RecordKind::CHECK => own.owner_of_check(key.id()).unwrap_or_default(),
+                _ => return None,
+            };
+            own.change_node().or_else(|_| own.change_instance_or_node(&service))
+        }
+        (About::Tags((_, key)), Some(_)) => own.change_instance_or_node(key.id()),
+        (About::Node | About::Removal(_) | About::Tags(_), None) | (About::Coordinate(_), _) => {
+            own.change_node()
+        }
+    })
+}
