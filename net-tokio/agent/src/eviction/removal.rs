@@ -69,11 +69,13 @@ pub async fn force_leave(
     if is_external && !(revokes && has_record(handle, caller, &name).await) {
         return Err(RemovalError::External);
     }
-    let host = match id {
-        Some(id) if revokes => former_name(handle, caller, &name, id).await,
-        _ => None,
+    let mut hosts = match id {
+        Some(id) if revokes => former_names(handle, caller, &name, id).await,
+        _ => Vec::new(),
     };
-    let host = host.unwrap_or_else(|| name.clone());
+    if hosts.is_empty() {
+        hosts.push(name.clone());
+    }
     if id.is_none() && revokes {
         id = reaped_voter(handle, caller, &name).await;
     }
@@ -83,7 +85,7 @@ pub async fn force_leave(
         Removal::Prune => await_successor(handle, &name).await,
         Removal::Evict => {
             check_eviction(handle, id)?;
-            is_revoked = revoke_host(handle, caller, &host, removal).await?;
+            is_revoked = revoke_hosts(handle, caller, &hosts, removal).await?;
         }
     }
     let removed = match is_revoked {
@@ -94,7 +96,7 @@ pub async fn force_leave(
     // An eviction does not revoke a second time: while it waited for its host to leave, a new host
     // may have enrolled under that name.
     if removal == Removal::Prune && revokes && (is_unknown || removed == Ok(true)) {
-        is_revoked = revoke_host(handle, caller, &host, removal).await?;
+        is_revoked = revoke_hosts(handle, caller, &hosts, removal).await?;
     }
     match removed {
         Ok(true) => {}
@@ -136,34 +138,42 @@ fn check_eviction(handle: &AgentHandle, id: Option<NodeId>) -> Result<(), Remova
     Ok(())
 }
 
-/// Revokes the tokens of a host. Returns whether it is or was enrolled.
-async fn revoke_host(
+/// Revokes the tokens of hosts. Returns whether one of them is or was enrolled.
+async fn revoke_hosts(
     handle: &AgentHandle,
     caller: &Caller,
-    name: &Name,
+    names: &[Name],
     removal: Removal,
 ) -> Result<bool, RemovalError> {
     let ids = Vec::from_iter(gossip_key_ids(handle).iter().map(u32::to_string));
-    let keys = (removal == Removal::Evict).then(|| ids.join(","));
-    match handle.store().run(caller, RemoveHost { node: name.to_string(), keys }).await {
-        Ok(Ok(was_enrolled)) => Ok(was_enrolled),
-        Ok(Err(e)) => Err(RemovalError::TokensKept(e.to_string())),
-        Err(e) => Err(RemovalError::TokensKept(e.to_string())),
+    let mut has_revoked = false;
+    for name in names {
+        let keys = (removal == Removal::Evict).then(|| ids.join(","));
+        match handle.store().run(caller, RemoveHost { node: name.to_string(), keys }).await {
+            Ok(Ok(was_enrolled)) => has_revoked |= was_enrolled,
+            Ok(Err(e)) => return Err(RemovalError::TokensKept(e.to_string())),
+            Err(e) => return Err(RemovalError::TokensKept(e.to_string())),
+        }
     }
+    Ok(has_revoked)
 }
 
-/// The name under which a member is enrolled that was renamed without `join`. If another member
-/// has that name, this one is only a copy, and the token stays with the original.
-async fn former_name(
+/// The names under which a member is enrolled that was renamed without `join`. If another member
+/// has such a name, this one is only a copy, and the token stays with the original.
+///
+/// Any host can claim to be this member. All claims count, so that a false one costs the liar its
+/// own token, and does not save the member's.
+async fn former_names(
     handle: &AgentHandle,
     caller: &Caller,
     name: &Name,
     member: NodeId,
-) -> Option<Name> {
+) -> Vec<Name> {
     let request = handle.store().run(caller, ResolveAlias { node: name.to_string(), member });
-    let names = timeout(VOTER_TIMEOUT, request).await.ok()?.ok()?.ok()?;
-    let former = names.into_iter().find(|former| handle.view().member_by_name(former).is_none())?;
-    Name::new(former.as_str()).ok()
+    let Ok(Ok(Ok(names))) = timeout(VOTER_TIMEOUT, request).await else { return Vec::new() };
+    let view = handle.view();
+    let free = names.iter().filter(|former| view.member_by_name(former).is_none());
+    free.filter_map(|former| Name::new(former.as_str()).ok()).collect()
 }
 
 async fn has_record(handle: &AgentHandle, caller: &Caller, name: &Name) -> bool {
