@@ -65,6 +65,7 @@ use tokio::{
 };
 
 use crate::{
+    eviction::fetch_key,
     handle::AgentHandle,
     pool::gossip::{DivertedStream, TestSockets},
 };
@@ -138,6 +139,7 @@ impl Doctor {
             survey: Latest::new(),
             explained: Mutex::default(),
         });
+        doctor.offer_key_prompt();
         let lan = Arc::clone(&doctor).serve(doctor.dialer.clone());
         let wan = doctor.wan.clone().map(|dialer| Arc::clone(&doctor).serve(dialer));
         let arrival = arrival::watch(doctor.dialer.handle.clone());
@@ -149,6 +151,19 @@ impl Doctor {
             }
         };
         (doctor, Box::pin(serve))
+    }
+
+    /// Lets a rotation of the gossip key reach other agents over these connections.
+    fn offer_key_prompt(self: &Arc<Self>) {
+        let doctor = Arc::downgrade(self);
+        let prompt = move |to: NodeId, addr: SocketAddr, key: u32| -> BoxFuture<'static, bool> {
+            let doctor = doctor.upgrade();
+            Box::pin(async move {
+                let Some(doctor) = doctor else { return false };
+                doctor.dialer.prompt_for_key(to, addr, key).await
+            })
+        };
+        *self.dialer.handle.store().host.key_prompt.locked() = Some(Arc::new(prompt));
     }
 
     /// The scraper, which fetches other agents' metrics and serves this agent's metrics to them.
@@ -357,6 +372,9 @@ impl Doctor {
             return Err(io::ErrorKind::PermissionDenied.into());
         } else if session.is_scrape {
             return self.scraper.answer(session).await;
+        } else if let Some(id) = session.key {
+            let has_key = fetch_key(&dialer.handle, id).await;
+            return session.send(&has_key).await;
         }
         let reuse = self.reuse_time().max(MIN_REPORT_REUSE);
         let report = self.own_report(reuse).await.ok_or(io::ErrorKind::Interrupted)?;

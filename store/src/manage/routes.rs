@@ -296,8 +296,8 @@ routes! {
     GET "/v1/quorate/rotation" Token, Shows, Stays, Cluster, Here =>
         |cx, _| key_rotation::progress(cx), "unfinished evictions and rotations of the gossip key";
     /// Fetches the leader's gossip keys, in Base64.
-    // The store only checks the sender. The leader's agent puts the keys into the answer.
-    FetchGossipKeys {} -> Vec<String>, Hosts =
+    // The handler only checks the sender. The leader's agent puts the keys into the answer.
+    FetchGossipKeys {} -> Vec<String>, Agents =
     GET "/v1/quorate/rotation/keys" Token, ShowsSecret, Stays, Cluster, Here =>
         |cx, _| key_rotation::permit_fetch(cx), "";
     /// Takes or renews the lease for a rotation of the gossip key, unless another rotation has it.

@@ -32,6 +32,8 @@ pub(super) const MAX_REPORT_BYTES: usize = 256 << 10;
 pub(super) const MAX_MESSAGE_BYTES: usize = 1024;
 /// Time to connect, with all handshakes.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for an agent to fetch a gossip key from the leader.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of connection attempts started within [`OPEN_TIMEOUT`]. One is not enough on a lossy
 /// network, because TCP retransmits a lost SYN only once in that time.
 const ATTEMPTS: u32 = 5;
@@ -44,6 +46,8 @@ pub(super) enum SessionKind {
     Report,
     DatagramTest,
     Metrics,
+    /// The other agent is to fetch the gossip key with this ID from the leader.
+    FetchKey(u32),
 }
 
 /// The first message on a connection. The compatibility fixtures list this type as `Question`.
@@ -57,6 +61,9 @@ struct SessionRequest {
     /// greeting.
     #[serde(default)]
     is_scrape: bool,
+    /// The ID of a gossip key that the agent is to fetch, instead of sending its report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key: Option<u32>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,6 +99,7 @@ pub(super) struct Session {
     wr: Writer,
     pub(super) nonce: u64,
     pub(super) is_scrape: bool,
+    pub(super) key: Option<u32>,
 }
 
 impl Session {
@@ -201,6 +209,7 @@ impl Dialer {
     ) -> Result<(Session, (i64, i64)), OpenError> {
         let is_test = kind == SessionKind::DatagramTest;
         let is_scrape = kind == SessionKind::Metrics;
+        let key = if let SessionKind::FetchKey(id) = kind { Some(id) } else { None };
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
                 let label = &own.label;
@@ -209,10 +218,10 @@ impl Dialer {
                 let (rd, wr) =
                     link::begin(plain, label, keys.as_ref(), Purpose::Everything, None).await?;
                 let nonce = random::u64().map_err(|_| Reach::Unknown)?;
-                let mut session = Session { rd, wr, nonce, is_scrape };
+                let mut session = Session { rd, wr, nonce, is_scrape, key };
                 let sent = now_ms();
                 session
-                    .send(&SessionRequest { to, nonce: is_test.then_some(nonce), is_scrape })
+                    .send(&SessionRequest { to, nonce: is_test.then_some(nonce), is_scrape, key })
                     .await?;
                 let Greeting { clock_ms } = session.receive(MAX_MESSAGE_BYTES).await?;
                 let text = "another agent answers there".into();
@@ -223,6 +232,17 @@ impl Dialer {
             })
         };
         self.dial(addr, if is_test { ATTEMPTS } else { 2 * ATTEMPTS }, begin).await
+    }
+
+    /// Asks the agent `to` to fetch a gossip key. Returns whether it has that key now.
+    pub(super) async fn prompt_for_key(&self, to: NodeId, addr: SocketAddr, key: u32) -> bool {
+        let Ok((mut session, _)) = self.open(to, addr, SessionKind::FetchKey(key)).await else {
+            return false;
+        };
+        matches!(
+            timeout(FETCH_TIMEOUT, session.receive::<bool>(MAX_MESSAGE_BYTES)).await,
+            Ok(Ok(true))
+        )
     }
 
     /// Accepts a session from [`Self::open`]. The peer must know the gossip key and this node's ID.
@@ -236,9 +256,11 @@ impl Dialer {
         let plain = Connection::Plain(stream);
         let admit = |_, _| std::future::ready(Ok(()));
         let (rd, wr, ..) = link::answer(plain, &pools, Purpose::Everything, admit).await?;
-        let mut session = Session { rd, wr, nonce: 0, is_scrape: false };
-        let SessionRequest { to, nonce, is_scrape } = session.receive(MAX_MESSAGE_BYTES).await?;
+        let mut session = Session { rd, wr, nonce: 0, is_scrape: false, key: None };
+        let SessionRequest { to, nonce, is_scrape, key } =
+            session.receive(MAX_MESSAGE_BYTES).await?;
         session.is_scrape = is_scrape;
+        session.key = key;
         if to != info.id {
             session.send(&Greeting { clock_ms: None }).await?;
             return Err(io::ErrorKind::NotFound.into());

@@ -19,6 +19,20 @@ impl AclState {
         self.owner(self.secrets.get(hash)?, 0).filter(Who::is_host).map(Who::unobserved)
     }
 
+    /// Whether `sender` is an enrolled host. A host stays enrolled, and a member of the gossip
+    /// pool, if an operator has only deleted its token.
+    pub(crate) fn is_enrolled(&self, sender: &Sender) -> bool {
+        let Some(proof) = sender.proof() else { return false };
+        let mut revoked = self.revoked.by_accessor.iter();
+        // Unlike a deleted management token, a deleted host token leaves a policy with its ID.
+        self.host(sender).is_some()
+            || revoked.any(|(id, one)| {
+                one.hash == proof.hash
+                    && one.reason == Reason::Deleted
+                    && self.policies.contains_key(id)
+            })
+    }
+
     /// Whether `sender` is limited to what its host may do: it is a client, and the cluster
     /// enforces the policies of hosts.
     pub fn confines(&self, sender: &Sender) -> bool {

@@ -10,7 +10,7 @@ use crate::{
     access::{Access, Whole, records::Token},
     manage::{
         operation::{Handled, Step, commit},
-        request::{PlanContext, content, put},
+        request::{Managed, PlanContext, content, put},
     },
     state::{Entry, Key, Op, State, Verb, own::key},
 };
@@ -204,10 +204,10 @@ pub(in crate::manage) fn release(cx: &PlanContext<'_>, holder: u64) -> Handled<b
     commit(Vec::from_iter(RotationLease::release(cx.state.own().get(RotationLease::KEY), holder)))
 }
 
-/// Fails unless the sender's host was checked, which it is only where its policy is enforced.
+/// Fails unless the sender may have the gossip keys. Without enforcement, keys travel by gossip.
 pub(in crate::manage) fn permit_fetch(cx: &PlanContext<'_>) -> Handled<Vec<String>> {
-    if !cx.acls.is_on() || !cx.acls.enforces_hosts() {
-        return Err(crate::manage::Managed::denied("gossip keys travel by gossip in this cluster"));
+    if cx.acls.enforces_hosts() && (cx.sender.is_server() || cx.acls.is_enrolled(cx.sender)) {
+        return Ok(Step::Done(Vec::new(), Vec::new()));
     }
-    Ok(Step::Done(Vec::new(), Vec::new()))
+    Err(Managed::denied("Permission denied: only enrolled hosts get the gossip key"))
 }
