@@ -1,0 +1,119 @@
+//! A dishonest client, which has all secrets of one enrolled host, and speaks to the servers
+//! without an agent. It must get nothing beyond that host's policy, and honest hosts must see no
+//! change.
+//!
+//! - `client` sends the requests, and judges the responses.
+//! - `requests` generates them, with values from `arbitrary`.
+//! - `targets` has what belongs to others.
+
+mod arbitrary;
+mod client;
+mod requests;
+mod targets;
+
+use std::io;
+
+use serde_json::{Value, json};
+use store::manage::ops::binding_seed;
+use tokio::sync::oneshot;
+
+use super::{Checked, World, enrolled::limit};
+use crate::{cluster::MANAGEMENT, lock, process::Process};
+use targets::{EXTERNAL_NODE, Knowledge, SECRET_VALUE};
+
+type Running<T> = oneshot::Receiver<io::Result<T>>;
+
+/// Starts `program` as a process on `host`, with access to that host's disk and network.
+fn start<T: 'static>(
+    w: &mut World,
+    host: usize,
+    program: impl Future<Output = io::Result<T>> + 'static,
+) -> Running<T> {
+    let name = format!("n{}-root-{}", host + 1, w.ms());
+    let process = Process::new(&w.machines[host], name.clone(), w.scenario.seed);
+    let (done, running) = oneshot::channel();
+    w.sim.client(&name, async move {
+        process.enter();
+        drop(done.send(program.await));
+        Ok(())
+    });
+    running
+}
+
+fn finish<T>(w: &mut World, mut running: Running<T>) -> Checked<T> {
+    loop {
+        w.pass(100)?;
+        if let Ok(result) = running.try_recv() {
+            return result.map_err(|e| format!("the dishonest client: {e}"));
+        }
+    }
+}
+
+/// Gives the servers a default token, or removes it. It must not serve other hosts.
+fn set_default_token(w: &mut World, token: &str) -> Checked {
+    for server in 0..w.scenario.servers {
+        w.put(server, "agent/token/default", json!({"Token": token}))?;
+    }
+    Ok(())
+}
+
+/// Root on a host that may only register `web` tries every request, and is then evicted.
+pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
+    if !w.scenario.has("invite") || w.scenario.servers < 3 {
+        return Ok(());
+    }
+    let host = w.scenario.primary() - 1;
+    limit(w, host, true)?;
+    set_default_token(w, MANAGEMENT)?;
+    let known = targets::prepare(w, host)?;
+    let mut secrets = Vec::from([MANAGEMENT, SECRET_VALUE, "PRIVATE KEY"].map(String::from));
+    secrets.extend([binding_seed(MANAGEMENT), targets::host_token(w, 0)?]);
+    w.pass(5000)?;
+    let before = targets::observe(w, &known)?;
+    let running = start(w, host, client::try_everything(known.clone(), secrets));
+    let mut gains = finish(w, running)?;
+    w.pass(2000)?;
+    for (what, seen) in targets::observe(w, &known)? {
+        if before[&what] != seen {
+            gains.forbidden.insert(format!("a change of {what} to {seen:.300}"));
+        }
+    }
+    ensure!(gains.forbidden.is_empty(), "root on {} gets {:?}", known.name, gains.forbidden);
+    ensure!(gains.has_own_leaf && gains.has_own_name, "the host lacks its own certificates");
+    set_default_token(w, "")?;
+    w.put(host, "catalog/deregister", json!({"Node": EXTERNAL_NODE}))?;
+    w.put(0, &format!("session/destroy/{}", known.session), Value::Null)?;
+    evict(w, host, &known)?;
+    w.power_off(host);
+    w.heal();
+    w.replace_disk(host);
+    Ok(w.add(host).ok_or("it does not join again")?)
+}
+
+/// Evicts the host while it stays connected, either to the leader or to the gossip pool.
+fn evict(w: &mut World, host: usize, known: &Knowledge) -> Checked {
+    let running = if w.random.percent(50) {
+        Some(start(w, host, client::outstay_eviction(known.clone())))
+    } else {
+        // An agent that reaches no server port never hears of its eviction, and does not leave.
+        let cuts = (0..w.scenario.servers).map(|server| (server, Some(8300)));
+        lock(&w.network).links[host].faults.cuts = cuts.collect();
+        None
+    };
+    w.pass(1000)?;
+    w.put(0, &format!("agent/force-leave/{}?evict", known.name), Value::Null)?;
+    w.within(40_000, |w| {
+        let is_rotated = (0..w.scenario.servers).any(|at| w.logged(at, "gossip key rotated") > 0);
+        ensure!(is_rotated, "the gossip key is not rotated");
+        Ok(())
+    })?;
+    let new = targets::gossip_key(w)?;
+    ensure!(new != known.gossip_key, "the gossip key stays");
+    let keyring = w.data_file(host, "serf/local.keyring").unwrap_or_default();
+    ensure!(!String::from_utf8_lossy(&keyring).contains(&new), "the evicted agent has the new key");
+    if let Some(running) = running {
+        let fetched = Vec::from_iter(finish(w, running)?);
+        ensure_eq!(fetched, [known.gossip_key.as_str()], "the keys of the evicted host");
+    }
+    Ok(())
+}
