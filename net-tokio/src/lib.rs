@@ -17,6 +17,8 @@ pub mod fuzzing;
 pub mod registration;
 pub mod start;
 
+#[doc(hidden)]
+pub use quorate_agent::rpc;
 pub use quorate_agent::{dns, doctor, enrollment, handle, metrics, pool, servers, services};
 pub use quorate_certificates as certificates;
 pub use quorate_http as http;

@@ -1,6 +1,7 @@
 //! Tests of the agent's ACME server (RFC 8555), from which programs such as Caddy get certificates.
 
 mod client;
+mod enrolled;
 
 use std::{fs, time::Duration};
 

@@ -128,6 +128,11 @@ impl<'a> Client<'a> {
     /// the header of the binding.
     pub(super) fn register(&mut self, secret: &str, url: &str) -> http::Reply {
         let settings = self.agent.get(&format!("/v1/acme/key?token={secret}")).json();
+        self.bind(&settings, url)
+    }
+
+    /// Like [`Self::register`], with the `settings` that `/v1/acme/key` has given earlier.
+    pub(super) fn bind(&mut self, settings: &Value, url: &str) -> http::Reply {
         let text = |name: &str| settings[name].as_str().unwrap().to_owned();
         let head = json!({ "alg": "HS256", "kid": text("KeyID"), "url": self.url(url) });
         let head = encode(head.to_string());

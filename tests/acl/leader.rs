@@ -1,0 +1,86 @@
+//! What the leader checks itself, whatever the agent that asks has checked.
+
+use std::{net::SocketAddr, time::Duration};
+
+use net_tokio::{
+    catalog::{record::NodeRecord, view::shared::node_key},
+    rpc::{keys::Keys, message, raw::RawConnection},
+};
+use quorate_core::{Label, NodeId};
+use store::{
+    access::Caller,
+    manage::ops::{FollowAcls, Operation, WriteExternal},
+    server::{Call, Request, Response},
+    state::{Command, external::Change},
+};
+
+use crate::{
+    enrollment::joining::Host,
+    support::{eventually, lab},
+};
+
+const SOON: Duration = Duration::from_secs(60);
+const TOKEN: &str = "aaaaaaaa-1111-2222-3333-444444444444";
+
+fn operation(operation: impl Operation) -> Request {
+    Request::Manage(Box::new(operation.encode([0; 32])))
+}
+
+#[test]
+fn with_acls_set_up_by_hand_the_leader_checks_the_requests_of_a_client() {
+    let Some(lab) = lab!() else { return };
+    let tokens = format!(r#"tokens {{ initial_management = "{TOKEN}" default = "{TOKEN}" }}"#);
+    let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}"#);
+    let server = lab.agent("one", "127.0.0.11").server().arg(acl).start();
+    let id = NodeId::from_random([2; 16]);
+    let client = lab.agent("two", "127.0.0.12").arg(format!("-node-id={id}"));
+    let _client = client.arg("-retry-join=127.0.0.11").start();
+    eventually("it leads", SOON, || server.put("/v1/kv/a").status == 200);
+    server.sees(&[("one", "alive"), ("two", "alive")], SOON);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let port = SocketAddr::new(server.gossip().ip(), 8300);
+    let label = Label::new("dc1").unwrap();
+    let mut connection =
+        runtime.block_on(RawConnection::open(port, &Keys::default(), &label, id)).unwrap();
+    let mut is_allowed = |secret: &str, request: &Request| {
+        let call = Call { request: request.clone(), caller: Caller::new(secret), attempt: None };
+        let response = runtime.block_on(connection.ask(&[call.into()])).unwrap().remove(0);
+        match response {
+            message::Response::Store(Response::Denied(_)) => false,
+            message::Response::Store(Response::Managed(_, answer)) => answer.status == 200,
+            message::Response::Store(Response::Done | Response::Written(..)) => true,
+            other => panic!("{request:?}: {other:?}"),
+        }
+    };
+    let adding = |name: &str| {
+        let node =
+            NodeRecord { name: name.into(), address: "10.0.0.1".into(), ..NodeRecord::default() };
+        Change { writes: vec![(node_key(name).unwrap(), node.encode().ok())], ..Change::default() }
+    };
+    let delays = vec![("a".into(), 1)];
+    for (request, is_for_operators) in [
+        (Request::Remove(id), true),
+        (operation(WriteExternal { change: adding("a") }), true),
+        (Request::Write(Command::Keys(vec![adding("b").to_op()])), true),
+        (Request::Write(Command::End { sessions: Vec::new(), delays }), false),
+        (operation(FollowAcls { news: None, used: Some("true".into()) }), false),
+    ] {
+        assert!(!is_allowed("", &request), "{request:?}");
+        assert_eq!(is_allowed(TOKEN, &request), is_for_operators, "{request:?}");
+    }
+}
+
+#[test]
+fn a_host_token_configures_only_the_services_that_its_policy_names() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _server = s1.set_up("init");
+    let _any = c1.set_up(&s1.invite(""));
+    let _named = c2.set_up(&s1.invite("-service=db"));
+    let entry = lab.write("db.json", r#"{"Kind": "service-defaults", "Name": "db"}"#);
+    let write = format!("config write {}", entry.display());
+    c2.ok(&write);
+    c1.fails(&write, "403");
+    c1.fails("config delete -kind=service-defaults -name=db", "403");
+}
