@@ -17,8 +17,8 @@
 
 mod acl_replica;
 mod acl_state;
-pub(crate) mod enforcement;
 mod caller;
+pub(crate) mod enforcement;
 pub(crate) mod initial;
 pub(crate) mod records;
 #[doc(hidden)]

@@ -16,8 +16,8 @@ use std::{
 use siphasher::sip::SipHasher13;
 
 use super::{
-    enforcement,
     caller::NOBODY,
+    enforcement,
     records::{ANONYMOUS, MANAGEMENT, Policy, Role, Switch, Token, hash},
     revocations::{self, Revocations},
     rules::{Access, KINDS, Kind, Rules, WHOLES, Whole},

@@ -66,7 +66,7 @@ pub(crate) fn keys(accessor: &str) -> [Key; 2] {
     [PREFIX, SAVED].map(|prefix| format!("{prefix}{accessor}").into())
 }
 
-fn tag(hash: &str) -> Option<u64> {
+pub(super) fn tag(hash: &str) -> Option<u64> {
     u64::from_str_radix(hash.get(..16)?, 16).ok()
 }
 

@@ -185,6 +185,7 @@ impl From<server::Response> for Response {
 
 /// A decoded message that a server has received on its RPC port.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(crate) enum Received {
     /// A Raft packet from another server. It gets no response.
     Packet(Box<Packet>),

@@ -2,7 +2,7 @@
 
 use super::{AclState, Who};
 use crate::access::{
-    revocations::Revocations,
+    revocations::{Reason, Revocations},
     rules::{Kind, Rules},
     sender::Sender,
 };
@@ -31,6 +31,11 @@ impl AclState {
                     && one.reason == Reason::Deleted
                     && self.policies.contains_key(id)
             })
+    }
+
+    /// Whether servers hold each host to its policy. False until an operator turns it on.
+    pub fn enforces_hosts(&self) -> bool {
+        self.enforcement.is_some_and(|settings| settings.is_enforced)
     }
 
     /// Whether `sender` is limited to what its host may do: it is a client, and the cluster
