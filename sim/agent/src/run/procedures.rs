@@ -296,6 +296,11 @@ impl Operator {
     /// reads a KV key and takes a lock, as an application would.
     fn settle(&mut self) -> Option<()> {
         self.model.note_strays();
+        if self.model.has_quorum() {
+            for server in self.model.machines(|host| self.model.needs_join_to_vote(host)) {
+                self.rejoin(server)?;
+            }
+        }
         while let Some(subject) = self.audit()? {
             match subject {
                 Subject::Secret(secret) => self.model.reinstate(&secret),

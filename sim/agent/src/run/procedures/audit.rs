@@ -28,8 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time in which the leader removes a server that has left.
 const REMOVAL_TIME: Duration = Duration::from_secs(3);
-/// Time in which servers with a quorum elect a leader, and the leader promotes a returning server.
-const ELECTION_TIME: Duration = Duration::from_secs(20);
+/// How long the operator takes to notice a server that fails while one replaces its Raft log.
+const OUTAGE_TIME: Duration = Duration::from_secs(20);
 /// An expired invitation is listed for this long.
 const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The tolerance for the expiry time of an invitation, which the model knows only roughly.
@@ -323,9 +323,7 @@ impl Audit {
                 voting.push(machine);
             }
         }
-        let hosts = voting.iter().map(|machine| &model.hosts[machine]);
-        let open = hosts.filter(|host| host.is_enrolled() && model.has_open_vote(host));
-        let voters = model.due_voters(open.map(|host| host.name.clone()).collect());
+        let voters = model.due_voters();
         for machine in model.machines(HostModel::is_enrolled) {
             let is_due = voters.contains(&model.hosts[&machine].name);
             if voting.contains(&machine) != is_due {
@@ -411,30 +409,35 @@ impl Operator {
         Some(listed.ok().filter(|response| response.status == 200).map(|listed| listed.json()))
     }
 
-    /// Waits until the servers that have lost their Raft logs vote again. If the other servers have
-    /// no quorum, both outcomes are accepted: the model cannot know whether the vote was restored
-    /// before the quorum was lost.
+    /// Checks that the servers that have lost their Raft logs vote again. If a fault has stopped
+    /// such a server or the quorum meanwhile, first starts the voters, as
+    /// docs/reference/data-directory.md says.
     pub(super) fn await_votes(&mut self) -> Option<()> {
-        let is_awaited = |host: &HostModel| host.is_enrolled() && host.is_up() && host.awaits_vote;
-        for machine in self.model.machines(is_awaited) {
+        for machine in self.model.machines(|host| host.is_enrolled() && host.awaits_vote) {
             let host = self.host(machine).clone();
-            let is_due = self.model.has_quorum() && self.model.works(&host);
-            let end = self.world.now() + if is_due { PATIENCE } else { ELECTION_TIME };
+            if !host.is_up() || !self.model.has_quorum() {
+                self.world.wait(OUTAGE_TIME)?;
+                if self.model.has_quorum() {
+                    self.administer("kv put data/0 outage")?;
+                    self.model.state.keys.insert("data/0".into(), "outage".into());
+                }
+                for voter in self.model.machines(|host| self.model.votes(host)) {
+                    self.bring_back(voter);
+                }
+            }
+            let end = self.world.now() + PATIENCE;
             loop {
-                let (client, id) = (self.client(machine), self.node_ids().swap_remove(machine));
+                let client = self.client(machine);
+                let id = self.node_ids().swap_remove(machine);
                 let votes = self.world.wait_for(async move { has_new_vote(&client, &id).await })?;
                 if votes == Ok(true) {
-                    self.host(machine).awaits_vote = false;
-                    self.model.voters.insert(host.name);
                     break;
                 }
-                if self.world.now() >= end {
-                    let why = || format!("{} gets no vote for its new log: {votes:?}", host.name);
-                    self.check("voters", !is_due, why)?;
-                    break;
-                }
+                let why = || format!("{} gets no vote for its new log: {votes:?}", host.name);
+                self.check("voters", self.world.now() < end, why)?.then_some(())?;
                 self.world.wait(POLL_INTERVAL)?;
             }
+            self.host(machine).awaits_vote = false;
         }
         Some(())
     }

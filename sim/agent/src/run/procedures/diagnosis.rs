@@ -164,22 +164,9 @@ impl Operator {
         self.expect_silence()
     }
 
-    fn bring_back(&mut self, machine: usize) {
-        self.connect(machine, true);
-        self.start(machine);
-    }
-
     fn repair_quorum(&mut self, are_gone: bool) -> Option<()> {
         if let Some(server) = self.model.able_voters().pop() {
-            // A server that has lost its Raft log still looks like a voter in gossip. That hides
-            // the loss of the quorum, so accept a finding about a dead server, too.
-            let is_hidden = self.model.able_voters() != self.model.live_voters();
-            let down = self.model.hosts.values().filter(|h| h.is_enrolled() && !h.is_up());
-            let down: Vec<_> = down.filter(|h| h.terms.is_server).map(|h| h.name.clone()).collect();
-            let is_cause = |finding: &Finding| {
-                ["quorum-lost", "isolated"].contains(&&*finding.id)
-                    || is_hidden && down.iter().any(|name| finding.explains(name, Defect::Down))
-            };
+            let is_cause = |finding: &Finding| ["quorum-lost", "isolated"].contains(&&*finding.id);
             let flags = format!("-token={MANAGEMENT}");
             let is_reaped =
                 |host: &HostModel| host.terms.is_server && host.hours_down >= REAP_HOURS;
@@ -336,9 +323,6 @@ impl Operator {
         let unrecorded = self.model.revoked.iter().filter(|revoked| !revoked.is_recorded);
         let lost = unrecorded.filter(|revoked| !self.model.expired.contains_key(&revoked.secret));
         let mut names: BTreeSet<_> = lost.map(|revoked| revoked.grant.node.clone()).collect();
-        if !names.is_empty() {
-            names = &names & &self.member_names()?;
-        }
         for machine in self.model.machines(|host| host.status == Status::Lost) {
             names.insert(self.host(machine).name.clone());
             self.wipe(machine);

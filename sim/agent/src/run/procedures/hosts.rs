@@ -6,7 +6,7 @@ use tokio::{sync::oneshot, time::sleep};
 
 use super::{
     Operator, PATIENCE,
-    machines::{Output, RETRY_INTERVAL, SERVERS},
+    machines::{COMMAND_TICKS, Output, RETRY_INTERVAL, SERVERS},
     model::{Defect, HostModel, Status, Terms},
 };
 use crate::{cluster::MANAGEMENT, disk::Disk, process::VPN_FILE};
@@ -291,16 +291,20 @@ impl Operator {
     pub(super) fn evict(&mut self, machine: usize, command: &str) -> Option<()> {
         let host = self.host(machine).clone();
         let name = host.name.clone();
+        let has_token = self.model.state.grants.contains_key(&host.token);
         let has_record =
             self.model.state.records.contains_key(&name) || self.model.has_expired(&host);
         self.model.remove(&name, &format!("its host was removed with '{command}'"));
         let (server, line) = self.console(&command.replace("NODE", &name))?;
         self.model.has_exposed_key |= has_record;
-        // After a loss of the Raft log, the cluster may have no record of the host. Then only the
-        // gossip key remains to be rotated.
-        if self.interruption.is_some() && self.abandon_eviction(server, &line, &host)? {
+        // Half of the power failures strike after the revocation. The others strike at any time, so
+        // the operator repeats the command.
+        if let Some(number) = self.interruption.take_if(|number| has_token && *number % 2 == 1) {
+            self.abandon_eviction(server, &host, number / 2 % COMMAND_TICKS)?;
             self.await_rotation()?;
         } else {
+            // After a loss of the Raft log, the cluster may have no record of the host. Then only
+            // the gossip key remains to be rotated.
             self.run_rotation((server, &line), !has_record)?;
         }
         if self.model.doomed_key.is_none() {
@@ -312,24 +316,32 @@ impl Operator {
         self.expect_no_vote(&name)
     }
 
-    /// Runs an eviction that a power failure interrupts. Returns whether it has revoked the host.
-    /// The operator then does not repeat the command, because the leader must do the rest.
-    fn abandon_eviction(&mut self, server: usize, line: &str, host: &HostModel) -> Option<bool> {
-        if !self.is_valid(&host.token)? {
-            return Some(false);
-        }
+    /// Begins an eviction at `server`, checks that it revokes the host, and cuts that server's
+    /// power `ticks` later. Nobody repeats the request, because the leader must do the rest.
+    fn abandon_eviction(&mut self, server: usize, host: &HostModel, ticks: u32) -> Option<()> {
         self.model.doomed_key = self.gossip_key(server);
-        self.run_once(server, line)?;
-        Some(!self.is_valid(&host.token)?)
-    }
-
-    /// The names that `members` lists on a server.
-    pub(super) fn member_names(&mut self) -> Option<BTreeSet<String>> {
-        let server = *self.model.live_voters().first()?;
-        let listed = self.request((server, MANAGEMENT), "GET /v1/agent/members", "")?;
-        let listed = listed.map(|response| response.json()).unwrap_or_default();
-        let all = listed.as_array().into_iter().flatten();
-        Some(all.filter_map(|member| member["Name"].as_str().map(String::from)).collect())
+        let end = self.world.now() + PATIENCE;
+        let mut next_request = self.world.now();
+        loop {
+            if self.world.now() >= next_request {
+                next_request = self.world.now() + RETRY_INTERVAL;
+                let client = self.client(server);
+                let line = format!("PUT /v1/agent/force-leave/{}?evict", host.name);
+                self.world.spawn(async move { drop(client.ask(&line, "").await) });
+            }
+            self.world.tick()?;
+            if !self.is_valid(&host.token)? {
+                break;
+            }
+            let why = || format!("the eviction of {} does not revoke its token", host.name);
+            self.check("procedure", self.world.now() < end, why)?.then_some(())?;
+        }
+        for _ in 0..ticks {
+            self.world.tick()?;
+        }
+        self.power_off(server);
+        self.start(server);
+        self.world.wait(RETRY_INTERVAL)
     }
 
     /// Replaces the tokens of a host with `join -rotate`, as after a leak, and checks that all are

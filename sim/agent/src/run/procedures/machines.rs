@@ -34,7 +34,7 @@ const PACKAGE: (&str, &str) =
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A power failure during a command strikes within this many ticks, which covers most commands.
-const COMMAND_TICKS: u32 = 16;
+pub(super) const COMMAND_TICKS: u32 = 16;
 
 /// The arguments with which a program starts next.
 pub(super) type CommandLine = Rc<RefCell<String>>;
@@ -163,6 +163,11 @@ impl Operator {
         self.note_return(machine);
     }
 
+    pub(super) fn bring_back(&mut self, machine: usize) {
+        self.connect(machine, true);
+        self.start(machine);
+    }
+
     /// Updates the model for a host that is up again. It cannot find the cluster if none of the
     /// servers that it knows is left.
     fn note_return(&mut self, machine: usize) {
@@ -258,7 +263,7 @@ impl Operator {
 
     /// Like [`Self::run`], but returns `Some(None)` after a power failure, once the host has
     /// started again.
-    pub(super) fn run_once(&mut self, machine: usize, line: &str) -> Option<Option<Output>> {
+    fn run_once(&mut self, machine: usize, line: &str) -> Option<Option<Output>> {
         let (shell, word) = (self.world.programs.len() - 1, line.split(' ').next()?);
         let mut ticks_left = self.interruption.take_if(|_| word != "invite");
         // `init` and `join` write all their files within one tick, so interrupt them after a number

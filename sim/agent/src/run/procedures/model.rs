@@ -1,9 +1,8 @@
 //! The reference model: what the manual says that a cluster from `init` contains, and what is wrong
 //! with it. The rules are those of docs/reference/hosts.md, and the model never looks at an agent.
 //!
-//! The model predicts the outcome of every procedure. Only where a fault strikes in the middle of a
-//! change does the manual allow two outcomes, and the operator then looks which one has occurred:
-//! see [`Model::has_open_vote`], and the interrupted eviction in `hosts.rs`.
+//! The model predicts one outcome for every step. Where a fault in the middle of a change allows
+//! two, the operator first does what the manual says, which leaves one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -309,25 +308,23 @@ impl Model {
         grant.is_some_and(|grant| !grant.terms.is_limited || ALLOWED_SERVICES.contains(&service))
     }
 
-    fn votes(&self, host: &HostModel) -> bool {
+    pub(super) fn votes(&self, host: &HostModel) -> bool {
         host.is_enrolled() && host.terms.is_server && self.voters.contains(&host.name)
     }
 
-    /// Whether the manual promises a server neither that it has a vote, nor that it has none: it is
-    /// exchanging the vote of its lost Raft log for a new one, or it runs and needs `join`.
-    pub(super) fn has_open_vote(&self, host: &HostModel) -> bool {
+    /// Whether a server runs, but the manual promises it a vote only after `join`.
+    pub(super) fn needs_join_to_vote(&self, host: &HostModel) -> bool {
         let needs_join = host.is_adrift || !self.knows(host) && !self.votes(host);
-        if host.is_up() { needs_join } else { host.awaits_vote }
+        host.is_enrolled() && host.terms.is_server && host.is_up() && needs_join
     }
 
     /// The voters once autopilot has done its work, which needs a quorum. Each running server
-    /// votes, and a dead one loses its vote if three voters remain. `open` has the names of the
-    /// voters for which [`Self::has_open_vote`] holds.
-    pub(super) fn due_voters(&self, open: BTreeSet<String>) -> BTreeSet<String> {
-        let mut due = open;
+    /// votes, and a dead one loses its vote if three voters remain.
+    pub(super) fn due_voters(&self) -> BTreeSet<String> {
+        let mut due = BTreeSet::new();
         let mut dead = Vec::new();
         for host in self.hosts.values().filter(|h| h.is_enrolled() && h.terms.is_server) {
-            if !self.has_open_vote(host) && (host.is_up() || self.votes(host)) {
+            if host.is_up() || self.votes(host) {
                 due.insert(host.name.clone());
             }
             if !host.is_up() {
