@@ -80,6 +80,8 @@ fn a_host_token_configures_only_the_services_that_its_policy_names() {
     let _named = c2.set_up(&s1.invite("-service=db"));
     let entry = lab.write("db.json", r#"{"Kind": "service-defaults", "Name": "db"}"#);
     let write = format!("config write {}", entry.display());
+    c1.ok(&write);
+    s1.ok("hosts -enforce -yes");
     c2.ok(&write);
     c1.fails(&write, "403");
     c1.fails("config delete -kind=service-defaults -name=db", "403");

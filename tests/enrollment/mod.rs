@@ -1,6 +1,7 @@
 //! Clusters from `init`, and the life of their hosts.
 
 mod dead_ends;
+mod enforcement;
 pub(crate) mod hosts;
 pub(crate) mod joining;
 mod renamed_hosts;

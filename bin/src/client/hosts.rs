@@ -1,5 +1,7 @@
 //! `hosts` and `force-leave -evict`: list and remove the hosts of a cluster from `init`.
 
+mod policies;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -28,7 +30,15 @@ const PATH: &str = "/v1/quorate/hosts";
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
+pub(super) async fn run(p: &Parsed, client: &Client) -> CommandResult {
+    match (p.switch("enforce"), p.one("format")) {
+        (None, _) => list(p, client).await,
+        (Some(is_on), None) => policies::enforce(p, client, is_on).await,
+        (Some(_), Some(_)) => p.wrong_usage("Use only one of -format and -enforce."),
+    }
+}
+
+async fn list(p: &Parsed, client: &Client) -> CommandResult {
     let format = p.one("format").unwrap_or("pretty");
     if !["pretty", "json"].contains(&format) {
         return p.wrong_usage("-format must be pretty or json.");

@@ -119,7 +119,7 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
         Ask::CaShow => ca::show(p, client).await,
         Ask::CaChange => ca::change(p, client).await,
         Ask::Intention(rule) => intention::command(rule, p, client).await,
-        Ask::Hosts => hosts::list(p, client).await,
+        Ask::Hosts => hosts::run(p, client).await,
         Ask::Invite => invite::command(p, client).await,
         Ask::Join => join(p, client).await,
         Ask::Rtt => rtt::command(p, client).await,

@@ -8,6 +8,7 @@
 //! - `leader` passes on what only the leader can answer, and `ui` serves the web UI.
 //! - `dry_run` says what a token may do, whether a text is valid, and what a change would break.
 //! - `doctor`, `host`, `metrics`, `monitor` and `problems` are for diagnosis.
+//! - `enforcement` sets whether servers hold hosts to their policies.
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
 //! - `migration` compares this agent with Consul, and records that its host has moved.
 //! - `leave` removes members.
@@ -42,6 +43,7 @@ mod definition;
 pub(crate) mod doctor;
 mod doubt;
 pub(crate) mod dry_run;
+pub(crate) mod enforcement;
 pub(crate) mod event;
 pub(crate) mod health;
 pub(crate) mod history;

@@ -28,7 +28,8 @@ use crate::{
     fields::{self, Filterable, by_handler, list, within},
     handlers::{
         acme, agent, autopilot, bootstrap, browse, ca, catalog, connections, coordinate,
-        datacenters, doctor, dry_run, event, health, history, host, intentions, invitation, join,
+        datacenters, doctor, dry_run, enforcement, event, health, history, host, intentions,
+        invitation, join,
         keyring::{self, Verb},
         kv, leave, local, metrics, migration, monitor, overview, prepared, problems, prometheus,
         proxy, raft, register, rotation, service, session, snapshot, txn,
@@ -459,6 +460,10 @@ routes! {
     PUT "/v1/quorate/invitation" Whole(Acl, Write), Changes, Stays, Dc =>
         shared!(invitation::create),
         "create an invitation: `Server`, `TTL`, `Uses` (-1: unlimited), `Services`, `Addresses`";
+    GET "/v1/quorate/enforcement" Whole(Operator, Read), Shows, Stays, Dc =>
+        shared!(enforcement::show), "whether host policies are enforced, and whom that refuses";
+    PUT "/v1/quorate/enforcement" Whole(Acl, Write), Changes, Stays, Dc =>
+        shared!(enforcement::set), "turn the enforcement of host policies on or off: `Enforced`";
     GET "/v1/status/leader" Public, Shows, Stays, Dc [NoNamespaces] =>
         Handler::Status(agent::leader), "the leader's address, or empty";
     GET "/v1/status/peers" Public, Shows, Stays, Dc [NoNamespaces] => Handler::Status(agent::peers),

@@ -47,6 +47,9 @@ impl User {
     /// `revoke` deletes.
     pub(crate) async fn set_up(&self) -> Option<()> {
         self.insist("PUT /v1/kv/ready", "").await?;
+        if self.scenario.has("invite") && self.scenario.has("enforced") {
+            self.insist("PUT /v1/quorate/enforcement", r#"{"Enforced": true}"#).await?;
+        }
         if self.scenario.has("acl") {
             let policy = json!({"Name": "read", "Rules": r#"agent_prefix "" { policy = "read" }"#});
             self.insist("PUT /v1/acl/policy", policy.to_string()).await?;

@@ -195,7 +195,7 @@ pub(crate) const FEATURES: [&str; 16] = [
     "operator",
     "drills",
     "outages",
-    "lenient",
+    "enforced",
 ];
 
 /// A cluster, and what happens to it.

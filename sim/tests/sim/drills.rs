@@ -54,17 +54,17 @@ fn long_simulation_of_whole_agents_in_each_drill() {
 
 #[cfg(feature = "turmoil")]
 #[test]
-fn a_dishonest_client_gets_more_than_its_policy_only_without_enforcement() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_a_dishonest_client_with_and_without_enforcement() {
     let failure = |features: &str| {
         let text = format!("servers 3 clients 1 seed 1 {features}\nat 3s drill n1 40\n");
         sim_agent::run(&sim_agent::Scenario::parse(&text).unwrap(), false).failure
     };
-    assert_eq!(failure("invite drills"), None);
-    let gains = failure("invite drills lenient").unwrap().message;
+    assert_eq!(failure("invite drills enforced"), None);
+    let gains = failure("invite drills").unwrap().message;
     for gain in [
         "an agent certificate for n1",
         "a certificate that outlasts its eviction",
-        "a report for the gossip key alone",
         "a certificate for ledger",
         "a change of acl/acme/forged",
         "a change of acl/address/forged",

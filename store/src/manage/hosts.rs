@@ -15,6 +15,7 @@
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
 //! - `old_restores` has what only the restores of versions 0.5 and 0.6 need.
 //! - `identify` decides who has sent an enrollment request.
+//! - `enforcement` sets whether servers hold hosts to their policies.
 //! - `summary` lists the hosts.
 //! - `guards` refuses ACL changes that would break a host.
 //! - `credentials` writes the tokens and the policy of a host.
@@ -30,6 +31,7 @@ pub(super) mod alias;
 mod apply;
 mod credentials;
 pub(super) mod encoding;
+pub(super) mod enforcement;
 pub(super) mod guards;
 pub(super) mod identify;
 pub(super) mod invitation;

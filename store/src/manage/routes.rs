@@ -278,6 +278,10 @@ routes! {
     ResolveAlias { node: String as item, member: NodeId as json } -> Vec<String>, Agents =
     GET "/v1/quorate/alias/{node}" Operator(Write), Shows, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), hosts::alias::find(cx, &node, member))), "";
+    /// Turns the enforcement of host policies on or off.
+    SetEnforcement { is_on: bool as json } -> bool, Agents =
+    PUT "/v1/quorate/enforcement" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, _| hosts::enforcement::set(cx, is_on), "";
     /// Lists the enrolled hosts.
     ListHosts { node: Option<String> as parameter } -> Vec<HostSummary>, Agents =
     GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>

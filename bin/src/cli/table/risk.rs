@@ -61,7 +61,6 @@ impl Ask {
             | Self::Config(Config::List | Config::Read)
             | Self::Doctor
             | Self::History
-            | Self::Hosts
             | Self::Info
             | Self::Intention(Intention::Check | Intention::Get | Intention::List)
             | Self::Intention(Intention::Match | Intention::Suggest)
@@ -96,6 +95,7 @@ impl Ask {
             Self::Config(Config::Delete | Config::Write)
             | Self::Deregister
             | Self::ForceLeave
+            | Self::Hosts
             | Self::Intention(Intention::Create | Intention::Delete)
             | Self::Keyring
             | Self::KvDelete

@@ -24,6 +24,9 @@ const INIT_FLAGS: &[Flag] = &[
     one("restore", "file", "Continue the cluster of this snapshot, after the loss of all servers."),
 ];
 
+const HOSTS_FLAGS: &[Flag] =
+    &[switch("enforce", "Make servers hold each host to its policy. With =false, stop that.")];
+
 const INVITE_FLAGS: &[Flag] = &[
     switch("server", "Invite servers. A server gets all secrets of the cluster."),
     one("uses", "count", "Number of hosts that may join, or unlimited. Default 1."),
@@ -43,7 +46,7 @@ pub(crate) const ROTATE: &[Flag] =
     &[switch("rotate", "Replace the tokens of this host, and revoke the old ones.")];
 
 pub(super) const ROWS: &[Spec] = &[
-    ask("hosts", Ask::Hosts, &[FORMAT]),
+    ask("hosts", Ask::Hosts, &[FORMAT, HOSTS_FLAGS]),
     run("init", Action::Init, &[HOST, INIT_FLAGS]),
     ask("invite", Ask::Invite, &[INVITE_FLAGS]),
     ask("join", Ask::Join, &[&[WAN], HOST, ROTATE]).takes(Any("<address...|invitation|@file|->")),

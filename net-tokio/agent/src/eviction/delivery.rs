@@ -5,8 +5,9 @@
 //! checks its host token. The leader then switches to the new key first, so that the remaining
 //! keyring requests, which name the key, are encrypted with it.
 //!
-//! Anybody with one key of the WAN pool can list all its keys. That pool therefore never has the
-//! old key and the new one at the same time.
+//! This hides the key only from a host that listens. Whoever has one key of a pool can ask its
+//! members for their other keys. The WAN pool therefore never has the old key and the new one at
+//! the same time, but the LAN pool must.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,7 +1,7 @@
 //! Replaces the gossip key on all live members.
 //!
 //! Invariant: a rotation succeeds only if no evicted host was a live member after any of its steps,
-//! because a member gets the new key like any other, unless the key is delivered over TLS.
+//! because a member gets the new key like any other, or can list the keyrings of others.
 
 use std::{collections::BTreeSet, fmt::Display, time::Duration};
 

@@ -1,8 +1,8 @@
 //! Keeps a client from writing external nodes through the copies that it sends with a change.
 //!
 //! The log adopts a copy that has a higher number than its own record, because it takes that copy
-//! for a write by gossip. Where only servers may write by gossip, such a copy must come from the
-//! leader's own catalog.
+//! for a write by gossip. If the cluster enforces the policies of hosts, such a copy must be in
+//! the leader's own catalog.
 
 use store::{
     access::Caller,

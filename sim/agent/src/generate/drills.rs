@@ -11,7 +11,9 @@ const NEEDS_ONE_SERVER: usize = 30;
 /// The drills that do nothing in a cluster that was set up with `quorate init`.
 const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 38, 39];
 /// The drills that take long. To keep runs short, they occur only as a scenario's first drill.
-const ONLY_FIRST: [usize; 4] = [37, 38, 39, 40];
+const ONLY_FIRST: [usize; 3] = [37, 38, 39];
+/// A scenario's later drills have an index below this, so that a new drill does not change them.
+const LATER_DRILLS: u64 = 40;
 
 /// The minimum number of servers and the scenario features that the scripted test with the index
 /// `drill` needs. Without them, the test does nothing.
@@ -26,7 +28,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
         31 => (1, &["mesh", "acl"]),
         36 => (1, &["mesh", "invite"]),
         39 => (3, &["wan", "tls"]),
-        40 => (3, &["invite"]),
+        40 => (3, &["invite", "enforced"]),
         _ => (1, &[]),
     }
 }
@@ -35,8 +37,8 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
 /// begin with each drill in turn. If the drills need conflicting features, the first drill wins.
 pub fn generate_drills(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "drills");
-    let numbers = [seed, random.bits(), random.bits()];
-    let mut drills = numbers.map(|n| (n % DRILL_COUNT as u64) as usize);
+    let mut later = || random.bits() % LATER_DRILLS;
+    let mut drills = [seed % DRILL_COUNT as u64, later(), later()].map(|n| n as usize);
     for later in &mut drills[1..] {
         if ONLY_FIRST.contains(later) {
             *later %= ONLY_FIRST[0];
@@ -53,7 +55,8 @@ pub fn generate_drills(seed: u64) -> Scenario {
     let fits = |word: &str| word != "invite" || !NEED_OWN_SETTINGS.contains(&drills[0]);
     let chosen =
         optional.into_iter().filter(|(w, p)| (random.percent(*p) || is_needed(w)) && fits(w));
-    let features = chosen.map(|(word, _)| word).chain(["drills"]).collect();
+    let enforced = Some("enforced").filter(is_needed);
+    let features = chosen.map(|(word, _)| word).chain(["drills"]).chain(enforced).collect();
     let step = |(at_ms, drill): (u64, usize)| {
         Step::new(at_ms, Kind::Drill, random.between(0, servers as u64) as usize, drill as i64)
     };

@@ -19,9 +19,6 @@ impl World {
     /// Starts the first server on its empty disk.
     pub(super) fn init(&mut self, snapshot: Option<&[u8]>) {
         let mut command = "init".to_owned();
-        if self.scenario.has("lenient") {
-            command += " -allow-older-agents";
-        }
         if let Some(snapshot) = snapshot {
             lock(&self.machines[0].disk).install(Path::new(SNAPSHOT_FILE), snapshot);
             command += &format!(" -restore={SNAPSHOT_FILE}");

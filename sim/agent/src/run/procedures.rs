@@ -188,6 +188,9 @@ impl Operator {
             &format!("acl token create -policy-name=global-management -secret={MANAGEMENT}"),
         )?;
         self.world.machines[0].clock_offset_ms.store(0, Relaxed);
+        if self.world.scenario.has("enforced") {
+            self.insist(0, "hosts -enforce -yes")?;
+        }
         self.set_intention(true)?;
         self.register_services(0)?;
         for machine in 1..self.world.scenario.primary() {

@@ -36,6 +36,9 @@ pub(super) struct Saved<T> {
     /// index, so ACLs saved without this flag must be fetched from the leader again.
     #[serde(default)]
     has_revocations: bool,
+    /// Whether `entries` would include the switch for enforcement, which version 0.6 drops.
+    #[serde(default)]
+    has_enforcement: bool,
     /// The ACL records (tokens, policies and so on), by their key in the store.
     entries: T,
 }
@@ -100,7 +103,7 @@ fn read(path: &Path) -> io::Result<AclReplica> {
     let is_verified = Checksum::JSON.verify_file(&file)?;
     file.rewind()?;
     let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
-    let is_trusted = is_verified && saved.has_revocations;
+    let is_trusted = is_verified && saved.has_revocations && saved.has_enforcement;
     Ok(AclReplica {
         book: saved.entries.0,
         index: if is_trusted { saved.index } else { saved.index.min(UNVERIFIED) },
@@ -115,6 +118,7 @@ pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
         index: copy.index,
         confirmed: confirmed.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(0)),
         has_revocations: true,
+        has_enforcement: true,
         entries: Written(RefCell::new(Box::new(copy.book.entries()))),
     }
 }

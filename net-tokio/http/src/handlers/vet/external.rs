@@ -4,7 +4,7 @@ use quorate_agent::{external::confirm_copies, handle::AgentHandle, servers::acce
 use quorate_catalog::{
     record::{CheckRecord, NodeRecord, ServiceRecord},
     view::{
-        View,
+        Status, View,
         shared::{About, anticipate},
     },
 };
@@ -13,6 +13,7 @@ use store::{
     access::{Caller, Denied, Sender, Who},
     server::Response,
     state::external::Change,
+    versions::SENDERS,
 };
 
 use super::damaged;
@@ -29,6 +30,8 @@ pub(super) async fn check(
 ) -> Result<(), Response> {
     if handle.access().with_book(|acls| acls.confines(sender)) {
         confirm_copies(handle, change).await.map_err(|_| Response::Busy)?;
+    } else if caller.secret().is_empty() && is_upgrading(&handle.view()) {
+        return Ok(());
     }
     if change.writes.is_empty() || check_token(handle, caller, change).await.is_ok() {
         return Ok(());
@@ -36,6 +39,13 @@ pub(super) async fn check(
     // The client's replica of the ACLs may be a moment ahead of this agent's.
     handle.access().catch_up().await;
     check_token(handle, caller, change).await
+}
+
+/// Whether a member has version 0.6 or older. A snapshot restore may then write its external nodes
+/// last and without a token, because it has just replaced all tokens. Allowing that gives a member
+/// nothing that it could not write by gossip.
+fn is_upgrading(view: &View) -> bool {
+    view.members().any(|m| m.status != Status::Left && m.record.protocol.1 < SENDERS)
 }
 
 async fn check_token(

@@ -18,7 +18,7 @@ use store::manage::ops::binding_seed;
 use tokio::sync::oneshot;
 
 use super::{Checked, World, enrolled::limit};
-use crate::{cluster::MANAGEMENT, lock, process::Process};
+use crate::{cluster::MANAGEMENT, process::Process};
 use targets::{EXTERNAL_NODE, Knowledge, SECRET_VALUE};
 
 type Running<T> = oneshot::Receiver<io::Result<T>>;
@@ -90,16 +90,9 @@ pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
     Ok(w.add(host).ok_or("it does not join again")?)
 }
 
-/// Evicts the host while it stays connected, either to the leader or to the gossip pool.
+/// Evicts the host while it stays connected to the leader.
 fn evict(w: &mut World, host: usize, known: &Knowledge) -> Checked {
-    let running = if w.random.percent(50) {
-        Some(start(w, host, client::outstay_eviction(known.clone())))
-    } else {
-        // An agent that reaches no server port never hears of its eviction, and does not leave.
-        let cuts = (0..w.scenario.servers).map(|server| (server, Some(8300)));
-        lock(&w.network).links[host].faults.cuts = cuts.collect();
-        None
-    };
+    let running = start(w, host, client::outstay_eviction(known.clone()));
     w.pass(1000)?;
     w.put(0, &format!("agent/force-leave/{}?evict", known.name), Value::Null)?;
     w.within(40_000, |w| {
@@ -111,9 +104,7 @@ fn evict(w: &mut World, host: usize, known: &Knowledge) -> Checked {
     ensure!(new != known.gossip_key, "the gossip key stays");
     let keyring = w.data_file(host, "serf/local.keyring").unwrap_or_default();
     ensure!(!String::from_utf8_lossy(&keyring).contains(&new), "the evicted agent has the new key");
-    if let Some(running) = running {
-        let fetched = Vec::from_iter(finish(w, running)?);
-        ensure_eq!(fetched, [known.gossip_key.as_str()], "the keys of the evicted host");
-    }
+    let fetched = Vec::from_iter(finish(w, running)?);
+    ensure_eq!(fetched, [known.gossip_key.as_str()], "the keys of the evicted host");
     Ok(())
 }

@@ -25,11 +25,16 @@ fn saved() -> Option<[bool; 2]> {
 #[tokio::test(start_paused = true)]
 async fn the_leader_replaces_a_copy_that_was_edited_or_lacks_revocations() {
     let _host = TestHost::install();
-    for (has_checksum, has_revocations, index) in
-        [(true, true, 7), (false, true, file::UNVERIFIED), (true, false, file::UNVERIFIED)]
-    {
-        let copy =
-            json!({"index": 7, "confirmed": 1, "has_revocations": has_revocations, "entries": {}});
+    for (has_checksum, has_revocations, has_enforcement, index) in [
+        (true, true, true, 7),
+        (false, true, true, file::UNVERIFIED),
+        (true, false, false, file::UNVERIFIED),
+        (true, true, false, file::UNVERIFIED),
+    ] {
+        let copy = json!({
+            "index": 7, "confirmed": 1, "entries": {},
+            "has_revocations": has_revocations, "has_enforcement": has_enforcement,
+        });
         let bytes = if has_checksum { to_json(&copy).unwrap() } else { copy.to_string().into() };
         fs::write(Path::new(DIR).join(file::FILE), bytes).unwrap();
         assert_eq!(file::load(Path::new(DIR)).unwrap().index, index, "{has_checksum} {copy}");
