@@ -4,12 +4,19 @@ use std::{net::SocketAddr, time::Duration};
 
 use net_tokio::{
     catalog::{record::NodeRecord, view::shared::node_key},
-    rpc::{keys::Keys, message, raw::RawConnection},
+    rpc::{
+        keys::Keys,
+        message::{self, Asked, Passed, Replied},
+        raw::RawConnection,
+    },
 };
 use quorate_core::{Label, NodeId};
 use store::{
     access::Caller,
-    manage::ops::{FollowAcls, Operation, WriteExternal},
+    manage::{
+        Manage, ROUTES,
+        ops::{FollowAcls, Operation, WriteExternal},
+    },
     server::{Call, Request, Response},
     state::{Command, external::Change},
 };
@@ -69,6 +76,26 @@ fn with_acls_set_up_by_hand_the_leader_checks_the_requests_of_a_client() {
         assert!(!is_allowed("", &request), "{request:?}");
         assert_eq!(is_allowed(TOKEN, &request), is_for_operators, "{request:?}");
     }
+
+    // A request without a token does not get the server's default token.
+    let mut ask = |request| runtime.block_on(connection.ask(&[request])).unwrap().remove(0);
+    let asked = Asked::Http {
+        method: "GET".into(),
+        target: "/v1/kv/a".into(),
+        headers: Vec::new(),
+        body: Vec::new().into(),
+    };
+    let passed = Box::new(Passed { datacenter: "dc1".into(), asked });
+    let read = ask(message::Request::Pass(Caller::Anybody, passed));
+    assert!(matches!(read, message::Response::Passed(Replied::Http { status: 403, .. })));
+
+    // A client cannot choose the ID of a new record.
+    let route = ROUTES.iter().find(|r| (r.method, r.pattern) == ("PUT", "/v1/acl/policy")).unwrap();
+    let create = Manage { body: br#"{"Name": "new"}"#.to_vec(), ..route.request([7; 32]) };
+    let request = Request::Manage(Box::new(create));
+    ask(Call { request, caller: Caller::new(TOKEN), attempt: None }.into());
+    let created = server.get("/v1/acl/policy/name/new").json();
+    assert!(!created["ID"].as_str().unwrap().starts_with("07070707"), "{created}");
 }
 
 #[test]

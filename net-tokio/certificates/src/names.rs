@@ -15,8 +15,8 @@ pub fn stable_server_name(name: &str) -> Option<String> {
 }
 
 /// Whether a certificate for `name` would let an agent impersonate a server or a service. Such
-/// names are never issued, because an agent needs no token to get its certificate. `zones` are the
-/// cluster's DNS domains, in lower case.
+/// names are never issued, because an agent needs no permission to get its certificate. `zones` are
+/// the cluster's DNS domains, in lower case.
 pub fn is_reserved(name: &str, zones: &[String], is_server: bool) -> bool {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     let is_of_service = |zone: &String| {

@@ -623,4 +623,29 @@ mod tests {
             assert_eq!(certificates.time_left().is_some(), is_valid);
         }
     }
+
+    #[test]
+    fn the_server_name_of_another_domain_counts_only_from_the_clusters_own_ca() {
+        let dir = tempfile::tempdir().unwrap();
+        let life = Duration::from_secs(DAY);
+        let key = new_key().unwrap();
+        let company = for_authority("Company", life).unwrap().self_signed(&key).unwrap().pem();
+        let company = Authority::new(&company, &key).unwrap();
+        let cluster = Authority::create("consul", life).unwrap();
+        let ca_file = dir.path().join("ca.pem");
+        fs::write(&ca_file, [company.certificate(), cluster.certificate()].concat()).unwrap();
+        let settings =
+            TlsSettings { ca_file: Some(ca_file), verify_outgoing: true, ..TlsSettings::default() };
+        let certificates = Certificates::new(settings).unwrap();
+        for (ca, name, is_server) in [
+            (&company, "server.dc1.example", true),
+            (&company, "server.dc1.consul", false),
+            (&cluster, "server.dc1.consul", true),
+            (&cluster, "client.dc1.consul", false),
+        ] {
+            let signed = ca.sign(&new_key().unwrap(), vec![name.into()], name, life).unwrap();
+            let peer = PeerCertificate(pem::certificates(&signed).unwrap().remove(0));
+            assert_eq!(certificates.is_server(&peer, "server.dc1.example"), is_server, "{name}");
+        }
+    }
 }

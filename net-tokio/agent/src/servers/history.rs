@@ -272,9 +272,12 @@ fn answer(history: &History, question: SyncRequest) -> Answer {
 #[cfg(test)]
 mod tests {
     use quorate_core::catalog::{Body, RecordChange, RecordKey};
-    use quorate_fixtures::START;
+    use quorate_fixtures::{START, host::TestHost};
+    use serde_json::json;
+    use store::access::HostProof;
 
     use super::*;
+    use crate::servers::access::tests::agent as fake;
     use crate::servers::tests::rig::{Agent, Peer, Reaction, Rig, client, secs, server, simulate};
     use quorate_base::task::Task;
     use quorate_catalog::view::Services;
@@ -311,6 +314,32 @@ mod tests {
         }
         *since = comparison.since;
         count
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn under_enforcement_a_host_offers_history_only_in_its_own_name() {
+        const SECRET: &str = "aaaaaaaa-1111-2222-3333-444444444444";
+        let _host = TestHost::install();
+        let leader = fake::Agent::start(fake::Setup::default());
+        let rules = r#"node "agent-two" { policy = "write" }"#;
+        leader.know(&[
+            fake::switch(true),
+            fake::local_token("two", SECRET),
+            ("acl/policy/two".into(), json!({"id": "two", "rules": rules})),
+            ("enforcement/".into(), json!({"is_enforced": true})),
+        ]);
+        let history = agent(&[(15, 2)]);
+        let is_taken = |secret, member| {
+            let log = history.log();
+            let changes = log.within((0, u64::MAX)).map(|(k, c)| (k.clone(), c.clone())).collect();
+            let offer = postcard::to_allocvec(&SyncRequest::Offer(member, changes)).unwrap();
+            let sender = Sender::new(false, Some(HostProof::new(secret)));
+            leader.handle.store().vet_history(&sender, offer.clone().into()) == offer
+        };
+        let own = leader.handle.view().by_name("agent-two").unwrap().record.id;
+        assert!(is_taken(SECRET, own));
+        assert!(!is_taken(SECRET, leader.handle.info.id));
+        assert!(!is_taken("guessed", own));
     }
 
     #[test]

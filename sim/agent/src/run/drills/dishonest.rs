@@ -18,8 +18,10 @@ use store::manage::ops::binding_seed;
 use tokio::sync::oneshot;
 
 use super::{Checked, World, enrolled::limit};
-use crate::{cluster::MANAGEMENT, process::Process};
+use crate::{cluster::MANAGEMENT, lock, process::Process};
 use targets::{EXTERNAL_NODE, Knowledge, SECRET_VALUE};
+
+const KEYRING_FILE: &str = "serf/local.keyring";
 
 type Running<T> = oneshot::Receiver<io::Result<T>>;
 
@@ -63,6 +65,9 @@ pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
         return Ok(());
     }
     let host = w.scenario.primary() - 1;
+    if w.scenario.has("enforced") {
+        overhear_rotation(w, host)?;
+    }
     limit(w, host, true)?;
     set_default_token(w, MANAGEMENT)?;
     let known = targets::prepare(w, host)?;
@@ -90,19 +95,35 @@ pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
     Ok(w.add(host).ok_or("it does not join again")?)
 }
 
+/// A host that only hears gossip gets no new key, because each host fetches that from the leader.
+fn overhear_rotation(w: &mut World, host: usize) -> Checked {
+    let before = w.data_file(host, KEYRING_FILE);
+    let cuts = (0..w.scenario.servers).map(|server| (server, Some(8300)));
+    lock(&w.network).links[host].faults.cuts = cuts.collect();
+    ensure!(w.put(0, "operator/keyring/rotate", Value::Null).is_err(), "the host is locked out");
+    ensure!(w.data_file(host, KEYRING_FILE) == before, "gossip has carried the new key");
+    w.heal();
+    w.within(120_000, |w| w.put(0, "operator/keyring/rotate", Value::Null).map(drop))?;
+    ensure!(w.data_file(host, KEYRING_FILE) != before, "the host has not fetched the new key");
+    Ok(())
+}
+
 /// Evicts the host while it stays connected to the leader.
 fn evict(w: &mut World, host: usize, known: &Knowledge) -> Checked {
     let running = start(w, host, client::outstay_eviction(known.clone()));
+    let rotations = |w: &mut World| -> usize {
+        (0..w.scenario.servers).map(|at| w.logged(at, "gossip key rotated")).sum()
+    };
+    let before = rotations(w);
     w.pass(1000)?;
     w.put(0, &format!("agent/force-leave/{}?evict", known.name), Value::Null)?;
     w.within(40_000, |w| {
-        let is_rotated = (0..w.scenario.servers).any(|at| w.logged(at, "gossip key rotated") > 0);
-        ensure!(is_rotated, "the gossip key is not rotated");
+        ensure!(rotations(w) > before, "the gossip key is not rotated");
         Ok(())
     })?;
     let new = targets::gossip_key(w)?;
     ensure!(new != known.gossip_key, "the gossip key stays");
-    let keyring = w.data_file(host, "serf/local.keyring").unwrap_or_default();
+    let keyring = w.data_file(host, KEYRING_FILE).unwrap_or_default();
     ensure!(!String::from_utf8_lossy(&keyring).contains(&new), "the evicted agent has the new key");
     let fetched = Vec::from_iter(finish(w, running)?);
     ensure_eq!(fetched, [known.gossip_key.as_str()], "the keys of the evicted host");
