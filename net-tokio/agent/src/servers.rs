@@ -141,8 +141,10 @@ pub enum StoreError {
     Upgrade(String),
 }
 
-/// A request to the server in this process.
-pub type LocalRequest = (Call, Sender, oneshot::Sender<Response>);
+/// A request of this agent to the server in this process.
+pub type LocalRequest = (Call, oneshot::Sender<Response>);
+/// A request of another agent to the server in this process.
+type RemoteRequest = (Sender, LocalRequest);
 
 /// A copy of the local Raft server's state, from which a snapshot is saved.
 pub(crate) struct ReplicaCopy {
@@ -158,6 +160,8 @@ pub struct Store {
     view: Arc<ArcSwap<View>>,
     /// Sends requests to the Raft server in this process. `None` on a client agent.
     server: Option<mpsc::Sender<LocalRequest>>,
+    /// Sends the requests of other agents to that server, once it has started.
+    remote: Mutex<Option<mpsc::Sender<RemoteRequest>>>,
     /// Whether the local server is still loading its database file.
     pub(crate) is_reading: AtomicBool,
     /// The local server's statement of which leader it follows. It is attached to reads, so that
@@ -233,6 +237,7 @@ impl Store {
             detour: Mutex::default(),
             is_reading: AtomicBool::new(server.is_some()),
             server,
+            remote: Mutex::default(),
             datacenters,
             ack: Mutex::default(),
             raft_leader: Mutex::default(),
@@ -349,11 +354,20 @@ impl Store {
 
     /// Sends a request to the server in this process.
     pub async fn ask_self(&self, call: impl Into<Call>) -> Option<Response> {
-        self.ask_self_for(Sender::Server(self.keys().host_proof()), call.into()).await
+        self.ask_self_for(None, call.into()).await
     }
 
-    /// Passes the request of the agent `sender` to the server in this process.
-    pub(crate) async fn ask_self_for(&self, sender: Sender, call: Call) -> Option<Response> {
+    /// This agent as the sender of a request to its own server.
+    fn own_sender(&self) -> Sender {
+        Sender::new(true, self.keys().host_proof())
+    }
+
+    /// Passes the request of the agent `sender` to the local server. `None` is this agent.
+    pub(crate) async fn ask_self_for(
+        &self,
+        sender: Option<Sender>,
+        call: Call,
+    ) -> Option<Response> {
         let Call { request: Request::Manage(asked), caller, attempt } = call else {
             return self.hand_in(sender, call).await;
         };
@@ -383,7 +397,7 @@ impl Store {
     #[inline(never)]
     fn manage_self(
         &self,
-        sender: Sender,
+        sender: Option<Sender>,
         asked: Box<Manage>,
         caller: Caller,
         attempt: Option<Attempt>,
@@ -401,7 +415,7 @@ impl Store {
                 let call = Call { request, caller: caller.clone(), attempt };
                 match self.hand_in(sender.clone(), call).await? {
                     Response::Ask(question) => {
-                        match self.find_out(*question, &sender, &asked).await {
+                        match self.find_out(*question, sender.as_ref(), &asked).await {
                             ControlFlow::Continue(found) => proof = Some(found),
                             ControlFlow::Break(answer) => {
                                 return Some(Response::Managed(0, answer));
@@ -441,7 +455,7 @@ impl Store {
     async fn find_out(
         &self,
         question: Question,
-        sender: &Sender,
+        sender: Option<&Sender>,
         asked: &Manage,
     ) -> ControlFlow<Managed, Proof> {
         match question {
@@ -450,7 +464,11 @@ impl Store {
                 ControlFlow::Continue(Proof::Login(Box::new(proof)))
             }
             Question::Sign(order) => {
-                let known = if SignLeaf::ROUTE.is_for(asked) { sender.host_tag() } else { None };
+                let known = if SignLeaf::ROUTE.is_for(asked) {
+                    sender.and_then(Sender::host_tag)
+                } else {
+                    None
+                };
                 let host = known.or_else(|| SignLeaf::host_of(asked));
                 match service::make_for_host(order, &self.domain, host) {
                     Ok(made) => ControlFlow::Continue(Proof::Made(Box::new(made))),
@@ -460,9 +478,15 @@ impl Store {
         }
     }
 
-    async fn hand_in(&self, sender: Sender, call: Call) -> Option<Response> {
+    async fn hand_in(&self, sender: Option<Sender>, call: Call) -> Option<Response> {
         let (tx, rx) = oneshot::channel();
-        self.server()?.send((call, sender, tx)).await.ok()?;
+        let local = self.server()?;
+        if let Some(sender) = sender {
+            let remote = self.remote.locked().clone()?;
+            remote.send((sender, (call, tx))).await.ok()?;
+        } else {
+            local.send((call, tx)).await.ok()?;
+        }
         // If the server stops without replying, the request may still have been carried out.
         Some(rx.await.unwrap_or(Response::Unknown))
     }

@@ -272,7 +272,7 @@ fn answer(history: &History, question: SyncRequest) -> Answer {
 #[cfg(test)]
 mod tests {
     use quorate_core::catalog::{Body, RecordChange, RecordKey};
-    use quorate_fixtures::{START, host::TestHost};
+    use quorate_fixtures::{START, TestHost};
     use serde_json::json;
     use store::access::HostProof;
 

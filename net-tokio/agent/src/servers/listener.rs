@@ -443,7 +443,7 @@ pub(super) async fn ask_store(store: &Store, sender: Sender, call: Call) -> serv
         server::Request::Query { time, .. } => *time,
         _ => REQUEST_TIMEOUT,
     };
-    match timeout(time, store.ask_self_for(sender, call)).await {
+    match timeout(time, store.ask_self_for(Some(sender), call)).await {
         Ok(Some(server::Response::Answer(index, Answer::Copy(state)))) => {
             encoded(index, *state).await
         }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use quorate_base::text::escape;
 use quorate_host::sync::Lock as _;
 use store::{
-    access::{Caller, Sender},
+    access::Caller,
     manage::{
         Manage, Managed, News, UNKNOWN_TOKEN,
         ops::{
@@ -155,8 +155,7 @@ impl Store {
         let scope = ScopeAclRead { item: request.item.clone() }.encode([0; 32]);
         let scope = Request::Manage(Box::new(scope));
         let call = Call { request: scope, caller: caller.clone(), attempt: None };
-        let Some(Response::Managed(_, scope)) = self.hand_in(Sender::Server(None), call).await
-        else {
+        let Some(Response::Managed(_, scope)) = self.hand_in(None, call).await else {
             return here;
         };
         let Some(scope) = scope.decode::<ScopeAclRead>().ok().filter(|scope| !scope.is_local)

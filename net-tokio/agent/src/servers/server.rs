@@ -37,7 +37,7 @@ use tokio::{
 };
 
 use super::{
-    Answers, LocalRequest, ReplicaCopy, Store,
+    Answers, LocalRequest, RemoteRequest, ReplicaCopy, Store,
     disk::{Found, Writer},
     leader_transfer::{older_leader, unseen_leader},
     listener::{ServerPort, listen},
@@ -172,6 +172,8 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let stats = Arc::clone(&store.stats);
     let (writer, found) = Writer::start(data_dir.map(|dir| dir.join(FILE)), stats)?;
     let (packet_tx, mut packets) = mpsc::channel(QUEUE_CAPACITY);
+    let (remote_tx, remote) = mpsc::channel(QUEUE_CAPACITY);
+    *store.remote.locked() = Some(remote_tx);
     let driver_node = node.clone();
     let driver_store = Arc::clone(&store);
     let (stop, mut stopped) = oneshot::channel();
@@ -197,7 +199,7 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
                 let driver = Driver::new(driver_node, driver_store, image, control, reset, writer);
                 let standby = driver.store.standby.clone();
                 let _watch = outbox::watch(&standby, Arc::clone(&driver.outbox));
-                standby.driver(driver.run(packets, requests, stopped)).await;
+                standby.driver(driver.run(packets, requests, remote, stopped)).await;
             }
             Err(e) => drop(opened_tx.send(Err(e))),
         }
@@ -270,8 +272,10 @@ impl Driver {
         mut self,
         mut packets: mpsc::Receiver<Packet>,
         mut requests: mpsc::Receiver<LocalRequest>,
+        mut remote: mpsc::Receiver<RemoteRequest>,
         mut stop: oneshot::Receiver<()>,
     ) {
+        let own = self.store.own_sender();
         let mut ticks = interval(TICK);
         // The server counts time in ticks. With `MissedTickBehavior::Delay`, late ticks would add
         // up, and stretch each session's lock-delay.
@@ -296,15 +300,23 @@ impl Driver {
                 }
                 Some(token) = self.writer.done.recv() => self.server.written(token),
                 Some(packet) = packets.recv() => self.server.receive(packet),
-                Some(request) = requests.recv() => self.on_request(request),
+                Some(request) = requests.recv() => self.on_request((own.clone(), request)),
+                Some(request) = remote.recv() => self.on_request(request),
             }
             for _ in 0..MAX_BATCH_INPUTS {
                 if let Ok(packet) = packets.try_recv() {
                     self.server.receive(packet);
-                } else if let Ok(request) = requests.try_recv() {
-                    self.on_request(request);
-                } else {
+                    continue;
+                }
+                if requests.is_empty() && remote.is_empty() {
                     break;
+                }
+                // The queues take turns, so that a flood in one cannot starve the other.
+                if let Ok(request) = remote.try_recv() {
+                    self.on_request(request);
+                }
+                if let Ok(request) = requests.try_recv() {
+                    self.on_request((own.clone(), request));
                 }
             }
             if self.server.replica().and_then(Replica::leader) != leader {
@@ -482,7 +494,7 @@ impl Driver {
         }
     }
 
-    fn on_request(&mut self, (call, sender, reply): LocalRequest) {
+    fn on_request(&mut self, (sender, (call, reply)): RemoteRequest) {
         self.look();
         let is_acl_bootstrap =
             matches!(&call.request, Request::Manage(m) if BootstrapAcls::ROUTE.is_for(m));

@@ -6,6 +6,7 @@ mod links;
 mod primary;
 mod raft_driver;
 pub(crate) mod rig;
+mod senders;
 mod writer;
 
 use std::{
@@ -276,12 +277,13 @@ async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() 
 #[tokio::test]
 async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     let history = Arc::new(crate::catalog::history::History::new(NodeId::from_bytes([1; 16])));
-    let (sender, mut requests) = mpsc::channel::<LocalRequest>(1);
+    let (sender, mut requests) = mpsc::channel(1);
     let links = Links::new(Arc::new(ArcSwap::from_pointee(view(1))), Keys::default());
-    let store = Store::new(links, history, Some(sender), None, "consul".into());
+    let store = Store::new(links, history, Some(super::channel().0), None, "consul".into());
+    *store.remote.lock().unwrap() = Some(sender);
     store.is_reading.store(false, Ordering::Relaxed);
     tokio::spawn(async move {
-        while let Some((_, _, reply)) = requests.recv().await {
+        while let Some((_, (_, reply))) = requests.recv().await {
             reply.send(Response::Done).unwrap();
         }
     });
@@ -331,7 +333,7 @@ async fn a_write_that_the_leader_does_not_remember_fails_soon() {
     let store = Store::new(links, history, Some(sender), None, "consul".into());
     store.is_reading.store(false, Ordering::Relaxed);
     tokio::spawn(async move {
-        while let Some((_, _, reply)) = requests.recv().await {
+        while let Some((_, reply)) = requests.recv().await {
             reply.send(Response::Unknown).unwrap();
         }
     });

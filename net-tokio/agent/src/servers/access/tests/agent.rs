@@ -177,7 +177,7 @@ impl Leader {
 type Requests = Arc<Mutex<Vec<(Instant, Request)>>>;
 
 async fn lead(leader: watch::Sender<Leader>, log: Requests, mut all: mpsc::Receiver<LocalRequest>) {
-    while let Some((call, _, reply)) = all.recv().await {
+    while let Some((call, reply)) = all.recv().await {
         log.locked().push((Instant::now(), call.request.clone()));
         if let Request::Write(Command::Own(ops)) = call.request.clone() {
             leader

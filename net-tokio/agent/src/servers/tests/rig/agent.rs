@@ -145,7 +145,18 @@ impl Agent {
             control,
             answers: Arc::new(Refuses),
         };
-        servers::start(parts).unwrap()
+        let running = servers::start(parts).unwrap();
+        let (tapped, mut requests) = mpsc::channel(1024);
+        let pass = self.store().remote.locked().replace(tapped).unwrap();
+        let tap = Arc::clone(&self.tap);
+        tokio::spawn(async move {
+            while let Some((sender, request)) = requests.recv().await {
+                if let Some(request) = intercept(&tap, request) {
+                    drop(pass.try_send((sender, request)));
+                }
+            }
+        });
+        running
     }
 }
 
@@ -154,14 +165,22 @@ async fn listen_in(
     mut requests: mpsc::Receiver<LocalRequest>,
     pass: mpsc::Sender<LocalRequest>,
 ) {
-    while let Some((call, sender, reply)) = requests.recv().await {
-        let mut tap = tap.locked();
-        tap.calls.push(call.clone());
-        match tap.script.as_mut().and_then(|script| script(&call)) {
-            Some(response) => drop(reply.send(response)),
-            None => drop(pass.try_send((call, sender, reply))),
+    while let Some(request) = requests.recv().await {
+        if let Some(request) = intercept(&tap, request) {
+            drop(pass.try_send(request));
         }
     }
+}
+
+/// Notes a request, and returns it unless the test's script answers it.
+fn intercept(tap: &Mutex<Tap>, (call, reply): LocalRequest) -> Option<LocalRequest> {
+    let mut tap = tap.locked();
+    tap.calls.push(call.clone());
+    let Some(response) = tap.script.as_mut().and_then(|script| script(&call)) else {
+        return Some((call, reply));
+    };
+    drop(reply.send(response));
+    None
 }
 
 /// A fake handler that responds on a snapshot stream without reading the request.

@@ -1,0 +1,55 @@
+//! What a server does not believe if a client says it.
+
+use quorate_catalog::view::Status;
+use quorate_core::Name;
+use quorate_fixtures::TestHost;
+use store::{
+    access::Caller,
+    manage::ops::{RemoveHost, ResolveAlias},
+    replica::Ack,
+    server::Request,
+    state::Query,
+};
+
+use super::rig::{client, id, port, secs, server, simulate};
+use crate::{
+    eviction::{Removal, force_leave},
+    rpc::{keys::Keys, message, raw::RawConnection},
+    servers::access::tests::agent::{self, Agent, authority, managed, server_tls},
+};
+
+#[test]
+fn only_a_server_can_confirm_a_read() {
+    simulate(async |rig| {
+        let (leader, _running) = rig.start_leader(None).await;
+        rig.set([server(2), client(3)]);
+        let read = |ack| Request::Query {
+            query: Query::Servers,
+            is_stale: false,
+            after: None,
+            time: secs(1),
+            ack,
+        };
+        let ack = Some(Ack { id: 2, term: 1 });
+        let keys = Keys::default();
+        for (from, believed) in [(2, ack), (3, None)] {
+            let opened = RawConnection::open(port(1), &keys, &leader.info.label, id(from)).await;
+            leader.calls();
+            opened.unwrap().ask(&[message::Request::Store(read(ack).into())]).await.unwrap();
+            assert_eq!(leader.calls().pop().unwrap().request, read(believed));
+        }
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_false_claim_to_be_a_renamed_member_does_not_save_its_token() {
+    let _host = TestHost::install();
+    let leader = Agent::with_tls(server_tls(&authority("a")));
+    leader.set_member(agent::server("renamed", 77, 7, Status::Failed));
+    leader.answer(&ResolveAlias::ROUTE, managed(200, r#"["liar", "original"]"#));
+    leader.answer(&RemoveHost::ROUTE, managed(200, true));
+    let name = Name::new("renamed").unwrap();
+    force_leave(&leader.handle, &Caller::Anybody, name, Removal::Prune).await.unwrap();
+    let removed = leader.take(&RemoveHost::ROUTE).into_iter().map(|(_, request)| request.item);
+    assert_eq!(Vec::from_iter(removed), ["liar", "original"]);
+}
