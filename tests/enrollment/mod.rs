@@ -4,4 +4,5 @@ mod dead_ends;
 mod enforcement;
 pub(crate) mod hosts;
 pub(crate) mod joining;
+mod rejoining;
 mod renamed_hosts;

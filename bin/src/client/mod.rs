@@ -159,7 +159,7 @@ async fn join(p: &Parsed, client: &Client) -> CommandResult {
         Takes::Switch => p.switch(flag.name).is_some(),
         _ => p.one(flag.name).is_some(),
     };
-    if let Some(flag) = setup::HOST.iter().chain(setup::ROTATE).find(is_given) {
+    if let Some(flag) = setup::HOST.iter().chain(setup::REJOIN).find(is_given) {
         return p.wrong_usage(&format!("-{} needs an invitation.", flag.name));
     }
     let mut joined = 0;

@@ -41,6 +41,8 @@ pub(crate) const CREDENTIALS: &str = "cluster";
 pub(crate) const CA: &str = "cluster/ca.pem";
 pub(crate) const HOST_TOKEN: &str = "cluster/host-token";
 pub(crate) const MANAGEMENT_TOKEN: &str = "cluster/management-token";
+/// The fingerprint of the machine on which the host has enrolled.
+pub(crate) const MACHINE: &str = "cluster/machine";
 /// Temporary files for a host's new tokens, until `quorate join` has replaced the old tokens with
 /// them.
 pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";

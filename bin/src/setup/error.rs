@@ -30,7 +30,7 @@ pub(crate) enum SetupError {
     Invalid(String),
     #[error(
         "{what}; nothing was changed. To begin anew without its data and snapshots, stop the \
-         agent, and move {remove} away"
+         agent, and move {remove} away, as 'quorate join -reset' does"
     )]
     InUse { what: String, remove: String },
     #[error(

@@ -16,6 +16,7 @@ use store::consul;
 
 use super::{
     error::{Result, SetupError},
+    machine,
     service::{Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
@@ -119,6 +120,7 @@ async fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
     layout::write_own(data, FOUNDER, "'quorate init' has created a cluster here.\n", true)?;
     let host_token = site.secret(HOST_TOKEN)?;
     let management = site.secret(MANAGEMENT_TOKEN)?;
+    machine::record(site)?;
     site.write(CA, &cas.iter().map(Authority::certificate).collect::<String>())?;
     if snapshot.is_some() {
         site.write(RESTORE_PENDING, "The snapshot of 'init -restore' is not restored yet.\n")?;

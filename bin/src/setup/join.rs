@@ -20,6 +20,7 @@ use tokio::time::sleep;
 
 use super::{
     error::{Result, SetupError},
+    machine, reset,
     service::{Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
@@ -57,25 +58,38 @@ enum Arrival {
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let invitation = read_invitation(p)?;
+    match set_up(p, &invitation).await {
+        // Only files that stand in the way are moved, so a repeated command keeps the new ones.
+        Err(SetupError::InUse { what, .. }) if p.is_on("reset") => {
+            Contact::find(&invitation).await?;
+            reset::set_aside(&Site::read(p)?, &what).await?;
+            set_up(p, &invitation).await
+        }
+        done => done,
+    }
+}
+
+async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     let mut site = Site::open(p)?;
     let role = if invitation.is_server { "server" } else { "client" };
     let mut has_changed = false;
     let state = site.state();
     if site.is_enrolled() {
         let rotates = p.is_on("rotate");
-        has_changed = repair(&mut site, &invitation, rotates).await.map_err(|e| match e {
+        has_changed = repair(&mut site, invitation, rotates).await.map_err(|e| match e {
             SetupError::Enroll(EnrollError::Refused(why)) if rotates && state.awaits_restart() => {
                 SetupError::Interrupted(why)
             }
             e => e,
         })?;
+        machine::record(&site)?;
         print(&format!("This host is a {role} of the cluster.\n"));
         if rotates {
             print("If a token has leaked, run 'quorate keyring -rotate' on a server, too.\n");
         }
     } else {
         site.check_unused(invitation.is_server)?;
-        let contact = Contact::find(&invitation).await?;
+        let contact = Contact::find(invitation).await?;
         let is_unset = site.settings.bind_addr.is_none() && site.settings.advertise_addr.is_none();
         // The agent cannot choose among several or public addresses, so advertise the one from
         // which this host has reached the server.
@@ -83,7 +97,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
             site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
         }
         check_agent_stopped(&site.config_dir).await?;
-        let (node, arrival) = enroll(&mut site, &invitation, &contact).await?;
+        let (node, arrival) = enroll(&mut site, invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
         match arrival {
@@ -138,7 +152,8 @@ fn foreign_address(site: &Site) -> Result<Option<String>> {
     Ok((!is_own).then(|| {
         format!(
             "this host advertises {ip}, which is none of its addresses; unless NAT forwards that, \
-             change advertise_addr in {}, and restart the agent",
+             change advertise_addr in {}, and restart the agent, or repeat this command with \
+             -advertise=ADDRESS",
             site.dir.display()
         )
     }))
@@ -180,6 +195,10 @@ fn report_confirmation(site: &Site, node: &str) {
 fn read_invitation(p: &Parsed) -> Result<Invitation> {
     if p.is_on("wan") || p.given("http-addr").is_some() {
         let why = "an invitation sets up this host, so it takes neither -wan nor -http-addr";
+        return Err(SetupError::Invalid(why.into()));
+    }
+    if p.is_on("reset") && p.is_on("rotate") {
+        let why = "-rotate keeps this host, and -reset makes a new one; choose one of them";
         return Err(SetupError::Invalid(why.into()));
     }
     let given = p.operands().concat();
@@ -248,6 +267,7 @@ async fn enroll(
         // prefer to the host token.
         let _ = fs::remove_guarded(&site.dir.join(MANAGEMENT_TOKEN));
     }
+    machine::record(site)?;
     site.write(CA, &contact.info.cas)?;
     site.write(SERVERS, &template::servers(&addresses(invitation, &grant)))?;
     let settings = template::settings(&HostSettings {
@@ -346,6 +366,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     if site.settings.server != invitation.is_server {
         return Err(site.in_use("this host has another role than the invitation"));
     }
+    machine::check(site)?;
     if site.is_in_data_dir && site.settings.node_name.is_none() {
         return Err(SetupError::Invalid(
             "add -node=NAME, with the name that the agent starts with".into(),
@@ -389,6 +410,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
                     site.write(RESTART_PENDING, "")?;
                 }
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
+                write_changes(site)?;
                 // An agent may still run whose data directory is gone.
                 let has_moved = follow_servers(site, invitation, &contact, &grant)?;
                 return Ok(has_moved || installation.node_id.is_none());
@@ -407,6 +429,17 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     let has_flags = site.is_in_data_dir && !is_renamed;
     site.objection = objection(&contact, new, &installation, has_flags).await;
     Ok(true)
+}
+
+/// Writes the settings that flags change on a host that keeps its tokens.
+fn write_changes(site: &Site) -> Result {
+    if site.changes.is_empty() {
+        return Ok(());
+    }
+    let path = site.dir.join(SETTINGS);
+    let settings = layout::read_own(&path).map_err(file_error(&path))?;
+    site.write(RESTART_PENDING, "")?;
+    site.write(SETTINGS, &template::change(&settings, &site.changes))
 }
 
 /// Asks the leader why the host would not work with its new secrets. `has_flags` means that a flag
@@ -516,7 +549,7 @@ async fn renew(
         site.write(MANAGEMENT_TOKEN, &format!("{new}\n"))?;
     }
     site.write(HOST_TOKEN, &format!("{}\n", new.token))?;
-    site.write(SETTINGS, &settings)?;
+    site.write(SETTINGS, &template::change(&settings, &site.changes))?;
     forget();
     print("This host has new tokens, and may announce the services of this invitation.\n");
     Ok((new, former.is_some()))

@@ -6,6 +6,8 @@
 //! A module uses only those below it in this list:
 //!
 //! - `init` creates a cluster, and `join` redeems an invitation.
+//! - `reset` moves the files of a former host away.
+//! - `machine` notices that the files are copies from another machine.
 //! - `service` starts the agent and the proxy.
 //! - `site` checks the host, and writes its files.
 //! - `template` has the text of the settings.
@@ -14,6 +16,8 @@
 mod error;
 mod init;
 mod join;
+mod machine;
+mod reset;
 mod service;
 mod site;
 mod template;

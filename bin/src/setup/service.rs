@@ -101,10 +101,15 @@ async fn has_unit(dir: &Path) -> bool {
     has_systemd && systemctl("cat", "quorate").await.is_ok()
 }
 
+/// Whether systemd runs the agent with this configuration directory.
+pub(super) async fn is_agent_active(dir: &Path) -> bool {
+    has_unit(dir).await && systemctl("is-active", "quorate").await.is_ok()
+}
+
 /// Refuses to set a host up anew while its agent runs with former secrets. Only the operator stops
 /// that agent, because it may have the last copy of the data.
 pub(super) async fn check_agent_stopped(dir: &Path) -> Result {
-    if has_unit(dir).await && systemctl("is-active", "quorate").await.is_ok() {
+    if is_agent_active(dir).await {
         return Err(SetupError::Invalid(
             "the agent of this host still runs without its files; nothing was changed. Run \
              'systemctl stop quorate', and repeat this command"

@@ -18,7 +18,7 @@ use store::{access::is_uuid, manage::check_name};
 
 use super::error::{Result, SetupError};
 use crate::{
-    cli::parse::Parsed,
+    cli::{parse::Parsed, table::Action},
     config::{
         addr::Host,
         error::ConfigError,
@@ -54,6 +54,8 @@ pub(super) struct Site {
     pub(super) settings: Settings,
     /// Settings for the new file.
     pub(super) plain: Vec<(&'static str, String)>,
+    /// The settings that the flags of `join` change on an enrolled host.
+    pub(super) changes: Vec<(&'static str, String)>,
     /// Why the host will not work with its new secrets. They are put in place all the same.
     pub(super) objection: Option<String>,
     /// The files and directories that this process has created.
@@ -68,6 +70,18 @@ pub(super) fn file_error(path: &Path) -> impl Fn(io::Error) -> SetupError {
     move |e| SetupError::File(path.to_owned(), e)
 }
 
+/// The value of a setting that `init` or `join` writes.
+fn value_of(s: &Settings, key: &str) -> Option<String> {
+    match key {
+        "node_name" => s.node_name.clone(),
+        "datacenter" => s.datacenter.clone(),
+        "domain" => s.domain.as_ref().map(|domain| domain.trim_matches('.').to_owned()),
+        "bind_addr" => s.bind_addr.clone(),
+        "advertise_addr" => s.advertise_addr.clone(),
+        _ => s.data_dir.as_ref().map(|dir| dir.to_string_lossy().into_owned()),
+    }
+}
+
 impl Site {
     pub(super) fn new(dir: &Path, settings: Settings) -> Result<Self> {
         let dir = absolute(dir).map_err(file_error(dir))?;
@@ -78,14 +92,51 @@ impl Site {
             objection: None,
             settings,
             plain: Vec::new(),
+            changes: Vec::new(),
             created: Vec::new(),
             lock: None,
             group: None,
         })
     }
 
-    /// Reads the directory that the flags name.
+    /// Reads the directory that the flags name, and adds the settings from the other flags.
     pub(super) fn open(p: &Parsed) -> Result<Self> {
+        let mut site = Self::read(p)?;
+        let is_repair = p.spec.action != Action::Init && site.is_enrolled() && !site.is_in_data_dir;
+        for (flag, key) in FLAGS.into_iter().filter(|(flag, _)| *flag != "data-dir") {
+            let Some(value) = p.spec.flag(flag).and_then(|_| p.given(flag)) else { continue };
+            let known = value_of(&site.settings, key);
+            let is_same = known.is_some_and(|known| known.eq_ignore_ascii_case(value));
+            if !is_repair || is_same || site.is_set_in_other_file(key)? {
+                site.set(key, value)?;
+                continue;
+            }
+            // A script that passes the host name must not revoke the original of a clone.
+            if key == "node_name" && !p.is_on("rotate") {
+                return Err(site.in_use(&format!(
+                    "this host is enrolled under another name (to rename it to {value}, which \
+                     replaces its tokens, add -rotate)"
+                )));
+            }
+            site.settings.add_flag(flag, key, value)?;
+            site.changes.push((key, value.to_owned()));
+        }
+        Ok(site)
+    }
+
+    /// Whether one of the operator's own files, which `join` never edits, has a setting.
+    fn is_set_in_other_file(&self, key: &str) -> Result<bool> {
+        let mut others = Settings::default();
+        for path in fs::read_dir(&self.dir).map_err(file_error(&self.dir))? {
+            if fs::is_file(&path) && !path.ends_with(SETTINGS) {
+                others.add_path(&path, None)?;
+            }
+        }
+        Ok(value_of(&others, key).is_some())
+    }
+
+    /// Reads the directory that the flags name.
+    pub(super) fn read(p: &Parsed) -> Result<Self> {
         let image = layout::image_data_dir();
         let data = p.given("data-dir").map(PathBuf::from).or(image.clone());
         let data = data.unwrap_or(layout::DATA_DIR.into());
@@ -109,11 +160,6 @@ impl Site {
         }
         if p.given("data-dir").is_some() || site.settings.data_dir.is_none() {
             site.set("data_dir", &data.to_string_lossy())?;
-        }
-        for (flag, key) in FLAGS.into_iter().filter(|(flag, _)| *flag != "data-dir") {
-            if let Some(value) = p.spec.flag(flag).and_then(|_| p.given(flag)) {
-                site.set(key, value)?;
-            }
         }
         Ok(site)
     }
@@ -163,16 +209,7 @@ impl Site {
 
     /// Adds a setting for the new file. Another value in an existing file would override it.
     pub(super) fn set(&mut self, key: &'static str, value: &str) -> Result {
-        let s = &self.settings;
-        let known = match key {
-            "node_name" => s.node_name.clone(),
-            "datacenter" => s.datacenter.clone(),
-            "domain" => s.domain.as_ref().map(|domain| domain.trim_matches('.').to_owned()),
-            "bind_addr" => s.bind_addr.clone(),
-            "advertise_addr" => s.advertise_addr.clone(),
-            _ => s.data_dir.as_ref().map(|dir| dir.to_string_lossy().into_owned()),
-        };
-        let why = match known {
+        let why = match value_of(&self.settings, key) {
             Some(known) if known.eq_ignore_ascii_case(value) => return Ok(()),
             Some(known) => {
                 format!("a flag or a file in {} sets {known:?}", self.config_dir.display())
@@ -248,7 +285,8 @@ impl Site {
         let bind = SocketAddr::new(plan.agent.pool.bind.ip(), 0);
         let why = match TcpListener::bind(bind) {
             Err(e) if self.is_enrolled() => format!(
-                "cannot listen on {}: {e}; change bind_addr in {}, and restart the agent",
+                "cannot listen on {}: {e}; change bind_addr in {}, and restart the agent, or \
+                 run 'quorate join' with -bind=ADDRESS",
                 bind.ip(),
                 self.dir.display()
             ),

@@ -20,7 +20,8 @@ pub(super) struct HostSettings<'a> {
 pub(super) fn settings(host: &HostSettings<'_>) -> String {
     let mut text = String::from(
         "# This host's membership in its cluster. You may change this file: 'quorate join'\n\
-         # replaces only its tokens. It has secrets, so do not copy it to another host.\n\n",
+         # replaces only its tokens, and what its flags name. It has secrets, so do not copy it\n\
+         # to another host.\n\n",
     );
     for (key, value) in host.plain {
         let _ = writeln!(text, "{key} = {}", json!(value));
@@ -59,6 +60,20 @@ ports {{ https = 8501 }}
         text += "\n# This server has created the cluster.\nbootstrap_expect = 1\n";
     }
     text
+}
+
+/// The text of the settings with other values for some top-level keys.
+pub(super) fn change(settings: &str, changes: &[(&str, String)]) -> String {
+    let mut lines = Vec::from_iter(settings.lines().map(String::from));
+    for (key, value) in changes {
+        let new = format!("{key} = {}", json!(value));
+        let sets_key = |line: &str| line.split_once('=').is_some_and(|(k, _)| k.trim() == *key);
+        match lines.iter().rposition(|line| sets_key(line)) {
+            Some(at) => lines[at] = new,
+            None => lines.push(new),
+        }
+    }
+    lines.join("\n") + "\n"
 }
 
 fn server(ca: &str) -> String {

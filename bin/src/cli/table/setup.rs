@@ -42,12 +42,15 @@ const INVITE_FLAGS: &[Flag] = &[
     one("format", "format", "Output format: pretty, json or token. Default pretty."),
 ];
 
-pub(crate) const ROTATE: &[Flag] =
-    &[switch("rotate", "Replace the tokens of this host, and revoke the old ones.")];
+/// The flags of `join` on a host that is set up.
+pub(crate) const REJOIN: &[Flag] = &[
+    switch("rotate", "Replace the tokens of this host, and revoke the old ones."),
+    switch("reset", "If this host's files do not fit, move them away and join as a new host."),
+];
 
 pub(super) const ROWS: &[Spec] = &[
     ask("hosts", Ask::Hosts, &[FORMAT, HOSTS_FLAGS]),
     run("init", Action::Init, &[HOST, INIT_FLAGS]),
     ask("invite", Ask::Invite, &[INVITE_FLAGS]),
-    ask("join", Ask::Join, &[&[WAN], HOST, ROTATE]).takes(Any("<address...|invitation|@file|->")),
+    ask("join", Ask::Join, &[&[WAN], HOST, REJOIN]).takes(Any("<address...|invitation|@file|->")),
 ];

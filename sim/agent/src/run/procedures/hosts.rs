@@ -357,16 +357,22 @@ impl Operator {
     }
 
     /// A host gets another `node_name`, and keeps its files. It restarts before `join` (0), or
-    /// before `join -rotate` (1), or only afterwards (2).
+    /// before `join -rotate` (1), or only afterwards (2). In half of the last case, the operator
+    /// edits no file, and leaves that to `join -rotate -node`.
     pub(super) fn rename(&mut self, machine: usize, how: i64) -> Option<()> {
         let Some(HostModel { name: old, .. }) = self.working_host(machine) else { return Some(()) };
         let new = format!("renamed{}", self.writes);
-        self.edit_settings(machine, |text| text.replace(&format!("{old:?}"), &format!("{new:?}")));
+        let uses_flag = how == 2 && self.writes.is_multiple_of(2);
+        if !uses_flag {
+            self.edit_settings(machine, |text| {
+                text.replace(&format!("{old:?}"), &format!("{new:?}"))
+            });
+        }
         if how < 2 {
             self.restart(machine)?;
         }
         self.model.rename(&old, &new);
-        self.rotates = how == 1;
+        self.rotates = how == 1 || uses_flag;
         let has_joined = self.repeat_join(machine);
         self.rotates = false;
         has_joined?.then_some(())

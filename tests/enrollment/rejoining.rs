@@ -1,0 +1,94 @@
+//! `join` on a host that is set up makes it what the flags and the invitation say.
+
+use std::{fs, path::PathBuf};
+
+use crate::{
+    enrollment::{
+        hosts::{is_revoked, secret},
+        joining::Host,
+    },
+    support::lab,
+};
+
+/// The directories that `-reset` has made of `name` in `dir`.
+fn former(dir: PathBuf, name: &str) -> Vec<PathBuf> {
+    let start = format!("{name}.former-");
+    let all = fs::read_dir(dir).unwrap().map(Result::unwrap);
+    let moved = all.filter(|entry| entry.file_name().to_string_lossy().starts_with(&start));
+    moved.map(|entry| entry.path()).collect()
+}
+
+#[test]
+fn flags_change_the_address_and_the_name_of_a_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    c1.set_up(&s1.invite("")).kill();
+    let old = secret(&c1, "host");
+    let join = s1.invite("");
+
+    assert!(c1.ok(&format!("{join} -bind=127.0.0.22 -advertise=127.0.0.22")).contains("Restart"));
+    assert_eq!(secret(&c1, "host"), old);
+    let mut client = c1.start();
+    s1.sees("c1", "127.0.0.22:8301  alive");
+    client.kill();
+
+    c1.fails(&format!("{join} -node=c2"), "add -rotate");
+    fs::write(c1.file("own.hcl"), r#"node_name = "c1""#).unwrap();
+    c1.fails(&format!("{join} -rotate -node=c2"), "node_name cannot be");
+    fs::remove_file(c1.file("own.hcl")).unwrap();
+    assert!(c1.ok(&format!("{join} -rotate -node=c2")).contains("This host was enrolled as c1."));
+    is_revoked(&s1, &old);
+    let _client = c1.start();
+    s1.sees("c2", "alive");
+    assert!(c1.ok("acl token read -self").contains("Host token of c2"));
+}
+
+#[test]
+fn reset_gives_a_stopped_host_another_role_or_cluster_and_keeps_its_files() {
+    let Some(lab) = lab!() else { return };
+    let [s1, other, c1] = [("s1", 11), ("x", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _servers = [s1.set_up("init"), other.set_up("init")];
+    let mut agent = c1.set_up(&s1.invite(""));
+    let old = secret(&c1, "host");
+    let join = other.invite("");
+    c1.fails(&join, "'quorate join -reset'");
+    c1.fails(&format!("{join} -reset"), "stop its agent");
+    agent.kill();
+    c1.fails(&format!("{} -reset", other.invite("-server -address=127.0.0.12:9")), "no server is");
+    assert_eq!(secret(&c1, "host"), old);
+
+    let mut agent = c1.set_up(&format!("{join} -reset"));
+    other.sees("c1", "alive");
+    assert!(c1.ok(&format!("{join} -reset")).contains("The cluster knows this host as c1"));
+    let [settings] = &former(c1.file(""), "cluster")[..] else { panic!("one reset") };
+    assert!(fs::read_to_string(settings.join("cluster.hcl")).unwrap().contains(&old));
+    assert!(former(c1.dir.clone(), "data")[0].join("node-id").exists());
+
+    agent.kill();
+    other.sees("c1", "failed");
+    let of_client = secret(&c1, "host");
+    let _agent = c1.set_up(&format!("{} -reset", other.invite("-server")));
+    other.sees("c1", "server");
+    is_revoked(&other, &of_client);
+}
+
+#[test]
+fn a_clone_of_a_host_that_is_off_joins_only_as_a_new_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    c1.set_up(&s1.invite("")).kill();
+    let original = secret(&c1, "host");
+    assert!(c1.file("cluster/machine").exists());
+    fs::write(c1.file("cluster/machine"), "another machine").unwrap();
+    let join = s1.invite("-service=web");
+    for flags in ["", "-rotate", "-rotate -node=c2"] {
+        c1.fails(&format!("{join} {flags}"), "has enrolled on another machine");
+    }
+
+    let clone = Host::new(&lab, "c2", 12);
+    let _client = clone.set_up(&format!("{join} -reset"));
+    clone.fails("services register -name=db", "403");
+    s1.ok(&format!("acl token read -self -token={original}"));
+}
