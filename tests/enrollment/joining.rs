@@ -10,7 +10,7 @@ use std::{
 };
 
 use hickory_proto::rr::RecordType;
-use net_tokio::enrollment::Invitation;
+use net_tokio::{certificates::tls::Authority, enrollment::Invitation};
 
 use crate::{
     acl::tokens::containing,
@@ -203,6 +203,51 @@ fn an_invitation_outlasts_a_rotation_of_the_agent_ca() {
     let _client = c1.start();
     c1.ok("acl token read -self");
     assert_eq!(certificate(&c1), certificate(&s1) + &certificate(&other));
+}
+
+/// Restarts the only server with a new agent CA.
+fn rotate_agent_ca(host: &Host<'_>, server: &mut Agent, lifetime: Duration) {
+    let ca = Authority::create("dc1.consul", lifetime).unwrap();
+    let both = ca.to_pem();
+    let (key, root) = both.split_at(both.find("-----BEGIN CERTIFICATE").unwrap());
+    let settings = fs::read_to_string(host.file("cluster.hcl")).unwrap();
+    let (rest, _) = settings.split_once("\nconnect {").unwrap();
+    let config = format!("ca_config {{ root_cert = {root:?}, private_key = {key:?} }}");
+    let settings = format!("{rest}\nconnect {{ {config} }}\nbootstrap_expect = 1\n");
+    server.kill();
+    fs::write(host.file("cluster.hcl"), settings).unwrap();
+    *server = host.start();
+    server.line("new authority for certificates", SOON);
+}
+
+#[test]
+fn hosts_and_invitations_outlast_many_rotations_and_no_invitation_outlasts_a_ca() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let mut server = s1.set_up("init");
+    let join = s1.invite("-uses=2");
+    c1.set_up(&join).kill();
+    for _ in 0..10 {
+        // CAs are stored by the second in which they were added.
+        std::thread::sleep(Duration::from_secs(1));
+        rotate_agent_ca(&s1, &mut server, Duration::from_hours(48));
+    }
+    let _client = c1.start();
+    c1.ok("acl token read -self");
+    c2.ok(&format!("{join} {}", c2.flags()));
+    assert_eq!(certificate(&c2).matches("BEGIN").count(), 11);
+
+    let expiry = |at: &Host<'_>, ttl: &str| {
+        let created = at.ok(&format!("invite -format=json -ttl={ttl}"));
+        let created: serde_json::Value = serde_json::from_str(&created).unwrap();
+        created["ExpirationTime"].as_str().unwrap().to_owned()
+    };
+    let shortened = expiry(&s1, "720h");
+    assert!(expiry(&s1, "47h") < shortened);
+    // In another cluster, no CA shortens an invitation.
+    let other = Host::new(&lab, "x", 14);
+    let _other = other.set_up("init");
+    assert!(shortened < expiry(&other, "49h"));
 }
 
 fn certificate(host: &Host<'_>) -> String {

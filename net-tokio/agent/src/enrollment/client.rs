@@ -15,12 +15,14 @@ use tokio::time::timeout;
 use super::token::Invitation;
 use crate::rpc::enroll::{
     Admission, CONFLICT, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant,
-    Installation, Introduction, REMOVED, REPLACED, UNFIT, receive, send,
+    Installation, Introduction, MAX_ENDORSEMENTS, REMOVED, REPLACED, UNFIT, receive, send,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a response. The server may wait for an election.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of endorsements to fetch from a server: as many as a snapshot can have CAs.
+const MAX_CHAIN: usize = 256;
 
 /// Why a host is not enrolled. Of the errors of several servers, the greatest one is reported.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -156,15 +158,36 @@ pub(super) async fn find_successors(
 ) -> Option<String> {
     let anybody = anybody().ok()?;
     for server in servers {
-        let response = call((&anybody, name), server, &EnrollRequest::Successors).await;
-        if let Ok((EnrollResponse::Successors(chain), _)) = response {
-            let found = successors(trusted, &chain, name);
-            if !trusted.contains(&found) {
-                return Some(found);
-            }
+        let found = successors_at((&anybody, name), server, trusted).await;
+        if !trusted.contains(&found) {
+            return Some(found);
         }
     }
     None
+}
+
+/// Fetches a server's endorsements from the latest backwards, until a `trusted` CA has signed one.
+/// Returns the CAs that follow from that.
+async fn successors_at(
+    (anybody, name): (&Certificates, &str),
+    server: &str,
+    trusted: &str,
+) -> String {
+    let mut chain = Vec::new();
+    let mut request = EnrollRequest::Successors;
+    while chain.len() < MAX_CHAIN
+        && let Ok((EnrollResponse::Successors(page), _)) =
+            call((anybody, name), server, &request).await
+    {
+        let is_enough =
+            page.len() < MAX_ENDORSEMENTS || !successors(trusted, &page, name).is_empty();
+        chain.splice(..0, page);
+        if is_enough {
+            break;
+        }
+        request = EnrollRequest::EarlierSuccessors(chain.len());
+    }
+    successors(trusted, &chain, name)
 }
 
 /// Reduces the CAs in `info` to those that the invitation names, and their successors. `None` if

@@ -26,14 +26,18 @@ pub(crate) const UNFIT: u16 = 412;
 /// The status for the running agent of a removed host whose name an ephemeral host has now. It
 /// stands for 410. Version 0.5.0 takes both for a refusal.
 pub(crate) const REPLACED: u16 = 423;
+/// Maximum number of endorsements in a response. Anybody may ask, and each costs a signature.
+pub(crate) const MAX_ENDORSEMENTS: usize = 8;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum EnrollRequest {
     /// Asks for the [`ClusterInfo`].
     Info,
     Enroll(Box<Candidate>),
-    /// Asks for the endorsements of the agent CAs. Version 0.5.0 closes the connection.
+    /// Asks for the endorsements of the latest agent CAs. Version 0.5.0 closes the connection.
     Successors,
+    /// Asks for the endorsements before this many latest ones. Version 0.6 closes the connection.
+    EarlierSuccessors(usize),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -37,7 +37,7 @@ use tokio::{
 use super::{REQUEST_TIMEOUT, Store};
 use crate::rpc::enroll::{
     Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName, Grant,
-    Installation, Introduction, REPLACED, receive, send,
+    Installation, Introduction, MAX_ENDORSEMENTS, REPLACED, receive, send,
 };
 use evidence::Evidence;
 
@@ -50,8 +50,6 @@ const REAP_INTERVAL: Duration = Duration::from_secs(600);
 /// gossip keeps a failed member. After `init -restore`, the gossip pool lacks the hosts that are
 /// down.
 const UNSEEN_TIME: Duration = Duration::from_secs(72 * 3600);
-/// A host that has missed more rotations of the agent CA needs `join`.
-const MAX_ENDORSEMENTS: usize = 8;
 
 /// What the leader has last said about the token of this host.
 #[doc(hidden)]
@@ -127,12 +125,14 @@ impl Store {
         self.view.load().live_servers().all(|m| m.record.protocol.1 >= FORWARDING)
     }
 
-    /// The signatures with which each of the latest agent CAs vouches for its successor.
-    async fn endorsements(&self) -> Vec<Endorsement> {
+    /// The signatures with which the agent CAs vouch for their successors, up to the `skipped`
+    /// latest ones.
+    async fn endorsements(&self, skipped: usize) -> Vec<Endorsement> {
         let Some(tls) = self.keys().tls() else { return Vec::new() };
         let name = tls.server_name(self.view.load().label.as_str());
         let all = self.known_cas().await.unwrap_or_default();
-        let pairs = all[all.len().saturating_sub(MAX_ENDORSEMENTS + 1)..].windows(2);
+        let end = all.len().saturating_sub(skipped);
+        let pairs = all[end.saturating_sub(MAX_ENDORSEMENTS + 1)..end].windows(2);
         pairs.filter_map(|pair| Endorsement::new(&pair[0].1, &pair[1].1, &name)).collect()
     }
 
@@ -263,7 +263,10 @@ impl Store {
                 None => EnrollResponse::Failed(500, "its CA is not valid; see its log".into()),
             },
             EnrollRequest::Enroll(candidate) => self.admit(*candidate, from).await,
-            EnrollRequest::Successors => EnrollResponse::Successors(self.endorsements().await),
+            EnrollRequest::Successors => EnrollResponse::Successors(self.endorsements(0).await),
+            EnrollRequest::EarlierSuccessors(skipped) => {
+                EnrollResponse::Successors(self.endorsements(skipped).await)
+            }
         };
         timeout(MESSAGE_TIMEOUT, send(stream, &response)).await?
     }

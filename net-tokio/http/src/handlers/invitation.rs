@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use hyper::{HeaderMap, Method, Uri};
 use quorate_agent::{enrollment::Invitation, handle::AgentHandle};
 use quorate_catalog::view::View;
+use quorate_certificates::{issuer::now, tls::issued_authorities};
 use quorate_core::Role;
 use quorate_host::random;
 use store::manage::{InvitationTerms, ops::CreateInvitation};
@@ -65,7 +66,8 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         let why = "only a cluster from 'quorate init' has invitations; use 'quorate join ADDRESS'";
         ApiError::Parameter(why.into())
     };
-    let (store, (terms, addresses)) = (handle.store(), parse(call.body)?);
+    let store = handle.store();
+    let (mut terms, addresses) = parse(call.body)?;
     let Role::Server { port, .. } = handle.info.role else {
         let uri = Uri::from_static("/v1/quorate/invitation");
         let request = forward::RemoteRequest {
@@ -77,6 +79,11 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         return forward::pass(handle, call.caller, handle.info.label.as_str(), request).await;
     };
     let info = store.cluster_info().await.ok_or_else(unsupported)?;
+    // The fingerprint in the invitation matches only as long as all these CAs are valid.
+    for ca in issued_authorities(&info.cas) {
+        let seconds_left = ca.end.saturating_sub(now()).max(1);
+        terms.ttl_ms = terms.ttl_ms.min(seconds_left.saturating_mul(1000));
+    }
     let mut servers: Vec<_> =
         addresses.iter().map(|text| with_port(text, port)).collect::<Result<_, _>>()?;
     if servers.is_empty() {
