@@ -14,6 +14,7 @@ use net_tokio::{certificates::tls::Authority, enrollment::Invitation};
 
 use crate::{
     acl::tokens::containing,
+    enrollment::hosts::token,
     support::{Agent, Lab, Output, Process, binary, eventually, lab, quorate, until},
 };
 
@@ -252,6 +253,24 @@ fn hosts_and_invitations_outlast_many_rotations_and_no_invitation_outlasts_a_ca(
 
 fn certificate(host: &Host<'_>) -> String {
     fs::read_to_string(host.file("cluster/ca.pem")).unwrap()
+}
+
+#[test]
+fn a_host_that_may_read_no_other_node_learns_that_its_gossip_port_is_closed() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let rules = r#"agent_prefix "" { policy = "write" }"#;
+    let path = format!("/v1/quorate/doctor?inbound&token={}", token(&lab, &s1, "agent", rules));
+    // Nothing listens at the address that this host advertises.
+    let client = c1.set_up(&format!("{} -advertise=127.0.0.22", s1.invite("")));
+    until("the closed port", SOON, || match client.get(&path).body {
+        body if body.contains("TCP to port 8301 from other agents") => Ok(()),
+        body => Err(body),
+    });
+    assert!(!client.get(&path).body.contains("s1"));
+    assert!(!server.get(&path).body.contains("port-blocked"));
+    assert_eq!(client.get("/v1/quorate/doctor?inbound").status, 403);
 }
 
 #[test]

@@ -43,8 +43,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(45);
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time for other agents to test a port again. They reuse their results for some seconds.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// That test asks all agents, so a cluster with more members gets none.
-const MAX_SURVEYED: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// The longest time without progress while a snapshot is sent.
@@ -255,15 +253,12 @@ impl Service {
             let body = self.host.send(Method::GET, path, REQUEST_TIMEOUT).await.ok()?;
             serde_json::from_slice::<Value>(&body).ok()
         };
-        if get("/v1/agent/members").await.is_none_or(|all| items(&all).count() > MAX_SURVEYED) {
-            return Ok(false);
-        }
         // Other ports may be closed on purpose.
         let blames_gossip_port = |finding: &Finding| {
             finding.nodes.contains(&self.node) && is_closed_to_all(finding, self.gossip_port)
         };
         let end = Instant::now() + PORT_TIMEOUT;
-        while let Some(found) = get("/v1/quorate/doctor?local").await {
+        while let Some(found) = get("/v1/quorate/doctor?local&inbound").await {
             let mut findings =
                 items(&found["Findings"]).filter_map(|f| Finding::deserialize(f).ok());
             let cause = findings.find(blames_gossip_port).map(|finding| finding.cause);

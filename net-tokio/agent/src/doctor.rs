@@ -37,7 +37,7 @@ mod stalls;
 mod wire;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -114,6 +114,7 @@ pub struct Doctor {
     config: DoctorConfig,
     started: Instant,
     report: Latest<Report>,
+    inbound: Latest<Survey>,
     survey: Latest<Survey>,
     explained: Mutex<ExplainedFailures>,
     scraper: Scraper,
@@ -136,6 +137,7 @@ impl Doctor {
             config,
             started: Instant::now(),
             report: Latest::new(),
+            inbound: Latest::new(),
             survey: Latest::new(),
             explained: Mutex::default(),
         });
@@ -237,6 +239,17 @@ impl Doctor {
         Some(Arc::new(survey))
     }
 
+    /// Collects only the reports of this agent and of the few that test its gossip port, so that
+    /// the cost does not grow with the cluster.
+    pub async fn inbound_survey(self: &Arc<Self>) -> Option<Arc<Survey>> {
+        let view = self.dialer.handle.view();
+        let mut chosen = ports::testers(&view);
+        chosen.insert(view.local_id);
+        let work = Box::pin(Arc::clone(self).ask_all(Some(chosen)));
+        let reuse = Reuse { always: MIN_REPORT_REUSE, ..Reuse::default() };
+        self.inbound.get_or_run(&view, reuse, work).await
+    }
+
     fn survey_within(
         self: &Arc<Self>,
         if_unchanged: Duration,
@@ -253,7 +266,7 @@ impl Doctor {
     }
 
     async fn new_survey(self: Arc<Self>) -> Survey {
-        let survey = Box::pin(Arc::clone(&self).ask_all()).await;
+        let survey = Box::pin(Arc::clone(&self).ask_all(None)).await;
         if !ExplainedFailures::concerns(&survey) {
             return survey;
         }
@@ -265,7 +278,8 @@ impl Doctor {
         work.await.unwrap_or(survey)
     }
 
-    async fn ask_all(self: Arc<Self>) -> Survey {
+    /// Asks all members for their reports, or only the `chosen` ones.
+    async fn ask_all(self: Arc<Self>, chosen: Option<BTreeSet<NodeId>>) -> Survey {
         let handle = &self.dialer.handle;
         let began = Instant::now();
         let before = handle.view();
@@ -273,6 +287,9 @@ impl Doctor {
         let mut responses = BTreeMap::new();
         let mut asked = JoinSet::new();
         let mut members: Vec<_> = before.members().filter(|m| is_expected(&before, m)).collect();
+        if let Some(chosen) = chosen {
+            members.retain(|m| chosen.contains(&m.record.id));
+        }
         members.sort_by_cached_key(|m| (m.record.id != before.local_id, m.status));
         for (n, m) in (1_usize..).zip(members) {
             if n.is_multiple_of(ASKED_IN_A_ROW) {

@@ -46,6 +46,12 @@ fn ring(view: &View) -> Vec<&Member> {
     all
 }
 
+/// The live members that test this agent's gossip port: those before it in the order of node IDs.
+pub(super) fn testers(view: &View) -> BTreeSet<NodeId> {
+    let tests = |m: &&Member| m.status == Status::Alive && m.record.protocol.1 >= REPORTS_SINCE;
+    ring(view).into_iter().rev().filter(tests).take(NEIGHBOURS).map(|m| m.record.id).collect()
+}
+
 fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAddr)> {
     let others = ring(view);
     let mut all = BTreeSet::new();

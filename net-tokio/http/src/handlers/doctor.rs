@@ -10,8 +10,8 @@ use std::{
 use quorate_agent::{doctor::inquire, servers::StoreError};
 use quorate_catalog::{
     doctor::{
-        CHECK_FAILING, Examination, Finding, Reader, Severity, diagnose_hosts, merge,
-        own_connections, reminders, report::Survey, trace::trace,
+        CHECK_FAILING, Examination, Finding, Reader, Severity, diagnose_hosts, is_closed_to_all,
+        merge, own_connections, reminders, report::Survey, trace::trace,
     },
     view::View,
 };
@@ -96,6 +96,9 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     // the token needs the permission.
     let who = call.who().clone().unobserved();
     let own = server.info.name.as_str();
+    if call.query.has("inbound") {
+        return inbound(server, call, &who).await;
+    }
     let is_local = call.query.has("local");
     check(&who, &server.view(), own, is_local)?;
     let doctor = server.config.doctor.as_ref().ok_or(ApiError::Stopped)?;
@@ -108,15 +111,40 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     };
     let (survey, hosts) = tokio::join!(biased; survey, hosts(server, call));
     let survey = survey.ok_or(ApiError::Stopped)?;
-    let work: Work = Arc::new(move |handle, _, call| {
-        let view = &survey.view;
-        match call.spend(view.node_count() * ELEMENT / 2 + view.services.instance_count() / LOOKUP)
-        {
-            true => diagnose(&survey, hosts.as_deref(), handle.info.name.as_str(), call),
-            false => Ok(Reply::default()),
-        }
+    let work: Work = Arc::new(move |handle, _, call| match call.spend(cost(&survey.view)) {
+        true => diagnose(&survey, hosts.as_deref(), handle.info.name.as_str(), call),
+        false => Ok(Reply::default()),
     });
     compute(server, call, work).await
+}
+
+/// `GET /v1/quorate/doctor?inbound`: reports only whether this agent's gossip port is closed to
+/// others. That finding names no other node, so the caller need not read any.
+async fn inbound(server: &ServerState, call: &Call<'_>, who: &Who) -> Result<Reply, ApiError> {
+    let own = server.info.name.as_str();
+    if !who.may(Kind::Agent, own, Access::Write) {
+        let why = format!("Permission denied: this needs policy = \"write\" in agent {own:?}");
+        return Err(StoreError::Denied(why).into());
+    }
+    let doctor = server.config.doctor.as_ref().ok_or(ApiError::Stopped)?;
+    let survey = doctor.inbound_survey().await.ok_or(ApiError::Stopped)?;
+    let work: Work = Arc::new(move |handle, _, call| {
+        if !call.spend(cost(&survey.view)) {
+            return Ok(Reply::default());
+        }
+        let is_own_port = |f: &Finding| {
+            f.nodes.iter().eq([handle.info.name.as_str()])
+                && is_closed_to_all(f, handle.info.advertise.port())
+        };
+        let findings = diagnose_hosts(&survey, None, &is_own_port).findings;
+        Ok(call.reply(&BTreeMap::from([("Findings", findings)])))
+    });
+    compute(server, call, work).await
+}
+
+/// The work of a diagnosis.
+fn cost(view: &View) -> usize {
+    view.node_count() * ELEMENT / 2 + view.services.instance_count() / LOOKUP
 }
 
 /// `GET /v1/quorate/path/{name}`. The agents are asked only for a caller who may run `doctor`,
