@@ -225,6 +225,9 @@ impl Agent {
         let store = server::start(&handle, &config, sockets.server, forwarded_dns, store).await?;
         tasks.extend(migration::tasks(&handle, &config).into_iter().flatten());
         tasks.extend(server::start_tasks(&handle, &config));
+        if is_enrolled && let Some(dir) = dir.clone() {
+            tasks.push(enrollment::remember_servers(&handle, dir).await);
+        }
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));
         tasks.extend(start_discovery(&pool, &config, sockets.rendezvous));
         if config.pool.choose_addrs.is_some() {

@@ -358,6 +358,24 @@ fn the_first_server_returns_after_a_rotation_and_after_the_loss_of_its_data() {
 }
 
 #[test]
+fn a_client_fetches_the_gossip_key_from_a_server_that_is_neither_configured_nor_a_saved_peer() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    let saved = || fs::read_to_string(c1.dir.join("data/server-addresses")).unwrap_or_default();
+    eventually("the address is saved", SOON, || saved() == "127.0.0.11:8300\n");
+    client.kill();
+    s1.sees("c1", "failed");
+    s1.ok("keyring -rotate");
+    for file in ["etc/cluster-servers.hcl", "data/state.0", "data/state.1", "data/catalog"] {
+        let _ = fs::remove_file(c1.dir.join(file));
+    }
+    let _client = c1.start();
+    s1.sees("c1", "alive");
+}
+
+#[test]
 fn a_rotation_locks_out_no_member_of_a_cluster_that_was_set_up_by_hand() {
     let Some(lab) = lab!() else { return };
     let key = format!("-encrypt={}", quorate(&["keygen"]).stdout.trim());

@@ -1,6 +1,7 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
 //! - `services` decides which services a host announces.
+//! - `saved_servers` keeps the addresses of the servers on disk.
 //! - `members` prunes the members of removed and expired hosts.
 //! - `client` talks to the servers.
 //! - `token` is the invitation as people copy it.
@@ -9,6 +10,7 @@
 
 mod client;
 mod members;
+mod saved_servers;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -45,13 +47,15 @@ use crate::{
     keyring::key_id,
     pool::node::NodeHandle,
     rpc::{enroll::Candidate, keys::Keys},
-    servers::access::AccessConfig,
+    servers::{access::AccessConfig, enroll::MAX_SERVERS},
 };
 pub use crate::{
     rpc::enroll::{Admission, ClusterInfo, FormerName, Grant, Installation},
     servers::enroll::Standing,
 };
 pub use client::{Contact, EnrollError, Rejection};
+#[doc(hidden)]
+pub use saved_servers::remember_servers;
 #[doc(hidden)]
 pub use services::{ServiceGuard, set_service_tokens};
 pub use token::{Invitation, MistypedInvitation};
@@ -63,8 +67,6 @@ const FIRST_REQUEST_POLLS: u32 = 3;
 const RETRY_POLLS: u32 = 10;
 /// Number of polls between two reports of a server.
 const REPORT_POLLS: u32 = 60;
-/// Maximum number of servers that an agent asks, besides the configured ones.
-const MAX_SERVERS: usize = 16;
 
 /// The settings in `enrollment`.
 #[derive(Clone, Default)]
@@ -200,13 +202,16 @@ fn has_leader(view: &View) -> bool {
 }
 
 /// Updates `known` with the addresses of the servers in gossip. Without a leader, it keeps those
-/// that gossip has reaped, because `init -restore` may reuse one much later.
-fn note_servers(known: &mut Vec<SocketAddr>, view: &View) {
+/// that gossip has reaped, because `init -restore` may reuse one much later. Returns whether
+/// `known` has changed.
+fn note_servers(known: &mut Vec<SocketAddr>, view: &View) -> bool {
+    let before = known.clone();
     let mut all: Vec<_> = view.servers().filter_map(View::server_addr).take(MAX_SERVERS).collect();
     known.retain(|addr| !all.contains(addr) && !has_leader(view));
     all.append(known);
     all.truncate(MAX_SERVERS);
     *known = all;
+    *known != before
 }
 
 /// Asks the servers whenever the agent lacks a leader or its token, or gets packets that it cannot
@@ -225,7 +230,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
     let mut cluster = None;
     let mut revoked = None;
     let mut held = Vec::new();
-    let mut known_servers = Vec::new();
+    let known_servers = &handle.store().host.servers;
     let known_standing = &handle.store().host.standing;
     let mut set_standing = |standing| {
         known_standing.send_if_modified(|old| std::mem::replace(old, standing) != standing);
@@ -237,7 +242,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         sleep(POLL_INTERVAL).await;
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
-        note_servers(&mut known_servers, &view);
+        known_servers.send_if_modified(|known| note_servers(known, &view));
         let is_served = has_leader(&view) && !handle.store().meets_unknown_ca();
         let has_token = is_token(&handle, &host.token);
         if is_served && has_token && dropped == explained {
@@ -253,9 +258,9 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         }
         polls_left = RETRY_POLLS + random::u32().unwrap_or(0) % RETRY_POLLS;
         explained = dropped;
-        let known = known_servers.iter().map(ToString::to_string);
+        let known = Vec::from_iter(known_servers.borrow().iter().map(ToString::to_string));
         let mut servers = configured.clone();
-        servers.extend(known.filter(|addr| !configured.contains(addr)));
+        servers.extend(known.into_iter().filter(|addr| !configured.contains(addr)));
         cluster = if hears_server(&view) { lead::cluster(&view) } else { None };
         drop(view);
         let candidate = Candidate { host: host.clone(), installation: None, cluster, agent };
@@ -305,14 +310,20 @@ async fn adopt_cas(own: &Arc<Certificates>, name: &str, servers: &[String]) -> b
     is_new
 }
 
-/// Joins servers that have the CA and this client's token. After `init -restore`, they have another
-/// cluster ID. A server stays apart, because it may have the data from before.
+/// Joins servers that have the CA and this host's token. After `init -restore`, they have another
+/// cluster ID. A server that has had a cluster stays apart, because its data may be from before.
 async fn rejoin(handle: &AgentHandle, grant: &Grant) {
-    if handle.info.role.is_server() {
+    let is_server = handle.info.role.is_server();
+    if is_server && lead::cluster(&handle.view()).is_some() {
         return;
     }
     for (gossip, _) in &grant.servers {
-        if handle.join(*gossip).await.is_ok() {
+        let joined = if is_server {
+            handle.auto_join(*gossip, false).await
+        } else {
+            handle.join(*gossip).await
+        };
+        if joined.is_ok() {
             return;
         }
     }

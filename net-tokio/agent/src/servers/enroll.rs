@@ -50,6 +50,8 @@ const REAP_INTERVAL: Duration = Duration::from_secs(600);
 /// gossip keeps a failed member. After `init -restore`, the gossip pool lacks the hosts that are
 /// down.
 const UNSEEN_TIME: Duration = Duration::from_secs(72 * 3600);
+/// Maximum number of servers that an agent asks, besides the configured ones.
+pub(crate) const MAX_SERVERS: usize = 16;
 
 /// What the leader has last said about the token of this host.
 #[doc(hidden)]
@@ -79,9 +81,26 @@ pub(crate) struct OwnHost {
     pub(crate) token: OnceLock<String>,
     /// Comes from the module `doctor`, which has the connections between clients.
     pub(crate) key_prompt: Mutex<Option<Arc<KeyPrompt>>>,
+    /// The server ports at which this host can ask for the gossip key, besides the configured ones.
+    pub(crate) servers: watch::Sender<Vec<SocketAddr>>,
     pub(crate) standing: watch::Sender<Standing>,
     /// The ACL tokens in this host's service definitions.
     pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
+}
+
+impl OwnHost {
+    /// Adds to the known servers, as long as there is room.
+    pub(crate) fn add_servers(&self, new: impl IntoIterator<Item = SocketAddr>) {
+        self.servers.send_if_modified(|known| {
+            let before = known.len();
+            for addr in new {
+                if known.len() < MAX_SERVERS && !known.contains(&addr) {
+                    known.push(addr);
+                }
+            }
+            known.len() > before
+        });
+    }
 }
 
 /// Logs on the leader that an enrollment has replaced a host.
@@ -101,6 +120,17 @@ impl Store {
     /// Whether this agent belongs to a cluster that admits hosts by invitation.
     pub fn is_enrolled(&self) -> bool {
         self.keys().tls().is_some_and(|tls| tls.is_enrolled)
+    }
+
+    /// Notes the address of a certified server that connects while this one knows no member. The
+    /// settings of the first server name no other one, so after a loss of its data directory, only
+    /// the leader's attempts to reach it lead back to the cluster.
+    pub(super) fn note_calling_server(&self, ip: IpAddr) {
+        let view = self.view.load();
+        let Some(own) = view.local().and_then(View::server_addr) else { return };
+        if view.member_count() == 1 && lead::cluster(&view).is_none() {
+            self.host.add_servers([SocketAddr::new(ip.to_canonical(), own.port())]);
+        }
     }
 
     /// The agent CA, if this agent is a server that enrolls hosts.

@@ -225,10 +225,14 @@ async fn secure(
     let _ = stream.set_silence_timeout(link::DEAD_PEER_TIMEOUT);
     let (stream, peer) = tls.certificates.accept_peer(stream).await?;
     if let Some(peer) = peer {
+        let certified = role_in(tls, &peer);
+        if certified == Certified::Server {
+            port.store.note_calling_server(from.ip());
+        }
         return Ok(Some(Secured {
             connection: Connection::Tls(stream),
             purpose: Purpose::Everything,
-            certified: role_in(tls, &peer),
+            certified,
         }));
     }
     let mut stream = BufReader::new(stream);

@@ -422,15 +422,17 @@ impl Operator {
         self.add(machine, Some(name), terms)
     }
 
-    /// Whether the settings of a host have the address of another server that runs, and suffice for
-    /// its agent to choose its own address.
-    fn lists_a_server(&self, machine: usize) -> bool {
+    /// Whether a host without its data directory can choose its own address, and finds a server:
+    /// one in its settings, or the leader, which looks for a voter.
+    fn finds_a_server(&self, machine: usize) -> bool {
         let file = self.read(machine, SERVERS).unwrap_or_default();
         let is_listed = |other: &usize| file.contains(&format!("{}:", self.world.leases[*other]));
-        self.model.live_voters().iter().any(is_listed) && self.read(machine, VPN_FILE).is_none()
+        let is_sought = self.model.due_voters().contains(&self.model.hosts[&machine].name);
+        (is_sought || self.model.live_voters().iter().any(is_listed))
+            && self.read(machine, VPN_FILE).is_none()
     }
 
-    /// A host loses its data directory. It must come back by itself if its settings lead to a
+    /// A host loses its data directory. It must come back by itself if it finds a
     /// server. Otherwise, and half of the time anyway, the operator runs `join`.
     pub(super) fn lose_data(&mut self, machine: usize) -> Option<()> {
         if self.spare_host(machine).and(self.working_host(machine)).is_none() {
@@ -444,7 +446,7 @@ impl Operator {
         let copies = self.model.hosts.values_mut().filter(|h| h.is_copy() && h.token == token);
         copies.for_each(|copy| copy.status = Status::Copy);
         self.host(machine).services.clear();
-        if self.lists_a_server(machine) && self.writes.is_multiple_of(2) {
+        if self.finds_a_server(machine) && self.writes.is_multiple_of(2) {
             self.interruption = None;
             self.start(machine);
             return self.register_services(machine);

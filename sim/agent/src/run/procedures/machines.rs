@@ -15,7 +15,7 @@ use quorate_host::simulated::{Host as _, Signal};
 
 use super::{
     Operator, PATIENCE,
-    model::{HostModel, REAP_HOURS, Status},
+    model::{HostModel, Status},
 };
 use crate::{
     cluster::DATA_DIR,
@@ -181,10 +181,7 @@ impl Operator {
     }
 
     fn note_stop(&mut self, machine: usize) {
-        let reaped = self.model.machines(|host| host.hours_down >= REAP_HOURS);
         if let Some(host) = self.model.hosts.get_mut(&machine) {
-            // An agent keeps reaped servers only in memory, so it forgets them when it stops.
-            host.known_servers.retain(|server| !(host.is_running && reaped.contains(server)));
             (host.is_running, host.is_confirmed) = (false, false);
         }
     }
