@@ -83,8 +83,17 @@ pub(crate) fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, width
 /// Indented JSON with a final line end. Hidden characters get JSON's own escapes, so the output is
 /// safe for a terminal, and means the same when it is written back.
 pub(crate) fn pretty_json(value: &Value) -> String {
+    printable_json(&format!("{value:#}\n"))
+}
+
+/// Like [`pretty_json`], on one line.
+pub(crate) fn json_line(value: &impl serde::Serialize) -> String {
+    printable_json(&(serde_json::to_string(value).unwrap_or_default() + "\n"))
+}
+
+fn printable_json(json: &str) -> String {
     let mut out = String::new();
-    for c in format!("{value:#}\n").chars() {
+    for c in json.chars() {
         // A raw newline is part of the layout, because those inside JSON strings are already
         // escaped.
         if c == '\n' || !is_hidden(c) {

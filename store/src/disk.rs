@@ -1,6 +1,6 @@
 //! The file of a server: its log, and the latest snapshot of the state.
 //!
-//! It consists of a journal of recent writes and a database of the library `redb`. Both make each
+//! It consists of a write-ahead log (WAL) and a database of the library `redb`. Both make each
 //! [`Disk::write`] atomic, also if the host loses power.
 
 use std::{io, path::Path, sync::Arc};
@@ -15,7 +15,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
     copy::Unfinished,
-    journal::{Journal, Records},
+    wal::{Records, Wal},
 };
 use crate::{
     debug::shows,
@@ -87,21 +87,21 @@ fn failed(e: impl Into<redb::Error>) -> DiskError {
     }
 }
 
-/// The storage backend for `redb`: the part of the file after the journal.
+/// The storage backend for `redb`: the part of the file after the WAL.
 #[derive(Debug)]
 struct Backend(Arc<dyn Blocks>);
 
 impl StorageBackend for Backend {
     fn len(&self) -> Result<u64, BackendError> {
-        Ok(self.0.size()?.saturating_sub(journal::BYTES))
+        Ok(self.0.size()?.saturating_sub(wal::BYTES))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        Ok(self.0.read(journal::BYTES + offset, out)?)
+        Ok(self.0.read(wal::BYTES + offset, out)?)
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        Ok(self.0.set_len(journal::BYTES + len)?)
+        Ok(self.0.set_len(wal::BYTES + len)?)
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
@@ -109,7 +109,7 @@ impl StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        Ok(self.0.write(journal::BYTES + offset, data)?)
+        Ok(self.0.write(wal::BYTES + offset, data)?)
     }
 }
 
@@ -119,37 +119,37 @@ type Open = Box<dyn FnMut() -> Result<Box<dyn Blocks>, DiskError> + Send>;
 struct OpenFile {
     blocks: Arc<dyn Blocks>,
     db: Database,
-    /// The write position in the write-ahead journal. `None` until the first write has emptied the
-    /// journal: appending to it earlier is unsafe, because a crash may have left half a record.
-    journal: Option<Journal>,
+    /// The write position in the write-ahead log. `None` until the first write has emptied the
+    /// WAL: appending to it earlier is unsafe, because a crash may have left half a record.
+    wal: Option<Wal>,
 }
 
 impl OpenFile {
-    /// Opens the database in a file. An empty file gets a new journal and database.
+    /// Opens the database in a file. An empty file gets a new WAL and database.
     fn open(blocks: Box<dyn Blocks>) -> Result<Self, DiskError> {
         let blocks: Arc<dyn Blocks> = blocks.into();
         match blocks.size()? {
-            // Reserve the journal's space now, so that appending works even on a full disk.
-            0 => blocks.write(0, &vec![0; journal::BYTES as usize])?,
-            1..journal::BYTES => return Err(missing("the end of the file")),
+            // Reserve the WAL's space now, so that appending works even on a full disk.
+            0 => blocks.write(0, &vec![0; wal::BYTES as usize])?,
+            1..wal::BYTES => return Err(missing("the end of the file")),
             _ => {}
         }
         let mut builder = Builder::new();
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
         let db = builder.create_with_backend(Backend(Arc::clone(&blocks))).map_err(failed)?;
-        Ok(Self { blocks, db, journal: None })
+        Ok(Self { blocks, db, wal: None })
     }
 }
 
 /// The file in which a server keeps its Raft log and its latest snapshot.
 pub struct Disk {
     open: Open,
-    /// The open journal and database. `None` after an error, until the file is reopened.
+    /// The open WAL and database. `None` after an error, until the file is reopened.
     parts: Option<OpenFile>,
     /// The snapshot that is being written step by step, between other writes.
     copy: Option<Unfinished>,
-    /// The node ID of the server that owns the file. It varies the size at which the journal counts
-    /// as full, so that the servers do not all pause to empty their journals at the same moment.
+    /// The node ID of the server that owns the file. It varies the size at which the WAL counts
+    /// as full, so that the servers do not all pause to empty their WALs at the same moment.
     server: Option<NodeId>,
 }
 
@@ -231,9 +231,9 @@ impl Disk {
             snapshot,
             entries,
         };
-        let journal = fact(&facts, "journal")?.unwrap_or_default();
-        let bytes = journal::read(&*parts.blocks, None)?;
-        let mut records = Records { number: journal, rest: &bytes };
+        let wal = fact(&facts, "journal")?.unwrap_or_default();
+        let bytes = wal::read(&*parts.blocks, None)?;
+        let mut records = Records { number: wal, rest: &bytes };
         records.by_ref().flatten().for_each(|write| image.apply(&write));
         if records.is_damaged() {
             return Err(missing("a recent write"));
@@ -256,11 +256,11 @@ impl Disk {
             copy.new_entries += writes.iter().map(|write| write.entries.len()).sum::<usize>();
         }
         self.server = writes.iter().find_map(|write| Some(write.identity?.node)).or(self.server);
-        let OpenFile { blocks, journal, .. } = self.parts()?;
+        let OpenFile { blocks, wal, .. } = self.parts()?;
         let has_snapshot = writes.iter().any(Write::replaces_state);
-        if let Some(journal) = journal
+        if let Some(wal) = wal
             && !has_snapshot
-            && journal.append(&**blocks, writes)?
+            && wal.append(&**blocks, writes)?
         {
             return Ok(());
         }
@@ -272,26 +272,26 @@ impl Disk {
         })
     }
 
-    /// Moves the journal's writes into the database and then runs `change`, in one transaction.
+    /// Moves the WAL's writes into the database and then runs `change`, in one transaction.
     /// `change` gets the index of the last log entry, if it is known.
     fn transact(
         &mut self,
         change: impl FnOnce(&WriteTransaction, Option<u64>) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
         let server = self.server;
-        let OpenFile { blocks, db, journal } = self.parts()?;
+        let OpenFile { blocks, db, wal } = self.parts()?;
         let mut txn = db.begin_write().map_err(failed)?;
         txn.set_durability(Durability::Immediate).map_err(failed)?;
         let number: u64 =
             fact(&txn.open_table(FACTS).map_err(failed)?, "journal")?.unwrap_or_default();
-        let bytes = journal::read(&**blocks, journal.as_ref())?;
+        let bytes = wal::read(&**blocks, wal.as_ref())?;
         let writes = Records { number, rest: &bytes }.joined();
         let last = writes.iter().try_fold(None, |last, write| write_one(&txn, write, last))?;
         change(&txn, last)?;
         let number = number + 1;
         set(&mut txn.open_table(FACTS).map_err(failed)?, "journal", Some(&number))?;
         txn.commit().map_err(failed)?;
-        *journal = Some(Journal::new(number, server));
+        *wal = Some(Wal::new(number, server));
         Ok(())
     }
 }
@@ -387,7 +387,7 @@ fn write_one(
 
 mod copy;
 mod files;
-mod journal;
 #[cfg(test)]
 mod tests;
 mod unix;
+mod wal;

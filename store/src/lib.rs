@@ -18,6 +18,7 @@
 //! - [`archive`] is the format of saved snapshots.
 //! - [`access`] says who may do what.
 //! - [`state`] says what an entry of the log does. It is all that clients can see.
+//! - [`journal`] has the types with which clients read who has changed what.
 //! - [`prepared`] has the prepared queries.
 //! - [`authority`] signs certificates for services.
 //! - [`intentions`] say which service may connect to which.
@@ -54,6 +55,8 @@ mod encoding;
 #[cfg(test)]
 mod formats;
 pub mod intentions;
+#[doc(hidden)]
+pub mod journal;
 pub mod limits;
 pub mod live_acls;
 pub mod login;

@@ -10,6 +10,7 @@
 //!
 //! - `routes` has the table of requests, and answers them.
 //! - `route` says what the columns of that table mean.
+//! - `journal` says who has changed what, and undoes changes.
 //! - `primary` copies tokens, policies and roles to other datacenters.
 //! - `oidc` lets people log in at an OIDC provider.
 //! - `login` exchanges a bearer token of another system for an ACL token.
@@ -49,6 +50,7 @@ mod external;
 mod grants;
 mod hosts;
 pub(crate) mod intention;
+pub(crate) mod journal;
 mod legacy_acl;
 mod limits;
 mod login;
@@ -84,6 +86,8 @@ pub(crate) use hosts::{
     old_restores::remember_hosts,
     upkeep::{forget_excess, is_removed_server, keep_revoked},
 };
+#[doc(hidden)]
+pub use journal::read::journal_page;
 #[doc(hidden)]
 pub use request::UNKNOWN_TOKEN;
 pub use request::{Manage, Managed, News, Proof, Question};

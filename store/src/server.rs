@@ -7,6 +7,7 @@
 //!
 //! - `overload` admits requests, by the limits in `rates` and the fair queues in `backlog`.
 //! - `clients` answers requests. `waiting` has the queries that wait for a change.
+//! - `journal` names the authors of writes, and holds the watchers of the journal of changes.
 //! - `deduplicate` has writes that an agent sends again.
 //! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
 //! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
@@ -19,6 +20,7 @@ mod answer_size;
 mod backlog;
 mod clients;
 mod deduplicate;
+mod journal;
 mod members;
 mod overload;
 mod quota;
@@ -206,6 +208,8 @@ pub struct Server<C> {
     changes: Changes,
     control: Control,
     ledger: AclChangeLog,
+    watchers: journal::Watchers<Client<C>>,
+    host_names: journal::HostNames,
     /// The latest term in which this server has served as leader, and an early commit index of that
     /// term. Once that index is applied, the state has all writes of earlier leaders.
     led_from: Position,
@@ -263,6 +267,8 @@ impl<C> Server<C> {
             changes: Changes::default(),
             control: Control::default(),
             ledger: AclChangeLog::default(),
+            watchers: journal::Watchers::default(),
+            host_names: journal::HostNames::default(),
             led_from: Position::default(),
             clock: 0,
             monotonic: 0,
@@ -402,6 +408,7 @@ impl<C> Server<C> {
             }
             self.report_leader();
             self.review_access();
+            self.age_journal();
             self.await_former_leader();
         }
         self.announce();
@@ -572,6 +579,7 @@ impl<C> Server<C> {
         self.backlog = Backlog::default();
         self.postponed.clear();
         self.waiting = WaitingQueries::default();
+        self.watchers = journal::Watchers::default();
     }
 
     fn report(&mut self, event: Event) {

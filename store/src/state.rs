@@ -5,6 +5,7 @@
 //! - `query` answers clients.
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
+//! - `journal` records who has changed what.
 //! - `restore` decides which records a snapshot from before the ACL bootstrap replaces.
 //! - `restored_hosts` keeps the enrolled hosts in a restore.
 //! - `locks` has the records that tie sessions to hosts, and the minimum of fencing tokens.
@@ -27,6 +28,7 @@ mod expiry;
 #[doc(hidden)]
 pub mod external;
 pub(crate) mod import;
+pub(crate) mod journal;
 mod keys;
 mod locks;
 mod machine;

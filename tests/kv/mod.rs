@@ -1,5 +1,6 @@
 //! The KV store, sessions, locks and transactions.
 
+mod journal;
 mod keys;
 mod locks;
 mod revert;

@@ -44,6 +44,8 @@ fn root_on_a_server_gets_a_key_back_with_one_command() {
     s1.ok(&format!("init {}", s1.flags()));
     fs::write(s1.file("often.hcl"), r#"snapshots { interval = "1s", retain = 999 }"#).unwrap();
     let _agents = (s1.start(), c1.set_up(&s1.invite("")));
+    // Without old values in the journal, as after an upgrade, only the snapshots have the key.
+    s1.ok("operator journal -keep-values=false");
     let is_saved = |value: &str| {
         eventually(value, SOON, || s1.run("kv get -at=now -base64 app/a").stdout.trim() == value);
     };

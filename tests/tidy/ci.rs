@@ -117,12 +117,13 @@ fn all_injected_bugs_apply() {
 }
 
 /// Benchmark scripts, which CI need not run.
-const BENCHMARKS: [&str; 19] = [
+const BENCHMARKS: [&str; 20] = [
     "access-cost",
     "agent-memory",
     "build-cost",
     "compare-dns",
     "compare-outages",
+    "compare-journal",
     "compare-overload",
     "compare-proxies",
     "compare-speed",

@@ -16,9 +16,17 @@ pub(crate) fn outage(p: &Parsed, warnings: &[String]) -> Result<(), &'static str
     for warning in warnings {
         output::note(&format!("Warning: {}\n", printable(warning, &[])));
     }
+    if warnings.is_empty() { Ok(()) } else { at_terminal(p) }
+}
+
+/// At a terminal, asks whether to go on with what the command has shown. A script goes on.
+///
+/// # Errors
+/// Fails if the user does not agree.
+pub(crate) fn at_terminal(p: &Parsed) -> Result<(), &'static str> {
     // A script that captures or discards the output may still have a terminal as its input.
     let is_watched = can_ask() && io::stdout().is_terminal() && io::stderr().is_terminal();
-    if warnings.is_empty() || p.is_on("yes") || !is_watched {
+    if p.is_on("yes") || !is_watched {
         return Ok(());
     }
     ask("Continue?")

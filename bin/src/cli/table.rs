@@ -84,6 +84,8 @@ pub(crate) enum Ask {
     Intention(IntentionCommand),
     Invite,
     Join,
+    /// Show or change what the journal of changes keeps.
+    JournalSettings,
     Keyring,
     KvDelete,
     KvExport,

@@ -1,15 +1,28 @@
 //! `history`: shows what has changed in the cluster. Also reads the times that people type.
 
+use std::time::Duration;
+
 use jiff::{SignedDuration, Timestamp, ToSpan, Zoned, civil::DateTime, civil::Time};
 use net_tokio::http::responses::ChangeJson;
+use store::journal::Page;
+use tokio::time::timeout;
 
 use super::{
     error::{CommandResult, Context as _, refuse},
     hidden::{Listed, warn_if_hidden},
-    http::Client,
-    request::READ_TIMEOUT,
+    http::{Client, HttpError},
+    journal::{
+        self,
+        entries::{self, READ_FAILED, Style},
+    },
+    request::{Parameters, READ_TIMEOUT},
 };
 use crate::{cli::parse::Parsed, output, text::printable};
+
+/// The flags that only the journal can answer, and not the agent's history of the catalog.
+const JOURNAL_FILTERS: [&str; 5] = ["key", "prefix", "kind", "author", "id"];
+/// How long the catalog's history waits for the journal, which needs a leader.
+const JOURNAL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Parses a time into seconds since 1970. Accepts `1h` (an hour ago), `03:12` (its most recent
 /// occurrence), `yesterday 18:00`, `2026-12-24 18:00`, RFC 3339 and Unix timestamps.
@@ -67,8 +80,43 @@ pub(super) fn service(p: &Parsed) -> CommandResult<Option<&str>> {
     p.operand().or_else(|_| p.wrong_usage("Only one service can be specified."))
 }
 
-/// Prints the changes, the oldest first.
+/// Refuses flags that would have no effect. An undo or a purge would do more than the user thinks.
+fn check_flags(p: &Parsed) -> CommandResult<()> {
+    const SWITCHES: [&str; 5] = ["values", "follow", "dry-run", "force", "purge"];
+    let is_given = |name: &&str| match SWITCHES.contains(name) {
+        true => p.is_on(name),
+        false => p.one(name).is_some(),
+    };
+    let mut names = JOURNAL_FILTERS.into_iter().chain(["undo", "after"]);
+    if let Some(name) = names.find(|name| p.one(name) == Some("")) {
+        return refuse(format!("-{name} is empty."));
+    }
+    let of_lists = "since until node kind author values follow after format";
+    let (mode, unused) = match ["undo", "purge", "after", "follow"].into_iter().find(is_given) {
+        Some(mode @ ("undo" | "purge")) if !p.operands().is_empty() => {
+            return refuse(format!("-{mode} takes no service."));
+        }
+        Some("undo") => ("with -undo", format!("{of_lists} id purge")),
+        Some("purge") => ("with -purge", format!("{of_lists} dry-run force")),
+        Some("follow") => ("with -follow alone", "since dry-run".to_owned()),
+        Some(_) => ("without -undo", "dry-run".to_owned()),
+        None => ("without -undo", "dry-run force".to_owned()),
+    };
+    match unused.split(' ').find(is_given) {
+        Some(name) => refuse(format!("-{name} has no effect {mode}.")),
+        None => Ok(()),
+    }
+}
+
+/// Prints the changes, the oldest first, or undoes or purges some.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    check_flags(p)?;
+    if let Some(id) = p.one("undo") {
+        return journal::undo::command(p, client, id).await;
+    }
+    if p.is_on("purge") {
+        return journal::settings::purge(p, client).await;
+    }
     let service = service(p)?;
     let from = flag(p, "since")?;
     let to = flag(p, "until")?;
@@ -82,7 +130,63 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         ("since", since.as_deref()),
         ("until", until.as_deref()),
     ];
-    let path = p.with_query("/v1/quorate/history", &parameters);
+    let own = JOURNAL_FILTERS.map(|name| (name, p.one(name)));
+    let values = [("values", p.is_on("values").then_some("true"))];
+    let filters = [&parameters[..], &own, &values].concat();
+    let follows = p.is_on("follow") || p.one("after").is_some();
+    let style = match p.wants_json()? {
+        true => Style::Json,
+        false if p.is_on("values") => Style::Differences,
+        false if follows || p.one("id").is_some() => Style::Lines,
+        false => Style::Brief,
+    };
+    if follows {
+        return entries::follow(p, client, &filters, style).await;
+    }
+    let has_catalog = style != Style::Json && own.iter().all(|(_, value)| value.is_none());
+    let page = match has_catalog {
+        true => journal_if_available(p, client, &filters).await,
+        false => entries::read(p, client, &filters).await.context(READ_FAILED)?,
+    };
+    let count = page.entries.len();
+    if page.more {
+        eprintln!("These are the journal's latest {count} entries. -until or -kind shows others.");
+    }
+    let mut lines = entries::show(&page.entries, style);
+    if has_catalog {
+        lines.extend(of_catalog(p, client, &parameters, count > 0).await?);
+        lines.sort_by_key(|(time, _)| time.as_second());
+    } else if count == 0 {
+        eprintln!("The journal has no such change that this token may read.");
+    }
+    Ok(output::print(&lines.into_iter().map(|(_, line)| line).collect::<String>()))
+}
+
+/// Reads the journal. Operators need `history` most during an outage, so a failure is only a note.
+async fn journal_if_available(p: &Parsed, client: &Client, filters: Parameters<'_>) -> Page {
+    let why = match timeout(JOURNAL_PATIENCE, entries::read(p, client, filters)).await {
+        Ok(Ok(page)) => return page,
+        // The agent or the leader has no journal yet, or the next request gets the same error.
+        Ok(Err(HttpError::Status { code: 400..=404 | 501, .. } | HttpError::Transport { .. })) => {
+            return Page::default();
+        }
+        Ok(Err(e)) => e.to_string(),
+        Err(_) => "the leader does not answer".to_owned(),
+    };
+    eprintln!("Changes of keys, ACLs and intentions are left out: {why}");
+    Page::default()
+}
+
+/// The changes of nodes, services and health checks, each with its time.
+async fn of_catalog(
+    p: &Parsed,
+    client: &Client,
+    parameters: Parameters<'_>,
+    has_other_changes: bool,
+) -> CommandResult<Vec<(Timestamp, String)>> {
+    let service = service(p)?;
+    let from = flag(p, "since")?;
+    let path = p.with_query("/v1/quorate/history", parameters);
     let (headers, body) = client.read(&path, READ_TIMEOUT).await.context("Error querying agent")?;
     let all: Vec<ChangeJson> = serde_json::from_slice(&body).context("Error querying agent")?;
     if headers.contains_key("x-quorate-history-truncated") {
@@ -91,8 +195,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let begin = headers.get("x-quorate-history-since").and_then(|time| time.to_str().ok());
     let begin = begin.and_then(|time| time.parse::<Timestamp>().ok());
     let now = Zoned::now();
-    let is_unchanged =
-        all.iter().all(|c| c.kind == "event") && !warn_if_hidden(p, client, Listed::Catalog).await;
+    let is_unchanged = all.iter().all(|c| c.kind == "event")
+        && !warn_if_hidden(p, client, Listed::Catalog).await
+        && !has_other_changes;
     if is_unchanged && let Some(name) = service {
         eprintln!("No change of a service '{}' is known.", printable(name, &[]));
     }
@@ -106,7 +211,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         // This note goes to standard error, because programs may parse the list.
         eprintln!("This agent knows nothing of the time before {}.", local(begin, &now));
     }
-    Ok(output::print(&all.iter().map(|c| line(c, &now)).collect::<String>()))
+    Ok(all.iter().map(|c| (c.time.parse().unwrap_or_default(), line(c, &now))).collect())
 }
 
 /// Formats a time in the local time zone.

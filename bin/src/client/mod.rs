@@ -3,12 +3,13 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `revert` gets keys back from snapshots.
+//! - `revert` gets keys back from the journal or from snapshots.
 //! - `acl`, `hosts`, `import`, `raft`, `saved` and `why` build on other commands.
 //! - `doctor` names faults.
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot` and `suggest` are commands, too.
+//! - `journal` reads who has changed what, and undoes changes.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
 //! - `firewall` quotes the rules of this host's firewall.
 //! - `ca_files` reads the files of a CA.
@@ -43,6 +44,7 @@ mod impact;
 mod import;
 mod intention;
 mod invite;
+mod journal;
 mod keyring;
 mod keys;
 mod kv;
@@ -111,6 +113,7 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
         Ask::Why => why::command(p, client).await,
         Ask::Doctor => doctor::command(p, client).await,
         Ask::History => history::command(p, client).await,
+        Ask::JournalSettings => journal::settings::command(p, client).await,
         Ask::Envoy => envoy::command(p, client).await,
         Ask::Event => event::command(p, client).await,
         Ask::Config(what) => entries::command(what, p, client).await,

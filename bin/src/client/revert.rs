@@ -1,4 +1,4 @@
-//! `kv revert`: writes KV keys as a snapshot has them. All other data stays as it is.
+//! `kv revert`: writes KV keys as the journal or a snapshot has them. All other data stays.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +8,7 @@ use super::{
     error::{CommandError, CommandResult, Context as _, refuse},
     http::Client,
     import::{Import, write_all},
+    journal,
     keys::{Entry, Keys, on_if},
     kv::{self, NO_KEY, QUERY_FAILED},
     request::CHANGE_TIMEOUT,
@@ -105,6 +106,12 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         return refuse(NO_KEY);
     } else if is_tree && p.is_on("list") {
         return p.wrong_usage("-list shows one key; for a prefix, use -dry-run");
+    }
+    if !saved::is_meant(p)
+        && !p.is_on("list")
+        && let Some(code) = journal::undo::revert(p, client, &name, is_tree).await?
+    {
+        return Ok(code);
     }
     let all = saved::select(p, client).await?;
     let parameters = [("recurse", on_if(is_tree))];

@@ -40,6 +40,7 @@ use super::{
     error::{CommandResult, Context as _, refuse},
     firewall, history,
     http::{Client, HttpError},
+    journal::suspects::{self, Subject},
     members::{MEMBERS, Member},
     refusal::Refusal,
     request::{Check, Node, Parameters, Service},
@@ -92,7 +93,19 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let cx = Inquiry { p, client, parameters: &parameters, now, trace };
     // Standard output already has the critical checks, so their repair is only a note.
     let is_note = trace.is_some_and(path::has_only_checks);
-    let shown = match answer(cx, name).await {
+    let answered = answer(cx, name).await;
+    let service = trace.map(|trace| trace.service.as_str()).filter(|name| !name.is_empty());
+    let subject = match service.unwrap_or(name) {
+        "" => Subject::Cluster,
+        name if answered.is_ok() && has_path && failures.is_empty() => Subject::Working(name),
+        name => Subject::Failing(name),
+    };
+    // The changes go to standard error, because programs may parse the answer.
+    let changes = suspects::find(p, client, subject, now).await;
+    if answered.is_err() {
+        output::note(&changes);
+    }
+    let shown = match answered {
         Ok(shown) if is_note => shown,
         Ok(shown) => shown + &failures,
         Err(_) if trace.is_some() && name.contains('/') => {
@@ -110,6 +123,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if is_note {
         eprint!("{failures}");
     }
+    output::note(&changes);
     if let Some(note) = trace.and_then(|trace| path::coverage(trace, name, successes)) {
         eprintln!("{note}");
     }

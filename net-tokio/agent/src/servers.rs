@@ -359,7 +359,8 @@ impl Store {
 
     /// This agent as the sender of a request to its own server.
     fn own_sender(&self) -> Sender {
-        Sender::new(true, self.keys().host_proof())
+        let name = self.view.load().local().map(|own| own.record.name.to_string());
+        Sender::new(true, self.keys().host_proof(), name.unwrap_or_default())
     }
 
     /// Passes the request of the agent `sender` to the local server. `None` is this agent.

@@ -75,6 +75,22 @@ pub(super) async fn admit(
     decide(config, restriction, &head.method, head.uri.path())
 }
 
+/// Whether the blocked prefix `start` covers `path`. The journal shows and restores the objects of
+/// other routes, so it must not be a way around a block of those.
+fn blocks(start: &str, path: &str) -> bool {
+    const IN_JOURNAL: [&str; 6] = [
+        "/v1/kv/",
+        "/v1/acl/policy",
+        "/v1/acl/role",
+        "/v1/acl/token",
+        "/v1/config",
+        "/v1/connect/intentions",
+    ];
+    let overlaps = |route: &str| route.starts_with(start) || start.starts_with(route);
+    path.starts_with(start)
+        || (path.starts_with("/v1/quorate/journal") && IN_JOURNAL.into_iter().any(overlaps))
+}
+
 /// Decides whether a request is refused, answered, or answered with secrets hidden. That depends on
 /// whether its path is blocked, and whether its route writes or shows secrets. `restriction` is set
 /// if the client is read-only, and has the error text that says why.
@@ -86,7 +102,7 @@ fn decide(
 ) -> Result<Admitted, ApiError> {
     let short = without_empty_parts(path);
     let decoded = percent_decode(&short).unwrap_or(Cow::Borrowed(&short));
-    if config.blocked.iter().any(|start| decoded.starts_with(start)) {
+    if config.blocked.iter().any(|start| blocks(start, &decoded)) {
         return Err(ApiError::Closed(BLOCKED));
     }
     let Some(why) = restriction else { return Ok(Admitted::Fully) };
@@ -167,6 +183,13 @@ impl Admitted {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_journal_is_no_way_around_a_blocked_path() {
+        let starts = ["/v1/kv/secrets", "/v1/acl", "/v1/acl/bootstrap", "/v1/agent"];
+        let blocked = starts.map(|start| blocks(start, "/v1/quorate/journal/undo/7"));
+        assert_eq!(blocked, [true, true, false, false]);
+    }
 
     #[test]
     fn the_secret_of_an_auth_method_is_hidden_in_any_spelling() {

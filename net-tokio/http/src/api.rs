@@ -107,7 +107,8 @@ impl Api {
         let started = Instant::now();
         let readers = Readers::new();
         let http2_requests = ConnectionLimit::new(config.max_connections).per_address(usize::MAX);
-        let state = ServerState { handle, config, started, readers, stop };
+        let state =
+            ServerState { handle, config, started, readers, undoing: Default::default(), stop };
         Self {
             state,
             counters,

@@ -14,6 +14,8 @@
 //! - `leave` removes members.
 //! - `join`, `keyring`, `event` and `datacenters` are about the gossip pools.
 //! - `agent` describes this agent, and `local` has its services and health checks.
+//! - `revert` takes back a change.
+//! - `journal` says who has changed what.
 //! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
 //! - `kv` is the KV store, and `connections` shows which services connect to each other.
 //! - `intentions`, `history`, `coordinate` and `bootstrap` answer from this agent's local data.
@@ -52,6 +54,7 @@ mod instances;
 pub(crate) mod intentions;
 pub(crate) mod invitation;
 pub(crate) mod join;
+pub(crate) mod journal;
 pub(crate) mod keyring;
 pub(crate) mod kv;
 pub(crate) mod leader;
@@ -68,6 +71,7 @@ pub(crate) mod prometheus;
 pub(crate) mod proxy;
 pub(crate) mod raft;
 pub(crate) mod register;
+pub(crate) mod revert;
 pub(crate) mod rotation;
 pub(crate) mod service;
 pub(crate) mod session;

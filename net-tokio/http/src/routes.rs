@@ -29,10 +29,10 @@ use crate::{
     handlers::{
         acme, agent, autopilot, bootstrap, browse, ca, catalog, connections, coordinate,
         datacenters, doctor, dry_run, enforcement, event, health, history, host, intentions,
-        invitation, join,
+        invitation, join, journal,
         keyring::{self, Verb},
         kv, leave, local, metrics, migration, monitor, overview, prepared, problems, prometheus,
-        proxy, raft, register, rotation, service, session, snapshot, txn,
+        proxy, raft, register, revert, rotation, service, session, snapshot, txn,
     },
     permit::Permission,
     reply::Reply,
@@ -417,6 +417,10 @@ routes! {
         "for other datacenters: where a service accepts connections; blocking";
     GET "/v1/quorate/history" Filtered, Shows, Stays, Dc => run!(history::list),
         "what has changed; `?since=`, `?until=`, `?service=`, `?node=`, `?limit=`";
+    GET "/v1/quorate/journal" LeaderChecks, Shows, Stays, Dc => run!(journal::read),
+        "who has changed what; `?since=`, `?key=`, `?prefix=`, `?author=`, `?after=`, `?follow`";
+    PUT "/v1/quorate/journal/undo/{id}" HandlerChecks, Changes, Stays, Dc => run!(revert::undo),
+        "take a change back; `?dry-run`, `?force`";
     GET "/v1/quorate/problems" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(problems::list, |_| Topic::AllInstances),
         "what is wrong now, the worst first; `?limit=`; blocking";

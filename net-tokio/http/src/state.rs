@@ -5,7 +5,7 @@ use std::{ops::Deref, time::Duration};
 use quorate_agent::handle::AgentHandle;
 use quorate_core::Stats;
 use tokio::{
-    sync::watch,
+    sync::{Mutex, watch},
     time::{Instant, timeout},
 };
 
@@ -21,6 +21,8 @@ pub(crate) struct ServerState {
     pub(crate) config: HttpConfig,
     pub(crate) started: Instant,
     pub(crate) readers: Readers,
+    /// Held during an undo, which has all old values of its write in memory.
+    pub(crate) undoing: Mutex<()>,
     /// Becomes true when the server stops.
     pub(crate) stop: watch::Receiver<bool>,
 }

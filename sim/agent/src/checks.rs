@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// All invariants. docs/internals/simulator.md says what they mean.
-pub const INVARIANTS: [&str; 62] = [
+pub const INVARIANTS: [&str; 64] = [
     "foreign-instance",
     "empty-answer",
     "healthy-service",
@@ -78,6 +78,8 @@ pub const INVARIANTS: [&str; 62] = [
     "leaf-kept",
     "rest",
     "history",
+    "journal-replay",
+    "journal-entry",
     "cold-start",
     "quiet-log",
 ];

@@ -4,6 +4,7 @@ mod access;
 mod deployments;
 mod drains;
 mod external;
+mod journal;
 mod keys;
 mod leaves;
 mod locks;
@@ -164,6 +165,7 @@ impl User {
         }
         if host == 0 {
             self.start("servers", async |user, random| user.monitor_servers(random).await);
+            self.start("journal", async |user, random| user.watch_journal(random).await);
             self.start("catalog", async |user, random| user.probe_catalog(random).await);
         }
     }

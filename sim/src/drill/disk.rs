@@ -26,7 +26,7 @@ const DRILLS_PER_RUN: usize = 6;
 const DRILLS: [Drill<Server>; 9] = [
     ("disk-content", write_many),
     ("disk-content", compact),
-    ("disk-content", move_journal),
+    ("disk-content", move_wal),
     ("disk-content", supersede),
     ("disk-cost", append),
     ("disk-atomic", tear),
@@ -214,9 +214,9 @@ fn write_many(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// Small writes go to a write-ahead journal, and a large write flushes that journal into the
+/// Small writes go to a write-ahead log, and a large write flushes that WAL into the
 /// database. Checks that small writes of each kind survive this flush.
-fn move_journal(s: &mut Server) -> Checked {
+fn move_wal(s: &mut Server) -> Checked {
     for _ in 0..s.draws.between(2, 6) {
         let append = s.entries(s.last() + 1, 7, 9);
         let mut write = Write::default();

@@ -16,6 +16,8 @@ use store::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::journal::JournalChecks;
+
 /// Microseconds after a change within which all blocking queries for it must be answered. This
 /// allows for one disk write.
 const MAX_WAKE_DELAY: u64 = 100_000;
@@ -56,10 +58,16 @@ pub(super) struct Checks {
     /// The index at which each value was written. Every write has a unique value, so a second index
     /// means that a write was applied twice.
     values: BTreeMap<bytes::Bytes, u64>,
+    /// `None` if the servers announce a protocol version without a journal.
+    journal: Option<JournalChecks>,
     pub(super) violation: Option<Violation>,
 }
 
 impl Checks {
+    pub(super) fn new(has_journal: bool) -> Self {
+        Self { journal: has_journal.then(JournalChecks::default), ..Self::default() }
+    }
+
     pub(super) fn fail(&mut self, rule: &'static str, what: String) {
         self.violation.get_or_insert(Violation { rule, what });
     }
@@ -90,6 +98,17 @@ impl Checks {
             if self.refused.contains(&entry.value) {
                 self.fail("refused-write", format!("{key} at index {}", state.index()));
             }
+        }
+        if let Some(Err(violation)) = self.journal.as_mut().map(|j| j.on_state(state)) {
+            self.violation.get_or_insert(violation);
+        }
+    }
+
+    /// Notes that a client was told that its `value` was written at `index`.
+    pub(super) fn on_acknowledgement(&mut self, value: &bytes::Bytes, index: u64) {
+        self.on_value(value, index);
+        if let Some(journal) = &mut self.journal {
+            journal.on_acknowledgement(value, index);
         }
     }
 
@@ -184,7 +203,7 @@ impl Checks {
     }
 
     /// Notes that a server reports `value` as written at `index`. Fails if it had another index.
-    pub(super) fn on_value(&mut self, value: &bytes::Bytes, index: u64) {
+    fn on_value(&mut self, value: &bytes::Bytes, index: u64) {
         let first = *self.values.entry(value.clone()).or_insert(index);
         if first != index {
             self.fail("written-twice", format!("{value:?} at index {first} and {index}"));
@@ -201,6 +220,7 @@ impl Checks {
     pub(super) fn continue_from(&mut self, state: &State) {
         self.states.clear();
         self.values.clear();
+        self.journal = self.journal.as_ref().map(|_| JournalChecks::after_recovery());
         self.holders.clear();
         self.answered = state.index();
         self.highest_lock = 0;
@@ -221,6 +241,9 @@ impl Checks {
         }
         if !lost.is_empty() {
             self.fail("lost-write", lost.join(", "));
+        }
+        if let Some(Err(violation)) = self.journal.as_ref().map(|j| j.on_end(state)) {
+            self.violation.get_or_insert(violation);
         }
     }
 }

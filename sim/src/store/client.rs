@@ -334,7 +334,7 @@ impl Client {
                 {
                     match outcome {
                         Outcome::Refused(_) => checks.on_refusal(value),
-                        _ => checks.on_value(value, *index),
+                        _ => checks.on_acknowledgement(value, *index),
                     }
                 }
                 let key = match (what, outcome) {

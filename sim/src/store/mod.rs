@@ -17,6 +17,7 @@ mod driver;
 mod faults;
 mod host;
 mod intentions;
+mod journal;
 mod profile;
 mod tokens;
 pub(crate) mod uplink;
@@ -275,8 +276,8 @@ impl World {
             has_clock_steps: profile.has_clock_steps() && agents.has_expiry() && seed % 2 == 1,
             has_congestion: profile == Profile::Congestion,
             long_key_since: None,
+            checks: Checks::new(agents.version() > store::versions::RELEASED),
             agents,
-            checks: Checks::default(),
             loss: draws.below(3) * draws.below(6),
             latency: 1 << draws.between(9, 13),
             survivor: None,

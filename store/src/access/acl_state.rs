@@ -1,6 +1,7 @@
 //! Who may do what: the tokens, policies and roles of a cluster, and what follows from them. Agents
 //! have a copy, which also contains the prepared queries.
 
+mod authors;
 mod connections;
 mod expired;
 mod hosts;

@@ -26,32 +26,36 @@ impl HostProof {
 /// The agent that has sent a request, as the server knows it from the connection. In contrast, the
 /// [`Caller`](super::Caller) is the program on whose behalf the agent asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sender {
-    /// A client that has shown no host token: it is not enrolled, or has version 0.6 or older.
-    Client,
-    /// A client that has shown a host token.
-    Host(HostProof),
-    /// A server of this datacenter, which may be the one that answers.
-    Server(Option<HostProof>),
+pub struct Sender {
+    is_server: bool,
+    /// `None` if the agent is not enrolled, or has version 0.6 or older.
+    proof: Option<HostProof>,
+    label: String,
 }
 
 impl Sender {
-    /// A server or a client, with the host token that it has shown.
-    pub fn new(is_server: bool, proof: Option<HostProof>) -> Self {
-        if is_server { Self::Server(proof) } else { proof.map_or(Self::Client, Self::Host) }
+    /// A server of this datacenter that has shown no host token. It may be the one that answers.
+    pub const SERVER: Self = Self { is_server: true, proof: None, label: String::new() };
+    /// A client that has shown no host token.
+    pub const CLIENT: Self = Self { is_server: false, proof: None, label: String::new() };
+
+    /// A server or a client, with the host token that it has shown, and its name or IP address.
+    pub const fn new(is_server: bool, proof: Option<HostProof>, label: String) -> Self {
+        Self { is_server, proof, label }
     }
 
     /// Whether the agent is a server of this datacenter.
     pub const fn is_server(&self) -> bool {
-        matches!(self, Self::Server(_))
+        self.is_server
     }
 
     pub(super) const fn proof(&self) -> Option<&HostProof> {
-        match self {
-            Self::Client => None,
-            Self::Host(proof) => Some(proof),
-            Self::Server(proof) => proof.as_ref(),
-        }
+        self.proof.as_ref()
+    }
+
+    /// What the journal calls an agent without a host token. No permission may depend on it.
+    pub(crate) fn label(&self) -> &str {
+        &self.label
     }
 
     /// The number that identifies the agent's host in the certificates of its services.

@@ -59,7 +59,7 @@ fn a_changed_entry_in_the_database_is_noticed() {
     disk.write(&[Write { entries: entries(2, 1, 1, 500), ..image().to_write() }]).unwrap();
     drop(disk);
     let mut bytes = std::fs::read(&path).unwrap();
-    let database = &mut bytes[journal::BYTES as usize..];
+    let database = &mut bytes[wal::BYTES as usize..];
     let at = database.windows(500).position(|data| data == [2; 500]).unwrap();
     database[at + 250] ^= 1;
     std::fs::write(&path, bytes).unwrap();
@@ -68,7 +68,7 @@ fn a_changed_entry_in_the_database_is_noticed() {
 }
 
 #[test]
-fn damage_in_the_middle_of_the_journal_is_noticed() {
+fn damage_in_the_middle_of_the_wal_is_noticed() {
     let (_dir, path, mut disk) = new_disk();
     disk.write(&[image().to_write()]).unwrap();
     let write = |n: u64| Write { entries: entries(n + 2, 1, 1, 40), ..Write::default() };
@@ -77,7 +77,7 @@ fn damage_in_the_middle_of_the_journal_is_noticed() {
     let load = || Disk::open(&path).unwrap().load().map(|image| image.unwrap().entries.len());
     assert_eq!(load().unwrap(), 9);
     let bytes = std::fs::read(&path).unwrap();
-    let end = bytes[..journal::BYTES as usize].iter().rposition(|b| *b != 0).unwrap();
+    let end = bytes[..wal::BYTES as usize].iter().rposition(|b| *b != 0).unwrap();
     let damaged = |at: usize| {
         let mut bytes = bytes.clone();
         bytes[at] ^= 1;
@@ -199,7 +199,7 @@ proptest! {
             let hard = Some(HardState { term, vote: 1, commit: model.base.index });
             let write = match kind {
                 0..4 => Write { entries: entries(first, a, term, 40), hard, ..Write::default() },
-                // Large entries, which overflow the journal.
+                // Large entries, which overflow the WAL.
                 4 => Write { entries: entries(first, a, term, 99_000), ..Write::default() },
                 5 => {
                     drop(disk);
@@ -241,7 +241,7 @@ fn the_log_is_shortened_in_small_steps_and_faster_than_it_grows() {
 }
 
 #[test]
-fn servers_with_the_same_writes_seldom_empty_their_journals_together() {
+fn servers_with_the_same_writes_seldom_empty_their_wals_together() {
     let [first, second] = [1, 2].map(|n| {
         let (_dir, _, mut disk) = new_disk();
         let mut image = image();
@@ -250,7 +250,7 @@ fn servers_with_the_same_writes_seldom_empty_their_journals_together() {
         let empties = |index: &u64| {
             let write = Write { entries: entries(*index, 1, 1, 400), ..Write::default() };
             disk.write(&[write]).unwrap();
-            disk.parts.as_ref().unwrap().journal.as_ref().unwrap().end == 0
+            disk.parts.as_ref().unwrap().wal.as_ref().unwrap().end == 0
         };
         Vec::from_iter((2..400).filter(empties))
     });
@@ -259,7 +259,7 @@ fn servers_with_the_same_writes_seldom_empty_their_journals_together() {
 }
 
 #[test]
-fn later_votes_and_entries_replace_earlier_ones_when_the_journal_is_emptied() {
+fn later_votes_and_entries_replace_earlier_ones_when_the_wal_is_emptied() {
     let (_dir, _, mut disk) = new_disk();
     let mut model = image();
     disk.write(&[model.to_write()]).unwrap();

@@ -18,7 +18,7 @@ use crate::{
     intentions::{ALL, Intention},
     mesh::{self, Settings},
     shape,
-    state::{Entry, State, migration::UNACCEPTED_LOSS, own::key},
+    state::{Entry, Op, State, migration::UNACCEPTED_LOSS, own::key},
     text::reader::{self, BodyError},
 };
 
@@ -278,6 +278,18 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Handled<bool> {
     })
 }
 
+/// The operation that undoes a change of the config entry `KIND/NAME`: it writes the `old` fields,
+/// or deletes the entry.
+pub(super) fn restore(
+    cx: &PlanContext<'_>,
+    id: &str,
+    old: Option<Value>,
+) -> Result<Vec<Op>, Managed> {
+    let (kind, name) = id.split_once('/').unwrap_or((id, ""));
+    permit(cx, kind, name, Access::Write)?;
+    Ok(vec![old.map_or_else(|| delete(key("config", id)), |old| cx.put("config", id, &old))])
+}
+
 /// Validates a config entry from an agent's configuration file. `body` is the entry in JSON.
 ///
 /// # Errors
@@ -288,7 +300,7 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
         acls: &AclState::default(),
         who: &Who::unrestricted(),
         secret: "",
-        sender: &Sender::Server(None),
+        sender: &Sender::SERVER,
         now: 0,
         reset: None,
         primary: None,

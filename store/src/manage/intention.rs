@@ -307,6 +307,34 @@ pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
     remove_source(cx, rule)
 }
 
+/// The operations that undo a change: they write the intention `old` under its former ID, or delete
+/// the intention. Unless it `is_alone` in its transaction, no other intention is rewritten, because
+/// two check-and-sets of one record would fail forever.
+pub(super) fn restore(
+    cx: &PlanContext<'_>,
+    id: &str,
+    old: Option<Stored>,
+    is_alone: bool,
+) -> Result<Vec<Op>, Managed> {
+    let now = cx.acls.intentions().get(id);
+    if let Some(now) = now {
+        permit(cx, &now.destination)?;
+    }
+    let Some(mut old) = old else {
+        let Some(now) = now else { return Ok(Vec::new()) };
+        let heir = if is_alone { leave_entry(cx, now) } else { None };
+        return Ok(delete_ops(cx, now).into_iter().chain(heir).collect());
+    };
+    permit(cx, &old.rule.destination)?;
+    let other = cx.acls.intentions().exact(&old.rule.source, &old.rule.destination);
+    if let Some(other) = other.filter(|other| other.id != id) {
+        let body = format!("a newer intention is in the way; delete it first: {}", other.shown());
+        return Err(Managed { status: 409, body });
+    }
+    id.clone_into(&mut old.rule.id);
+    Ok(store(cx, now, old))
+}
+
 /// The names in the parameters `source` and `destination`.
 fn wanted(request: &Manage) -> Result<(&str, &str), Managed> {
     let name = |name: &str| {

@@ -133,13 +133,22 @@ fn refuse_read_only(id: &str) -> Result<(), Managed> {
     if id == READ_ONLY { Err(Managed::failed(what)) } else { Ok(()) }
 }
 
-pub(super) fn delete(cx: &PlanContext<'_>, id: &str) -> Planned {
+/// Fails if the cluster needs a policy, so that it must not be deleted (`None`) or become `new`.
+pub(super) fn check_replacement(
+    cx: &PlanContext<'_>,
+    id: &str,
+    new: Option<&Policy>,
+) -> Result<(), Managed> {
     refuse_read_only(id)?;
-    if id == MANAGEMENT {
+    if id == MANAGEMENT && new.is_none() {
         return Err(Managed::failed(
             "Delete operation not permitted on the builtin global-management policy",
         ));
     }
-    check_policy(cx, id, None)?;
+    check_policy(cx, id, new)
+}
+
+pub(super) fn delete(cx: &PlanContext<'_>, id: &str) -> Planned {
+    check_replacement(cx, id, None)?;
     remove(cx, "policy", id)
 }

@@ -13,6 +13,7 @@ use crate::{
     access::{AclState, Denied, Sender, Who},
     authority::{Made, Order},
     debug::shows,
+    journal::Selection,
     login,
     state::{
         Attempt, Entry, Key, Op, SessionId, State,
@@ -126,6 +127,8 @@ pub(crate) enum Plan {
     Pass(String),
     /// Transfer leadership to the given server, or to any suitable one.
     HandOver(Option<NodeId>),
+    /// Answer once the journal has an entry for this selection, or its time to wait is over.
+    Watch(Box<Selection>),
     /// Apply these operations to the internal records, and then answer.
     Write(Vec<Op>, Then),
 }

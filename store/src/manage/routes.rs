@@ -15,7 +15,7 @@ use super::{
         invitation::{self, InvitationTerms},
         key_rotation,
     },
-    intention, legacy_acl, login, method, migration, names, oidc,
+    intention, journal, legacy_acl, login, method, migration, names, oidc,
     operation::{self, Handled, Step},
     pair, policy, primary, query,
     request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, delete, done},
@@ -33,6 +33,7 @@ use crate::{
         Need, records,
     },
     authority::{Account, AcmeLeaf},
+    journal::{Cursor, Page, Selection, UndoStep},
     pairs::Sighting,
     state::{
         Key,
@@ -147,6 +148,18 @@ routes! {
     ReadAutopilot {} -> Value, Agents =
     GET "/v1/operator/autopilot/configuration" Operator(Read), Shows, Stays, Servers, Here =>
         |cx, _| autopilot::read(cx.state).map(Step::Plan), "how these servers replace each other";
+    /// Reads a page of the journal of changes, or waits for one.
+    ReadJournal { selection: Selection as json } -> Page, Agents =
+    GET "/v1/quorate/journal" Token, Shows, Stays, Cluster, Here =>
+        |cx, _| journal::read::plan(cx, selection).map(Step::Plan), "";
+    /// Reads a page of the steps that undo a write, with the cursor of the next page.
+    PreviewUndo { selection: Selection as json } -> (Vec<UndoStep>, Option<Cursor>), Agents =
+    GET "/v1/quorate/journal/undo" Token, Shows, Copied, Cluster, Here =>
+        |cx, _| journal::undo::preview(cx, &selection), "";
+    /// Undoes a write of records, by its ID and whether later changes are overwritten.
+    UndoRecords { write: (u64, bool) as json } -> usize, Agents =
+    PUT "/v1/quorate/journal/undo" Token, Updates, Copied, Replicated, Here =>
+        |cx, _| journal::undo::records(cx, write.0, write.1), "";
     /// Signs a leaf certificate for a service.
     // `host` is a number that identifies the requesting host. It goes into the certificate, which
     // can thus be revoked together with the host's token. It counts only if the agent has not shown
@@ -487,6 +500,12 @@ routes! {
         |cx, r| legacy_acl::read(cx, &r.item), "such a token, by its secret";
     GET "/v1/acl/list" Acl(Write), ShowsSecret, Repeatable, Acls, Both =>
         |cx, _| legacy_acl::list(cx), "all such tokens, with their secrets";
+    GET "/v1/quorate/journal/settings" Operator(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| journal::settings::read(cx), "what the journal of changes keeps";
+    PUT "/v1/quorate/journal/settings" Acl(Write), Changes, Stays, Cluster, Here =>
+        journal::settings::write, "change `KeepValues`, `ExcludedPrefixes` or `KVBytes`";
+    DELETE "/v1/quorate/journal/values" Operator(Write), Changes, Stays, Cluster, Here =>
+        journal::settings::purge, "purge old values; `?key=`, `?prefix=` or `?id=`";
     GET "/v1/quorate/invitations" Acl(Read), Shows, Stays, Cluster, Here =>
         |cx, _| invitation::list(cx), "all invitations";
     DELETE "/v1/quorate/invitation/{id}" Acl(Write), Deletes, Stays, Cluster, Here =>

@@ -6,6 +6,7 @@ mod clients;
 mod connections;
 mod hosts;
 mod invitations;
+mod journal;
 mod limits;
 mod operations;
 mod pairs;
@@ -121,7 +122,9 @@ impl Cluster {
             planned = plan(&self.plan_context(&who, secret), &request);
         }
         let managed = match planned {
-            Plan::Ask(_) | Plan::Pass(_) | Plan::HandOver(_) => panic!("{planned:?}"),
+            Plan::Ask(_) | Plan::Pass(_) | Plan::HandOver(_) | Plan::Watch(_) => {
+                panic!("{planned:?}")
+            }
             Plan::Answer(managed) => managed,
             Plan::Write(ops, then) => {
                 self.apply(ops);
@@ -169,7 +172,7 @@ impl Cluster {
             acls,
             who,
             secret,
-            sender: &crate::access::Sender::Server(None),
+            sender: const { &crate::access::Sender::SERVER },
             now: NOW,
             reset,
             primary,

@@ -42,7 +42,7 @@ struct LeaderTimestamp {
 /// The clock against which the deadlines of KV keys are compared. Times are in milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryClock {
-    wall: u64,
+    pub(super) wall: u64,
     monotonic: u64,
     /// What to add to the monotonic time to get [`ExpiryClock::now`]. While this is `None`, the
     /// wall clock is used directly.

@@ -10,7 +10,11 @@ use raft::{
 use serde::{Deserialize, Serialize};
 
 use super::{Output, Replica};
-use crate::state::{Command, Outcome, SessionId};
+use crate::{
+    journal::Author,
+    state::{Command, Outcome, SessionId, journal::Stamp},
+    versions::JOURNAL,
+};
 
 /// Ticks after which the leader repeats an unanswered round of heartbeats, by which it confirms its
 /// leadership for reads.
@@ -121,6 +125,31 @@ impl Replica {
     /// Proposes a command for the Raft log. The reply carries `ticket`, and is a refusal if this
     /// server is not the leader.
     pub fn propose(&mut self, ticket: Ticket, command: &Command) {
+        self.propose_as(ticket, command, &Author::default());
+    }
+
+    /// Like [`Replica::propose`], with the author for the journal.
+    pub(crate) fn propose_as(&mut self, ticket: Ticket, command: &Command, author: &Author) {
+        if !self.keeps_journal() {
+            return self.append(ticket, command, None);
+        }
+        let stamp = Stamp::new(self.clock.wall, author);
+        if matches!(command, Command::Restore { is_last: true, .. }) {
+            self.append(Ticket::NONE, &Command::Keys(Vec::new()), Some(&stamp));
+        }
+        self.append(ticket, command, Some(&stamp));
+    }
+
+    /// Whether writes get stamps. The journal begins once no server is known to be too old for it.
+    /// From then on only this server's version counts, so that no member can turn the journal off.
+    fn keeps_journal(&self) -> bool {
+        let is_old = |node: NodeId| self.versions.get(&node).map(|version| *version < JOURNAL);
+        let has_old = || self.state.servers().iter().any(|(_, s)| is_old(s.node) == Some(true));
+        is_old(self.identity.node) == Some(false)
+            && (self.state.journal().has_begun() || !has_old())
+    }
+
+    fn append(&mut self, ticket: Ticket, command: &Command, stamp: Option<&Stamp>) {
         if !self.is_leader() || self.has_stopped {
             return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
         }
@@ -134,7 +163,8 @@ impl Replica {
         if raft.raft.lead_transferee.is_some() {
             return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
         }
-        if !self.flow.append(raft, command.to_bytes()) {
+        let stamped = stamp.and_then(|stamp| command.stamped(stamp));
+        if !self.flow.append(raft, stamped.as_ref().unwrap_or(command).to_bytes()) {
             return self.reply(ticket, Reply::Refused(Refusal::Busy));
         }
         let index = raft.raft.raft_log.last_index();

@@ -372,7 +372,7 @@ impl<C> Server<C> {
         let Some(state) = self.state() else { return Vec::new() };
         let who = Who::unrestricted();
         let caller = Caller::Anybody;
-        let cx = self.plan_context(state, &who, &caller, &Sender::Server(None));
+        let cx = self.plan_context(state, &who, &caller, const { &Sender::SERVER });
         let random = |n: u64| {
             let hasher = SipHasher13::new_with_keys(self.settings.seed, n);
             let parts = [0, 1, 2, 3_u64].map(|part| hasher.hash(&part.to_le_bytes()).to_le_bytes());

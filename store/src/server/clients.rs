@@ -133,8 +133,9 @@ impl<C> Server<C> {
             Request::Write(mut command) => {
                 command.set_time(replica.set_clocks(wall, monotonic));
                 replica.prepare(&mut command, wall);
+                let author = self.author(&who, &client.sender);
                 let pending = Pending::Write(client, who, weight_of(&command));
-                return self.await_write(pending, &command);
+                return self.await_change(pending, &command, &author);
             }
             Request::Renew(session) => {
                 let renew = |replica: &mut Replica, ticket| replica.renew(ticket, session);
@@ -242,6 +243,7 @@ impl<C> Server<C> {
                 Response::Unknown
             }
             (Plan::Pass(datacenter), _) => Response::AskPrimary(datacenter),
+            (Plan::Watch(selection), _) => return self.watch(client, caller, selection),
             (Plan::HandOver(to), _) => {
                 let index = state.index();
                 let is_begun = self.running().is_some_and(|replica| replica.hand_over(to));
@@ -253,8 +255,9 @@ impl<C> Server<C> {
                 if let Some(Attempt { name, .. }) = request.attempt {
                     ops.push(name.to_op(&serde_json::to_string(&then).unwrap_or_default()));
                 }
+                let author = self.author(&who, &client.sender);
                 let pending = Pending::Manage(client, caller, request, then);
-                return self.await_write(pending, &Command::Own(ops));
+                return self.await_change(pending, &Command::Own(ops), &author);
             }
         };
         self.reply(client, response);
@@ -340,6 +343,7 @@ impl<C> Server<C> {
         for waiting in self.waiting.wake(&changes) {
             self.answer(waiting);
         }
+        self.answer_watchers(is_serving);
         if !is_serving {
             for waiting in self.waiting.take_consistent() {
                 self.reply(waiting.client, Response::NotLeader);

@@ -41,7 +41,7 @@ impl<C> Server<C> {
     /// Handles a request of this server's own agent. If the server stops before it has answered,
     /// `client` is dropped without a reply.
     pub fn request(&mut self, call: Call, client: C) {
-        self.request_from(Sender::Server(None), call, client);
+        self.request_from(Sender::SERVER, call, client);
     }
 
     /// Like [`Server::request`], for a request of any agent.

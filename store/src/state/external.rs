@@ -30,7 +30,7 @@ use crate::encoding::{decode, decode_all, encode};
 
 /// The key prefix of the records. The ID of a service or check begins with its node's name, so all
 /// records of a node are adjacent.
-const RECORDS: &str = "external/";
+pub(super) const RECORDS: &str = "external/";
 /// The key prefix of an index by node ID, with an empty entry `ID/NAME` for each node that has an
 /// ID.
 const NODE_IDS: &str = "external-id/";
@@ -116,7 +116,7 @@ fn place(key: &RecordKey) -> Key {
     format!("{RECORDS}{}\0{}", key.id(), key.kind.0).into()
 }
 
-fn record(place: &str, entry: &Entry) -> Option<SharedRecord> {
+pub(super) fn record(place: &str, entry: &Entry) -> Option<SharedRecord> {
     let (id, kind) = place.strip_prefix(RECORDS)?.rsplit_once('\0')?;
     let key = RecordKey::new(RecordKind(kind.parse().ok()?), id).ok()?;
     Some(SharedRecord { key, number: entry.flags, body: decode(&entry.value)? })
@@ -126,6 +126,11 @@ pub(crate) fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
     let place = place(key);
     let found = own.get(&place).and_then(|entry| record(&place, entry));
     found.unwrap_or_else(|| SharedRecord { key: key.clone(), number: 0, body: None })
+}
+
+/// The name of a stored node or service, which is the first field of its record.
+pub(super) fn stored_name(own: &Table, kind: RecordKind, id: &str) -> Option<String> {
+    decode(&stored(own, &RecordKey::new(kind, id).ok()?).body?)
 }
 
 /// Whether an external node, or one of these checks on it, was deregistered and has left a
@@ -161,7 +166,7 @@ pub(crate) fn page(own: &Table, after: Option<&RecordKey>) -> Vec<SharedRecord> 
 
 /// The ID that an encoded record has as its second field: a node's node ID, or a check's service
 /// ID.
-fn reference(body: Option<&Body>) -> String {
+pub(super) fn reference(body: Option<&Body>) -> String {
     body.and_then(|body| decode::<(String, String)>(body)).unwrap_or_default().1
 }
 

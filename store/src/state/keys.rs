@@ -257,8 +257,16 @@ pub(super) struct Locking<'a> {
 /// The results of all operations, or the position and the reason of each one that failed.
 pub(super) type Results = Result<Vec<Found>, Vec<(u32, Refused)>>;
 
-/// The previous entry of each changed key, for rolling a transaction back.
-type Undo = Vec<(Key, Option<Entry>)>;
+/// A key as it was before a change, for rolling a transaction back, and for the journal.
+#[derive(Debug)]
+pub(super) struct Replaced {
+    pub(super) key: Key,
+    pub(super) entry: Option<Entry>,
+    /// When the key was to expire, in milliseconds since 1970.
+    pub(super) expires: Option<u64>,
+}
+
+type Undo = Vec<Replaced>;
 
 impl Table {
     /// Number of keys.
@@ -373,7 +381,7 @@ impl Table {
         index: u64,
         ops: Vec<Op>,
         locking: Locking<'_>,
-        changed: &mut Vec<Key>,
+        changed: &mut Undo,
     ) -> Results {
         let mut found = Vec::new();
         let mut refused = Vec::new();
@@ -397,21 +405,28 @@ impl Table {
         }
         if refused.is_empty() {
             ends.iter().for_each(|(key, end)| self.expiry.set(key, *end));
-            undo.iter().for_each(|(key, _)| self.forget_time_if_deleted(key));
-            changed.extend(undo.into_iter().map(|(key, _)| key));
+            undo.iter().for_each(|old| self.forget_time_if_deleted(&old.key));
+            match changed.is_empty() {
+                true => *changed = undo,
+                false => changed.extend(undo),
+            }
             return Ok(found);
         }
         // The rollback leaves new tombstones in place, so `last_write` must still cover them.
-        let tombstones = undo.iter().map(|(key, _)| self.deleted(key).index);
+        let tombstones = undo.iter().map(|old| self.deleted(&old.key).index);
         let last_write = tombstones.fold(last_write, u64::max);
-        while let Some((key, before)) = undo.pop() {
-            match before {
+        while let Some(Replaced { key, entry, .. }) = undo.pop() {
+            match entry {
                 Some(entry) => self.put(key, entry),
                 None => drop(self.take(&key)),
             }
         }
         self.last_write = last_write;
         Err(refused)
+    }
+
+    fn replaced(&self, key: Key, entry: Option<Entry>) -> Replaced {
+        Replaced { expires: self.expiry.of(&key), key, entry }
     }
 
     fn forget_time_if_deleted(&mut self, key: &Key) {
@@ -421,13 +436,14 @@ impl Table {
     }
 
     /// Deletes the keys that have expired at `now`, in milliseconds since 1970, and returns them.
-    pub(super) fn expire(&mut self, index: u64, now: u64) -> Vec<Key> {
+    pub(super) fn expire(&mut self, index: u64, now: u64) -> Vec<Replaced> {
         let over: Vec<Key> = self.expiry.over(now).take(MAX_EXPIRED_PER_ENTRY).cloned().collect();
+        let mut deleted = Undo::new();
         for key in &over {
-            self.delete(index, key.clone(), &mut Undo::new());
+            self.delete(index, key.clone(), &mut deleted);
             self.expiry.set(key, None);
         }
-        over
+        deleted
     }
 
     /// Carries out a read or a check. For a write, it returns [`Found::Nothing`].
@@ -526,7 +542,7 @@ impl Table {
         // As in Consul, a write that leaves the entry unchanged does not raise its modify index.
         if old.as_ref() != Some(&new) {
             new.modify_index = index;
-            undo.push((key.clone(), old));
+            undo.push(self.replaced(key.clone(), old));
             self.put(key.clone(), new.clone());
         }
         Ok(Found::Changed(key, new.without_value()))
@@ -541,7 +557,7 @@ impl Table {
         self.entries.insert(key, entry);
     }
 
-    fn take(&mut self, key: &Key) -> Option<Entry> {
+    pub(super) fn take(&mut self, key: &Key) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
         if let Some(session) = entry.session {
             self.locks.remove(&(session, key.clone()));
@@ -553,7 +569,7 @@ impl Table {
         let Some(entry) = self.take(&key) else { return };
         self.deleted.insert(key.clone(), Deleted { index, lock_index: entry.lock_index });
         self.last_write = self.last_write.max(index);
-        undo.push((key, Some(entry)));
+        undo.push(self.replaced(key, Some(entry)));
         if self.deleted.len() > MAX_TOMBSTONES {
             let mut all: Vec<u64> = self.deleted.values().map(|d| d.index).collect();
             all.sort_unstable();
@@ -567,15 +583,21 @@ impl Table {
     }
 
     /// Releases all locks of a session that has ended. Returns their keys.
-    pub(super) fn release(&mut self, index: u64, session: &Session) -> Vec<Key> {
+    pub(super) fn release(
+        &mut self,
+        index: u64,
+        session: &Session,
+        changed: &mut Undo,
+    ) -> Vec<Key> {
         let held = self.locks.range((session.id, Key::from(""))..);
         let held = held.take_while(|(id, _)| *id == session.id).map(|(_, key)| key.clone());
         let held: Vec<Key> = held.collect();
         for key in &held {
             match session.behavior {
-                Behavior::Delete => self.delete(index, key.clone(), &mut Undo::new()),
+                Behavior::Delete => self.delete(index, key.clone(), changed),
                 Behavior::Release => {
                     if let Some(entry) = self.take(key) {
+                        changed.push(self.replaced(key.clone(), Some(entry.clone())));
                         let free = Entry { session: None, modify_index: index, ..entry };
                         self.put(key.clone(), free);
                     }

@@ -12,7 +12,8 @@ use super::{
     appendix::{self, HAS_APPENDIX},
     external::{self, Change, Verdict, is_change},
     import::{self, IMPORT, Record},
-    keys::{Entry, Locking, Op, Outcome, Results, Table, Verb, set},
+    journal::{Journal, Stamp, Touched},
+    keys::{Entry, Locking, Op, Outcome, Replaced, Results, Table, Verb, set},
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
@@ -24,6 +25,7 @@ use super::{
 };
 use crate::{
     encoding::{decode_all, encode},
+    journal::Author,
     versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED, WHOLE_RESTORES},
 };
 
@@ -118,6 +120,9 @@ pub struct State {
     pub(super) named: Named,
     #[serde(skip)]
     pub(super) index_offset: u64,
+    /// Serde skips the journal, because snapshots have it among the internal records.
+    #[serde(skip)]
+    pub(super) journal: Journal,
 }
 
 impl State {
@@ -151,6 +156,15 @@ impl State {
     /// and the snapshots that they save contain only a part of them.
     pub const fn own(&self) -> &Table {
         &self.own
+    }
+
+    pub(crate) const fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Whether no key and no internal record was ever written.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.keys == Table::default() && self.own == Table::default()
     }
 
     /// Whether Consul owns the data, during a live migration.
@@ -234,15 +248,18 @@ impl State {
     pub(crate) fn continue_alone(&mut self, index: u64, node: quorate_core::NodeId, disk: u64) {
         self.index = index;
         self.servers.reduce_to(node, disk);
+        self.journal.recover(self.client_index());
     }
 
     /// Applies the entry at this index.
-    pub fn apply(&mut self, index: u64, command: Command) -> (Outcome, Changes) {
+    pub fn apply(&mut self, index: u64, mut command: Command) -> (Outcome, Changes) {
         self.index = index;
         let index = self.client_index();
+        let stamp = self.take_stamp(&mut command);
+        let mut touched = Touched::default();
         let mut changes = Changes::default();
         let outcome = match command {
-            Command::Keys(ops) => self.run(false, ops, &mut changes),
+            Command::Keys(ops) => self.run(false, ops, &mut touched),
             Command::CreateSession(session) => {
                 self.sessions.create(index, *session);
                 changes.sessions = true;
@@ -252,41 +269,75 @@ impl State {
                 for id in sessions {
                     if let Some(session) = self.sessions.remove(index, id) {
                         changes.sessions = true;
-                        let keys = self.keys.release(index, &session);
+                        let keys = self.keys.release(index, &session, &mut touched.keys);
                         self.sessions.delay(index, &session, &keys);
-                        changes.keys.extend(keys);
                     }
                 }
                 delays.iter().for_each(|(key, since)| self.sessions.end_delay(key, *since));
                 Outcome::Done
             }
             Command::Restore { offset, part, is_last } => {
-                let outcome = self.restore(offset, part, is_last, &mut changes.own);
+                let outcome = self.restore(offset, part, is_last, &mut touched.own);
                 changes.all = is_last && outcome == Outcome::Done;
                 outcome
             }
             Command::Own(ops) => {
-                let outcome = self.run(true, ops, &mut changes);
+                let outcome = self.run(true, ops, &mut touched);
                 // Do not report changes of the records that tie sessions to hosts. No blocking
                 // query watches them, and each reported internal record costs an extra disk write.
-                changes.own.retain(|key| !key.starts_with(ANCHORS));
+                touched.own.retain(|old| !old.key.starts_with(ANCHORS));
                 outcome
             }
             Command::Expire(now) => {
-                changes.keys = self.keys.expire(index, now);
+                touched.keys = self.keys.expire(index, now);
                 Outcome::Done
             }
         };
+        changes.keys = touched.keys.iter().map(|old| old.key.clone()).collect();
+        changes.own = touched.own.iter().map(|old| old.key.clone()).collect();
+        match changes.all {
+            true => self.record_restore(stamp),
+            false => self.journal.record(index, stamp, touched, &self.keys, &self.own),
+        }
         (outcome, changes)
+    }
+
+    /// Removes the time and the author that [`Command::stamped`] has added. The first stamp begins
+    /// the journal.
+    fn take_stamp(&mut self, command: &mut Command) -> Option<Stamp> {
+        let index = self.client_index();
+        let stamp = match command {
+            Command::Keys(ops) | Command::Own(ops) => Stamp::take_from_ops(ops)?,
+            Command::End { delays, .. } => Stamp::take_from_delays(delays)?,
+            Command::Expire(now) => return Some(Stamp::new(*now, &Author::default())),
+            Command::Restore { .. } => return self.journal.stamp_at(index.saturating_sub(1)),
+            Command::CreateSession(_) => return None,
+        };
+        if !self.journal.has_begun() {
+            let is_new_cluster = self.is_unused();
+            self.journal.begin(index, &stamp, is_new_cluster, &self.own);
+        }
+        Some(stamp)
+    }
+
+    fn record_restore(&mut self, stamp: Option<Stamp>) {
+        let index = self.client_index();
+        self.journal.interrupt(index);
+        // A live migration imports Consul's data again and again. Only its last import counts.
+        if let Some(stamp) = stamp
+            && !self.is_migrating()
+        {
+            self.journal.record_restore(index, stamp);
+        }
     }
 
     /// Runs a transaction on the internal records (`is_own`) or on the KV keys. If it carries a
     /// write ID, its result is kept for retries.
-    fn run(&mut self, is_own: bool, mut ops: Vec<Op>, changes: &mut Changes) -> Outcome {
+    fn run(&mut self, is_own: bool, mut ops: Vec<Op>, touched: &mut Touched) -> Outcome {
         let write_id = Name::take(&mut ops);
         let result = match is_own {
-            true => self.run_own(ops, &mut changes.own),
-            false => self.run_keys(ops, changes),
+            true => self.run_own(ops, &mut touched.own),
+            false => self.run_keys(ops, touched),
         };
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
         if let Some((name, note)) = write_id {
@@ -295,12 +346,12 @@ impl State {
         outcome
     }
 
-    fn run_own(&mut self, ops: Vec<Op>, changed: &mut Vec<Key>) -> Results {
+    fn run_own(&mut self, ops: Vec<Op>, changed: &mut Vec<Replaced>) -> Results {
         self.own.run(self.index, ops, Locking { sessions: &self.sessions, floor: 0 }, changed)
     }
 
     /// Carries out operations on KV keys, and a change of external nodes: all or none.
-    fn run_keys(&mut self, mut ops: Vec<Op>, changes: &mut Changes) -> Results {
+    fn run_keys(&mut self, mut ops: Vec<Op>, touched: &mut Touched) -> Results {
         let change = match Change::take(&mut ops) {
             Some(None) => return Err(Vec::new()),
             decoded => decoded.flatten(),
@@ -310,10 +361,10 @@ impl State {
             ops.clear();
         }
         let locking = Locking { sessions: &self.sessions, floor: locks::floor(&self.own) };
-        let mut found = self.keys.run(self.client_index(), ops, locking, &mut changes.keys)?;
+        let mut found = self.keys.run(self.client_index(), ops, locking, &mut touched.keys)?;
         // The operations for external nodes cannot fail, because their conditions were just
         // computed from this same state.
-        let _ = self.run_own(own.unwrap_or_default(), &mut changes.own);
+        let _ = self.run_own(own.unwrap_or_default(), &mut touched.own);
         found.extend(verdict.as_ref().map(Verdict::to_found));
         Ok(found)
     }
@@ -323,7 +374,13 @@ impl State {
     /// A snapshot is too large for one log entry, and may be damaged. It is therefore validated as
     /// a whole before anything is replaced. Indexes never go back: the restored keys count as
     /// written by this entry.
-    fn restore(&mut self, offset: u64, part: Bytes, is_last: bool, own: &mut Vec<Key>) -> Outcome {
+    fn restore(
+        &mut self,
+        offset: u64,
+        part: Bytes,
+        is_last: bool,
+        own: &mut Vec<Replaced>,
+    ) -> Outcome {
         let flags = offset & restore::FLAGS;
         let offset = offset & !restore::FLAGS;
         if offset == 0 {
@@ -350,7 +407,7 @@ impl State {
     }
 
     /// Replaces the state by a complete snapshot or import, if that is valid.
-    fn install(&mut self, parts: Vec<Bytes>, flags: u64, own: &mut Vec<Key>) -> Outcome {
+    fn install(&mut self, parts: Vec<Bytes>, flags: u64, own: &mut Vec<Replaced>) -> Outcome {
         let keeps_acls = flags & KEEPS_ACLS != 0;
         if parts.first().is_some_and(|part| part.first() == Some(&IMPORT)) {
             return self.import(parts, flags, own);
@@ -382,7 +439,7 @@ impl State {
     /// During a live migration, an upload may arrive after the migration has moved on. So the
     /// import must then begin and end with the same fencing token (`Fence`), which must equal the
     /// modify index of the migration record. Outside a migration, it must have no such token.
-    fn import(&mut self, parts: Vec<Bytes>, flags: u64, changed: &mut Vec<Key>) -> Outcome {
+    fn import(&mut self, parts: Vec<Bytes>, flags: u64, changed: &mut Vec<Replaced>) -> Outcome {
         let mut fences = Vec::new();
         let last = import::read(parts.iter().cloned(), |record| {
             if let Record::Fence(fence) = record {
@@ -443,10 +500,16 @@ impl State {
     }
 
     /// The part of the state that goes into a snapshot for clients. The values are shared, not
-    /// copied.
+    /// copied. The journal stays out, because no purge could reach its old values there.
     pub(crate) fn public(&self) -> Self {
         let own = self.own.part(is_saved);
-        Self { own, restoring: Vec::new(), index_offset: 0, ..self.clone() }
+        Self {
+            own,
+            restoring: Vec::new(),
+            index_offset: 0,
+            journal: Journal::default(),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn with_servers(self, servers: Servers) -> Self {
@@ -470,9 +533,11 @@ impl State {
         earlier.iter().chain([last]).find_map(|part| part.first()) == Some(&super::import::IMPORT)
     }
 
-    /// Size of all keys and values in bytes, with those of a snapshot that is being restored.
+    /// Size of all keys and values in bytes, with those of a snapshot that is being restored, and
+    /// the whole MiB of the journal.
     pub(crate) fn size(&self) -> usize {
-        self.keys.size() + self.restoring()
+        let journal_mib = (self.journal.bytes() >> 20) as usize;
+        self.keys.size() + self.restoring() + (journal_mib << 20)
     }
 
     /// Size of the parts of a snapshot that is being restored, in bytes.
@@ -492,7 +557,8 @@ impl State {
     /// `take` gets each part, and whether it is the last one. It returns `false` to stop.
     pub fn to_parts(&self, size: usize, take: impl FnMut(Vec<u8>, bool) -> bool) {
         let parts = |format| Splitter { part: vec![format], size, take };
-        let own = &self.own;
+        let with_journal = self.journal.save(self.client_index(), &self.own);
+        let own = with_journal.as_ref().unwrap_or(&self.own);
         let expiry = self.keys.expiry();
         let has_new_rules = own.get(LOCK_FLOOR).is_some();
         // Use the oldest format that fits, so that older servers can read it. An error only means
@@ -586,6 +652,18 @@ impl Command {
                 *now_ms = now;
             }
         }
+    }
+
+    /// This command with its time and author. `None` if it has no place for them: an expiry has a
+    /// time and no author, and a restore takes the stamp of the log entry before it.
+    pub(crate) fn stamped(&self, stamp: &Stamp) -> Option<Self> {
+        let mut command = self.clone();
+        match &mut command {
+            Self::Keys(ops) | Self::Own(ops) => stamp.add_to_ops(ops),
+            Self::End { delays, .. } => stamp.add_to_delays(delays),
+            Self::CreateSession(_) | Self::Restore { .. } | Self::Expire(_) => return None,
+        }
+        Some(command)
     }
 
     /// The format byte of the encoded command. Older servers could decode some newer commands but

@@ -10,6 +10,7 @@ use serde::de::{self, Deserialize, DeserializeOwned};
 use super::{
     expiry::Expiry,
     import::{self, IMPORT, Record},
+    journal::Journal,
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
     own::{ACL_PREFIX, FIRST, Key},
@@ -45,6 +46,7 @@ impl State {
         state.named = Named::since(state.index);
         state.keys.expiry = expiry.unwrap_or_default();
         state.index_offset = index_offset.unwrap_or(0);
+        state.journal = Journal::load(state.client_index(), &mut state.own);
         Some(state)
     }
 

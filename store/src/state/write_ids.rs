@@ -43,7 +43,7 @@ impl Name {
         Op { key: key.into(), verb: Verb::GetTree }
     }
 
-    fn read(op: &Op) -> Option<(Self, &str)> {
+    pub(super) fn read(op: &Op) -> Option<(Self, &str)> {
         if op.verb != Verb::GetTree {
             return None;
         }

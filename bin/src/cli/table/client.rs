@@ -193,6 +193,29 @@ const HISTORY: &[Flag] = &[
     ),
     one("until", "time", "Show only the changes before this time, written as for -since."),
     one("node", "name", "Show only the changes on this node."),
+    one("key", "key", "Select the changes of this KV key."),
+    one("prefix", "prefix", "Select the changes of the KV keys with this prefix."),
+    one("kind", "kind", "Show only this kind of change, such as kv, intention, policy or token."),
+    one("author", "name", "Show only what this token did: its accessor ID, name or description."),
+    one("id", "number", "Select the change with this number."),
+    switch("values", "Show how the values have changed."),
+    switch("follow", "Print each new change in the journal, until interrupted."),
+    one("after", "cursor", "Continue after this Cursor from -format=json, or after this index."),
+    one("undo", "number", "Take back the change with this number, after showing the difference."),
+    switch("dry-run", "With -undo: only show the difference."),
+    switch("force", "With -undo: overwrite later changes. With -follow or -after: accept gaps."),
+    switch("purge", "Remove the old values of -key, -prefix or -id from the journal."),
+];
+
+const JOURNAL: &[Flag] = &[
+    switch("keep-values", "Keep old values, which an undo needs. With =false, all are purged."),
+    many(
+        "exclude",
+        "prefix",
+        "Keep no values of the KV keys with this prefix. May be repeated, and replaces the list. \
+         An empty prefix clears the list.",
+    ),
+    one("kv-mib", "number", "Memory for the changes of KV keys, from 1 to 128 MiB. Default 16."),
 ];
 
 const DOCTOR: &[Flag] = &[
@@ -414,7 +437,7 @@ pub(super) const ROWS: &[Spec] = &[
     ask("doctor", Ask::Doctor, &[DOCTOR, FORMAT, READ]),
     ask("event", Ask::Event, &[EVENT]).takes(Any("[payload]")),
     ask("force-leave", Ask::ForceLeave, &[PRUNE]).takes(Any("<name>")),
-    ask("history", Ask::History, &[HISTORY, READ]).takes(Any("[service]")),
+    ask("history", Ask::History, &[HISTORY, FORMAT, READ]).takes(Any("[service]")),
     ask("info", Ask::Info, &[]),
     run("keygen", Action::Keygen, &[]),
     ask("keyring", Ask::Keyring, &[KEYRING]),
@@ -434,6 +457,7 @@ pub(super) const ROWS: &[Spec] = &[
     ask("operator autopilot set-config", Ask::AutopilotChange, &[AUTOPILOT, READ]),
     ask("operator autopilot state", Ask::AutopilotState, &[FORMAT, READ]),
     ask("operator bootstrap status", Ask::BootstrapStatus, &[]),
+    ask("operator journal", Ask::JournalSettings, &[JOURNAL, READ]),
     ask("operator raft list-peers", Ask::RaftPeers, &[READ]),
     ask("operator raft recover", Ask::RaftRecover, &[]),
     ask("operator raft remove-peer", Ask::RaftRemove, &[REMOVE_PEER, READ]),

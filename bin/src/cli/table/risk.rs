@@ -60,7 +60,6 @@ impl Ask {
             | Self::CatalogServices
             | Self::Config(Config::List | Config::Read)
             | Self::Doctor
-            | Self::History
             | Self::Info
             | Self::Intention(Intention::Check | Intention::Get | Intention::List)
             | Self::Intention(Intention::Match | Intention::Suggest)
@@ -97,6 +96,8 @@ impl Ask {
             | Self::ForceLeave
             | Self::Hosts
             | Self::Intention(Intention::Create | Intention::Delete)
+            | Self::History
+            | Self::JournalSettings
             | Self::Keyring
             | Self::KvDelete
             | Self::Leave

@@ -45,7 +45,12 @@ impl Peer {
     }
 
     pub(super) fn sender(&self, view: &View) -> Sender {
-        Sender::new(self.is_server(view), self.host.clone())
+        let member = self.named.and_then(|id| view.by_id(id));
+        let label = match member.filter(|m| m.record.addr.ip() == self.ip) {
+            Some(member) => member.record.name.to_string(),
+            None => self.ip.to_string(),
+        };
+        Sender::new(self.is_server(view), self.host.clone(), label)
     }
 
     /// Whether the connection has outlived the agent's eviction: the agent is no enrolled host, and

@@ -303,7 +303,7 @@ async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
         (Request::Leave, Response::NotLeader),
     ] {
         assert_eq!(
-            ask_store(&store, store::access::Sender::Client, request.clone().into()).await,
+            ask_store(&store, store::access::Sender::CLIENT, request.clone().into()).await,
             want,
             "{request:?}"
         );

@@ -202,7 +202,9 @@ fn outnumber(c: &mut Cluster) -> Checked {
 /// lost, and retries.
 fn send_part(c: &mut Cluster, command: Command) -> Checked {
     let first = first_attempt(c)?;
-    let index = first.known + 1;
+    // An entry with the restore's author precedes the last part.
+    let is_last = matches!(command, Command::Restore { is_last: true, .. });
+    let index = first.known + 1 + u64::from(is_last);
     for doubts in choose(&mut c.draws, &[0..1, 0..2, 1..2]) {
         let attempt = Some(Attempt { doubts, ..first });
         let response = c.ask(Call { attempt, ..c.call(Request::Write(command.clone())) })?;

@@ -160,6 +160,7 @@ pub(super) fn run(seed: u64, mut draws: Draws) -> Result<Report, Violation> {
     }
     let possible = if size == 1 { &DRILLS[..FOR_ONE_SERVER] } else { &DRILLS };
     let mut drills: Vec<Drill<Cluster>> = vec![("startup", has_initial_settings)];
+    drills.push(("startup", shrink_journal));
     drills.extend((0..DRILLS_PER_RUN).map(|_| choose(&mut draws, possible)));
     let mut cluster = Cluster::new(draws, size, control);
     perform(&mut cluster, drills, settle)?;
@@ -175,6 +176,13 @@ fn has_initial_settings(c: &mut Cluster) -> Checked {
     let has_entry = c.state()?.own().tree("acl/config/").any(|(key, _)| key.ends_with("web"));
     ensure_eq!(has_entry, !c.control.entries.is_empty(), "the initial config entry");
     Ok(())
+}
+
+/// Scales the journal down like the log and the parts of snapshots. All servers must then also
+/// agree on which entries they drop.
+fn shrink_journal(c: &mut Cluster) -> Checked {
+    let settings = serde_json::json!({ "KVBytes": 16_384 });
+    c.manage("PUT /v1/quorate/journal/settings", &settings).map(drop)
 }
 
 fn settle(c: &mut Cluster) -> Checked {

@@ -65,7 +65,7 @@ fn append(first: u64, count: u64) -> Write {
 }
 
 #[test]
-fn the_journal_has_its_space_when_the_disk_is_full() {
+fn the_wal_has_its_space_when_the_disk_is_full() {
     let (file, mut disk) = disk_with(&image());
     file.0.lock().unwrap().is_full = true;
     disk.write(&[append(2, 3)]).unwrap();
@@ -97,26 +97,26 @@ fn a_small_snapshot_of_the_leader_replaces_all_parts_of_a_large_one() {
 }
 
 #[test]
-fn the_journal_joins_only_writes_that_continue_the_log() {
+fn the_wal_joins_only_writes_that_continue_the_log() {
     let (file, mut disk) = disk_with(&image());
     let clearing = Write { clears_log: true, ..append(9, 1) };
     for write in [append(2, 1), append(3, 2), clearing.clone()] {
         disk.write(&[write]).unwrap();
     }
-    let open = disk.parts().unwrap().journal.as_ref().unwrap();
-    let bytes = journal::read(&file, Some(open)).unwrap();
+    let open = disk.parts().unwrap().wal.as_ref().unwrap();
+    let bytes = wal::read(&file, Some(open)).unwrap();
     assert_eq!(Records { number: open.number, rest: &bytes }.joined(), [append(2, 3), clearing]);
 }
 
 #[test]
-fn all_of_the_journals_space_is_read_only_if_a_record_may_be_far_behind() {
+fn all_of_the_wals_space_is_read_only_if_a_record_may_be_far_behind() {
     // A small record, a large one that ends with zeros, and the rest of a record far behind.
     for (offset, number, is_whole) in [(0, 100_u32, false), (0, 100_000, true), (900_000, 1, true)]
     {
         let file = Sparse::default();
-        file.set_len(journal::BYTES).unwrap();
+        file.set_len(wal::BYTES).unwrap();
         file.write(offset, &number.to_le_bytes()).unwrap();
-        let bytes = journal::read(&file, None).unwrap();
-        assert_eq!(bytes.len() as u64 == journal::BYTES, is_whole, "{number}");
+        let bytes = wal::read(&file, None).unwrap();
+        assert_eq!(bytes.len() as u64 == wal::BYTES, is_whole, "{number}");
     }
 }

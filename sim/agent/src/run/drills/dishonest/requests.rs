@@ -169,7 +169,7 @@ fn kinds(known: &Knowledge, call: Call) -> impl Iterator<Item = Request> {
     std::iter::successors(Some(Request::Store(call.clone())), move |previous| {
         Some(match previous {
             Request::Store(_) => Request::Forward(leader, call.clone()),
-            Request::Forward(..) => Request::Relayed(Sender::Server(None), call.clone()),
+            Request::Forward(..) => Request::Relayed(Sender::SERVER, call.clone()),
             Request::Relayed(..) => Request::History(offer.clone()),
             Request::History(_) => Request::ForwardHistory(leader, offer.clone()),
             Request::ForwardHistory(..) => Request::Sign(Application {

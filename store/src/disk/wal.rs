@@ -1,12 +1,12 @@
-//! A write-ahead journal for recent writes, at the start of the server's file.
+//! A write-ahead log (WAL) for recent writes, at the start of the server's file.
 //!
 //! A transaction of the database writes many pages, even for a single log entry. Small writes are
-//! appended here instead. When the journal is full, one transaction moves its content into the
-//! database, and the journal starts over. All writes wait for that transaction, so to keep it short
-//! only the beginning of the journal's space is used. Versions up to 0.3 have used all of it.
+//! appended here instead. When the WAL is full, one transaction moves its content into the
+//! database, and the WAL starts over. All writes wait for that transaction, so to keep it short
+//! only the beginning of the WAL's space is used. Versions up to 0.3 have used all of it.
 //!
 //! A record consists of the length of its content (4 bytes), a checksum (4 bytes) and the content:
-//! a number that rises whenever the journal starts over, and writes. The database has the current
+//! a number that rises whenever the WAL starts over, and writes. The database has the current
 //! number, so that older records are ignored. An incomplete last record was never acknowledged.
 
 use std::io;
@@ -20,29 +20,29 @@ use crate::{
 };
 
 pub(super) const BYTES: u64 = 1 << 20;
-/// How much of the journal's space is used at most, in bytes. Moving this much into the database
+/// How much of the WAL's space is used at most, in bytes. Moving this much into the database
 /// takes about a millisecond.
 const USED_BYTES: u64 = 16 << 10;
 const HEAD_BYTES: usize = 8;
-/// The journal's space is examined in pieces of this size. The allocator would keep a buffer for
+/// The WAL's space is examined in pieces of this size. The allocator would keep a buffer for
 /// all of it, which is a third of an idle server's memory.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The write position in the current journal.
+/// The write position in the current WAL.
 #[derive(Debug)]
-pub(super) struct Journal {
-    /// Rises each time the journal is emptied into the database. Each record carries this number,
+pub(super) struct Wal {
+    /// Rises each time the WAL is emptied into the database. Each record carries this number,
     /// so that leftover records from before can be ignored.
     pub(super) number: u64,
     /// Where the next record begins.
     pub(super) end: u64,
-    /// The offset at which the journal counts as full.
+    /// The offset at which the WAL counts as full.
     limit: u64,
 }
 
-impl Journal {
-    /// An empty journal with a pseudo-random size limit. All servers get the same writes, so with
-    /// equal limits they would all pause to empty their journals at the same moment, and commits
+impl Wal {
+    /// An empty WAL with a pseudo-random size limit. All servers get the same writes, so with
+    /// equal limits they would all pause to empty their WALs at the same moment, and commits
     /// would stall.
     pub(super) fn new(number: u64, server: Option<NodeId>) -> Self {
         let chance = u32::from_le_bytes(checksum(&encode(&(number, server))));
@@ -69,11 +69,11 @@ impl Journal {
     }
 }
 
-/// Reads the journal's bytes up to the write position of `open`. If `open` is `None`, reads all the
+/// Reads the WAL's bytes up to the write position of `open`. If `open` is `None`, reads all the
 /// space that may have records.
-pub(super) fn read(blocks: &dyn Blocks, open: Option<&Journal>) -> io::Result<Vec<u8>> {
+pub(super) fn read(blocks: &dyn Blocks, open: Option<&Wal>) -> io::Result<Vec<u8>> {
     let length = match open {
-        Some(journal) => journal.end as usize,
+        Some(wal) => wal.end as usize,
         None if fits_first_piece(blocks)? => PIECE_BYTES,
         None => BYTES as usize,
     };
@@ -82,7 +82,7 @@ pub(super) fn read(blocks: &dyn Blocks, open: Option<&Journal>) -> io::Result<Ve
     Ok(bytes)
 }
 
-/// Whether nothing was ever written behind the first piece of the journal's space.
+/// Whether nothing was ever written behind the first piece of the WAL's space.
 fn fits_first_piece(blocks: &dyn Blocks) -> io::Result<bool> {
     let zeros = vec![0; PIECE_BYTES];
     let mut piece = zeros.clone();
@@ -105,8 +105,8 @@ fn fits_first_piece(blocks: &dyn Blocks) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Iterates over the journal records in `rest`. It stops at a record that is damaged, or that has
-/// another `number` because it is left over from before the journal was last emptied.
+/// Iterates over the WAL records in `rest`. It stops at a record that is damaged, or that has
+/// another `number` because it is left over from before the WAL was last emptied.
 #[derive(Clone, Copy)]
 pub(super) struct Records<'a> {
     pub(super) number: u64,
@@ -130,7 +130,7 @@ impl Iterator for Records<'_> {
 }
 
 impl Records<'_> {
-    /// All writes in the journal. Consecutive appends to the log are merged, so that the database
+    /// All writes in the WAL. Consecutive appends to the log are merged, so that the database
     /// applies them faster.
     pub(super) fn joined(self) -> Vec<Write> {
         let mut all: Vec<Write> = Vec::new();

@@ -1,0 +1,136 @@
+//! Reads entries of the journal, and prints them as text or as JSON lines.
+
+use std::{process::ExitCode, time::Duration};
+
+use jiff::{Timestamp, tz::TimeZone};
+use store::journal::{Entry, Page};
+use tokio::time::sleep;
+
+use super::diff;
+use crate::{
+    cli::parse::Parsed,
+    client::{
+        error::{CommandResult, Context as _, refuse},
+        http::{Client, HttpError},
+        request::{CHANGE_TIMEOUT, Parameters},
+    },
+    output,
+    text::{self, printable},
+};
+
+pub(super) const PATH: &str = "/v1/quorate/journal";
+pub(in crate::client) const READ_FAILED: &str = "Error reading the journal";
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Of one write's entries, a list shows this many.
+const SHOWN_PER_WRITE: usize = 5;
+
+pub(in crate::client) async fn read(
+    p: &Parsed,
+    client: &Client,
+    parameters: Parameters<'_>,
+) -> Result<Page, HttpError> {
+    let (_, body) = client.read(&p.with_query(PATH, parameters), CHANGE_TIMEOUT).await?;
+    Ok(serde_json::from_slice(&body)?)
+}
+
+fn time(entry: &Entry) -> Timestamp {
+    entry.time.parse().unwrap_or_default()
+}
+
+/// An entry as a line that is safe to print.
+pub(super) fn line(entry: &Entry) -> String {
+    let time = time(entry).to_zoned(TimeZone::system());
+    let text = printable(&entry.text, &[]);
+    format!("{}  change {}: {text}\n", time.strftime("%Y-%m-%d %H:%M:%S"), entry.id)
+}
+
+/// How much of the entries is printed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::client) enum Style {
+    /// Only the first entries of each write.
+    Brief,
+    Lines,
+    Differences,
+    Json,
+}
+
+/// The output for each write, with its time.
+pub(in crate::client) fn show(entries: &[Entry], style: Style) -> Vec<(Timestamp, String)> {
+    let one = |entry: &Entry| match style {
+        Style::Brief | Style::Lines => line(entry),
+        Style::Differences => {
+            line(entry) + &diff::between(entry.before.as_ref(), entry.after.as_ref())
+        }
+        Style::Json => text::json_line(entry),
+    };
+    let limit = if style == Style::Brief { SHOWN_PER_WRITE } else { usize::MAX };
+    let of_write = |write: &[Entry]| {
+        let mut out: String = write.iter().take(limit).map(one).collect();
+        if write.len() > limit {
+            out += &format!("    and more; see 'quorate history -id={}'\n", write[0].id);
+        }
+        (time(&write[0]), out)
+    };
+    entries.chunk_by(|a, b| a.id == b.id).map(of_write).collect()
+}
+
+/// Prints the entries after the cursor in `-after`, or else from now on. With `-follow`, it waits
+/// for further ones, also through a restart of the agent or an election.
+pub(in crate::client) async fn follow(
+    p: &Parsed,
+    client: &Client,
+    filters: Parameters<'_>,
+    style: Style,
+) -> CommandResult {
+    let is_endless = p.is_on("follow");
+    let mut cursor = match p.given("after") {
+        Some(cursor) => cursor.to_owned(),
+        None => {
+            let latest = read(p, client, &[("limit", Some("0"))]).await;
+            latest.context(READ_FAILED)?.cursor.to_string()
+        }
+    };
+    let mut is_failing = false;
+    loop {
+        let position = [
+            ("after", Some(cursor.as_str())),
+            ("wait", is_endless.then_some("10s")),
+            ("accept-gaps", p.is_on("force").then_some("true")),
+        ];
+        let page = match read(p, client, &[filters, &position].concat()).await {
+            Ok(page) => page,
+            Err(e @ (HttpError::Transport { .. } | HttpError::Status { code: 429 | 500, .. }))
+                if is_endless =>
+            {
+                if !std::mem::replace(&mut is_failing, true) {
+                    output::note(&format!("{READ_FAILED}, retrying: {e}\n"));
+                }
+                sleep(RETRY_PAUSE).await;
+                continue;
+            }
+            Err(HttpError::Status { code: 410, .. }) => {
+                return refuse(format!(
+                    "Error: the journal lacks changes after {cursor}, because they were too many \
+                     or too old, or a snapshot was restored; to go on with what is left, use \
+                     -after={cursor} -force"
+                ));
+            }
+            Err(e) => return Err(e).context(READ_FAILED),
+        };
+        is_failing = false;
+        let mut out = String::from(match style {
+            _ if !page.gap => "",
+            Style::Json => "{\"Gap\":true}\n",
+            _ => "Some changes are missing here.\n",
+        });
+        out.extend(show(&page.entries, style).into_iter().map(|(_, text)| text));
+        match output::write_out(&out) {
+            Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
+            written => written.context("Error writing the entries")?,
+        }
+        if !is_endless && !page.more {
+            return Ok(ExitCode::SUCCESS);
+        }
+        cursor = page.cursor.to_string();
+    }
+}

@@ -1,0 +1,13 @@
+//! The leader's answers about the journal of changes.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `settings` changes what the journal keeps, and purges old values.
+//! - `undo` takes a write back.
+//! - `read` selects entries, a page at a time.
+//! - `show` decides who may see an entry, and words it.
+
+pub(crate) mod read;
+pub(super) mod settings;
+mod show;
+pub(super) mod undo;

@@ -1,0 +1,127 @@
+//! A part of the journal with its own budget, and the rules for what it drops.
+//!
+//! A lane has two queues. The recent writes are complete, because watchers need every change. A
+//! busy program, or a token that wants to hide its tracks, can replace all of them within seconds.
+//! So a write that leaves that queue moves to a second one, in which each owner has a limited
+//! share. A busy owner soon fills its share, and from then on displaces nothing there.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::change::{Change, Write};
+use crate::journal::{Action, Place};
+
+/// The older writes get the budget of their lane divided by this number.
+const OLDER_DIVISOR: u64 = 4;
+/// One owner's share is the budget of the older writes divided by this number. A single write may
+/// take the share divided by this number.
+const SHARE_DIVISOR: u64 = 8;
+
+/// The part of a lane's budget that is for its recent writes.
+pub(super) const fn recent_budget(budget: u64) -> u64 {
+    budget - budget / OLDER_DIVISOR
+}
+
+/// Writes in the order of their indexes. Copies of the state share the writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Queue {
+    writes: VecDeque<Arc<Write>>,
+    bytes: u64,
+}
+
+impl Queue {
+    fn push(&mut self, write: Arc<Write>) {
+        self.bytes = self.bytes.saturating_add(write.bytes());
+        self.writes.push_back(write);
+    }
+
+    /// Removes the first write if the queue exceeds `limit`, or if that write precedes `oldest`.
+    fn pop_excess(&mut self, limit: u64, oldest: u64) -> Option<Arc<Write>> {
+        let is_full = self.bytes > limit;
+        let write = self.writes.pop_front_if(|write| is_full || write.written_at < oldest)?;
+        self.bytes = self.bytes.saturating_sub(write.bytes());
+        Some(write)
+    }
+
+    fn purge(&mut self, is_meant: &impl Fn(u64, &Change) -> bool) {
+        for write in &mut self.writes {
+            let index = write.index;
+            if !write.changes.iter().any(|change| is_meant(index, change)) {
+                continue;
+            }
+            let before = write.bytes();
+            let changes = Arc::make_mut(write).changes.iter_mut();
+            changes.filter(|change| is_meant(index, change)).for_each(Change::drop_values);
+            self.bytes = self.bytes.saturating_sub(before - write.bytes());
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lane {
+    older: Queue,
+    recent: Queue,
+    /// The bytes in `older`, by owner.
+    shares: BTreeMap<String, u64>,
+    /// The lane lists every change behind this place.
+    pub(super) complete_after: Place,
+}
+
+impl Lane {
+    pub(super) const fn bytes(&self) -> u64 {
+        self.older.bytes.saturating_add(self.recent.bytes)
+    }
+
+    pub(super) const fn queues(&self) -> [&VecDeque<Arc<Write>>; 2] {
+        [&self.older.writes, &self.recent.writes]
+    }
+
+    /// Adds a write. [`Lane::trim`] has to follow.
+    pub(super) fn append(&mut self, mut write: Write, budget: u64) {
+        write.shrink_to(recent_budget(budget));
+        write.changes.shrink_to_fit();
+        if write.changes.iter().any(|change| change.action() == Action::Bulk) {
+            self.complete_after = Place::end_of(write.index);
+        }
+        self.recent.push(Arc::new(write));
+    }
+
+    /// Drops what exceeds the budget, and what was written before the journal had the age `oldest`.
+    pub(super) fn trim(&mut self, budget: u64, oldest: u64) {
+        let older_budget = budget / OLDER_DIVISOR;
+        while let Some(write) = self.recent.pop_excess(recent_budget(budget), oldest) {
+            self.complete_after = self.complete_after.max(write.last_place());
+            self.keep_within_share(write, older_budget / SHARE_DIVISOR);
+        }
+        while let Some(write) = self.older.pop_excess(older_budget, oldest) {
+            let used = self.shares.remove(write.owner()).unwrap_or(0);
+            if used > write.bytes() {
+                self.shares.insert(write.owner().to_owned(), used - write.bytes());
+            }
+        }
+    }
+
+    fn keep_within_share(&mut self, mut write: Arc<Write>, share: u64) {
+        let used = self.shares.get(write.owner()).copied().unwrap_or(0);
+        if used >= share {
+            return;
+        }
+        Arc::make_mut(&mut write).shrink_to(share / SHARE_DIVISOR);
+        self.shares.insert(write.owner().to_owned(), used + write.bytes());
+        self.older.push(write);
+    }
+
+    /// Drops the values of the changes that `is_meant` selects, which also gets their index.
+    pub(super) fn purge(&mut self, is_meant: &impl Fn(u64, &Change) -> bool) {
+        self.recent.purge(is_meant);
+        self.older.purge(is_meant);
+        self.shares.clear();
+        for write in &self.older.writes {
+            *self.shares.entry(write.owner().to_owned()).or_default() += write.bytes();
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The journal of changes on real agents: authors, permissions, undo, watches and purges.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+    time::Duration,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+
+use crate::{
+    acl::tokens::{MANAGEMENT, ask, token},
+    enrollment::joining::Host,
+    support::{Agent, Lab, Output, eventually, lab},
+};
+
+const SOON: Duration = Duration::from_secs(60);
+const JOURNAL: &str = "/v1/quorate/journal";
+const APP: &str = r#"key_prefix "app/" { policy = "write" }"#;
+
+fn start(lab: &Lab) -> Agent {
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
+    let agent = lab.agent("n11", "127.0.0.11").server().arg(acl).start();
+    eventually("ACLs are on", SOON, || run(&agent, "acl token read -self").code == Some(0));
+    agent
+}
+
+/// Runs a command with the management token.
+fn run(agent: &Agent, line: &str) -> Output {
+    let flags = [format!("-token={MANAGEMENT}"), format!("-http-addr={}", agent.http())];
+    let mut words = Vec::from_iter(line.split(' '));
+    // `kv put` takes no flags behind its key.
+    let at = if words[0] == "kv" { 2 } else { words.len() };
+    words.splice(at..at, flags.iter().map(String::as_str));
+    crate::support::quorate(&words)
+}
+
+fn ok(agent: &Agent, line: &str) -> String {
+    let out = run(agent, line);
+    assert_eq!(out.code, Some(0), "{line}: {out:?}");
+    out.stdout
+}
+
+fn fails(agent: &Agent, line: &str, why: &str) {
+    let out = run(agent, line);
+    assert!(out.code == Some(1) && out.stderr.contains(why), "{line}: {out:?}");
+}
+
+fn send(agent: &Agent, secret: &str, method: &str, path: &str, body: &str) -> Value {
+    let (status, body) = ask(agent, secret, method, path, body);
+    assert_eq!(status, 200, "{path}: {body}");
+    serde_json::from_str(&body).unwrap_or_default()
+}
+
+fn entries(agent: &Agent, secret: &str, query: &str) -> Vec<Value> {
+    let page = send(agent, secret, "GET", &format!("{JOURNAL}?{query}"), "");
+    page["Entries"].as_array().unwrap().clone()
+}
+
+fn last_id(agent: &Agent) -> Value {
+    entries(agent, MANAGEMENT, "limit=1")[0]["ID"].clone()
+}
+
+/// The lines of a stream that are not mere cursors.
+fn follow(agent: &Agent, secret: &str, query: &str) -> impl Iterator<Item = Value> + use<> {
+    let mut stream = TcpStream::connect(agent.http()).unwrap();
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    let path = format!("{JOURNAL}?follow&token={secret}&{query}");
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
+    assert!(lines.next().unwrap().contains(" 200 "));
+    let lines = lines.take(50).filter_map(|line| serde_json::from_str::<Value>(&line).ok());
+    lines.filter(|line| line["ID"].is_u64() || line["Cursor"].is_null())
+}
+
+#[test]
+fn an_entry_names_its_token_and_host_after_a_restart() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let mut server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite(""));
+    let made =
+        s1.ok("acl token create -description=ann -policy-name=global-management -format=json");
+    let made: Value = serde_json::from_str(&made).unwrap();
+    let [secret, accessor] = ["SecretID", "AccessorID"].map(|name| made[name].as_str().unwrap());
+    s1.ok("intention create shop db");
+    c1.ok(&format!("intention delete -token={secret} shop db"));
+    s1.ok(&format!("acl token delete -id={accessor}"));
+    server.kill();
+    let _server = s1.start();
+    let sentence = format!("intention shop => db was deleted by ann (token {accessor}) on c1");
+    let shown = s1.ok(&format!("history -author={accessor}"));
+    assert!(shown.ends_with(&sentence) && shown.lines().count() == 1, "{shown}");
+    eventually("history has it", SOON, || s1.ok("history db").contains(&sentence));
+    eventually("why has it", SOON, || s1.run("why db").stderr.contains(&sentence));
+    let all = ["host", "token", "ca"]
+        .map(|kind| s1.ok(&format!("history -values -kind={kind}")))
+        .concat();
+    assert!(all.contains("enrolled host c1 was created"), "{all}");
+    assert!(!all.contains(secret) && !all.contains("PRIVATE KEY"), "{all}");
+}
+
+#[test]
+fn a_reader_sees_only_what_it_may_read_today() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let (app, _) = token(&agent, "app", APP);
+    ok(&agent, "kv put app/a old");
+    ok(&agent, "kv put hidden x");
+    let hidden = last_id(&agent);
+    ok(&agent, "intention create shop db");
+    let query = json!({ "Name": "q", "Token": app, "Service": { "Service": "db" } });
+    send(&agent, MANAGEMENT, "POST", "/v1/query", &query.to_string());
+    let node = r#"{"Node": "Ext", "Address": "10.0.0.1", "Service": {"Service": "db"}}"#;
+    send(&agent, MANAGEMENT, "PUT", "/v1/catalog/register", node);
+    send(&agent, &app, "PUT", "/v1/kv/app/%1b%5b2J%0a", "\x1b[31m");
+    let seen = entries(&agent, &app, "values");
+    assert_eq!(Vec::from_iter(seen.iter().map(|e| &e["Name"])), ["app/a", "app/\x1b[2J\n"]);
+    assert!(seen[0]["Author"] == json!({}) && seen[1]["Author"]["AccessorID"].is_string());
+    let author = &entries(&agent, MANAGEMENT, "key=app/a")[0]["Author"];
+    assert_eq!(author["Host"], "n11");
+    let by_admin = format!("author={}", author["AccessorID"].as_str().unwrap());
+    assert!(
+        entries(&agent, &app, &by_admin).is_empty() && entries(&agent, "", "values").is_empty()
+    );
+    assert_eq!(ask(&agent, &app, "PUT", &format!("{JOURNAL}/undo/{hidden}?dry-run"), "").0, 404);
+    let all =
+        ok(&agent, "history -values -kind=query") + &ok(&agent, "history -values -kind=token");
+    assert!(all.contains("+ Name: q") && !all.contains(&app) && !all.contains(MANAGEMENT), "{all}");
+    assert!(ok(&agent, "history -kind=external db").contains("service db on ext was created"));
+    assert!(!ok(&agent, "history -values -prefix=app/").contains('\x1b'));
+    ok(&agent, "acl policy delete -name=app");
+    assert!(entries(&agent, &app, "values").is_empty());
+}
+
+#[test]
+fn an_undo_of_keys_shows_the_difference_and_spares_later_changes() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let key = |n| json!({ "key": format!("app/{n}"), "flags": n, "value": STANDARD.encode("v") });
+    let file = lab.write("keys", &Value::from_iter((0..1200).map(key)).to_string());
+    ok(&agent, &format!("kv import @{}", file.display()));
+    ok(&agent, "kv put -ttl=9h app/ttl x");
+    let before = ok(&agent, "kv get -recurse app/");
+    ok(&agent, "kv delete -recurse app/");
+    let undo = format!("history -undo={}", last_id(&agent));
+    ok(&agent, "kv put app/999 later");
+    let shown = ok(&agent, &format!("{undo} -dry-run"));
+    let conflict = "key app/999 was changed again later\n    - later\n    + v\n    + (flags 999)\n";
+    assert!(shown.starts_with(conflict) && shown.ends_with("and 1101 more\n"), "{shown}");
+    fails(&agent, &undo, "1 of 1201 objects");
+    fails(&agent, &format!("{undo} -kind=policy"), "-kind has no effect");
+    assert_eq!(ok(&agent, "kv get -recurse app/"), "app/999:later\n");
+    assert!(ok(&agent, "kv revert -recurse app/").ends_with("Reverted 1100 more keys\n"));
+    assert_eq!(ok(&agent, "kv get app/999"), "later\n");
+    fails(&agent, "kv revert -recurse app/", "already back");
+    assert!(ok(&agent, &format!("{undo} -force")).contains("Undone: 1 of 1201"));
+    assert_eq!(ok(&agent, "kv get -recurse app/"), before);
+    assert!(ok(&agent, "kv get -detailed app/ttl").contains("ExpirationTime"));
+
+    ok(&agent, "kv put app/0 mistake");
+    assert_eq!(ok(&agent, "kv revert app/0"), "Reverted: app/0\n");
+    fails(&agent, "kv revert app/0", "already back at an earlier value");
+    assert_eq!(ok(&agent, "kv get app/0"), "v\n");
+}
+
+#[test]
+fn an_undo_brings_policies_and_intentions_back_with_their_ids() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let undo = |secret: &str, id: &Value| {
+        ask(&agent, secret, "PUT", &format!("{JOURNAL}/undo/{id}"), "").0
+    };
+    let (app, _) = token(&agent, "app", APP);
+    assert_eq!(undo(MANAGEMENT, &last_id(&agent)), 400, "a token cannot be undone");
+    let rules = "acl = \"read\"\nservice_prefix \"\" { policy = \"read\" }";
+    let (auditor, _) = token(&agent, "auditor", rules);
+    ok(&agent, "acl policy delete -name=app");
+    let id = last_id(&agent);
+    assert_eq!(ask(&agent, &app, "PUT", "/v1/kv/app/a", "").0, 403);
+    assert_eq!([undo(&auditor, &id), undo(MANAGEMENT, &id)], [403, 200]);
+    assert_eq!(ask(&agent, &app, "PUT", "/v1/kv/app/a", "").0, 200);
+    fails(&agent, "acl policy create -name=app", "already exists");
+
+    let created = ["shop", "web"].map(|source| {
+        ok(&agent, &format!("intention create {source} db"));
+        last_id(&agent)
+    });
+    let before = ok(&agent, "intention list");
+    for mistake in ["intention delete shop db", "config delete -kind=service-intentions -name=db"] {
+        ok(&agent, mistake);
+        let id = last_id(&agent);
+        assert_eq!([undo(&auditor, &id), undo(MANAGEMENT, &id)], [403, 200], "{mistake}");
+        eventually(mistake, SOON, || ok(&agent, "intention list") == before);
+    }
+    ok(&agent, "intention create -replace -deny web db");
+    assert_eq!(created.map(|id| undo(MANAGEMENT, &id)), [200, 409]);
+}
+
+#[test]
+fn a_watch_gets_each_change_or_an_error() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let (app, accessor) = token(&agent, "app", APP);
+    send(&agent, MANAGEMENT, "PUT", &format!("{JOURNAL}/settings"), r#"{"KVBytes": 65536}"#);
+    ok(&agent, "kv put app/a 1");
+    let index = agent.get(&format!("/v1/kv/app/?recurse&token={app}")).index();
+    let flood = || {
+        for n in 0..12 {
+            send(&agent, MANAGEMENT, "PUT", &format!("/v1/kv/busy/{n}"), &"x".repeat(8000));
+            send(&agent, MANAGEMENT, "DELETE", &format!("/v1/kv/busy/{n}"), "");
+        }
+    };
+    flood();
+    let from_listing = format!("values&prefix=app/&after={index}");
+    let mut lines = follow(&agent, &app, &from_listing);
+    flood();
+    ok(&agent, "kv put app/a 2");
+    ok(&agent, "kv delete app/a");
+    let [changed, deleted] = [(); 2].map(|()| lines.next().unwrap());
+    assert_eq!([&changed["After"]["Value"], &deleted["Action"]], ["Mg==", "deleted"]);
+    let resume =
+        format!("history -format=json -values -after={}", changed["Cursor"].as_str().unwrap());
+    assert_eq!(serde_json::from_str::<Value>(&ok(&agent, &resume)).unwrap()["ID"], deleted["ID"]);
+    flood();
+    assert_eq!(ask(&agent, &app, "GET", &format!("{JOURNAL}?{from_listing}"), "").0, 410);
+    fails(&agent, &resume, "the journal lacks changes");
+    assert!(ok(&agent, &format!("{resume} -force")).starts_with("{\"Gap\":true}\n"));
+    ok(&agent, &format!("acl token delete -id={accessor}"));
+    ok(&agent, "kv put app/a 3");
+    assert_eq!(lines.next().unwrap()["Status"], 403);
+
+    let mut watcher = follow(&agent, MANAGEMENT, "prefix=app/");
+    let mut collector = follow(&agent, MANAGEMENT, "accept-gaps");
+    for verb in ["save", "restore"] {
+        ok(&agent, &format!("snapshot {verb} {}", lab.path("backup").display()));
+    }
+    assert_eq!(watcher.next().unwrap()["Status"], 410);
+    assert!(collector.any(|line| line["Gap"] == true));
+    let restore = collector.next().unwrap();
+    assert!(restore["Kind"] == "restore" && restore["Author"]["AccessorID"].is_string());
+}
+
+#[test]
+fn old_values_are_purged_and_their_entries_stay() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    for key in ["a", "ab", "vault/a"] {
+        ok(&agent, &format!("kv put {key} secret"));
+        ok(&agent, &format!("kv delete {key}"));
+    }
+    let last = last_id(&agent);
+    for (line, left) in [
+        ("operator journal", 3),
+        ("history -purge -key=a", 2),
+        ("operator journal -exclude=vault/", 1),
+        ("operator journal -keep-values=false", 0),
+    ] {
+        ok(&agent, line);
+        let shown = ok(&agent, "history -kind=kv -values");
+        assert_eq!(shown.matches("secret").count(), 2 * left, "{line}: {shown}");
+        assert_eq!(shown.matches("was deleted").count(), 3, "{line}: {shown}");
+    }
+    fails(&agent, &format!("history -undo={last}"), "does not have its old values");
+    assert!(ok(&agent, "history -kind=purge").contains("of the key a was purged by"));
+    ok(&agent, "kv put a new");
+    let created = &entries(&agent, MANAGEMENT, &format!("values&key=a&after={last}"))[0];
+    assert_eq!(created["After"]["Value"], STANDARD.encode("new"));
+}
