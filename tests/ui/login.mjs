@@ -73,7 +73,7 @@ const enterCode = async (tab, command) => {
 };
 
 await scenario(setup, {
-  async 'a group becomes a role, and the token names the person'(tab, two) {
+  async 'a group becomes a role, and the journal names the person'(tab, two) {
     // The first attempt at each callback meets the rate limit.
     await tab.call('Page.addScriptToEvaluateOnNewDocument', { source: `{
       const real = fetch;
@@ -95,6 +95,8 @@ await scenario(setup, {
     await tab.fill({ Value: 'hello' });
     await tab.click('Create');
     await tab.shows('Value (5 bytes)');
+    await tab.click('Changes of this key');
+    await tab.shows('created by ann@example.com');
   },
 
   async 'logging out deletes the token, and the redirect works only once'(tab, two) {

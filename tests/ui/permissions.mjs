@@ -111,7 +111,7 @@ await scenario(setup, {
     await tab.shows('session:read');
     await menu(tab, ['Nodes', 'Intentions']);
     await tab.logIn((await two.token('keys', 'key_prefix "app/" { policy = "read" }')).SecretID);
-    await tab.shows('may not read nodes or services', 'It has access to: KV.');
+    await tab.shows('may not read nodes or services', 'It has access to: KV, Journal.');
     await menu(tab, ['KV']);
     await tab.inspect('no-access');
   },

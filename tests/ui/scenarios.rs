@@ -74,3 +74,10 @@ fn the_editor_has_line_numbers_colours_and_differences() {
     let Some(_lab) = lab!() else { return };
     run("editor.mjs");
 }
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn the_journal_says_who_has_changed_what_and_undoes_it() {
+    let Some(_lab) = lab!() else { return };
+    run("journal.mjs");
+}

@@ -1,4 +1,5 @@
-//! Logs who has changed this agent's services and checks, and whose requests were refused.
+//! Logs what the journal cannot have, because it never reaches Raft: who has changed this agent's
+//! services and checks, and whose requests were refused.
 //!
 //! Anybody can cause a refusal, so the lines are limited. Changes and refusals have separate
 //! budgets, and one caller gets only a part of each, so that its flood does not hide the others.

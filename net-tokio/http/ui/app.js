@@ -9,6 +9,7 @@ import { paintCode } from './code.js';
 import { distances, ZONES } from './distances.js';
 import { h, update } from './dom.js';
 import { intentions } from './intentions.js';
+import { journal } from './journal.js';
 import * as keys from './keys.js';
 import { loginHint, showLogin, startLogin, whoText } from './login.js';
 import { copy, forgetMore, heading, link, showMore } from './parts.js';
@@ -35,8 +36,8 @@ const both = (a, b) => (...where) => {
   const ends = [a(...where), b(...where)];
   return () => ends.forEach(end => end());
 };
-// A view gets its data from a blocking `query`, from `poll`, or `once`. `actions` has a function for
-// each `data-do`. `isStandalone`: it works without nodes and services. `menu`: its entry there.
+// A view gets its data from a blocking `query`, from `poll`, or `once`. `actions` has a function
+// for each `data-do`. `isStandalone`: it works without nodes and services. `menu`: its entry there.
 // `formatOf` says how to check the text area of a form. `isOffered`: whether the menu has it.
 // `catalog` returns the parameters for the nodes and services that it shows.
 const VIEWS = {
@@ -58,7 +59,7 @@ const VIEWS = {
   timeline: { show: time.timeline, open: time.open },
   access: { show: rules, once: () => '/v1/acl/suggestions', isStandalone: true, menu: 'tokens' },
   search: { show: views.search, once: searchQuery, catalog: views.wants.search },
-  intentions, policies, roles, tokens, topology,
+  intentions, journal, policies, roles, tokens, topology,
 };
 
 // The view that is shown: its name, what it shows, and the answer to its own query.
@@ -172,7 +173,9 @@ const render = () => {
 // Which datacenter the page shows, and which agent answers.
 const showPlace = ({ dc, name }) => {
   // A bookmark of Consul's page names the datacenter of this agent, too.
-  if (datacenter.toLowerCase() === dc.toLowerCase()) location.replace(location.pathname + location.hash);
+  if (datacenter.toLowerCase() === dc.toLowerCase()) {
+    location.replace(location.pathname + location.hash);
+  }
   const [select, all] = [$('datacenter'), store.datacenters];
   select.hidden = all.length < 2;
   $('where').textContent = select.hidden ? `${dc} · ${name}` : `from ${name}`;
@@ -380,7 +383,7 @@ content.addEventListener('submit', event => {
 });
 
 content.addEventListener('input', event => {
-  const form = event.target.closest('form[data-do]');
+  const form = event.target.closest('form[data-do]:not([role=search])');
   if (event.target.id === 'filter') {
     page.filter = event.target.value;
     renderSoon();

@@ -15,7 +15,7 @@ const SEARCH_MS = 500;
 const SIGNS = { del: '−', ins: '+', span: '' };
 
 /** Names the characters that are invisible, or reorder others. @param {string} text */
-const visibly = text => text.replace(/(?!\t)[\p{Cc}\p{Cf}\u2028\u2029]/gu,
+export const visibly = text => text.replace(/(?!\t)[\p{Cc}\p{Cf}\u2028\u2029]/gu,
   c => `⟨U+${c.codePointAt(0)?.toString(16).toUpperCase().padStart(4, '0')}⟩`);
 
 /** @type {(before: string, after: string) => Line[]} */
@@ -49,7 +49,7 @@ const row = ({ tag, text, old, now }) => h('div', { class: tag },
 const gap = text => h('p', { class: 'quiet' }, text);
 
 /** @type {(before: string, after: string) => Element} */
-const difference = (before, after) => {
+export const difference = (before, after) => {
   if (before === after) return gap(before ? 'The text is the same.' : 'The text is empty.');
   const lines = compare(before, after);
   const rows = [];

@@ -7,7 +7,7 @@ import {
   acceptsImpact, choices, columns, createForm, deleteButton, deletion, editLink, entry, field,
   filteredList, loading, readOnly, result, textIn, write,
 } from './forms.js';
-import { dot, heading, link, linkTo, none, tags } from './parts.js';
+import { dot, heading, historyLink, link, linkTo, none, tags } from './parts.js';
 import { may, maySome } from './permissions.js';
 import { listedServices } from './store.js';
 
@@ -111,6 +111,7 @@ const content = (page, all) => [
 /** @type {(rest: string, page: Page<Intention[]>) => View} */
 const show = (rest, page) => isEdit(rest) ? showEditor(idIn(rest), page) : ['Intentions', [
   heading('Intentions'),
+  historyLink({ kind: 'intention' }, 'Changes of intentions'),
   result(page),
   h('p', { class: 'quiet' }, 'The first intention that matches a connection decides. ',
     'If none does, the default policy decides.'),

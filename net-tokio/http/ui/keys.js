@@ -5,7 +5,7 @@ import { code } from './code.js';
 import { unsavedChanges } from './difference.js';
 import { h } from './dom.js';
 import { field, readOnly, result, textIn } from './forms.js';
-import { expiry, link, linkTo, list, none } from './parts.js';
+import { expiry, historyLink, link, linkTo, list, none } from './parts.js';
 import { may, maySome } from './permissions.js';
 import { check, formatOfValue, syntaxNote } from './syntax.js';
 import { count } from './words.js';
@@ -45,10 +45,10 @@ export const query = key => `${pathOf(key)}?${isFolder(key) ? 'keys&separator=%2
 // A refresh of the TTL does not end a blocking query.
 export const isVolatile = data => Boolean(data?.[0]?.ExpirationTime);
 
-const bytesOf = value => Uint8Array.from(atob(value ?? ''), c => c.charCodeAt(0));
+export const bytesOf = value => Uint8Array.from(atob(value ?? ''), c => c.charCodeAt(0));
 
 // The bytes as text, or undefined if they are something else.
-const textOf = bytes => {
+export const textOf = bytes => {
   try {
     const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes);
     return text.includes('\0') ? undefined : text;
@@ -61,7 +61,7 @@ const DUMPED = 128;
 const PER_LINE = 8;
 
 // The first bytes in hexadecimal and as ASCII characters.
-const dump = bytes => {
+export const dump = bytes => {
   const lines = [];
   for (let at = 0; at < Math.min(bytes.length, DUMPED); at += PER_LINE) {
     const part = [...bytes.subarray(at, at + PER_LINE)];
@@ -218,6 +218,8 @@ export const keys = (key, page) => {
     key !== '' && path(key), h('h1', { tabindex: -1 }, title),
     result(page),
     content(),
+    isFolder(key) ? historyLink({ kind: 'kv', prefix: key }, 'Changes in this folder')
+      : historyLink({ key }, 'Changes of this key'),
   ]];
 };
 
@@ -299,7 +301,8 @@ export const actions = {
     const { file, value } = form.elements;
     const text = value?.value;
     const newTtl = textIn(form, 'ttl');
-    const lock = session && `This key is locked by ${holderOf(session)}, who may rely on its value.`;
+    const lock = session &&
+      `This key is locked by ${holderOf(session)}, who may rely on its value.`;
     if (lock && !agrees(lock) || !await isAccepted(form, text)) return { say: '' };
     const { bytes, flags, ttl } = await current(keyName);
     const old = bytes && textOf(bytes);

@@ -19,9 +19,16 @@ export const linkTo = {
   policy: id => `#/policies/${encode(id)}`,
   role: id => `#/roles/${encode(id)}`,
   key: key => `#/keys/${key.split('/').map(encode).join('/')}`,
+  // A view gets its part of the address decoded once.
+  journal: filters =>
+    `#/journal/${new URLSearchParams(Object.entries(filters).filter(([, v]) => v))}`
+    .replaceAll('%', '%25'),
 };
 
 export const link = (href, text, extra = {}) => h('a', { href, ...extra }, text);
+
+export const historyLink = (filters, text) =>
+  h('p', { 'data-key': 'history' }, link(linkTo.journal(filters), text));
 
 export const heading = (text, ...more) => h('h1', { tabindex: -1 }, text, ...more);
 
@@ -50,8 +57,8 @@ export const expiry = time => {
 };
 
 // A coloured dot with its meaning for those who do not see it.
-export const dot = status => h('span', { class: `dot ${status}`, title: status },
-  h('span', { class: 'unseen' }, `${status} `));
+export const dot = (status, title = status) => h('span', { class: `dot ${status}`, title },
+  h('span', { class: 'unseen' }, `${title} `));
 
 export const since = at => h('time', {
   datetime: new Date(at).toISOString(), title: date(at),

@@ -13,7 +13,7 @@ import {
   loadPolicies,
 } from './grants.js';
 import { ownToken } from './login.js';
-import { copyButton, expiry } from './parts.js';
+import { copyButton, expiry, link, linkTo } from './parts.js';
 import { may } from './permissions.js';
 
 /** @import { Kind } from './editor.js' */
@@ -105,7 +105,8 @@ const row = ({ ofHosts }) => t => entry(t.AccessorID, !ofHosts.has(t.AccessorID)
     t.AccessorID === ANONYMOUS && remark('built-in'),
     t.ExpirationTime && remark(expiry(t.ExpirationTime))),
   h('div', { class: 'line' }, h('code', { title: 'AccessorID' }, t.AccessorID), grantTags(t),
-    traits(t).map(text => h('span', { class: 'tag' }, text))));
+    traits(t).map(text => h('span', { class: 'tag' }, text)),
+    link(linkTo.journal({ author: t.AccessorID }), 'its changes', { class: 'tag' })));
 
 /** @param {Token} t */
 const texts = t =>

@@ -1,0 +1,219 @@
+// @ts-check
+// The journal: who has changed what, the difference that a change has made, and undoing it.
+// The address has the filters of `/v1/quorate/journal`. With `id` it shows one write, and with
+// `undo` what undoing that write would do.
+
+import { difference, visibly } from './difference.js';
+import { h } from './dom.js';
+import { entry, field, loading, remark, result, textIn, write } from './forms.js';
+import { bytesOf, dump, textOf } from './keys.js';
+import { dot, heading, link, linkTo, none, since } from './parts.js';
+import { may, maySome } from './permissions.js';
+import { clock, count } from './words.js';
+
+/** @import { Get, Outcome, Page, View } from './forms.js' */
+/** @typedef {{Value?: string, Flags?: number, Session?: string} | null} Version Null: absent. */
+/**
+ * @typedef {{AccessorID?: string, Name?: string, AuthMethod?: string, Description?: string,
+ *   Host?: string}} Author
+ * @typedef {{ID: number, Cursor: string, Time: string, Kind: string, Action: string, Name: string,
+ *   Author: Author, Text: string, Before: Version, After: Version, Undoable: boolean}} Entry
+ * @typedef {{Kind: string, Name: string, Status: string, Current: Version, Restored: Version}} Step
+ * @typedef {{Undone: number, Total: number, Conflicts: number, Steps: Step[]}} Plan
+ * @typedef {{Entries: Entry[], More: boolean, Older?: string, plan?: Plan}} Data
+ * @typedef {Record<string, string>} Filters
+ */
+
+const PATH = '/v1/quorate/journal';
+const FILTERS = ['since', 'kind', 'key', 'prefix', 'service', 'node', 'author', 'id', 'before'];
+const ROWS = 100;
+const ROWS_WITH_VALUES = 20;
+const SPANS = { '': 'Any time', '1h': 'The last hour', '24h': 'The last day',
+  '168h': 'The last week' };
+/** @type {Record<string, string>} */
+const KINDS = { '': 'Everything', kv: 'KV keys', intention: 'Intentions', token: 'Tokens',
+  policy: 'Policies', role: 'Roles', 'auth-method': 'Auth methods', 'binding-rule': 'Binding rules',
+  config: 'Config entries', query: 'Prepared queries', login: 'Logins',
+  external: 'External nodes', host: 'Hosts', invitation: 'Invitations', ca: 'CAs',
+  rotation: 'Key rotations', restore: 'Restores', settings: 'Settings', purge: 'Purges',
+  other: 'Other records' };
+/** @type {Record<string, string>} */
+const COLOURS = { created: 'passing', deleted: 'critical' };
+/** @type {Record<string, string>} */
+const OBSTACLES = { conflict: 'was changed again later', done: 'is already as before',
+  locked: 'is skipped because of a lock', expired: 'is skipped, because its TTL has run out' };
+
+/** @type {(rest: string) => Filters} */
+const filtersIn = rest => Object.fromEntries(new URLSearchParams(rest));
+
+/** @type {(filters: Filters, names: string[]) => URLSearchParams} */
+const only = (filters, names) =>
+  new URLSearchParams(names.filter(name => filters[name]).map(name => [name, filters[name]]));
+
+/** @type {(filters: Filters, mode?: 'dry-run' | 'force') => Promise<Plan>} */
+const sendUndo = (filters, mode) => {
+  const query = only(filters, ['key', 'prefix']);
+  if (mode) query.set(mode, 'true');
+  return write('PUT', `${PATH}/undo/${Number(filters.id)}?${query}`);
+};
+
+/** @type {(get: Get, rest: string, known?: Data) => Promise<Data>} */
+const poll = async (get, rest, known) => {
+  const filters = filtersIn(rest);
+  // A write does not change, and a preview must not change just before the reader's click.
+  if (filters.id && known) return known;
+  if (filters.undo) return { Entries: [], More: false, plan: await sendUndo(filters, 'dry-run') };
+  const size = filters.id ? `values&limit=${ROWS_WITH_VALUES}` : `limit=${ROWS}`;
+  return (await get(`${PATH}?${size}&${only(filters, FILTERS)}`)).data;
+};
+
+/** @type {(before: Version, after: Version) => unknown} */
+const versions = (before, after) => {
+  if ([before, after].some(version => version && version.Value === undefined)) {
+    return h('p', { class: 'notes quiet' }, 'The journal does not have the values of this change.');
+  }
+  const [old, now] = [before, after].map(version => {
+    const bytes = bytesOf(version?.Value);
+    return textOf(bytes) ?? `(not text: ${count(bytes.length, 'byte')})\n${dump(bytes)}`;
+  });
+  /** @param {'Flags' | 'Session'} name */
+  const note = name => before && after && before[name] !== after[name] &&
+    h('p', { class: 'notes' }, `${name}: ${before[name] ?? 'none'} → ${after[name] ?? 'none'}`);
+  const differsLater = old === now && (before?.Value ?? '') !== (after?.Value ?? '');
+  return [note('Flags'), note('Session'),
+    differsLater ? h('p', { class: 'notes' }, 'The bytes differ.') : difference(old, now)];
+};
+
+/** @param {Entry} e */
+const mayUndo = ({ Undoable, Kind, Name }) => {
+  if (!Undoable) return false;
+  if (Kind === 'kv') return maySome('key', 'write', Name);
+  if (Kind === 'intention') return maySome('intention', 'write');
+  return Kind === 'config' || may('acl', 'write');
+};
+
+/** The links to the other changes of the same author or key. @param {Entry} e */
+const related = ({ Kind, Action, Name, Author }) => {
+  /** @type {(filters: Filters, text: string) => Element} */
+  const tag = (filters, text) => link(linkTo.journal(filters), visibly(text), { class: 'tag' });
+  return [
+    Kind === 'kv' && Action !== 'bulk' && tag({ key: Name }, 'this key'),
+    Author.Name && tag({ author: Author.Name }, Author.Name),
+    Author.AccessorID && tag({ author: Author.AccessorID }, 'this token'),
+  ].filter(Boolean);
+};
+
+/** @type {(filters: Filters) => (e: Entry) => Element} */
+const row = ({ id, key, prefix }) => e => {
+  const at = Date.parse(e.Time);
+  /** @type {(verb: string, more: Filters) => Element} */
+  const button = (verb, more) => link(linkTo.journal({ id: e.ID, key, prefix, ...more }), verb,
+    { class: 'button', 'aria-label': `${verb} change ${e.ID}` });
+  const isOneKey = e.Kind === 'kv' && e.Action !== 'bulk';
+  return entry(e.Cursor,
+    [!id && button('Show', isOneKey ? { key: e.Name, prefix: '' } : {}),
+      mayUndo(e) && button('Undo', { undo: 'preview' })],
+    h('div', { class: 'line' },
+      dot(COLOURS[e.Action] ?? 'warning', e.Action), h('span', {}, visibly(e.Text))),
+    h('div', { class: 'line notes' },
+      h('span', { class: 'quiet' }, `${clock(at)}, `, since(at), ' ago'), related(e)),
+    Boolean(id) && (e.Before || e.After) && versions(e.Before, e.After));
+};
+
+/** @type {(name: string, label: string, options: Filters, chosen?: string) => Element} */
+const select = (name, label, options, chosen = '') => h('div', {},
+  h('label', { for: `field-${name}` }, label),
+  h('select', { id: `field-${name}`, name }, Object.entries({ [chosen]: chosen, ...options })
+    .map(([value, text]) => h('option', { value, selected: value === chosen }, text))));
+
+/** @param {Filters} filters */
+const filterForm = filters =>
+  h('form', { class: 'card filters', role: 'search', 'data-do': 'filter', 'data-key': 'filters' },
+    select('since', 'When', SPANS, filters.since),
+    select('kind', 'What', KINDS, filters.kind),
+    filters.key ? field('key', 'Key', { value: filters.key })
+      : field('prefix', 'Key prefix', { value: filters.prefix }),
+    field('service', 'Service', { value: filters.service }),
+    filters.node && field('node', 'Node', { value: filters.node }),
+    field('author', 'Who', { value: filters.author, placeholder: 'Name or AccessorID' }),
+    h('button', {}, 'Filter'));
+
+/** @type {(filters: Filters, data: Data) => unknown[]} */
+const entries = (filters, { Entries, More, Older }) => [
+  Entries.length === 0 && h('p', { class: 'quiet' }, More ? 'Only older entries can match.'
+    : none('changes', 'The journal has no such change.')),
+  Entries.length > 0 &&
+    h('ul', { class: 'list', 'data-key': 'entries' }, Entries.toReversed().map(row(filters))),
+  More && h('p', {}, link(linkTo.journal({ ...filters, before: Older }), 'Older entries')),
+];
+
+/** @param {Step} step */
+const isPlanned = ({ Status }) => Status === 'ready' || Status === 'conflict';
+
+/** @param {Step} step */
+const effect = ({ Current, Restored }) => {
+  if (!Restored) return 'will be deleted';
+  return Current ? 'will be changed back' : 'will be created again';
+};
+
+/** @param {Step} step */
+const stepRow = step => h('li', {},
+  h('div', { class: 'line' }, h('b', {}, visibly(step.Name)),
+    h('span', { class: 'tag' }, step.Kind), isPlanned(step) && remark(effect(step)),
+    h('span', { class: `badge ${isPlanned(step) ? 'critical' : 'gone'}` }, OBSTACLES[step.Status])),
+  isPlanned(step) && versions(step.Current, step.Restored));
+
+/** @type {(plan: Plan, page: Page<Data>) => unknown[]} */
+const preview = ({ Total, Conflicts, Steps }, { isSaving }) => {
+  const verb = Conflicts > 0 ? 'Undo and overwrite' : 'Undo';
+  const unlisted = Total - Steps.length;
+  return [
+    h('p', {}, `This concerns ${count(Total, 'object')}. Nothing has been undone yet.`),
+    Conflicts > 0 && h('p', { class: 'conflict critical' },
+      `Undoing would overwrite later changes to ${count(Conflicts, 'object')}.`),
+    h('ul', { class: 'list' }, Steps.map(stepRow)),
+    unlisted > 0 && h('p', { class: 'warning' }, `Not shown: ${count(unlisted, 'more object')}.`),
+    (Steps.some(isPlanned) || unlisted > 0) &&
+      h('button', { type: 'button', class: 'main', 'data-do': 'undo' },
+        isSaving ? 'Undoing …' : verb),
+  ];
+};
+
+/** @type {(rest: string, page: Page<Data>) => View} */
+const show = (rest, page) => {
+  const filters = filtersIn(rest);
+  const { id, undo } = filters;
+  const title = id ? `${undo ? 'Undo change' : 'Change'} ${Number(id)}` : 'Journal';
+  const content = () => {
+    if (!page.data) return loading(page);
+    return page.data.plan ? preview(page.data.plan, page) : entries(filters, page.data);
+  };
+  return [title, [id && link('#/journal', 'Journal'), heading(title), result(page),
+    !id && filterForm(filters), content()]];
+};
+
+/** @type {(form: HTMLFormElement) => Outcome} */
+const filter = form =>
+  ({ go: linkTo.journal(Object.fromEntries(FILTERS.map(name => [name, textIn(form, name)]))) });
+
+/** @type {(button: HTMLElement, page: Page<Data> & {rest: string}) => Promise<Outcome>} */
+const undo = async (_, page) => {
+  const filters = filtersIn(page.rest);
+  const { data } = page;
+  if (!data) return {};
+  // The reader agrees to overwrite only what the preview has shown.
+  const plan = await sendUndo(filters, 'dry-run');
+  if (JSON.stringify(plan) !== JSON.stringify(data.plan)) {
+    data.plan = plan;
+    throw new Error('something has changed meanwhile. Look at the new differences.');
+  }
+  const { Undone } = await sendUndo(filters, plan.Conflicts > 0 ? 'force' : undefined);
+  return { go: linkTo.journal({ key: filters.key, prefix: filters.prefix }),
+    say: `Undid the change of ${count(Undone, 'object')}.` };
+};
+
+const isOffered = () =>
+  [maySome('key', 'read'), maySome('intention', 'read'), may('acl', 'read')]
+    .some(answer => answer !== false);
+
+export const journal = { show, poll, isOffered, isStandalone: true, actions: { filter, undo } };
