@@ -269,3 +269,38 @@ fn old_values_are_purged_and_their_entries_stay() {
     let created = &entries(&agent, MANAGEMENT, &format!("values&key=a&after={last}"))[0];
     assert_eq!(created["After"]["Value"], STANDARD.encode("new"));
 }
+
+#[test]
+fn sessions_and_ttls_have_entries_with_their_author() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let rules = format!("{APP}\nsession \"n11\" {{ policy = \"write\" }}");
+    let (app, accessor) = token(&agent, "app", &rules);
+    let created = send(&agent, &app, "PUT", "/v1/session/create", r#"{"Name": "job"}"#);
+    let id = created["ID"].as_str().unwrap();
+    send(&agent, &app, "PUT", &format!("/v1/session/destroy/{id}"), "");
+    for query in ["?ttl=1h", "?ttl=2h", "", "", "?ttl=1h"] {
+        send(&agent, &app, "PUT", &format!("/v1/kv/app/a{query}"), "same");
+    }
+    let seen = entries(&agent, &app, &format!("author={accessor}"));
+    let events = seen.iter().map(|e| e["Text"].as_str().unwrap().split(" by ").next().unwrap());
+    let expected = format!(
+        "session {id} (job) was created; session {id} (job) was ended; key app/a was created; \
+         the TTL of key app/a was changed; the TTL of key app/a was removed; \
+         the TTL of key app/a was added"
+    );
+    assert_eq!(Vec::from_iter(events).join("; "), expected);
+    assert!(entries(&agent, "", "values").is_empty());
+}
+
+#[test]
+fn changes_of_the_raft_servers_have_entries() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _first = s1.set_up("init");
+    let _second = s2.set_up(&s1.invite("-server"));
+    let has = |text: &str| s1.run("history -kind=server").stdout.contains(text);
+    eventually("s2 is added", SOON, || has("Raft server s2 was added"));
+    s1.ok("operator raft remove-peer -address=127.0.0.12:8300");
+    eventually("s2 is removed", SOON, || has("Raft server s2 was removed by "));
+}

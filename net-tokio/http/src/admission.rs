@@ -78,8 +78,9 @@ pub(super) async fn admit(
 /// Whether the blocked prefix `start` covers `path`. The journal shows and restores the objects of
 /// other routes, so it must not be a way around a block of those.
 fn blocks(start: &str, path: &str) -> bool {
-    const IN_JOURNAL: [&str; 6] = [
+    const IN_JOURNAL: [&str; 7] = [
         "/v1/kv/",
+        "/v1/session",
         "/v1/acl/policy",
         "/v1/acl/role",
         "/v1/acl/token",

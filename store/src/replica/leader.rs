@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     encoding::encode,
+    journal::Author,
     state::{
         Anchor, Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, State, Verb,
         external,
@@ -90,7 +91,7 @@ pub(super) struct Leader {
     /// The tick since which each non-voter has kept up with the log, by Raft ID.
     pub(super) ready: BTreeMap<u64, u64>,
     /// The Raft IDs of servers whose removal was requested, by an operator or by the server itself.
-    unwanted: BTreeSet<u64>,
+    unwanted: BTreeMap<u64, Author>,
     /// For each voter that is to be removed, by Raft ID: a tick after which a quorum of the other
     /// voters must send a packet, to prove that the cluster survives the removal.
     pub(super) departing: BTreeMap<u64, u64>,
@@ -333,8 +334,13 @@ impl Replica {
     /// Removes a server from the Raft configuration, once no other change is in progress and a
     /// quorum remains.
     pub fn remove_server(&mut self, id: u64) {
+        self.remove_server_as(id, Author::default());
+    }
+
+    /// Like [`Replica::remove_server`], with the author for the journal.
+    pub(crate) fn remove_server_as(&mut self, id: u64, author: Author) {
         if let Some(leader) = &mut self.leader {
-            leader.unwanted.insert(id);
+            leader.unwanted.entry(id).or_insert(author);
             if let Some(change) = self.next_change() {
                 self.change(change);
             }
@@ -478,7 +484,7 @@ impl Replica {
                 }
                 None => leader.dead.contains(&id) || now >= since + UNKNOWN_SERVER_TICKS,
             };
-            if is_replaced || is_gone || leader.unwanted.contains(&id) {
+            if is_replaced || is_gone || leader.unwanted.contains_key(&id) {
                 if !server.is_voter || leader.can_spare(id, me, now, servers, &self.heard) {
                     return Some(ServerChange::Remove(id));
                 }
@@ -509,11 +515,19 @@ impl Replica {
     }
 
     fn change(&mut self, change: ServerChange) {
+        let author = match (change, &self.leader) {
+            (ServerChange::Remove(id), Some(leader)) => leader.unwanted.get(&id).cloned(),
+            _ => None,
+        };
+        let stamp = self.stamp(&author.unwrap_or_default());
         let Some(raft) = &mut self.raft else { return };
         if raft.raft.has_pending_conf() {
             return;
         }
-        let cc = to_conf_change(change, self.state.servers().next());
+        let mut cc = to_conf_change(change, self.state.servers().next());
+        if let Some(stamp) = stamp {
+            cc.context = stamp.to_context().into();
+        }
         // An error can be ignored, because the change is proposed again as long as it is needed.
         let _ = raft.propose_conf_change(encode(&change), cc);
         self.settle();

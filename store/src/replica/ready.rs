@@ -19,7 +19,8 @@ use super::{
 };
 use crate::{
     encoding::decode_all,
-    state::{Command, ServerChange},
+    journal::Author,
+    state::{Command, ServerChange, journal::Stamp},
 };
 
 /// One in this many disk writes includes the commit index, so that a restarted server can apply
@@ -272,7 +273,7 @@ impl Replica {
         let me = self.identity.id;
         let next = self.state.servers().next();
         let cc = to_conf_change(change, next);
-        self.state.change_servers(entry.index, change);
+        self.state.change_servers(entry.index, change, Stamp::in_conf_change(&entry.data));
         let applied = raft.apply_conf_change(&cc);
         debug_assert!(applied.is_ok(), "no leader proposes {change:?}: {applied:?}");
         raft.mut_store().servers = conf_state(self.state.servers());
@@ -357,7 +358,8 @@ impl Replica {
         let mut identity = self.identity;
         identity.id = state.servers().next();
         identity.log_id.recovery = (identity.log_id.recovery.0 + 1, nonce);
-        state.continue_alone(at.index, identity.node, identity.start.disk);
+        let stamp = self.stamp(&Author::default());
+        state.continue_alone(at.index, identity.node, identity.start.disk, stamp);
         let mut image = super::Image::empty(identity.node, identity.log_id, identity.start.disk);
         image.identity = identity;
         image.begin_at(at, state);

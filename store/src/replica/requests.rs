@@ -130,14 +130,16 @@ impl Replica {
 
     /// Like [`Replica::propose`], with the author for the journal.
     pub(crate) fn propose_as(&mut self, ticket: Ticket, command: &Command, author: &Author) {
-        if !self.keeps_journal() {
-            return self.append(ticket, command, None);
-        }
-        let stamp = Stamp::new(self.clock.wall, author);
-        if matches!(command, Command::Restore { is_last: true, .. }) {
+        let Some(stamp) = self.stamp(author) else { return self.append(ticket, command, None) };
+        if matches!(command, Command::Restore { is_last: true, .. } | Command::CreateSession(_)) {
             self.append(Ticket::NONE, &Command::Keys(Vec::new()), Some(&stamp));
         }
         self.append(ticket, command, Some(&stamp));
+    }
+
+    /// The stamp of a change that `author` makes now. `None` while there is no journal.
+    pub(super) fn stamp(&self, author: &Author) -> Option<Stamp> {
+        self.keeps_journal().then(|| Stamp::new(self.clock.wall, author))
     }
 
     /// Whether writes get stamps. The journal begins once no server is known to be too old for it.

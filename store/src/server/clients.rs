@@ -151,7 +151,10 @@ impl<C> Server<C> {
             Request::Remove(node) => {
                 let servers = replica.state().servers().iter().filter(|(_, s)| s.node == node);
                 let servers: Vec<u64> = servers.map(|(id, _)| id).collect();
-                servers.into_iter().for_each(|id| replica.remove_server(id));
+                let author = self.author(&who, &client.sender);
+                if let Some(replica) = self.running() {
+                    servers.into_iter().for_each(|id| replica.remove_server_as(id, author.clone()));
+                }
                 Response::Done
             }
             Request::Leave => return self.leave(client),

@@ -146,7 +146,9 @@ impl<C> Server<C> {
         let page = journal_page(state, &who, &watcher.selection);
         let managed = answer(&page);
         let index = state.index();
-        self.watchers.spent += if page.more { PAGE_BYTES } else { managed.body.len() };
+        // The search for a gap visits keys, so it counts as a full page.
+        let is_full = page.more || !watcher.selection.is_covered(state);
+        self.watchers.spent += if is_full { PAGE_BYTES } else { managed.body.len() };
         Some(Response::Managed(index, managed))
     }
 }

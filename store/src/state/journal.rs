@@ -10,12 +10,14 @@
 //! A module uses only those below it in this list:
 //!
 //! - `records` says what is kept of internal records, such as tokens.
+//! - `objects` says that for sessions, TTLs and Raft servers.
 //! - `lane` drops writes when their budget is used up.
 //! - `change` has the stored writes and their changes.
 //! - `stamp` carries the time and the author through the Raft log.
 
 mod change;
 mod lane;
+mod objects;
 pub(crate) mod records;
 mod stamp;
 
@@ -48,6 +50,8 @@ const SMALL_LANE_BYTES: u64 = 4 << 20;
 pub(super) struct Touched {
     pub(super) keys: Vec<Replaced>,
     pub(super) own: Vec<Replaced>,
+    /// The changes outside these two tables.
+    pub(super) objects: Vec<Change>,
 }
 
 /// The order in which a reader visits the changes.
@@ -96,7 +100,9 @@ impl Journal {
         match lane {
             LaneId::Keys => self.settings.kv_bytes,
             LaneId::Access => ACCESS_LANE_BYTES,
-            LaneId::Intentions | LaneId::Services | LaneId::Logins => SMALL_LANE_BYTES,
+            LaneId::Intentions | LaneId::Services | LaneId::Logins | LaneId::Leases => {
+                SMALL_LANE_BYTES
+            }
         }
     }
 
@@ -150,7 +156,7 @@ impl Journal {
             self.follow_purge(own);
         }
         let Some(stamp) = stamp else {
-            if !touched.keys.is_empty() || !touched.own.is_empty() {
+            if !touched.keys.is_empty() || !touched.own.is_empty() || !touched.objects.is_empty() {
                 self.interrupt(index);
             }
             return;
@@ -158,6 +164,7 @@ impl Journal {
         self.advance(index, stamp);
         self.append(LaneId::Keys, self.key_changes(touched.keys, keys));
         let mut changes = records::changes(own, &touched.own);
+        changes.extend(touched.objects);
         if !self.settings.keep_values {
             changes.iter_mut().for_each(Change::drop_values);
         }

@@ -361,6 +361,27 @@ impl Table {
         slash.map_or("", |slash| &prefix[..=slash])
     }
 
+    /// Whether it is certain that no key below `prefix` has changed after `index`. Looks at no more
+    /// than `limit` keys.
+    pub(crate) fn is_quiet_after(&self, prefix: &str, index: u64, limit: usize) -> bool {
+        let live = self.tree(prefix).map(|(_, e)| e.modify_index);
+        let deleted = within(&self.deleted, prefix).map(|(_, d)| d.index);
+        let mut writes = live.chain(deleted).enumerate();
+        self.forgotten.index <= index && writes.all(|(seen, write)| seen < limit && write <= index)
+    }
+
+    /// The current deadlines of the keys whose TTL these operations may change.
+    pub(super) fn deadlines_before(&self, ops: &[Op]) -> BTreeMap<Key, Option<u64>> {
+        let mut deadlines = BTreeMap::new();
+        for op in ops {
+            let deadline = self.expiry.of(&op.key);
+            if deadline.is_some() || matches!(op.verb, Verb::Expire { .. }) {
+                deadlines.insert(op.key.clone(), deadline);
+            }
+        }
+        deadlines
+    }
+
     fn last_write_below(&self, prefix: &str) -> u64 {
         let live = self.tree(prefix).map(|(_, e)| e.modify_index);
         let deleted = within(&self.deleted, prefix).map(|(_, d)| d.index);

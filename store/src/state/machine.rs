@@ -12,7 +12,7 @@ use super::{
     appendix::{self, HAS_APPENDIX},
     external::{self, Change, Verdict, is_change},
     import::{self, IMPORT, Record},
-    journal::{Journal, Stamp, Touched},
+    journal::{self, Journal, Stamp, Touched},
     keys::{Entry, Locking, Op, Outcome, Replaced, Results, Table, Verb, set},
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
@@ -198,6 +198,11 @@ impl State {
         record["protocol"].as_u64()?.try_into().ok()
     }
 
+    fn name_of_server(&self, id: quorate_core::NodeId) -> Option<String> {
+        let record: serde_json::Value = super::keys::content(self.record_of_server(id)?);
+        record["node"].as_str().map(str::to_owned)
+    }
+
     fn record_of_server(&self, id: quorate_core::NodeId) -> Option<&Entry> {
         let field = format!(r#""node_id":"{id}""#);
         let has_it = |record: &[u8]| str::from_utf8(record).is_ok_and(|r| r.contains(&field));
@@ -239,16 +244,50 @@ impl State {
         self.index = index;
     }
 
-    pub(crate) fn change_servers(&mut self, index: u64, change: ServerChange) {
+    pub(crate) fn change_servers(
+        &mut self,
+        index: u64,
+        change: ServerChange,
+        stamp: Option<Stamp>,
+    ) {
         self.index = index;
+        let old = self.servers.clone();
         self.servers.apply(change);
+        self.record_servers(&old, stamp);
     }
 
     /// Makes `node` the only server, to recover from a loss of quorum.
-    pub(crate) fn continue_alone(&mut self, index: u64, node: quorate_core::NodeId, disk: u64) {
+    pub(crate) fn continue_alone(
+        &mut self,
+        index: u64,
+        node: quorate_core::NodeId,
+        disk: u64,
+        stamp: Option<Stamp>,
+    ) {
         self.index = index;
+        let old = self.servers.clone();
         self.servers.reduce_to(node, disk);
+        self.record_servers(&old, stamp);
         self.journal.recover(self.client_index());
+    }
+
+    /// Adds to the journal how the Raft servers differ from the `old` ones.
+    fn record_servers(&mut self, old: &Servers, stamp: Option<Stamp>) {
+        if let Some(stamp) = &stamp {
+            self.begin_journal(stamp);
+        }
+        let mut touched = Touched::default();
+        let added = self.servers.iter().filter(|(id, _)| old.get(*id).is_none());
+        for (id, server) in old.iter().chain(added) {
+            let before = old.get(id);
+            let after = self.servers.get(id);
+            if before != after {
+                let name = self.name_of_server(server.node);
+                let node_id = server.node.to_string();
+                touched.objects.push(journal::Change::of_server(node_id, name, before, after));
+            }
+        }
+        self.journal.record(self.client_index(), stamp, touched, &self.keys, &self.own);
     }
 
     /// Applies the entry at this index.
@@ -261,6 +300,7 @@ impl State {
         let outcome = match command {
             Command::Keys(ops) => self.run(false, ops, &mut touched),
             Command::CreateSession(session) => {
+                touched.objects.push(journal::Change::session_created(&session));
                 self.sessions.create(index, *session);
                 changes.sessions = true;
                 Outcome::Done
@@ -271,6 +311,7 @@ impl State {
                         changes.sessions = true;
                         let keys = self.keys.release(index, &session, &mut touched.keys);
                         self.sessions.delay(index, &session, &keys);
+                        touched.objects.push(journal::Change::session_ended(&session));
                     }
                 }
                 delays.iter().for_each(|(key, since)| self.sessions.end_delay(key, *since));
@@ -310,14 +351,20 @@ impl State {
             Command::Keys(ops) | Command::Own(ops) => Stamp::take_from_ops(ops)?,
             Command::End { delays, .. } => Stamp::take_from_delays(delays)?,
             Command::Expire(now) => return Some(Stamp::new(*now, &Author::default())),
-            Command::Restore { .. } => return self.journal.stamp_at(index.saturating_sub(1)),
-            Command::CreateSession(_) => return None,
+            Command::Restore { .. } | Command::CreateSession(_) => {
+                return self.journal.stamp_at(index.saturating_sub(1));
+            }
         };
-        if !self.journal.has_begun() {
-            let is_new_cluster = self.is_unused();
-            self.journal.begin(index, &stamp, is_new_cluster, &self.own);
-        }
+        self.begin_journal(&stamp);
         Some(stamp)
+    }
+
+    fn begin_journal(&mut self, stamp: &Stamp) {
+        if !self.journal.has_begun() {
+            let index = self.client_index();
+            let is_new_cluster = self.is_unused();
+            self.journal.begin(index, stamp, is_new_cluster, &self.own);
+        }
     }
 
     fn record_restore(&mut self, stamp: Option<Stamp>) {
@@ -361,7 +408,16 @@ impl State {
             ops.clear();
         }
         let locking = Locking { sessions: &self.sessions, floor: locks::floor(&self.own) };
+        let deadlines = self.keys.deadlines_before(&ops);
         let mut found = self.keys.run(self.client_index(), ops, locking, &mut touched.keys)?;
+        for (key, old) in deadlines {
+            // A key that this write has changed or deleted already has an entry.
+            let is_same = self.keys.index_of(&key) < self.client_index();
+            let new = self.keys.expiry.of(&key);
+            if is_same && old != new {
+                touched.objects.push(journal::Change::of_ttl(key, old, new));
+            }
+        }
         // The operations for external nodes cannot fail, because their conditions were just
         // computed from this same state.
         let _ = self.run_own(own.unwrap_or_default(), &mut touched.own);
@@ -655,7 +711,7 @@ impl Command {
     }
 
     /// This command with its time and author. `None` if it has no place for them: an expiry has a
-    /// time and no author, and a restore takes the stamp of the log entry before it.
+    /// time and no author, and a restore or a new session takes the stamp of the entry before it.
     pub(crate) fn stamped(&self, stamp: &Stamp) -> Option<Self> {
         let mut command = self.clone();
         match &mut command {

@@ -21,6 +21,8 @@ pub(crate) const PAGE_BYTES: usize = 256 << 10;
 const VISIT_BYTES: usize = 64;
 /// The cost of an entry besides its name and its values.
 const ENTRY_BYTES: usize = 512;
+/// Maximum number of keys that are visited to find out that an old cursor has missed nothing.
+const MAX_QUIET_KEYS: usize = 100_000;
 
 /// What an entry with this name and these versions counts towards [`PAGE_BYTES`].
 pub(super) fn cost(name: &str, versions: [&Option<Version>; 2]) -> usize {
@@ -72,27 +74,36 @@ impl Selection {
         let names = [&author.accessor, &author.name, &author.description];
         let is_author = |wanted: &str| names.iter().any(|name| name.eq_ignore_ascii_case(wanted));
         let has_node = |node: &str| {
-            let is_node = |scope: &Scope| matches!(scope, Scope::Node(name) if same(name, node));
+            let is_node = |scope: &Scope| match scope {
+                Scope::Node(name) | Scope::Session(name) => same(name, node),
+                _ => false,
+            };
             same(&author.host, node) || change.scopes.iter().any(is_node)
         };
         self.author.as_deref().is_none_or(is_author) && self.node.as_deref().is_none_or(has_node)
     }
 
+    /// Whether the journal has all entries of the selected lanes behind the cursor.
+    pub(crate) fn is_covered(&self, state: &State) -> bool {
+        let place = self.after.unwrap_or_default().place;
+        place == head(state).place || state.journal().is_complete_after(self.lane(), place)
+    }
+
     /// Whether selected changes behind `place` may be missing from the journal.
     fn has_gap(&self, state: &State, place: Place) -> bool {
-        if self.id.is_some()
-            || place == head(state).place
-            || state.journal().is_complete_after(self.lane(), place)
-        {
+        if self.id.is_some() || self.is_covered(state) {
             return false;
         }
         // The index of a quiet prefix is old, but its watcher has missed nothing.
-        let last_change = match &self.keys {
-            Some(Keys::One(key)) => state.keys().index_of(key),
-            Some(Keys::Prefix(prefix)) => state.keys().index_of_tree(prefix),
-            None => return true,
-        };
-        Place::end_of(last_change) > place
+        let is_within_write = place != Place::end_of(place.index);
+        let seen = place.index.saturating_sub(u64::from(is_within_write));
+        match &self.keys {
+            Some(Keys::One(key)) => state.keys().index_of(key) > seen,
+            Some(Keys::Prefix(prefix)) => {
+                !state.keys().is_quiet_after(prefix, seen, MAX_QUIET_KEYS)
+            }
+            None => true,
+        }
     }
 
     /// Whether something may have happened that concerns a waiting reader. This runs for each

@@ -18,7 +18,7 @@ use crate::{
 
 /// Whether `who` may read the object of a change today. `asked` are the keys that it has named.
 pub(super) fn may_see(who: &Who, change: &Change, asked: Option<&Keys>) -> bool {
-    if change.kind == Kind::Key {
+    if matches!(change.kind, Kind::Key | Kind::Ttl) {
         let may_list = match asked {
             Some(Keys::One(_)) => true,
             Some(Keys::Prefix(prefix)) if who.may_list(prefix) => true,
@@ -40,6 +40,7 @@ pub(super) fn may_see(who: &Who, change: &Change, asked: Option<&Keys>) -> bool 
         Scope::Intention { destination, .. } => {
             who.may(Resource::Intention, destination, Access::Read)
         }
+        Scope::Session(node) => who.may(Resource::Session, node, Access::Read),
         Scope::Query(name) => who.may(Resource::Query, name, Access::Read),
     })
 }
@@ -58,7 +59,7 @@ pub(super) fn author(who: &Who, write: &Write) -> Author {
 
 pub(super) fn name(change: &Change) -> &str {
     match (change.kind, change.action()) {
-        (Kind::Key, _) | (_, Action::Bulk) => &change.id,
+        (Kind::Key | Kind::Ttl, _) | (_, Action::Bulk) => &change.id,
         _ => &change.title,
     }
 }
@@ -117,6 +118,10 @@ fn event(change: &Change) -> String {
         (_, Action::Bulk) => {
             return format!("{title} records of the kind {} were changed", kind.name());
         }
+        (Kind::Server | Kind::Ttl, Action::Created) => "added",
+        (Kind::Server | Kind::Ttl, Action::Deleted) => "removed",
+        (Kind::Server, Action::Changed) => "promoted to a voter",
+        (Kind::Session, Action::Deleted) => "ended",
         (_, Action::Deleted) => "deleted",
         _ if holder(before).is_none() && holder(after).is_some() => "locked",
         _ if holder(before).is_some() && holder(after).is_none() => "unlocked",

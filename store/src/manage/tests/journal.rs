@@ -9,6 +9,7 @@ use crate::{
     state::{
         Command, Name, Op, Servers, State, Verb,
         journal::{KINDS, Stamp, records::SETTINGS},
+        own::ADDRESS_GUARD,
         set,
     },
 };
@@ -148,7 +149,7 @@ fn what_an_older_version_or_a_recovery_has_changed_is_a_gap() {
     snapshot[1] += 1;
     assert!(has_gap(&State::from_bytes(&snapshot).unwrap(), cursor, ""));
     let mut recovered = state.clone();
-    recovered.continue_alone(9, quorate_core::NodeId::from_random([1; 16]), 1);
+    recovered.continue_alone(9, quorate_core::NodeId::from_random([1; 16]), 1, None);
     assert!(has_gap(&recovered, cursor, "quiet"));
     state.apply(9, put("a", "by an older leader"));
     assert!(has_gap(&state, cursor, ""));
@@ -162,4 +163,22 @@ fn an_agent_cannot_choose_the_author() {
     let command = Command::Keys(vec![set("a".into(), "1"), id]).stamped(&forged).unwrap();
     write(&mut state, "real\x1fname", command);
     assert_eq!(all(&state)[0].author, Author { accessor: "real name".into(), ..Author::default() });
+}
+
+#[test]
+fn a_virtual_ip_has_an_entry_and_its_guard_has_none() {
+    let mut state = small_journal();
+    write(&mut state, "", own("acl/address/db", r#""240.0.0.7""#));
+    write(&mut state, "", own(&format!("acl/address/{ADDRESS_GUARD}7"), r#"["db"]"#));
+    let entry = all(&state).remove(0);
+    assert_eq!(entry.text, "the virtual IP of db was created");
+    assert_eq!(entry.after.unwrap().bytes().unwrap(), b"address: 240.0.0.7\n");
+}
+
+#[test]
+fn the_search_for_a_gap_gives_up_at_its_limit() {
+    let mut state = small_journal();
+    (0..3).for_each(|n| write(&mut state, "", put(&format!("a/{n}"), "")));
+    let is_quiet = |index, limit| state.keys().is_quiet_after("a/", index, limit);
+    assert_eq!([is_quiet(5, 3), is_quiet(4, 3), is_quiet(5, 2)], [true, false, false]);
 }

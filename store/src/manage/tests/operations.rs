@@ -63,7 +63,7 @@ fn the_default_caller_may_do_nothing() {
 fn the_lead_goes_only_to_a_server_that_votes() {
     let [voter, learner, unknown] = [1, 2, 3].map(|n| NodeId::from_random([n; 16]));
     let mut cluster = Cluster { state: State::new(Servers::new(&[voter])), ..Cluster::new() };
-    cluster.state.change_servers(2, ServerChange::Add(learner, 1));
+    cluster.state.change_servers(2, ServerChange::Add(learner, 1), None);
     let to = |id: NodeId| TransferLeadership { id: Some(id.to_string()) };
     let planned = plan(&cluster.plan_context(&Who::unrestricted(), ""), &to(voter).encode([0; 32]));
     assert_eq!(planned, Plan::HandOver(Some(voter)));

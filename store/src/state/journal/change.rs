@@ -15,6 +15,8 @@ pub(super) const CHANGE_OVERHEAD_BYTES: u64 = 320;
 const WRITE_OVERHEAD_BYTES: u64 = 160;
 /// The memory that a scope takes besides its names.
 const SCOPE_OVERHEAD_BYTES: usize = 96;
+/// The name of a record is cut to this length.
+const MAX_TITLE_BYTES: usize = 256;
 /// The low bits of [`Place::part`] count the changes of a write, and the high bits have its lane.
 const PART_BITS: u32 = 24;
 
@@ -29,11 +31,13 @@ pub(crate) enum LaneId {
     Services,
     /// Tokens from auth methods, which programs create all the time.
     Logins,
+    /// Sessions and the TTLs of keys, which programs create and renew all the time.
+    Leases,
 }
 
 impl LaneId {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Keys, Self::Access, Self::Intentions, Self::Services, Self::Logins];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Keys, Self::Access, Self::Intentions, Self::Services, Self::Logins, Self::Leases];
 }
 
 /// The kind of a changed object. Snapshots store the number of the variant, so add kinds at the
@@ -59,11 +63,15 @@ pub(crate) enum Kind {
     Settings,
     Purge,
     Other,
+    Session,
+    Ttl,
+    VirtualIp,
+    Server,
 }
 
 /// Each kind with its name in the API, its name in a sentence, and its lane, in the order of the
 /// variants.
-pub(crate) const KINDS: [(Kind, &str, &str, LaneId); 19] = [
+pub(crate) const KINDS: [(Kind, &str, &str, LaneId); 23] = [
     (Kind::Key, KV, "key", LaneId::Keys),
     (Kind::Token, "token", "token", LaneId::Access),
     (Kind::Login, "login", "login token", LaneId::Logins),
@@ -83,6 +91,10 @@ pub(crate) const KINDS: [(Kind, &str, &str, LaneId); 19] = [
     (Kind::Settings, "settings", "configuration of", LaneId::Access),
     (Kind::Purge, "purge", "every old value of", LaneId::Access),
     (Kind::Other, "other", "internal record", LaneId::Services),
+    (Kind::Session, "session", "session", LaneId::Leases),
+    (Kind::Ttl, "ttl", "the TTL of key", LaneId::Leases),
+    (Kind::VirtualIp, "virtual-ip", "the virtual IP of", LaneId::Services),
+    (Kind::Server, "server", "Raft server", LaneId::Access),
 ];
 
 impl Kind {
@@ -115,13 +127,17 @@ pub(crate) enum Scope {
         destination: String,
     },
     Query(String),
+    /// The sessions of this node.
+    Session(String),
 }
 
 impl Scope {
     const fn bytes(&self) -> usize {
         let names = match self {
             Self::Everything | Self::Acls | Self::Operator | Self::AllServices => 0,
-            Self::Node(name) | Self::Service(name) | Self::Query(name) => name.len(),
+            Self::Node(name) | Self::Service(name) | Self::Query(name) | Self::Session(name) => {
+                name.len()
+            }
             Self::Intention { source, destination } => source.len() + destination.len(),
         };
         SCOPE_OVERHEAD_BYTES + names
@@ -147,7 +163,7 @@ pub(crate) struct Change {
     pub(crate) id: Key,
     /// The name of a record, or the number of changes that this one stands for.
     pub(crate) title: String,
-    /// Empty for a KV key, whose `id` says who may read it.
+    /// Empty for a KV key or its TTL, whose `id` says who may read it.
     pub(crate) scopes: Vec<Scope>,
     pub(crate) before: Option<Side>,
     pub(crate) after: Option<Side>,
@@ -241,6 +257,12 @@ impl Write {
             self.changes = vec![Change::bulk(kind, self.prefix(), self.changes.len())];
         }
     }
+}
+
+pub(super) fn title(mut name: String) -> String {
+    name.truncate(name.floor_char_boundary(MAX_TITLE_BYTES));
+    name.shrink_to_fit();
+    name
 }
 
 pub(super) fn common_prefix<'a>(a: &'a str, b: &str) -> &'a str {

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use quorate_core::catalog::RecordKind;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use super::change::{Change, Kind, Scope, Side};
+use super::change::{Change, Kind, Scope, Side, title};
 use crate::{
     encoding::{decode, from_json, to_json},
     journal::{Keys, Purge},
@@ -27,14 +27,12 @@ pub(crate) const PURGE: &str = "journal/purge";
 
 /// If one write changes more records of a kind, a single entry stands for all of them.
 const MAX_LISTED_RECORDS: usize = 2048;
-/// The name of a record is cut to this length.
-const MAX_TITLE_BYTES: usize = 256;
 
 /// The key prefixes of records that get no entry: indexes, guards, leases and observations, which
 /// follow from other changes.
 const BOOKKEEPING: &[&str] = &[
     "acl-",
-    "acl/address/",
+    "acl/address/Guard-",
     "acl/initial",
     "acl/pair/",
     "acl/revoked/",
@@ -47,7 +45,6 @@ const BOOKKEEPING: &[&str] = &[
     "migration/wanted",
     "revoked/",
     "session/",
-    "signing/host/",
 ];
 
 /// The fields of a record that the journal keeps.
@@ -59,6 +56,8 @@ enum Fields {
     Only(&'static str),
     /// All fields, because everybody who may read the entry may read the whole record.
     All,
+    /// The record is a single value, which is kept as the field with this name.
+    Plain(&'static str),
 }
 
 struct Row {
@@ -101,7 +100,7 @@ static ROWS: &[Row] = &[
     row("authority/", Kind::Ca, "of the agents", Fields::Nothing),
     row("acl/ca/", Kind::Settings, "the service mesh CA", Fields::Nothing),
     row("acl/switch/", Kind::Settings, "ACLs", Fields::Only("is_on denies lists_need_rule")),
-    row("signing/", Kind::Settings, "signed announcements", Fields::Nothing),
+    row("acl/address/", Kind::VirtualIp, "", Fields::Plain("address")),
     row("autopilot", Kind::Settings, "Autopilot", Fields::All),
     row(SETTINGS, Kind::Settings, "the journal", Fields::All),
     row(PURGE, Kind::Purge, "", Fields::Nothing),
@@ -131,6 +130,7 @@ impl Row {
         match self.fields {
             Fields::Nothing => None,
             Fields::All => all().map(Value::Object),
+            Fields::Plain(name) => from_json::<Value>(&entry.value).map(|v| json!({ name: v })),
             Fields::Only(names) => {
                 let mut fields = all()?;
                 fields.retain(|name, _| names.split(' ').any(|listed| listed == name));
@@ -156,7 +156,7 @@ impl Row {
         let id = self.id(key);
         let names = [self.title, text("name"), text("Name"), text("description"), id];
         let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or("").to_owned();
-        let (mut title, scopes) = match self.kind {
+        let (name, scopes) = match self.kind {
             Kind::Intention => {
                 let source = text("source").to_owned();
                 let destination = text("destination").to_owned();
@@ -167,6 +167,8 @@ impl Row {
             // The ID of a query without a name is a secret.
             Kind::Query if text("Name").is_empty() => (name, vec![Scope::Everything]),
             Kind::Query => (name.clone(), vec![Scope::Query(name)]),
+            // Rules are case-sensitive, and the ID is the service's name in lower case.
+            Kind::VirtualIp => (name, vec![Scope::Everything]),
             Kind::External => describe_external(own, key, entry)?,
             Kind::Host => (name.clone(), vec![Scope::Acls, Scope::Operator, Scope::Node(name)]),
             Kind::Ca | Kind::Rotation | Kind::Settings => (name, vec![Scope::Operator]),
@@ -177,8 +179,7 @@ impl Row {
             }
             _ => (name, vec![Scope::Acls]),
         };
-        title.truncate(title.floor_char_boundary(MAX_TITLE_BYTES));
-        title.shrink_to_fit();
+        let title = title(name);
         let is_login = self.kind == Kind::Token && !text("method").is_empty();
         let kind = if is_login { Kind::Login } else { self.kind };
         let value = fields.as_ref().map(|fields| to_json(fields).into_boxed_slice().into());

@@ -28,10 +28,15 @@ impl Stamp {
     pub(crate) fn new(time_ms: u64, author: &Author) -> Self {
         let Author { accessor, name, auth_method, description, host } = author;
         let mut text = time_ms.to_string();
+        text.reserve(2 * MAX_AUTHOR_FIELD_BYTES);
         for field in [accessor, name, auth_method, description, host] {
             let field = &field[..field.floor_char_boundary(MAX_AUTHOR_FIELD_BYTES)];
             text.push(SEPARATOR);
-            text.extend(field.chars().map(|c| if c.is_control() { ' ' } else { c }));
+            if field.bytes().any(|byte| byte.is_ascii_control()) {
+                text.push_str(&field.replace(char::is_control, " "));
+            } else {
+                text.push_str(field);
+            }
         }
         Self(text.into())
     }
@@ -77,6 +82,17 @@ impl Stamp {
             ops.pop();
         }
         Some(stamp)
+    }
+
+    /// The stamp as the `context` of a `ConfChange`, which no version of the server reads otherwise.
+    pub(crate) fn to_context(&self) -> Vec<u8> {
+        [MARK, &*self.0].concat().into_bytes()
+    }
+
+    /// Finds the stamp in an encoded `ConfChange`, whose last field is its `context`.
+    pub(crate) fn in_conf_change(data: &[u8]) -> Option<Self> {
+        let start = data.windows(MARK.len()).position(|bytes| bytes == MARK.as_bytes())?;
+        Some(Self(str::from_utf8(&data[start + MARK.len()..]).ok()?.into()))
     }
 
     /// Adds the stamp to the lock delays that a command ends. No delay has begun at index 0.
