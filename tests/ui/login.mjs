@@ -158,6 +158,30 @@ await scenario(setup, {
     assert.match((await tokenIn(two, command.sink)).Description, /subject bob: {"ticket":"7"}/);
   },
 
+  async 'a flood from the same address only delays a login'(tab, two) {
+    const post = (path, body) =>
+      two.api('POST', `acl/oidc/${path}`, { AuthMethod: 'sso', ClientNonce: 'a', ...body });
+    const errors = [];
+    let isOver = false;
+    const flood = Array.from({ length: 60 }, async () => {
+      while (!isOver) {
+        const { AuthURL } = await post('auth-url', { RedirectURI: REDIRECTS[1] });
+        const State = new URL(AuthURL).searchParams.get('state');
+        await post('callback', { State, Code: 'wrong' }).catch(error => errors.push(error.message));
+      }
+    });
+    try {
+      const command = login('flooded', { BROWSER: 'true' });
+      await visit(tab, (await command.prints(/http:\S+(?=\n)/))[0]);
+      await signIn(tab, 'bob');
+      await command.exits(0);
+    } finally {
+      isOver = true;
+      await Promise.all(flood);
+    }
+    assert.deepEqual(errors.filter(error => !error.includes('invalid_grant')), []);
+  },
+
   async 'over SSH, the command shows a code, and waits'(tab, two) {
     const isPolled = once(two.provider, 'grant.error', { signal: AbortSignal.timeout(120_000) });
     const confirmed = login('ssh', { SSH_CONNECTION: 'yes', DISPLAY: ':0' });

@@ -41,6 +41,7 @@ use crate::{
         leader, snapshot, ui,
     },
     large_bodies::{self, CHEAP_BODY_BYTES},
+    login_queue::LoginQueue,
     memory::RequestMemory,
     migration::ClientRequest,
     permit::{self, Permit},
@@ -78,6 +79,7 @@ pub(crate) struct Api {
     pub(super) memory: RequestMemory,
     /// Limits the open requests on all HTTP/2 connections.
     pub(super) http2_requests: ConnectionLimit,
+    pub(super) logins: LoginQueue,
     /// The certificate orders and nonces of ACME clients.
     pub(super) orders: Orders,
     /// Whether this API serves only the agent's own watches.
@@ -115,6 +117,7 @@ impl Api {
             cache,
             memory,
             http2_requests,
+            logins: LoginQueue::new(),
             orders: Orders::default(),
             is_for_watches: false,
             is_for_agents: false,

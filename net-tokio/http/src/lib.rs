@@ -29,6 +29,7 @@
 //! - `bridge` is its handle to a live migration.
 //! - `lenient_http2` repairs requests that the HTTP/2 library would refuse.
 //! - `socket` and `io` are its listeners and connections.
+//! - `login_queue` lets the steps of OIDC logins take turns.
 //! - `memory` limits what open requests hold, and `readers` what large responses do.
 //! - `error` has the errors, with their status codes.
 //! - `responses` has the JSON that the CLI reads, too.
@@ -56,6 +57,7 @@ mod io;
 mod large_bodies;
 mod lenient_http2;
 mod list;
+mod login_queue;
 mod memory;
 mod migration;
 mod ownership;

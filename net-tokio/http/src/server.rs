@@ -15,7 +15,7 @@ use std::{
 
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::{
-    Request, Response, Uri, Version,
+    Method, Request, Response, Uri, Version,
     body::{Body, Bytes, Incoming},
     header::{CONNECTION, CONTENT_ENCODING, HeaderName, HeaderValue},
     http::request::Parts,
@@ -32,7 +32,7 @@ use quorate_base::{
 };
 use quorate_certificates::tls::{Certificates, HttpVersion, is_tls};
 use quorate_host::net::TcpStream;
-use store::{access::Sender, server as rpc};
+use store::{access::Sender, login::oidc::Step, server as rpc};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, copy, sink},
     sync::watch,
@@ -488,6 +488,13 @@ fn is_for_proxies(head: &Parts) -> bool {
         .map_or(path.starts_with("/v1/quorate/proxy"), |route| route.scope == Scope::Proxy)
 }
 
+fn asks_oidc_provider(head: &Parts) -> bool {
+    head.method == Method::POST
+        && route_of(&head.method, head.uri.path())
+            .and_then(|route| Step::at(route.pattern))
+            .is_some_and(|step| step != Step::AuthUrl)
+}
+
 fn is_snapshot(uri: &Uri) -> bool {
     without_empty_parts(uri.path()) == "/v1/snapshot"
 }
@@ -513,6 +520,10 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
     match admit(api, from, head).await {
         Ok(_) if head.uri.path().starts_with(acme::PATH_PREFIX) => {
             Box::pin(api.acme(from, head, &body)).await
+        }
+        Ok(admitted) if asks_oidc_provider(head) => {
+            let step = api.answer(&head.method, &head.uri, &head.headers, &body);
+            admitted.apply(Box::pin(api.logins.run(from.ip, step)).await)
         }
         Ok(admitted) => {
             admitted.apply(api.answer(&head.method, &head.uri, &head.headers, &body).await)

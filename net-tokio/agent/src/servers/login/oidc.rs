@@ -144,7 +144,7 @@ impl Flow<'_> {
             return Err(OidcError::State);
         };
         self.check_issuer(given.issuer.as_deref())?;
-        self.states.admit(Step::Callback)?;
+        self.states.admit().await?;
         self.states.consume(id)?;
         let pairs = [
             ("grant_type", "authorization_code"),
@@ -168,7 +168,7 @@ impl Flow<'_> {
     }
 
     async fn device_code(&self, given: Parameters) -> Result<Value, OidcError> {
-        self.states.admit(Step::DeviceCode)?;
+        self.states.admit().await?;
         let scope = self.scope();
         let classes = self.client.acr_values.join(" ");
         let pairs = [("scope", scope.as_str()), ("acr_values", classes.as_str())];
@@ -194,7 +194,7 @@ impl Flow<'_> {
         let opened = self.states.open(&given.state, &self.binding(given));
         let (id, Pending { grant, meta }) = opened.ok_or(OidcError::State)?;
         let Grant::Device { code } = grant else { return Err(OidcError::State) };
-        self.states.admit(Step::DeviceToken)?;
+        self.states.admit().await?;
         let pairs = [("grant_type", DEVICE_GRANT), ("device_code", code.as_str())];
         let tokens = self.post(TOKEN, &pairs).await?;
         self.states.consume(id)?;

@@ -7,7 +7,7 @@
 //! provider, whose rate is limited, so their number is limited, too.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::{Mutex, OnceLock},
     time::Duration,
 };
@@ -16,15 +16,16 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quorate_host::sync::Lock as _;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
-use store::login::oidc::Step;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::error::OidcError;
 
 /// The time that a person has for a login.
 pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum number of requests per second to OIDC providers, for each kind of step.
-pub(super) const MAX_STEPS_PER_SECOND: usize = 50;
+/// Maximum number of requests per second to OIDC providers.
+pub(super) const MAX_STEPS_PER_SECOND: u32 = 100;
+/// A step that would have to wait this long for that rate is refused.
+pub(super) const MAX_STEP_WAIT: Duration = Duration::from_secs(4);
 
 /// What the second step of a login has to know from the first.
 #[derive(Serialize, Deserialize)]
@@ -56,8 +57,8 @@ struct StateKey {
 pub(super) struct States {
     key: OnceLock<StateKey>,
     used: Mutex<BTreeSet<StateId>>,
-    /// The steps that were admitted in the last second.
-    admitted: Mutex<VecDeque<(Instant, Step)>>,
+    /// The earliest time for a request to a provider that no step has reserved.
+    next_turn: Mutex<Option<Instant>>,
 }
 
 pub(super) fn random<const N: usize>() -> Result<[u8; N], OidcError> {
@@ -112,15 +113,23 @@ impl States {
         if now < id.expires && used.insert(id) { Ok(()) } else { Err(OidcError::State) }
     }
 
-    /// Fails if another request to a provider would exceed the rate limit. Each kind of step has
-    /// its own, so that the polls of the device flow do not keep browsers out.
-    pub(super) fn admit(&self, step: Step) -> Result<(), OidcError> {
-        let mut admitted = self.admitted.locked();
-        admitted.retain(|(time, _)| time.elapsed() < Duration::from_secs(1));
-        if admitted.iter().filter(|(_, kind)| *kind == step).count() >= MAX_STEPS_PER_SECOND {
+    /// Waits until the rate limit allows another request to a provider. Fails if too many wait.
+    ///
+    /// Refusing what exceeds the rate would give all requests to whoever asks most often. A queue
+    /// is fair, because each agent sends only a few steps at a time.
+    pub(super) async fn admit(&self) -> Result<(), OidcError> {
+        sleep_until(self.reserve_turn()?).await;
+        Ok(())
+    }
+
+    pub(super) fn reserve_turn(&self) -> Result<Instant, OidcError> {
+        let now = Instant::now();
+        let mut next_turn = self.next_turn.locked();
+        let turn = next_turn.unwrap_or(now).max(now);
+        if turn >= now + MAX_STEP_WAIT {
             return Err(OidcError::TooFast);
         }
-        admitted.push_back((Instant::now(), step));
-        Ok(())
+        *next_turn = Some(turn + Duration::from_secs(1) / MAX_STEPS_PER_SECOND);
+        Ok(turn)
     }
 }

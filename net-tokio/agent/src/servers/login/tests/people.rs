@@ -1,7 +1,7 @@
 //! Tests OIDC logins against a provider that can misbehave. `tests/ui/login.mjs` has a real one.
 
 use super::{
-    super::pending::{LOGIN_TIMEOUT, MAX_STEPS_PER_SECOND},
+    super::pending::{LOGIN_TIMEOUT, MAX_STEP_WAIT, MAX_STEPS_PER_SECOND},
     *,
 };
 
@@ -179,10 +179,13 @@ async fn a_provider_needs_safe_endpoints() {
 async fn requests_to_providers_have_a_rate_limit() {
     let states = States::default();
     for _ in 0..2 {
-        for step in [Step::DeviceToken, Step::Callback] {
-            let admitted = (0..500).filter(|_| states.admit(step).is_ok()).count();
-            assert_eq!(admitted, MAX_STEPS_PER_SECOND);
-        }
-        tokio::time::advance(Duration::from_secs(1)).await;
+        let turns = Vec::from_iter((0..5000).filter_map(|_| states.reserve_turn().ok()));
+        let pause = Duration::from_secs(1) / MAX_STEPS_PER_SECOND;
+        assert!(turns.windows(2).all(|pair| pair[1] - pair[0] == pause));
+        assert_eq!(pause * turns.len() as u32, MAX_STEP_WAIT);
+        tokio::time::advance(pause).await;
+        states.admit().await.unwrap();
+        assert!(turns[0].elapsed() >= MAX_STEP_WAIT);
+        tokio::time::advance(MAX_STEP_WAIT).await;
     }
 }
