@@ -17,6 +17,8 @@ pub(crate) const IMPORTS: u8 = 5;
 /// an agent) in the Raft log, and can restore a snapshot while keeping the current ACLs.
 #[doc(hidden)]
 pub const FORWARDING: u8 = 6;
+/// The version in which servers know auth methods of type `oidc`, and hide their client secrets.
+pub(crate) const OIDC: u8 = 7;
 /// The version in which the leader adds a time and an author to each write, for the journal.
 pub(crate) const JOURNAL: u8 = 7;
 /// The version in which a restore replaces the external nodes in the same log entry as all other

@@ -131,9 +131,13 @@ await scenario(setup, {
     await assert.rejects(post('oidc/auth-url', { Meta: { a: 'a'.repeat(505) } }), /400 .*Meta/);
     await assert.rejects(post('oidc/callback', { Code: 'a'.repeat(16_384) }), /400 .*request/);
     await assert.rejects(post('login', { BearerToken: 'a.b.c' }), /takes no bearer token/);
-    const { Config } = await two.api('GET', 'acl/auth-method/sso');
+    const method = await two.api('GET', 'acl/auth-method/sso');
+    const { Config } = await two.api('PUT', 'acl/auth-method/sso', method);
+    // The later logins show that the update has kept the secret.
+    for (const shown of [method.Config, Config]) assert.equal(shown.OIDCClientSecret, '<hidden>');
     const write = changes => two.api('PUT', 'acl/auth-method',
-      { Name: 'other', Type: 'oidc', Config: { ...Config, ...changes } });
+      { Name: 'other', Type: 'oidc', Config: { ...Config, OIDCClientSecret: 'a', ...changes } });
+    await assert.rejects(write(Config), /send the real secret/);
     await assert.rejects(write({ OIDCClientID: '' }), /'OIDCClientID' must be set/);
     await assert.rejects(write({ OIDCDiscoveryURL: AGENT }), /must begin with https/);
     await assert.rejects(write({ OIDCClientSecret: '', OIDCClientUsePKCE: false }), /Secret' must/);

@@ -20,6 +20,30 @@ use crate::{
     text::{duration::go_duration, reader},
 };
 
+/// Stands for `OIDCClientSecret` in all responses. The leader hides that secret itself, because an
+/// agent of version 0.6 would pass it on to read-only clients.
+const HIDDEN: &str = "<hidden>";
+
+/// The values of `OIDCClientSecret` that are not empty. A key keeps the spelling of its author.
+fn client_secrets(config: &mut Value) -> impl Iterator<Item = &mut Value> {
+    let settings = config.as_object_mut().into_iter().flatten();
+    settings.filter_map(|(name, value)| {
+        let is_secret = reader::plain_name(name) == "oidcclientsecret" && !reader::is_empty(value);
+        is_secret.then_some(value)
+    })
+}
+
+/// Puts the stored client secret into an auth method that a client has read and sent back.
+fn keep_client_secret(new: &mut Method, known: Option<&Entry>) -> Result<(), Managed> {
+    let mut old = known.map(content::<Method>).unwrap_or_default();
+    let stored = client_secrets(&mut old.config).last().cloned();
+    for secret in client_secrets(&mut new.config).filter(|secret| **secret == HIDDEN) {
+        let why = "Invalid Auth Method: 'OIDCClientSecret' is hidden; send the real secret";
+        *secret = stored.clone().ok_or_else(|| Managed::failed(why))?;
+    }
+    Ok(())
+}
+
 pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
     let m: Method = content(entry);
     let mut json = json!({ "Name": m.name, "Type": m.kind });
@@ -32,6 +56,7 @@ pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
     }
     if with_config {
         json["Config"] = m.config;
+        client_secrets(&mut json["Config"]).for_each(|secret| *secret = HIDDEN.into());
     }
     indexed(json, entry)
 }
@@ -125,6 +150,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             return Err(Managed::failed("the Type field of an Auth Method is immutable"));
         }
     }
+    keep_client_secret(&mut m, known)?;
     if let Some(problem) = problem(&m, lifetime) {
         return Err(Managed::failed(problem));
     }
@@ -145,4 +171,22 @@ pub(super) fn remove(cx: &PlanContext<'_>, name: &str) -> Planned {
     let tokens = tokens.map(|token| key("token", &token.accessor));
     let all = std::iter::once(key("method", name)).chain(rules).chain(tokens);
     done(all.map(delete).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        state::{Command, put},
+        versions::{OIDC, OWN},
+    };
+
+    #[test]
+    fn no_server_that_would_show_a_client_secret_gets_one() {
+        let versions = ["jwt", "oidc"].map(|kind| {
+            let method = Method { kind: kind.into(), ..Method::default() };
+            Command::Own(vec![put(key("method", "sso"), &method, None)]).since()
+        });
+        assert_eq!(versions, [OWN, OIDC]);
+    }
 }

@@ -16,7 +16,7 @@ use super::{
     keys::{Entry, Locking, Op, Outcome, Replaced, Results, Table, Verb, set},
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
-    own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
+    own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_oidc_method, is_saved},
     restore::{self, KEEPS_ACLS},
     restored_hosts::{self, KEEPS_HOSTS},
     servers::{ServerChange, Servers},
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     encoding::{decode_all, encode},
     journal::Author,
-    versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED, WHOLE_RESTORES},
+    versions::{FORWARDING, IMPORTS, NAMES, OIDC, OWN, RELEASED, WHOLE_RESTORES},
 };
 
 /// Version of the encoding of commands and snapshots. A server stops its store when it meets a
@@ -679,8 +679,8 @@ impl<F: FnMut(Vec<u8>, bool) -> bool> Flavor for Splitter<F> {
 impl Command {
     /// The first protocol version that can apply this command.
     pub fn since(&self) -> u8 {
-        let is_new = |op: &Op| match &op.verb {
-            Verb::Set(value, _) | Verb::Cas(value, ..) => has_builtin_grants(&op.key, value),
+        let writes = |op: &Op, is_meant: fn(&str, &[u8]) -> bool| match &op.verb {
+            Verb::Set(value, _) | Verb::Cas(value, ..) => is_meant(&op.key, value),
             _ => false,
         };
         match self {
@@ -692,7 +692,8 @@ impl Command {
                 [WITH_OWN, ..] => OWN,
                 _ => RELEASED,
             },
-            Self::Own(ops) if ops.iter().any(is_new) => IMPORTS,
+            Self::Own(ops) if ops.iter().any(|op| writes(op, is_oidc_method)) => OIDC,
+            Self::Own(ops) if ops.iter().any(|op| writes(op, has_builtin_grants)) => IMPORTS,
             Self::Keys(ops) => ops.iter().map(|op| op.verb.since()).max().unwrap_or(RELEASED),
             Self::Expire(_) => NAMES,
             Self::Own(ops) => ops.iter().map(|op| super::own::since(&op.key)).max().unwrap_or(OWN),

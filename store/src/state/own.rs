@@ -82,6 +82,12 @@ pub(super) fn has_builtin_grants(key: &str, value: &[u8]) -> bool {
         || record["policies"].as_array().is_some_and(|ids| ids.iter().any(|id| id == READ_ONLY))
 }
 
+/// Whether a record is an auth method of type `oidc`.
+pub(super) fn is_oidc_method(key: &str, value: &[u8]) -> bool {
+    key.starts_with("acl/method/")
+        && serde_json::from_slice::<Value>(value).is_ok_and(|record| record["kind"] == "oidc")
+}
+
 /// The key of the internal record with this kind and ID, such as `acl/policy/ID`.
 pub(crate) fn key(kind: &str, id: &str) -> Key {
     format!("{ACL_PREFIX}{kind}/{id}").into()
