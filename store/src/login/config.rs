@@ -285,6 +285,17 @@ impl Jwt {
         self.values.iter().chain(&self.lists).all(|(name, _)| claim(claims, name).is_some())
     }
 
+    /// Whether the provider says that it has left out a claim that binding rules can use (OpenID
+    /// Connect Core, section 5.6.2).
+    #[doc(hidden)]
+    pub fn has_withheld_claim(&self, claims: &Value) -> bool {
+        self.values.iter().chain(&self.lists).any(|(name, _)| {
+            let outer = name.strip_prefix('/').and_then(|pointer| pointer.split('/').next());
+            let is_listed = claims["_claim_names"].get(outer.unwrap_or(name.as_str())).is_some();
+            is_listed && claim(claims, name).is_none()
+        })
+    }
+
     /// Like [`Jwt::identity`], for a person who has begun an OIDC login with `meta`.
     #[doc(hidden)]
     pub fn person(

@@ -91,6 +91,11 @@ pub(crate) enum OidcError {
     OtherIssuer,
     #[error("the provider's user info is about another person than its ID token")]
     OtherSubject,
+    #[error(
+        "the provider has left out a mapped claim (_claim_names); let it send fewer groups, such \
+         as only those that are assigned to this application"
+    )]
+    WithheldClaim,
     #[error("the OIDC provider has refused the login: {0}")]
     Refused(FetchError),
     #[error("the provider's ID token is refused: {0}")]
@@ -117,6 +122,7 @@ impl OidcError {
             Self::State
             | Self::OtherIssuer
             | Self::OtherSubject
+            | Self::WithheldClaim
             | Self::Refused(_)
             | Self::IdToken(_) => 403,
             Self::Unreachable(_) | Self::Discovery(_) => 502,

@@ -254,6 +254,9 @@ impl Flow<'_> {
             let claims = claims.to_string();
             tracing::info!(%method, %claims, "login: claims for auth method {method}: {claims}");
         }
+        if self.jwt.has_withheld_claim(&claims) {
+            return Err(OidcError::WithheldClaim);
+        }
         Ok(self.jwt.person(&claims, meta, now).map_err(LoginError::RefusedClaims)?)
     }
 

@@ -113,6 +113,9 @@ async fn each_claim_of_an_id_token_is_checked() {
         rig.publish("/me", json!({ "sub": subject, "groups": ["admins"], "email": "bob@a" }));
         rig.ends(&rig.begin(&json!({ "groups": null })).await, wanted).await;
     }
+    rig.publish("/me", json!({ "sub": "u1" }));
+    let withheld = json!({ "groups": null, "_claim_names": { "groups": "source" } });
+    rig.ends(&rig.begin(&withheld).await, "(_claim_names)").await;
     rig.signer = Signer::new("one");
     rig.ends(&rig.begin(&json!({})).await, "no known key").await;
 }
