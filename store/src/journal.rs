@@ -255,6 +255,9 @@ pub struct Page {
     /// Whether changes after [`Selection::after`] may be missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub gap: bool,
+    /// The leader's work for this page, in the unit of its limit for a page.
+    #[serde(skip)]
+    pub(crate) cost: usize,
 }
 
 /// What an undo would do to one object.
@@ -315,7 +318,7 @@ pub struct UndoReport {
 pub enum Purge {
     /// All entries of these KV keys.
     Keys(Keys),
-    /// The entries with this ID.
+    /// All entries of the objects that the write with this ID has changed.
     Write(u64),
 }
 

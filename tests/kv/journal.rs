@@ -133,6 +133,7 @@ fn a_reader_sees_only_what_it_may_read_today() {
     assert!(!ok(&agent, "history -values -prefix=app/").contains('\x1b'));
     ok(&agent, "acl policy delete -name=app");
     assert!(entries(&agent, &app, "values").is_empty());
+    assert_eq!(ask(&agent, &app, "GET", &format!("{JOURNAL}?prefix=app/&after=1"), "").0, 403);
 }
 
 #[test]
@@ -164,6 +165,8 @@ fn an_undo_of_keys_shows_the_difference_and_spares_later_changes() {
     assert_eq!(ok(&agent, "kv revert app/0"), "Reverted: app/0\n");
     fails(&agent, "kv revert app/0", "already back at an earlier value");
     assert_eq!(ok(&agent, "kv get app/0"), "v\n");
+    ok(&agent, "kv delete app/0");
+    fails(&agent, &undo, "1 of 1201 objects");
 }
 
 #[test]
@@ -197,6 +200,18 @@ fn an_undo_brings_policies_and_intentions_back_with_their_ids() {
     }
     ok(&agent, "intention create -replace -deny web db");
     assert_eq!(created.map(|id| undo(MANAGEMENT, &id)), [200, 409]);
+
+    let entry = |sources: &[&str]| {
+        let sources =
+            Value::from_iter(sources.iter().map(|s| json!({"Name": s, "Action": "deny"})));
+        let entry = json!({ "Kind": "service-intentions", "Name": "api", "Sources": sources });
+        send(&agent, MANAGEMENT, "PUT", "/v1/config", &entry.to_string());
+    };
+    entry(&["a"]);
+    entry(&["a", "b", "c"]);
+    assert_eq!(undo(MANAGEMENT, &last_id(&agent)), 200);
+    let now = send(&agent, MANAGEMENT, "GET", "/v1/config/service-intentions/api", "");
+    assert!(now["Sources"][1].is_null() && now["ModifyIndex"] == last_id(&agent), "{now}");
 }
 
 #[test]
@@ -303,4 +318,19 @@ fn changes_of_the_raft_servers_have_entries() {
     eventually("s2 is added", SOON, || has("Raft server s2 was added"));
     s1.ok("operator raft remove-peer -address=127.0.0.12:8300");
     eventually("s2 is removed", SOON, || has("Raft server s2 was removed by "));
+}
+
+#[test]
+fn the_data_of_another_cluster_gets_no_old_values_unasked() {
+    let Some(lab) = lab!() else { return };
+    let first = start(&lab);
+    let second = lab.agent("n12", "127.0.0.12").server().start();
+    let file = lab.path("backup");
+    ok(&first, &format!("snapshot save {}", file.display()));
+    eventually("a leader", SOON, || run(&second, "kv put a b").code == Some(0));
+    for (agent, keeps) in [(&first, true), (&second, false)] {
+        assert!(ok(agent, "operator journal").contains("KeepValues = true"));
+        ok(agent, &format!("snapshot restore {}", file.display()));
+        assert!(ok(agent, "operator journal").contains(&format!("KeepValues = {keeps}")));
+    }
 }

@@ -78,14 +78,20 @@ pub(super) async fn admit(
 /// Whether the blocked prefix `start` covers `path`. The journal shows and restores the objects of
 /// other routes, so it must not be a way around a block of those.
 fn blocks(start: &str, path: &str) -> bool {
-    const IN_JOURNAL: [&str; 7] = [
+    const IN_JOURNAL: [&str; 13] = [
         "/v1/kv/",
         "/v1/session",
-        "/v1/acl/policy",
-        "/v1/acl/role",
-        "/v1/acl/token",
+        "/v1/query",
         "/v1/config",
         "/v1/connect/intentions",
+        "/v1/acl/policy",
+        "/v1/acl/policies",
+        "/v1/acl/role",
+        "/v1/acl/token",
+        "/v1/acl/auth-method",
+        "/v1/acl/binding-rule",
+        "/v1/quorate/invitation",
+        "/v1/operator/autopilot/configuration",
     ];
     let overlaps = |route: &str| route.starts_with(start) || start.starts_with(route);
     path.starts_with(start)

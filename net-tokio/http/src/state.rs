@@ -1,6 +1,6 @@
 //! The state of the HTTP server that handlers can use.
 
-use std::{ops::Deref, time::Duration};
+use std::{ops::Deref, sync::Arc, time::Duration};
 
 use quorate_agent::handle::AgentHandle;
 use quorate_core::Stats;
@@ -22,7 +22,7 @@ pub(crate) struct ServerState {
     pub(crate) started: Instant,
     pub(crate) readers: Readers,
     /// Held during an undo, which has all old values of its write in memory.
-    pub(crate) undoing: Mutex<()>,
+    pub(crate) undoing: Arc<Mutex<()>>,
     /// Becomes true when the server stops.
     pub(crate) stop: watch::Receiver<bool>,
 }

@@ -197,6 +197,9 @@ const show = (rest, page) => {
 const filter = form =>
   ({ go: linkTo.journal(Object.fromEntries(FILTERS.map(name => [name, textIn(form, name)]))) });
 
+/** A plan without what changes by itself, as text. @param {Plan} [plan] */
+const essence = plan => JSON.stringify(plan, (name, value) => name === 'TTLMillis' ? 0 : value);
+
 /** @type {(button: HTMLElement, page: Page<Data> & {rest: string}) => Promise<Outcome>} */
 const undo = async (_, page) => {
   const filters = filtersIn(page.rest);
@@ -204,7 +207,7 @@ const undo = async (_, page) => {
   if (!data) return {};
   // The reader agrees to overwrite only what the preview has shown.
   const plan = await sendUndo(filters, 'dry-run');
-  if (JSON.stringify(plan) !== JSON.stringify(data.plan)) {
+  if (essence(plan) !== essence(data.plan)) {
     data.plan = plan;
     throw new Error('something has changed meanwhile. Look at the new differences.');
   }

@@ -92,12 +92,33 @@ pub(super) fn entry_meta(cx: &PlanContext<'_>, rule: &Intention) -> BTreeMap<Str
 /// `Meta` survives. `None` if there is no other intention.
 fn leave_entry(cx: &PlanContext<'_>, rule: &Intention) -> Option<Op> {
     let other = cx.acls.intentions().to(&rule.destination).find(|other| other.id != rule.id)?;
+    Some(inherit(cx, rule, other))
+}
+
+/// Like [`leave_entry`], for all intentions that `ops` delete. No heir is one that `ops` write,
+/// because two check-and-sets of one record would fail forever.
+pub(super) fn leave_entries(cx: &PlanContext<'_>, ops: &[Op]) -> Vec<Op> {
+    let prefix = key("intention", "");
+    let writes = ops.iter().filter_map(|op| Some((op.key.strip_prefix(&*prefix)?, &op.verb)));
+    let writes: BTreeMap<&str, &Verb> = writes.collect();
+    let deleted = writes.iter().filter(|(_, verb)| matches!(verb, Verb::Delete));
+    let rules = deleted.filter_map(|(id, _)| cx.acls.intentions().get(id));
+    let by_entry = BTreeMap::from_iter(rules.map(|rule| (rule.destination.to_lowercase(), rule)));
+    let heirs = by_entry.into_values().filter_map(|rule| {
+        let mut others = cx.acls.intentions().to(&rule.destination);
+        let other = others.find(|other| !writes.contains_key(other.id.as_str()))?;
+        Some(inherit(cx, rule, other))
+    });
+    heirs.collect()
+}
+
+fn inherit(cx: &PlanContext<'_>, rule: &Intention, other: &Intention) -> Op {
     let mut heir = stored(cx, other);
     heir.revision = Some(heir.revision.unwrap_or(0) + 1);
     if other.position == 0 && heir.entry_meta.is_empty() {
         heir.entry_meta = entry_meta(cx, rule);
     }
-    Some(cx.put("intention", &other.id, &heir))
+    cx.put("intention", &other.id, &heir)
 }
 
 #[derive(Default)]
@@ -308,22 +329,18 @@ pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
 }
 
 /// The operations that undo a change: they write the intention `old` under its former ID, or delete
-/// the intention. Unless it `is_alone` in its transaction, no other intention is rewritten, because
-/// two check-and-sets of one record would fail forever.
+/// the intention. [`leave_entries`] has to follow.
 pub(super) fn restore(
     cx: &PlanContext<'_>,
     id: &str,
     old: Option<Stored>,
-    is_alone: bool,
 ) -> Result<Vec<Op>, Managed> {
     let now = cx.acls.intentions().get(id);
     if let Some(now) = now {
         permit(cx, &now.destination)?;
     }
     let Some(mut old) = old else {
-        let Some(now) = now else { return Ok(Vec::new()) };
-        let heir = if is_alone { leave_entry(cx, now) } else { None };
-        return Ok(delete_ops(cx, now).into_iter().chain(heir).collect());
+        return Ok(now.map(|now| delete_ops(cx, now)).unwrap_or_default());
     };
     permit(cx, &old.rule.destination)?;
     let other = cx.acls.intentions().exact(&old.rule.source, &old.rule.destination);

@@ -3,9 +3,10 @@
 
 use super::{Replica, Ticket};
 use crate::{
+    journal::Settings,
     state::{
-        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, delete, own::HOSTS,
-        raise_floor,
+        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, delete,
+        journal::records::SETTINGS, own::HOSTS, put, raise_floor,
     },
     versions::WHOLE_RESTORES,
 };
@@ -34,6 +35,7 @@ impl Replica {
                 let is_foreign = origin.is_some_and(|origin| !is_known(&origin));
                 if is_foreign {
                     self.skip_lost_tokens(wall);
+                    self.keep_no_values_unasked();
                 }
                 if self.state.is_import(*offset, part) {
                     self.drop_anchors();
@@ -43,6 +45,15 @@ impl Replica {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// A new cluster keeps old values by default. A snapshot does not say whether its own cluster
+    /// did, so its data is treated like that of an upgraded one.
+    fn keep_no_values_unasked(&mut self) {
+        let has_values = self.state.is_unused() || self.state.journal().settings().keep_values;
+        if has_values && self.state.own().get(SETTINGS).is_none() {
+            self.write_own([put(SETTINGS.into(), &Settings::default(), None)]);
         }
     }
 

@@ -142,11 +142,13 @@ impl Replica {
         self.keeps_journal().then(|| Stamp::new(self.clock.wall, author))
     }
 
-    /// Whether writes get stamps. The journal begins once no server is known to be too old for it.
+    /// Whether writes get stamps. The journal begins once all servers are new enough for it.
     /// From then on only this server's version counts, so that no member can turn the journal off.
     fn keeps_journal(&self) -> bool {
         let is_old = |node: NodeId| self.versions.get(&node).map(|version| *version < JOURNAL);
-        let has_old = || self.state.servers().iter().any(|(_, s)| is_old(s.node) == Some(true));
+        // A new cluster does not wait for unknown versions, or it would count as an upgraded one.
+        let may_be_old = |node: NodeId| is_old(node).unwrap_or_else(|| !self.state.is_unused());
+        let has_old = || self.state.servers().iter().any(|(_, server)| may_be_old(server.node));
         is_old(self.identity.node) == Some(false)
             && (self.state.journal().has_begun() || !has_old())
     }

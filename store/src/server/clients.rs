@@ -358,6 +358,7 @@ impl<C> Server<C> {
     /// Forgets the queries of clients that no longer wait.
     pub fn forget_clients(&mut self, has_gone: impl Fn(&C) -> bool) {
         self.waiting.take_all(|waiting| has_gone(&waiting.client.handle));
+        self.watchers.forget(|client| has_gone(&client.handle));
     }
 
     pub(super) fn on_reply(&mut self, ticket: Ticket, reply: Reply) {

@@ -9,7 +9,7 @@ use crate::{
     journal::{Author, Selection},
     manage::{
         EnrolledHost,
-        journal::read::{PAGE_BYTES, answer, head, journal_page},
+        journal::read::{PAGE_BYTES, VISIT_BYTES, answer, head, journal_page},
     },
     replica::{TICK, Ticket},
     state::Command,
@@ -33,7 +33,7 @@ struct Watcher<C> {
     until: u64,
 }
 
-/// The readers that wait for a change, the longest waiting first.
+/// The readers that wait for a change, in the order in which they are visited.
 pub(super) struct Watchers<C> {
     all: VecDeque<Watcher<C>>,
     /// The tick and the log index at which the watchers were last visited.
@@ -45,6 +45,12 @@ pub(super) struct Watchers<C> {
 impl<C> Default for Watchers<C> {
     fn default() -> Self {
         Self { all: VecDeque::new(), visited: (0, 0), spent: 0 }
+    }
+}
+
+impl<C> Watchers<C> {
+    pub(super) fn forget(&mut self, has_gone: impl Fn(&C) -> bool) {
+        self.all.retain(|watcher| !has_gone(&watcher.client));
     }
 }
 
@@ -115,6 +121,10 @@ impl<C> Server<C> {
             return;
         }
         for _ in 0..self.watchers.all.len() {
+            if is_serving && self.watchers.spent >= BYTES_PER_TICK {
+                return;
+            }
+            self.watchers.spent += VISIT_BYTES;
             let Some(mut watcher) = self.watchers.all.pop_front() else { return };
             let response = match is_serving {
                 true => self.page_if_due(&mut watcher),
@@ -128,9 +138,6 @@ impl<C> Server<C> {
     }
 
     fn page_if_due(&mut self, watcher: &mut Watcher<Client<C>>) -> Option<Response> {
-        if self.watchers.spent >= BYTES_PER_TICK {
-            return None;
-        }
         let state = self.state()?;
         if !watcher.selection.may_have_news(state) {
             watcher.selection.after = Some(head(state));
@@ -143,12 +150,14 @@ impl<C> Server<C> {
             Ok(who) => who,
             Err(refusal) => return Some(refusal),
         };
-        let page = journal_page(state, &who, &watcher.selection);
-        let managed = answer(&page);
         let index = state.index();
-        // The search for a gap visits keys, so it counts as a full page.
-        let is_full = page.more || !watcher.selection.is_covered(state);
-        self.watchers.spent += if is_full { PAGE_BYTES } else { managed.body.len() };
-        Some(Response::Managed(index, managed))
+        if let Err(denied) = watcher.selection.check_watcher(&who) {
+            return Some(Response::Managed(index, denied.into()));
+        }
+        let page = journal_page(state, &who, &watcher.selection);
+        self.watchers.spent += page.cost;
+        watcher.selection.after = Some(page.cursor);
+        let is_due = page.has_news() || self.ticks >= watcher.until;
+        is_due.then(|| Response::Managed(index, answer(&page)))
     }
 }

@@ -21,7 +21,10 @@ mod objects;
 pub(crate) mod records;
 mod stamp;
 
-use std::{collections::vec_deque, sync::Arc};
+use std::{
+    collections::{BTreeSet, vec_deque},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +74,8 @@ pub(crate) struct Journal {
     /// For how many milliseconds the journal has existed. One write adds at most two days, so that
     /// a leader with a wrong clock cannot expire all entries.
     age: u64,
+    /// The time up to which `age` has counted, in milliseconds since 1970.
+    aged_until: u64,
     lanes: [Lane; LaneId::ALL.len()],
 }
 
@@ -184,7 +189,13 @@ impl Journal {
     }
 
     fn advance(&mut self, index: u64, stamp: Stamp) {
-        let elapsed = stamp.time_ms().saturating_sub(self.latest.1.time_ms());
+        let time = stamp.time_ms();
+        let elapsed = time.saturating_sub(self.aged_until);
+        // Stamps come from several clocks. Following each small step back would count their
+        // difference again and again.
+        if elapsed > 0 || self.aged_until - time > DAY_MS {
+            self.aged_until = time;
+        }
         self.age = self.age.saturating_add(elapsed.min(2 * DAY_MS));
         self.latest = (index, stamp);
     }
@@ -240,7 +251,7 @@ impl Journal {
     /// Takes over the stored settings, and drops the values that they no longer allow.
     fn follow_settings(&mut self, own: &Table) {
         let Some(settings) = own.get(records::SETTINGS).map(content::<Settings>) else { return };
-        self.purge(|_, change| match change.kind {
+        self.purge(|change| match change.kind {
             Kind::Key => !settings.keeps_values_of(&change.id),
             _ => !settings.keep_values,
         });
@@ -250,14 +261,21 @@ impl Journal {
     fn follow_purge(&mut self, own: &Table) {
         match own.get(records::PURGE).and_then(|entry| from_json(&entry.value)) {
             Some(Purge::Keys(keys)) => {
-                self.purge(|_, change| change.kind == Kind::Key && keys.contain(&change.id));
+                self.purge(|change| change.kind == Kind::Key && keys.contain(&change.id));
             }
-            Some(Purge::Write(id)) => self.purge(|index, _| index == id),
+            Some(Purge::Write(id)) => {
+                // The entries before and after this write have its values, too.
+                let start = Place::end_of(id.saturating_sub(1));
+                let writes = self.writes(None, start, Direction::Forward);
+                let changes = writes.take_while(|w| w.index == id).flat_map(|w| &w.changes);
+                let objects = BTreeSet::from_iter(changes.map(|change| change.id.clone()));
+                self.purge(|change| objects.contains(&change.id));
+            }
             None => {}
         }
     }
 
-    fn purge(&mut self, is_meant: impl Fn(u64, &Change) -> bool) {
+    fn purge(&mut self, is_meant: impl Fn(&Change) -> bool) {
         self.lanes.iter_mut().for_each(|lane| lane.purge(&is_meant));
     }
 
@@ -316,7 +334,7 @@ impl Journal {
         if saved_at != index {
             // An older version has applied writes since, and one of them may have been a purge.
             journal.interrupt(index);
-            journal.purge(|_, _| true);
+            journal.purge(|_| true);
             journal.follow_settings(own);
         }
         journal

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use store::journal::{Action, Entry, KV, Status, UndoReport, UndoStep, Version};
+use store::journal::{Action, Entry, KV, Page, Status, UndoReport, UndoStep, Version};
 
 use super::{
     diff,
@@ -12,7 +12,7 @@ use crate::{
     cli::{confirm, parse::Parsed},
     client::{
         error::{CommandResult, Context as _, refuse},
-        http::Client,
+        http::{Client, HttpError},
         request::Parameters,
     },
     output,
@@ -71,6 +71,12 @@ fn describe(report: &UndoReport) -> String {
     out
 }
 
+/// Whether two previews have found the same versions of the objects.
+fn is_same(a: &UndoReport, b: &UndoReport) -> bool {
+    let index = |step: &UndoStep| step.modify_index;
+    a.conflicts == b.conflicts && a.steps.iter().map(index).eq(b.steps.iter().map(index))
+}
+
 /// `history -undo=ID`.
 pub(in crate::client) async fn command(p: &Parsed, client: &Client, id: &str) -> CommandResult {
     let keys = [("key", p.one("key")), ("prefix", p.one("prefix"))];
@@ -88,6 +94,9 @@ pub(in crate::client) async fn command(p: &Parsed, client: &Client, id: &str) ->
         ));
     }
     confirm::at_terminal(p)?;
+    if p.is_on("force") && !is_same(&preview, &undo.preview().await?) {
+        return refuse("Error: nothing was undone, because the objects have changed meanwhile");
+    }
     let UndoReport { undone, total, .. } = undo.send("force", p.is_on("force")).await?;
     Ok(output::print(&format!("Undone: {undone} of {total} objects of change {id}\n")))
 }
@@ -96,6 +105,19 @@ pub(in crate::client) async fn command(p: &Parsed, client: &Client, id: &str) ->
 fn is_reversal(previous: &Entry, last: &Entry) -> bool {
     let Some((old, new)) = previous.before.as_ref().zip(last.after.as_ref()) else { return false };
     new.value.is_some() && new.value == old.value && new.flags == old.flags
+}
+
+/// Reads the journal. `None` if there is none, if it is blocked, or if it has a gap. A passing
+/// failure is an error, or else the key would get a much older value from a snapshot.
+async fn read_if_served(
+    p: &Parsed,
+    client: &Client,
+    parameters: Parameters<'_>,
+) -> CommandResult<Option<Page>> {
+    match entries::read(p, client, parameters).await {
+        Err(HttpError::Status { code: 403 | 404 | 410 | 501, .. }) => Ok(None),
+        read => read.map(Some).context(entries::READ_FAILED),
+    }
 }
 
 /// Takes back the last change of a key, or the last deletion below a prefix. `None` if the journal
@@ -111,7 +133,7 @@ pub(in crate::client) async fn revert(
         true => [keys[0], ("kind", Some(KV)), ("limit", Some("10000"))],
         false => [keys[0], ("values", Some("true")), ("limit", Some("2"))],
     };
-    let Ok(page) = entries::read(p, client, &search).await else { return Ok(None) };
+    let Some(page) = read_if_served(p, client, &search).await? else { return Ok(None) };
     // Locks and keys with a TTL come and go, so their deletion is probably not the mistake.
     let is_lasting = |old: &Version| old.session.is_none() && old.expiration_time.is_none();
     let is_mistake = |entry: &&Entry| match entry.action {
@@ -123,7 +145,7 @@ pub(in crate::client) async fn revert(
     let id = last.id.to_string();
     // Behind a gap, the mistake may be a later change that the journal has dropped.
     let later = [keys[0], ("after", Some(id.as_str())), ("limit", Some("0"))];
-    if entries::read(p, client, &later).await.is_err() {
+    if read_if_served(p, client, &later).await?.is_none() {
         return Ok(None);
     }
     if !is_tree && matches!(&page.entries[..], [previous, _] if is_reversal(previous, last)) {
@@ -148,7 +170,10 @@ pub(in crate::client) async fn revert(
         report = undo.send("force", false).await?;
         verb = "Reverted";
         if report.undone == 0 {
-            return refuse(format!("Error! The deleted keys of change {id} are already back"));
+            return refuse(format!(
+                "Error! The deleted keys of change {id} are already back; for an earlier deletion, \
+                 use 'quorate history' with -prefix and -undo"
+            ));
         }
     }
     let written = report.steps.iter().filter(|step| writes(step));

@@ -30,8 +30,8 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
 
 const GAP: &str = "the journal lacks changes after this cursor, because they were too many or too \
-                   old, or a snapshot was restored; list the keys again, and continue from the \
-                   X-Consul-Index of that listing";
+                   old, or a snapshot was restored; get a new Cursor with limit=0, list the keys \
+                   again, and continue from that cursor";
 
 /// Why a request about the journal has failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,14 +1,16 @@
 //! `/v1/quorate/journal/undo`: takes back a write that is in the journal.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use hyper::StatusCode;
+use quorate_agent::handle::AgentHandle;
 use store::{
-    access::{Access, Kind},
+    access::{Access, Caller, Kind},
     journal::{KV, Selection, Status, UndoReport, UndoStep},
     manage::ops::{PreviewUndo, Refusal, UndoRecords},
     state::{Command, Key, Op, Outcome, Refused, Verb},
 };
+use tokio::time::sleep;
 
 use super::journal::{Failure, ask, is_on, keys, parse_id};
 use crate::{
@@ -27,6 +29,9 @@ const MAX_REPORTED_BYTES: usize = 2 << 20;
 const BATCH_KEYS: usize = 512;
 /// A transaction gets no further key once it has this size.
 const BATCH_BYTES: usize = 256 << 10;
+/// How often a transaction is sent again after the store has failed.
+const MAX_RETRIES: usize = 3;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Batch {
@@ -119,27 +124,60 @@ async fn plan(
     }
 }
 
-async fn write_keys(
-    server: &ServerState,
-    call: &Call<'_>,
-    batches: Vec<Batch>,
+/// Writes a batch, without the keys that somebody has changed meanwhile. Returns how many keys it
+/// has written. Repeating it is safe, because each key has a check-and-set.
+async fn write_batch(
+    handle: &AgentHandle,
+    caller: &Caller,
+    mut batch: Batch,
 ) -> Result<usize, Failure> {
-    let mut done = 0;
-    for Batch { ops, keys, .. } in batches {
-        let stopped = |why: &str| format!("the undo has stopped after {done} keys: {why}");
-        let refusal = match server.store().write(call.caller, Command::Keys(ops)).await {
-            Ok((_, Outcome::Refused(why))) => match why.first() {
-                Some((_, Refused::Denied(why))) => Refusal::Denied(stopped(why)),
-                _ => Refusal::Conflict(stopped("a key was changed meanwhile; repeat the undo")),
-            },
-            Ok(_) => {
-                done += keys;
+    let mut failures = 0;
+    while batch.keys > 0 {
+        let refused = match handle.store().write(caller, Command::Keys(batch.ops.clone())).await {
+            Ok((_, Outcome::Refused(refused))) => refused,
+            Ok(_) => break,
+            Err(e) if failures == MAX_RETRIES => return Err(ApiError::Store(e).into()),
+            Err(_) => {
+                failures += 1;
+                sleep(RETRY_PAUSE).await;
                 continue;
             }
-            Err(e) if done == 0 => return Err(ApiError::Store(e).into()),
-            Err(e) => Refusal::Failed(stopped(&e.to_string())),
         };
-        return Err(refusal.into());
+        if let Some((_, Refused::Denied(why))) = refused.first() {
+            return Err(Refusal::Denied(why.to_string()).into());
+        }
+        let ops = refused.iter().filter_map(|(place, _)| batch.ops.get(*place as usize));
+        let changed = BTreeSet::from_iter(ops.map(|op| op.key.clone()));
+        if changed.is_empty() {
+            return Ok(0);
+        }
+        batch.ops.retain(|op| !changed.contains(&op.key));
+        batch.keys -= changed.len();
+    }
+    Ok(batch.keys)
+}
+
+/// Writes as many keys as it can, because the batches may have the last copy of their values.
+async fn write_keys(
+    handle: &AgentHandle,
+    caller: &Caller,
+    batches: Vec<Batch>,
+) -> Result<usize, Failure> {
+    let total: usize = batches.iter().map(|batch| batch.keys).sum();
+    let mut done = 0;
+    for batch in batches {
+        match write_batch(handle, caller, batch).await {
+            Ok(keys) => done += keys,
+            Err(e) if done == 0 => return Err(e),
+            Err(e) => {
+                let why = format!("the undo has stopped after {done} keys: {e}");
+                return Err(Refusal::Failed(why).into());
+            }
+        }
+    }
+    if done < total {
+        let why = format!("{done} of {total} keys were undone; the others have changed meanwhile");
+        return Err(Refusal::Conflict(why).into());
     }
     Ok(done)
 }
@@ -149,7 +187,7 @@ async fn carry_out(server: &ServerState, call: &Call<'_>, id: u64) -> Result<Und
     if is_on(call, "dry-run")? {
         return Ok(plan(server, call, id, true).await?.report);
     }
-    let _turn = server.undoing.lock().await;
+    let turn = Arc::clone(&server.undoing).lock_owned().await;
     let Plan { mut report, batches, has_records, .. } = plan(server, call, id, false).await?;
     if let Some(first) = report.steps.first()
         && report.conflicts > 0
@@ -168,7 +206,14 @@ async fn carry_out(server: &ServerState, call: &Call<'_>, id: u64) -> Result<Und
         // The client's next request may rely on the restored policy or intention.
         server.access().catch_up().await;
     }
-    report.undone += write_keys(server, call, batches).await?;
+    let handle = server.handle.clone();
+    let caller = call.caller.clone();
+    // The writes have their own task, so that they go on if the client hangs up.
+    let writing = tokio::spawn(async move {
+        let _turn = turn;
+        write_keys(&handle, &caller, batches).await
+    });
+    report.undone += writing.await.map_err(|_| ApiError::internal("the undo was cut short"))??;
     Ok(report)
 }
 

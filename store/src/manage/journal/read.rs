@@ -3,7 +3,7 @@
 
 use super::show;
 use crate::{
-    access::Who,
+    access::{Access, Denied, Kind as Resource, Who},
     intentions::ALL,
     journal::{Action, Author, Cursor, Keys, Page, Place, Selection, Version},
     manage::request::{Managed, Plan, PlanContext, Planned},
@@ -18,7 +18,7 @@ use crate::{
 /// A page ends once its entries, and the changes that were skipped, have cost this much.
 pub(crate) const PAGE_BYTES: usize = 256 << 10;
 /// The cost of looking at a change.
-const VISIT_BYTES: usize = 64;
+pub(crate) const VISIT_BYTES: usize = 64;
 /// The cost of an entry besides its name and its values.
 const ENTRY_BYTES: usize = 512;
 /// Maximum number of keys that are visited to find out that an old cursor has missed nothing.
@@ -84,7 +84,7 @@ impl Selection {
     }
 
     /// Whether the journal has all entries of the selected lanes behind the cursor.
-    pub(crate) fn is_covered(&self, state: &State) -> bool {
+    fn is_covered(&self, state: &State) -> bool {
         let place = self.after.unwrap_or_default().place;
         place == head(state).place || state.journal().is_complete_after(self.lane(), place)
     }
@@ -103,6 +103,21 @@ impl Selection {
                 !state.keys().is_quiet_after(prefix, seen, MAX_QUIET_KEYS)
             }
             None => true,
+        }
+    }
+
+    /// Fails if a watcher may read none of its keys. Otherwise its cursor would move past their
+    /// changes, and it would not notice that once it has its permissions back.
+    pub(crate) fn check_watcher(&self, who: &Who) -> Result<(), Denied> {
+        match &self.keys {
+            _ if self.after.is_none() => Ok(()),
+            Some(Keys::Prefix(prefix)) if who.may_some(Resource::Key, prefix, Access::Read) => {
+                Ok(())
+            }
+            Some(Keys::One(name) | Keys::Prefix(name)) => {
+                who.check(Resource::Key, name, Access::Read)
+            }
+            None => Ok(()),
         }
     }
 
@@ -151,6 +166,10 @@ pub(super) fn scan<'a>(
         Some(after) => {
             let is_foreign = after.place > head.place || ![0, head.epoch].contains(&after.epoch);
             page.gap = is_foreign || selection.has_gap(state, after.place);
+            if !selection.is_covered(state) {
+                // The search for a gap has visited keys.
+                page.cost = PAGE_BYTES;
+            }
             let start = if is_foreign { Place::default() } else { after.place };
             let first = Place::end_of(selection.id.unwrap_or(0).saturating_sub(1));
             (start.max(first), Direction::Forward)
@@ -191,6 +210,7 @@ pub(super) fn scan<'a>(
             room -= 1;
         }
     }
+    page.cost += spent;
     page
 }
 
@@ -204,6 +224,12 @@ pub fn journal_page(state: &State, who: &Who, selection: &Selection) -> Page {
         cost
     });
     Page { entries, ..page }
+}
+
+impl Page {
+    pub(crate) const fn has_news(&self) -> bool {
+        !self.entries.is_empty() || self.more || self.gap
+    }
 }
 
 pub(crate) fn answer(page: &Page) -> Managed {
@@ -221,9 +247,9 @@ pub(crate) fn plan(cx: &PlanContext<'_>, selection: Selection) -> Planned {
     if selection.after.is_some() && cx.state.is_migrating() {
         return Err(Managed::failed(IN_CONSUL));
     }
+    selection.check_watcher(cx.who)?;
     let page = journal_page(cx.state, cx.who, &selection);
-    let has_news = !page.entries.is_empty() || page.more || page.gap;
-    if has_news || selection.after.is_none() || selection.wait_ms == 0 {
+    if page.has_news() || selection.after.is_none() || selection.wait_ms == 0 {
         return Ok(Plan::Answer(answer(&page)));
     }
     Ok(Plan::Watch(Box::new(Selection { after: Some(page.cursor), ..selection })))

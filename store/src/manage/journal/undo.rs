@@ -62,6 +62,15 @@ fn current(cx: &PlanContext<'_>, change: &Change) -> Option<(Side, u64)> {
     Some((records::current(cx.state.own(), &key)?, index))
 }
 
+/// The index at which the object of a change was last deleted, as clients see it.
+fn deleted_at(cx: &PlanContext<'_>, change: &Change) -> Option<u64> {
+    if change.kind == Kind::Key {
+        return cx.state.keys().deleted_at(&change.id);
+    }
+    let index = cx.state.own().deleted_at(&key(change.kind.name(), &change.id))?;
+    Some(index + cx.state.index_offset())
+}
+
 fn step(cx: &PlanContext<'_>, id: u64, change: &Change, has_values: bool) -> UndoStep {
     let (now, index) = current(cx, change).unzip();
     let content = |side: &Option<Side>| side.as_ref().map(|side| (side.value.clone(), side.flags));
@@ -73,6 +82,8 @@ fn step(cx: &PlanContext<'_>, id: u64, change: &Change, has_values: bool) -> Und
         Status::Done
     } else if ttl_ms == Some(0) {
         Status::Expired
+    } else if now.is_none() && deleted_at(cx, change) > Some(id) {
+        Status::Conflict
     } else if index == Some(id) || content(&now) == content(&change.after) {
         Status::Ready
     } else {
@@ -138,8 +149,10 @@ pub(in crate::manage) fn records(cx: &PlanContext<'_>, id: u64, force: bool) -> 
         let key = key(change.kind.name(), &change.id);
         let index = cx.state.own().get(&key).map(|entry| entry.modify_index);
         guards.push(Op { key, verb: index.map_or(Verb::CheckNotExists, Verb::CheckIndex) });
-        ops.extend(restore(cx, change, changes.len() == 1)?);
+        ops.extend(restore(cx, change)?);
     }
+    let heirs = intention::leave_entries(cx, &ops);
+    ops.extend(heirs);
     let count = guards.len();
     Ok(Step::Done([guards, ops].concat(), count))
 }
@@ -156,7 +169,7 @@ fn old<T: DeserializeOwned>(change: &Change) -> Result<Option<T>, Managed> {
 }
 
 /// The operations that give a record the value that it had before `change`.
-fn restore(cx: &PlanContext<'_>, change: &Change, is_alone: bool) -> Result<Vec<Op>, Managed> {
+fn restore(cx: &PlanContext<'_>, change: &Change) -> Result<Vec<Op>, Managed> {
     let is_acl = matches!(change.kind, Kind::Policy | Kind::Role);
     let owner = if is_acl { cx.primary } else { cx.primary_for(primary::RULES) };
     if let Some(primary) = owner {
@@ -169,7 +182,7 @@ fn restore(cx: &PlanContext<'_>, change: &Change, is_alone: bool) -> Result<Vec<
     let id = &*change.id;
     let kind = change.kind.name();
     let (name, holder, write) = match change.kind {
-        Kind::Intention => return intention::restore(cx, id, old(change)?, is_alone),
+        Kind::Intention => return intention::restore(cx, id, old(change)?),
         Kind::Config => return config::restore(cx, id, old(change)?),
         Kind::Policy => {
             let old = old::<Policy>(change)?.map(|old| Policy { id: id.into(), ..old });

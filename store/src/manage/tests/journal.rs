@@ -8,7 +8,10 @@ use crate::{
     manage::journal_page,
     state::{
         Command, Name, Op, Servers, State, Verb,
-        journal::{KINDS, Stamp, records::SETTINGS},
+        journal::{
+            KINDS, Stamp,
+            records::{PURGE, SETTINGS},
+        },
         own::ADDRESS_GUARD,
         set,
     },
@@ -181,4 +184,34 @@ fn the_search_for_a_gap_gives_up_at_its_limit() {
     (0..3).for_each(|n| write(&mut state, "", put(&format!("a/{n}"), "")));
     let is_quiet = |index, limit| state.keys().is_quiet_after("a/", index, limit);
     assert_eq!([is_quiet(5, 3), is_quiet(4, 3), is_quiet(5, 2)], [true, false, false]);
+}
+
+#[test]
+fn many_busy_tokens_do_not_displace_a_rare_change_either() {
+    let mut state = small_journal();
+    write(&mut state, "ann", put("app/port", "80"));
+    for n in 0..10_000 {
+        write(&mut state, &format!("busy-{}", n % 30), put("lock", &n.to_string()));
+    }
+    assert!(all(&state).iter().any(|entry| entry.name == "app/port"));
+}
+
+#[test]
+fn a_purge_of_a_write_leaves_its_value_in_no_later_entry() {
+    let mut state = small_journal();
+    for (key, value) in [("a", "S3"), ("a", "corrected"), ("b", "S4")] {
+        write(&mut state, "a", put(key, value));
+    }
+    write(&mut state, "a", own(PURGE, r#"{"Write": 3}"#));
+    let has = |value: &[u8]| encode(state.journal()).windows(2).any(|bytes| bytes == value);
+    assert!(!has(b"S3") && has(b"S4"));
+}
+
+#[test]
+fn two_clocks_that_take_turns_expire_nothing() {
+    let mut state = small_journal();
+    for n in 0..200 {
+        write_at(&mut state, NOW + n % 2 * DAY_MS / 2, "", Command::Keys(Vec::new()));
+    }
+    assert_eq!(all(&state).len(), 1);
 }

@@ -17,9 +17,11 @@ use crate::journal::{Action, Place};
 
 /// The older writes get the budget of their lane divided by this number.
 const OLDER_DIVISOR: u64 = 4;
-/// One owner's share is the budget of the older writes divided by this number. A single write may
-/// take the share divided by this number.
-const SHARE_DIVISOR: u64 = 8;
+/// An owner's share is the free part of the older writes' budget divided by this number. Shares
+/// thus shrink as the queue fills, and several busy owners together do not fill it either.
+const SHARE_DIVISOR: u64 = 7;
+/// However full the older writes are, a share is their budget divided by this number.
+const MIN_SHARE_DIVISOR: u64 = 128;
 
 /// The part of a lane's budget that is for its recent writes.
 pub(super) const fn recent_budget(budget: u64) -> u64 {
@@ -47,15 +49,14 @@ impl Queue {
         Some(write)
     }
 
-    fn purge(&mut self, is_meant: &impl Fn(u64, &Change) -> bool) {
+    fn purge(&mut self, is_meant: &impl Fn(&Change) -> bool) {
         for write in &mut self.writes {
-            let index = write.index;
-            if !write.changes.iter().any(|change| is_meant(index, change)) {
+            if !write.changes.iter().any(is_meant) {
                 continue;
             }
             let before = write.bytes();
             let changes = Arc::make_mut(write).changes.iter_mut();
-            changes.filter(|change| is_meant(index, change)).for_each(Change::drop_values);
+            changes.filter(|change| is_meant(change)).for_each(Change::drop_values);
             self.bytes = self.bytes.saturating_sub(before - write.bytes());
         }
     }
@@ -95,7 +96,9 @@ impl Lane {
         let older_budget = budget / OLDER_DIVISOR;
         while let Some(write) = self.recent.pop_excess(recent_budget(budget), oldest) {
             self.complete_after = self.complete_after.max(write.last_place());
-            self.keep_within_share(write, older_budget / SHARE_DIVISOR);
+            let free = older_budget.saturating_sub(self.older.bytes);
+            let share = (free / SHARE_DIVISOR).max(older_budget / MIN_SHARE_DIVISOR);
+            self.keep_within_share(write, share);
         }
         while let Some(write) = self.older.pop_excess(older_budget, oldest) {
             let used = self.shares.remove(write.owner()).unwrap_or(0);
@@ -110,13 +113,13 @@ impl Lane {
         if used >= share {
             return;
         }
-        Arc::make_mut(&mut write).shrink_to(share / SHARE_DIVISOR);
+        Arc::make_mut(&mut write).shrink_to(share / 2);
         self.shares.insert(write.owner().to_owned(), used + write.bytes());
         self.older.push(write);
     }
 
-    /// Drops the values of the changes that `is_meant` selects, which also gets their index.
-    pub(super) fn purge(&mut self, is_meant: &impl Fn(u64, &Change) -> bool) {
+    /// Drops the values of the changes that `is_meant` selects.
+    pub(super) fn purge(&mut self, is_meant: &impl Fn(&Change) -> bool) {
         self.recent.purge(is_meant);
         self.older.purge(is_meant);
         self.shares.clear();

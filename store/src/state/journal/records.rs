@@ -200,6 +200,9 @@ impl Row {
             return None;
         }
         let Outline { kind, title, .. } = new.or(old)?;
+        // An edit of a login's token is an operator's work, which routine logins must not displace.
+        let is_edit = before.is_some() && after.is_some();
+        let kind = if is_edit { self.kind } else { kind };
         Some(Change { kind, id: self.id(key).into(), title, scopes, before, after })
     }
 }

@@ -84,7 +84,7 @@ impl Stamp {
         Some(stamp)
     }
 
-    /// The stamp as the `context` of a `ConfChange`, which no version of the server reads otherwise.
+    /// The stamp as the `context` of a `ConfChange`, which servers use for nothing else.
     pub(crate) fn to_context(&self) -> Vec<u8> {
         [MARK, &*self.0].concat().into_bytes()
     }
