@@ -5,6 +5,7 @@
 //! in ticks, so a pause of the process lets no timeout expire.
 //!
 //! - `ready` carries out the writes and sends that the `raft` crate asks for, in a safe order.
+//! - `apply` applies committed entries, and turns large ones into jobs for another thread.
 //! - `requests` has writes and linearizable reads.
 //! - `packets` checks the sender of each packet, `convert` translates to the types of `raft`.
 //! - `flow` limits the entries on their way to a follower.
@@ -22,6 +23,7 @@
 //! only after they have confirmed that its disk is the newest one with its Raft ID. If the disk is
 //! older, or if the server was removed, it joins again with an empty log and a new Raft ID.
 
+mod apply;
 mod autopilot;
 mod clock;
 mod convert;
@@ -53,6 +55,7 @@ use crate::{
     state::{Changes, Command, State},
     versions::RELEASED,
 };
+use apply::Applier;
 use clock::ExpiryClock;
 use flow::Flow;
 use leader::Leader;
@@ -61,6 +64,7 @@ use ready::InFlight;
 use requests::{Proposals, Reads};
 use transfer::{Incoming, SentSnapshot, Transfer};
 
+pub use apply::{FinishedJob, Job};
 pub use autopilot::Autopilot;
 pub(crate) use clock::MIN_STEP_MS;
 pub use convert::{HardState, LogEntry, Position, RaftMessage};
@@ -223,6 +227,7 @@ pub struct Replica {
     /// The node of the `raft` crate. `None` until the server has a Raft ID.
     raft: Option<RawNode<Log>>,
     state: State,
+    applier: Applier,
     /// Ticks since the start.
     now: u64,
     clock: ExpiryClock,
@@ -291,6 +296,7 @@ impl Replica {
             settings,
             raft,
             state,
+            applier: Applier::default(),
             now: 0,
             clock: ExpiryClock::default(),
             timeout: Timeout::default(),
@@ -369,7 +375,11 @@ impl Replica {
         self.tick_proposals();
         self.tick_transfers();
         self.tick_clock();
-        self.review(judge);
+        if self.is_held_up() {
+            self.note_stall();
+        } else {
+            self.review(judge);
+        }
     }
 
     /// Sets the status of the servers according to gossip. If the leader has failed, an election is
@@ -459,7 +469,9 @@ impl Replica {
 
     /// Whether this server leads and answers requests.
     pub fn is_serving(&self) -> bool {
-        self.is_leader() && self.raft.as_ref().is_some_and(|r| r.raft.commit_to_current_term())
+        self.is_leader()
+            && self.raft.as_ref().is_some_and(|r| r.raft.commit_to_current_term())
+            && !self.applier.has_entries_before(self.term())
     }
 
     /// The current term. 0 if the server has no Raft ID yet.

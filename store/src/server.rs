@@ -53,8 +53,9 @@ use crate::{
     access::{Caller, Sender, Who},
     manage::{Manage, ReplicationStatus, Then, is_removed_server},
     replica::{
-        Ack, Body, Health, Image, Judge, LogId, MIN_STEP_MS, Output as ReplicaOutput, Packet,
-        Position, Presence, Replica, Settings, Snapshot, Ticket, Why, Write,
+        Ack, Body, FinishedJob, Health, Image, Job, Judge, LogId, MIN_STEP_MS,
+        Output as ReplicaOutput, Packet, Position, Presence, Replica, Settings, Snapshot, Ticket,
+        Why, Write,
     },
     state::{Changes, Session, State},
 };
@@ -164,6 +165,8 @@ struct FormerLeader {
 /// A server of the store.
 pub struct Server<C> {
     settings: Settings,
+    /// See [`Server::with_jobs`].
+    step_records: Option<usize>,
     /// Counts the calls of `random`, which hashes this counter with the seed.
     draws: u64,
     members: Members,
@@ -185,7 +188,8 @@ pub struct Server<C> {
     above_limits: u64,
     waiting: WaitingQueries<Client<C>>,
     attempts: Attempts,
-    /// Requests for a lock whose lock delay is about to end. They are retried on each tick.
+    /// Requests for a lock whose lock delay is about to end, and a recovery that waits for a job.
+    /// They are retried on each tick.
     postponed: Vec<(Call, Client<C>)>,
     is_leaving: bool,
     /// The term in which this server was first told to stop or to leave.
@@ -239,6 +243,7 @@ impl<C> Server<C> {
     pub fn new(image: Option<Image>, members: Members, settings: Settings) -> Self {
         let mut server = Self {
             settings,
+            step_records: None,
             draws: 0,
             obstacle: members.obstacle(),
             members,
@@ -281,6 +286,27 @@ impl<C> Server<C> {
             server.begin(image, false);
         }
         server
+    }
+
+    /// Lets a new server visit at most about `step_records` records in one step of applying the
+    /// log. The driver must then run the jobs of [`Server::take_job`].
+    #[must_use]
+    pub const fn with_jobs(mut self, step_records: usize) -> Self {
+        self.step_records = Some(step_records);
+        self
+    }
+
+    /// Work that the driver should run on another thread, while it goes on giving this server
+    /// inputs. Ask for it when [`Server::poll`] has returned `None`.
+    pub fn take_job(&mut self) -> Option<Job> {
+        self.running()?.take_job()
+    }
+
+    /// Takes the result of a job.
+    pub fn finish_job(&mut self, job: FinishedJob) {
+        if let Some(replica) = self.running() {
+            replica.finish_job(job);
+        }
     }
 
     fn random(&mut self) -> u64 {
@@ -497,7 +523,9 @@ impl<C> Server<C> {
             Lifecycle::Starting(last, image) if last <= token => {
                 self.earlier_writes = last;
                 let settings = Settings { seed: self.random(), ..self.settings };
-                self.lifecycle = Lifecycle::Running(Box::new(Replica::new(*image, settings)));
+                let mut replica = Replica::new(*image, settings);
+                replica.limit_steps(self.step_records);
+                self.lifecycle = Lifecycle::Running(Box::new(replica));
                 self.tell_presence();
                 self.read_ledger();
             }

@@ -3,6 +3,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `query` answers clients.
+//! - `cost` estimates the work of a command.
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
 //! - `journal` records who has changed what.
@@ -19,11 +20,13 @@
 //! - `servers` keep the log.
 //! - `source` joins the parts of a snapshot.
 //! - `sized` counts the bytes of keys and sessions.
+//! - `shareable` lets another thread read a collection without a copy.
 //! - `own` has the keys of the cluster's internal records, such as tokens and CAs.
 //! - [`migration`] has the records of a live migration from Consul.
 
 #[doc(hidden)]
 pub mod appendix;
+mod cost;
 mod expiry;
 #[doc(hidden)]
 pub mod external;
@@ -40,6 +43,7 @@ mod restore;
 mod restored_hosts;
 mod servers;
 mod sessions;
+mod shareable;
 mod sized;
 mod source;
 #[cfg(test)]

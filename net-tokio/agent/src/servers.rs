@@ -10,6 +10,7 @@
 //! - `leader_transfer` transfers Raft leadership before a shutdown and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
 //! - `outbox` sends that server's packets, and keeps its heartbeats going during long steps.
+//! - `jobs` applies that server's large entries on another thread.
 //! - `sessions` decides whether a session's node and health checks invalidate it.
 //! - `disk` writes in the background, many changes at a time.
 //! - `datacenters` forwards requests to other datacenters.
@@ -32,6 +33,7 @@ pub(crate) mod enroll;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz_tests;
 mod history;
+mod jobs;
 mod leader_client;
 mod leader_transfer;
 pub mod leaves;

@@ -256,9 +256,9 @@ impl World {
     /// Lets server `last` continue alone. Writes that only the lost servers had may disappear, as
     /// documented, so the checks start over from the state of `last`.
     fn recover(&mut self, last: usize) {
-        match self.hosts[last].replica().map(Replica::state) {
+        match self.hosts[last].replica().filter(|r| !r.has_job()).map(Replica::state) {
             Some(state) => self.checks.continue_from(state),
-            // The server is still starting, so the operator tries again.
+            // The server is still starting or applying, so the operator tries again.
             None => return self.after(100_000, Event::Fault(Fault::Recover(last))),
         }
         self.clients.iter_mut().for_each(Client::forget);

@@ -2,7 +2,7 @@
 
 use quorate_core::NodeId;
 use store::{
-    replica::{Ack, Health, Packet, Presence, Replica, Settings, Snapshot, Write},
+    replica::{Ack, Health, Job, Packet, Presence, Replica, Settings, Snapshot, Write},
     server::{
         Call, Event as Reported, Lead, Member, Members, Output, Request, Response, Server,
         is_counted, voters,
@@ -10,7 +10,7 @@ use store::{
     state::Session,
 };
 
-use super::{Event, World, disk::SimDisk, uplink::Uplink};
+use super::{Event, HEAL, World, disk::SimDisk, uplink::Uplink};
 
 /// Identifies one attempt to send a request: the sender's ID, and the number of the attempt.
 pub(super) type AttemptId = (usize, u64);
@@ -169,7 +169,10 @@ impl World {
         host.members.all.clear();
         let own = host.lead.take();
         host.know(host.node, Presence::Alive, own);
-        let server = Server::new(found, host.members.clone(), settings);
+        let mut server = Server::new(found, host.members.clone(), settings);
+        if self.has_jobs {
+            server = server.with_jobs(self.draws.between(1, 8) as usize);
+        }
         host.server = Some(server.with_control(self.agents.control()));
         let boot = host.boot;
         let after = self.draws.below(host.tick);
@@ -276,6 +279,23 @@ impl World {
         self.drain(n);
     }
 
+    fn begin_job(&mut self, n: usize) {
+        let Some(job) = self.hosts[n].server.as_mut().and_then(Server::take_job) else { return };
+        let is_slow = self.now < HEAL && self.draws.percent(1);
+        let takes = self.draws.between(10, if is_slow { 1_500_000 } else { 300 });
+        self.after(takes, Event::Worked(n, self.hosts[n].boot, Box::new(job)));
+    }
+
+    pub(super) fn on_worked(&mut self, n: usize, boot: u32, job: Job) {
+        let host = &mut self.hosts[n];
+        if host.boot == boot
+            && let Some(server) = &mut host.server
+        {
+            server.finish_job(job.run());
+            self.drain(n);
+        }
+    }
+
     fn begin_write(&mut self, n: usize) {
         let host = &mut self.hosts[n];
         if host.writing.is_empty() && !host.waiting.is_empty() {
@@ -362,6 +382,7 @@ impl World {
             self.checks.on_state(state);
         }
         self.begin_write(n);
+        self.begin_job(n);
     }
 
     fn answer(&mut self, n: usize, client: AttemptId, response: Response) {

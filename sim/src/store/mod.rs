@@ -27,7 +27,7 @@ use std::{collections::BTreeMap, fmt, hash::Hasher};
 use quorate_core::{ClusterId, NodeId};
 use siphasher::sip::SipHasher13;
 use store::{
-    replica::Packet,
+    replica::{Job, Packet},
     server::{Call, Members, Response},
 };
 
@@ -61,6 +61,8 @@ enum Event {
     /// A host with limited bandwidth has sent for [`CARRY_MS`].
     Carry(usize),
     Written(usize, u32),
+    /// The job of a server is finished.
+    Worked(usize, u32, Box<Job>),
     Client(usize),
     /// One of a simulated agent's tasks, given by its ID, sends or retries an ACL-related request.
     Caller(usize),
@@ -81,6 +83,7 @@ impl fmt::Debug for Event {
                 Err(_) => write!(f, "packet to {n}"),
             },
             Self::Written(n, boot) => write!(f, "written {n} boot {boot}"),
+            Self::Worked(n, boot, _) => write!(f, "job of {n} boot {boot}"),
             Self::Carry(n) => write!(f, "host {n} sends"),
             Self::Client(n) => write!(f, "client {n}"),
             Self::Caller(n) => write!(f, "caller {n}"),
@@ -130,6 +133,8 @@ struct World {
     last_index: u64,
     has_clock_steps: bool,
     has_congestion: bool,
+    /// Whether steps are so short that ordinary entries and snapshots become jobs.
+    has_jobs: bool,
     /// When the key with the long TTL was written, in milliseconds.
     long_key_since: Option<u64>,
 }
@@ -275,6 +280,7 @@ impl World {
             clients: (0..5).map(|n| Client::new(n, n >= 3)).collect(),
             has_clock_steps: profile.has_clock_steps() && agents.has_expiry() && seed % 2 == 1,
             has_congestion: profile == Profile::Congestion,
+            has_jobs: profile == Profile::Jobs,
             long_key_since: None,
             checks: Checks::new(agents.version() > store::versions::RELEASED),
             agents,
@@ -307,7 +313,7 @@ impl World {
     fn handle(&mut self, event: Event) {
         let host = match &event {
             Event::Tick(n, _) | Event::Packet(n, _) | Event::Written(n, _) => Some(*n),
-            Event::Request(n, ..) | Event::Hear(n, _) => Some(*n),
+            Event::Request(n, ..) | Event::Hear(n, _) | Event::Worked(n, ..) => Some(*n),
             _ => None,
         };
         if let Some(until) = host.map(|n| self.hosts[n].paused_until).filter(|u| *u > self.now) {
@@ -320,6 +326,7 @@ impl World {
             Event::Written(n, boot) => self.on_written(n, boot),
             Event::Client(n) if self.now < STOP => self.client_acts(n),
             Event::Client(_) => {}
+            Event::Worked(n, boot, job) => self.on_worked(n, boot, *job),
             Event::Carry(n) => self.carry(n),
             Event::Caller(n) => self.caller_acts(n),
             Event::Request(n, client, call) => self.on_request(n, client, call),

@@ -20,6 +20,8 @@ pub enum Profile {
     ClockSteps,
     /// Like `basic`, and links also lose most of their bandwidth, and deliver late duplicates.
     Congestion,
+    /// Like `clock-steps`, and ordinary entries are applied as jobs, some of which take long.
+    Jobs,
 }
 
 /// Earlier releases chose the profile by the size of the seed. Each row has the first seed of a
@@ -40,15 +42,15 @@ impl Profile {
     }
 
     pub(super) const fn has_intentions(self) -> bool {
-        matches!(self, Self::Intentions | Self::Ttl | Self::ClockSteps)
+        matches!(self, Self::Intentions | Self::Ttl | Self::ClockSteps | Self::Jobs)
     }
 
     pub(super) const fn has_ttls(self) -> bool {
-        matches!(self, Self::Ttl | Self::ClockSteps)
+        matches!(self, Self::Ttl | Self::ClockSteps | Self::Jobs)
     }
 
     pub(super) const fn has_clock_steps(self) -> bool {
-        matches!(self, Self::ClockSteps)
+        matches!(self, Self::ClockSteps | Self::Jobs)
     }
 }
 

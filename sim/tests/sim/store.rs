@@ -100,7 +100,7 @@ fn a_released_seed_has_the_same_trace_with_and_without_its_profile() {
 
 #[test]
 fn each_profile_gives_a_small_seed_another_trace() {
-    let profiles = ["basic", "intentions", "ttl", "clock-steps", "congestion"];
+    let profiles = ["basic", "intentions", "ttl", "clock-steps", "congestion", "jobs"];
     let traces = profiles.map(|profile| trace(&["--first", "3", "--profile", profile]));
     assert_eq!(BTreeSet::from(traces).len(), profiles.len());
 }

@@ -181,6 +181,13 @@ impl ExpiryClock {
     }
 }
 
+/// A short command in which [`ExpiryClock::observe`] finds the same times as in `command`.
+pub(super) fn only_timestamps(command: &Command) -> Command {
+    let Command::Keys(ops) = command else { return Command::Keys(Vec::new()) };
+    let mut timed = ops.iter().filter(|op| matches!(op.verb, Verb::Expire { .. }));
+    Command::Keys([timed.next(), timed.next_back()].into_iter().flatten().cloned().collect())
+}
+
 impl Replica {
     /// Passes the current wall and monotonic time to the expiry clock. Returns that clock's time,
     /// from which the TTL of a new write counts. All are in milliseconds.
@@ -222,13 +229,14 @@ impl Replica {
         let last = self.last().index;
         let is_leader = self.is_leader();
         let is_serving = self.is_serving();
+        let is_held_up = self.is_held_up();
         let clock = &mut self.clock;
         clock.ticks_without_leader = if has_leader { 0 } else { clock.ticks_without_leader + 1 };
         clock.connected_ticks += u64::from(has_leader);
         if clock.ticks_without_leader > DISCONNECTED_TICKS {
             clock.connected_ticks = 0;
         }
-        if clock.connected_ticks <= RECONNECTED_TICKS {
+        if clock.connected_ticks <= RECONNECTED_TICKS || is_held_up {
             clock.backlog_end = self.known_commit.max(last);
         }
         // A leader adjusts its clock only once its whole log is applied, because pending writes may

@@ -298,7 +298,7 @@ impl Replica {
 
     /// On the leader, proposes deleting the KV keys whose TTL has expired.
     pub(crate) fn expire_keys(&mut self) {
-        if !self.is_serving() {
+        if !self.is_serving() || self.is_held_up() {
             return;
         }
         let committed = self.committed();

@@ -224,7 +224,7 @@ impl Replica {
 
     fn on_raft(&mut self, from: &Identity, message: &RaftMessage) {
         let is_for_me = message.from == from.id && message.to == self.identity.id;
-        if !is_for_me || self.is_stuck() {
+        if !is_for_me || self.is_stuck() || (message.is_append() && self.is_log_full()) {
             return;
         }
         if self.is_installing() {

@@ -7,13 +7,13 @@
 use quorate_core::NodeId;
 use raft::{
     StateRole,
-    eraftpb::{Entry, EntryType, Message, MessageType},
+    eraftpb::{Entry, Message, MessageType},
 };
 
 use super::{
     Body, Identity, Output, Packet, Replica, Why,
     convert::{HardState, LogEntry, Position, RaftMessage},
-    image::{Snapshot, Write},
+    image::Write,
     leader::to_conf_change,
     log::conf_state,
 };
@@ -194,7 +194,7 @@ impl Replica {
             self.drop_spare_heartbeats(&mut messages);
             self.send_messages(messages);
             self.write(write, after);
-            self.apply(&committed);
+            self.apply(committed);
             self.finish_reads(reads);
         }
     }
@@ -221,43 +221,6 @@ impl Replica {
         }
     }
 
-    fn apply(&mut self, entries: &[Entry]) {
-        for entry in entries {
-            if entry.get_entry_type() != EntryType::EntryNormal {
-                self.change_servers(entry);
-            } else if entry.data.is_empty() {
-                // A new leader begins its term with an empty entry.
-                self.state.skip(entry.index);
-                self.resolve(entry, None);
-            } else if let Some(command) = Command::from_bytes(&entry.data) {
-                if !self.is_leader() || entry.term != self.term() {
-                    self.clock.observe(entry.index, &command);
-                }
-                let (outcome, changes) = self.state.apply(entry.index, command);
-                self.must_write_commit |= !changes.own.is_empty();
-                if changes.all {
-                    // After a snapshot restore, the log's entries contain the whole backup and are
-                    // slow to replay. Compact the log immediately.
-                    self.snapshot_after = 0;
-                }
-                self.changes.extend(changes);
-                self.resolve(entry, Some(outcome));
-            } else {
-                return self.stop_as_too_old();
-            }
-            if self.has_stopped {
-                return;
-            }
-        }
-        let Some(raft) = &mut self.raft else { return };
-        let Some(last) = entries.last() else { return };
-        raft.mut_store().applied = last.index;
-        raft.advance_apply_to(last.index);
-        self.settle();
-        self.write_commit_index();
-        self.take_snapshot();
-    }
-
     /// Stops the replica at an entry or snapshot from a newer version. If it skipped what it cannot
     /// read, its state would diverge from that of the other servers.
     pub(super) fn stop_as_too_old(&mut self) {
@@ -265,7 +228,7 @@ impl Replica {
         self.outputs.push_back(Output::TooOld);
     }
 
-    fn change_servers(&mut self, entry: &Entry) {
+    pub(super) fn change_servers(&mut self, entry: &Entry) {
         let Some(raft) = &mut self.raft else { return };
         let Some(change) = decode_all::<ServerChange>(&entry.context) else {
             return self.stop_as_too_old();
@@ -294,7 +257,7 @@ impl Replica {
     /// Writes the commit index after a change of the servers or of the internal records (such as
     /// CAs), so that a restarted server applies the change without a leader. Such a server must not
     /// wait for votes of removed servers, and needs the CAs to connect to the others.
-    fn write_commit_index(&mut self) {
+    pub(super) fn write_commit_index(&mut self) {
         if !self.must_write_commit {
             return;
         }
@@ -309,8 +272,8 @@ impl Replica {
     }
 
     /// Takes a snapshot once the log is large, and removes what it contains from the log.
-    fn take_snapshot(&mut self) {
-        if self.keeps_log() {
+    pub(super) fn take_snapshot(&mut self) {
+        if self.has_job() || self.keeps_log() {
             return;
         }
         let Some(raft) = &mut self.raft else { return };
@@ -326,12 +289,9 @@ impl Replica {
         };
         log.compact(self.settings.kept_bytes);
         log.new_bytes = log.bytes;
-        // Take the next snapshot only after the log has grown by at least the size of the state.
-        // Otherwise, writing snapshots would cost more than the entries that they replace.
-        self.snapshot_after = self.settings.snapshot_after_bytes.max(self.state.size());
+        let base = log.base;
         let at = Position { term, index };
-        let snapshot = Snapshot { at, state: self.state.clone(), base: log.base };
-        self.outputs.push_back(Output::Snapshot(Box::new(snapshot)));
+        self.copy_for_disk(at, base);
     }
 
     /// Recovers from a loss of quorum: this server continues as the only voter, with everything in

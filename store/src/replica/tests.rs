@@ -3,6 +3,7 @@
 mod clocks;
 pub(crate) mod cluster;
 mod elections;
+mod jobs;
 mod messages;
 mod probes;
 mod requests;

@@ -78,6 +78,10 @@ pub(super) struct Incoming {
 impl Replica {
     /// Starts sending a snapshot of the current state to the follower that `m` is addressed to.
     pub(super) fn begin_transfer(&mut self, m: &Message) {
+        if self.has_job() {
+            // `raft` asks again after the next heartbeat.
+            return self.end_transfer(m.to, SnapshotStatus::Failure);
+        }
         let Some(message) = RaftMessage::from_raft(m) else { return };
         let Some(raft) = &self.raft else { return };
         // Do not use the index in the message: more entries may have been applied since it was
@@ -243,6 +247,7 @@ impl Replica {
         let accepted = raft.snap().map(raft::eraftpb::Snapshot::get_metadata);
         if accepted.is_some_and(|meta| (meta.index, meta.term) == (at.index, at.term)) {
             self.received = Some(state);
+            self.applier.cancel();
             if let Some(now) = message.context.first_chunk() {
                 self.clock.install(u64::from_le_bytes(*now));
             }

@@ -261,7 +261,7 @@ impl<C> Server<C> {
     /// The leader's periodic upkeep of internal records: writes the ACL settings, built-in records
     /// and initial config entries, deletes expired tokens, and repairs revocations.
     pub(super) fn review_access(&mut self) {
-        let is_serving = self.replica().is_some_and(Replica::is_serving);
+        let is_serving = self.replica().is_some_and(|r| r.is_serving() && !r.is_held_up());
         if !is_serving || !self.ticks.is_multiple_of(ACL_REVIEW_TICKS) {
             return;
         }

@@ -164,6 +164,9 @@ impl<C> Server<C> {
                 return self.await_read(Pending::Plan(client, caller, request), None);
             }
             Request::Recover if replica.term() == 0 => Response::NotLeader,
+            Request::Recover if replica.has_job() => {
+                return self.postponed.push((Call { request, caller, attempt }, client));
+            }
             Request::Recover => {
                 replica.recover(recovery, newest_term);
                 Response::Done

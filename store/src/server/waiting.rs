@@ -8,6 +8,9 @@ use crate::{
     state::{Changes, Key, Query, Topic},
 };
 
+/// If more keys have changed, every query is checked, so that the work does not grow with them.
+const MAX_MATCHED_KEYS: usize = 65_536;
+
 #[derive(Debug)]
 pub(super) struct Waiting<C> {
     pub(super) query: Query,
@@ -71,7 +74,7 @@ impl<C> WaitingQueries<C> {
         if self.by_topic.is_empty() || changes.is_empty() {
             return Vec::new();
         }
-        if changes.all {
+        if changes.all || changes.keys.len() > MAX_MATCHED_KEYS {
             return self.take_all(|_| true);
         }
         let mut woken = self.take(&Topic::All);

@@ -4,18 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::own::Key;
+use super::{own::Key, shareable::Shareable};
 
 /// The times at which keys are deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct Expiry {
-    by_key: BTreeMap<Key, u64>,
+    by_key: Shareable<BTreeMap<Key, u64>>,
     #[serde(skip)]
-    by_time: BTreeSet<(u64, Key)>,
+    by_time: Shareable<BTreeSet<(u64, Key)>>,
 }
 
 impl Expiry {
+    pub(super) fn share(&self) -> Self {
+        Self { by_key: self.by_key.share(), by_time: self.by_time.share() }
+    }
+
     /// Whether no key expires.
     pub fn is_empty(&self) -> bool {
         self.by_key.is_empty()
@@ -51,8 +55,8 @@ impl Expiry {
 impl<'de> Deserialize<'de> for Expiry {
     fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
         let by_key = BTreeMap::<Key, u64>::deserialize(source)?;
-        let by_time = by_key.iter().map(|(key, end)| (*end, key.clone())).collect();
-        Ok(Self { by_key, by_time })
+        let by_time: BTreeSet<_> = by_key.iter().map(|(key, end)| (*end, key.clone())).collect();
+        Ok(Self { by_key: by_key.into(), by_time: by_time.into() })
     }
 }
 

@@ -98,6 +98,17 @@ pub(crate) fn is_change(op: &Op) -> bool {
     op.key.is_empty() && matches!(op.verb, Verb::Set(_, CHANGE_FLAGS))
 }
 
+/// About how many records an encoded [`Change`] visits. A removal looks at all records of its
+/// node, of which at most `most` are counted.
+pub(super) fn cost(own: &Table, change: &[u8], most: usize) -> usize {
+    let Some(change) = decode_all::<Change>(change) else { return 0 };
+    let removals = change.writes.iter().filter(|(_, body)| body.is_none());
+    let nodes = BTreeSet::from_iter(removals.map(|(key, _)| node_of(key)));
+    let stored =
+        nodes.iter().flat_map(|node| own.entries_below(format!("{RECORDS}{node}\0").into()));
+    change.seen.len() + change.writes.len() + change.forget.len() + stored.take(most).count()
+}
+
 impl Verdict {
     /// Wraps this result in a KV entry, so that it can be returned among a transaction's results.
     pub(super) fn to_found(&self) -> Found {

@@ -12,6 +12,7 @@ use super::{
     expiry::Expiry,
     own::Key,
     sessions::{Behavior, Session, SessionId, Sessions},
+    shareable::Shareable,
     sized::{QuotaSize, SizedMap},
 };
 use crate::{
@@ -205,8 +206,8 @@ pub enum Outcome {
 pub struct Table {
     entries: SizedMap<Key, Entry>,
     /// The locked keys of each session.
-    locks: BTreeSet<(SessionId, Key)>,
-    deleted: BTreeMap<Key, Deleted>,
+    locks: Shareable<BTreeSet<(SessionId, Key)>>,
+    deleted: Shareable<BTreeMap<Key, Deleted>>,
     /// The highest deletion index and lock index among the tombstones that were evicted from
     /// `deleted`. It stands in for the tombstone of every missing key without one.
     forgotten: Deleted,
@@ -223,8 +224,8 @@ pub struct Table {
 #[derive(Deserialize)]
 struct StoredTable {
     entries: SizedMap<Key, Entry>,
-    locks: BTreeSet<(SessionId, Key)>,
-    deleted: BTreeMap<Key, Deleted>,
+    locks: Shareable<BTreeSet<(SessionId, Key)>>,
+    deleted: Shareable<BTreeMap<Key, Deleted>>,
     forgotten: Deleted,
 }
 
@@ -274,6 +275,16 @@ impl Table {
         self.entries.len()
     }
 
+    pub(super) fn share(&self) -> Self {
+        Self {
+            entries: self.entries.share(),
+            locks: self.locks.share(),
+            deleted: self.deleted.share(),
+            expiry: self.expiry.share(),
+            ..*self
+        }
+    }
+
     /// Whether the table has no keys.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -302,6 +313,17 @@ impl Table {
     /// All entries whose key begins with `prefix`, sorted by key.
     pub fn tree<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Key, &'a Entry)> {
         within(&self.entries, prefix)
+    }
+
+    /// The keys whose lock a session holds.
+    pub(super) fn locked_by(&self, session: SessionId) -> impl Iterator<Item = &Key> {
+        let held = self.locks.range((session, Key::from(""))..);
+        held.take_while(move |(id, _)| *id == session).map(|(_, key)| key)
+    }
+
+    /// The expired keys that one log entry deletes at `now`, in milliseconds since 1970.
+    pub(super) fn next_expired(&self, now: u64) -> impl Iterator<Item = &Key> {
+        self.expiry.over(now).take(MAX_EXPIRED_PER_ENTRY)
     }
 
     pub(super) fn copy_tree(&self, prefix: &str) -> Vec<(Key, Entry)> {
@@ -463,7 +485,7 @@ impl Table {
 
     /// Deletes the keys that have expired at `now`, in milliseconds since 1970, and returns them.
     pub(super) fn expire(&mut self, index: u64, now: u64) -> Vec<Replaced> {
-        let over: Vec<Key> = self.expiry.over(now).take(MAX_EXPIRED_PER_ENTRY).cloned().collect();
+        let over: Vec<Key> = self.next_expired(now).cloned().collect();
         let mut deleted = Undo::new();
         for key in &over {
             self.delete(index, key.clone(), &mut deleted);
@@ -615,9 +637,7 @@ impl Table {
         session: &Session,
         changed: &mut Undo,
     ) -> Vec<Key> {
-        let held = self.locks.range((session.id, Key::from(""))..);
-        let held = held.take_while(|(id, _)| *id == session.id).map(|(_, key)| key.clone());
-        let held: Vec<Key> = held.collect();
+        let held: Vec<Key> = self.locked_by(session.id).cloned().collect();
         for key in &held {
             match session.behavior {
                 Behavior::Delete => self.delete(index, key.clone(), changed),

@@ -21,6 +21,7 @@ use super::{
     restored_hosts::{self, KEEPS_HOSTS},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
+    shareable::Shareable,
     write_ids::{Answered, Name, Named, WriteStatus},
 };
 use crate::{
@@ -122,7 +123,7 @@ pub struct State {
     pub(super) index_offset: u64,
     /// Serde skips the journal, because snapshots have it among the internal records.
     #[serde(skip)]
-    pub(super) journal: Journal,
+    pub(super) journal: Shareable<Journal>,
 }
 
 impl State {
@@ -158,7 +159,7 @@ impl State {
         &self.own
     }
 
-    pub(crate) const fn journal(&self) -> &Journal {
+    pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
 
@@ -268,7 +269,8 @@ impl State {
         let old = self.servers.clone();
         self.servers.reduce_to(node, disk);
         self.record_servers(&old, stamp);
-        self.journal.recover(self.client_index());
+        let client_index = self.client_index();
+        self.journal.recover(client_index);
     }
 
     /// Adds to the journal how the Raft servers differ from the `old` ones.
@@ -287,7 +289,8 @@ impl State {
                 touched.objects.push(journal::Change::of_server(node_id, name, before, after));
             }
         }
-        self.journal.record(self.client_index(), stamp, touched, &self.keys, &self.own);
+        let index = self.client_index();
+        self.journal.record(index, stamp, touched, &self.keys, &self.own);
     }
 
     /// Applies the entry at this index.
@@ -563,8 +566,23 @@ impl State {
             own,
             restoring: Vec::new(),
             index_offset: 0,
-            journal: Journal::default(),
+            journal: Shareable::default(),
             ..self.clone()
+        }
+    }
+
+    /// An equal state, at a cost that does not grow with the data. While both exist, the first
+    /// change to a collection copies that collection.
+    pub(crate) fn share(&self) -> Self {
+        Self {
+            keys: self.keys.share(),
+            sessions: self.sessions.share(),
+            servers: self.servers.clone(),
+            restoring: self.restoring.clone(),
+            own: self.own.share(),
+            named: self.named.clone(),
+            journal: self.journal.share(),
+            ..*self
         }
     }
 
@@ -599,6 +617,11 @@ impl State {
     /// Size of the parts of a snapshot that is being restored, in bytes.
     pub(crate) fn restoring(&self) -> usize {
         self.restoring.iter().map(Bytes::len).sum()
+    }
+
+    /// Drops the parts of the snapshot that is being restored.
+    pub(crate) fn drop_restored_parts(&mut self) {
+        self.restoring.clear();
     }
 
     /// Whether snapshots need at least the format [`WITH_OFFSET`]. It is also used to stop older

@@ -46,7 +46,7 @@ impl State {
         state.named = Named::since(state.index);
         state.keys.expiry = expiry.unwrap_or_default();
         state.index_offset = index_offset.unwrap_or(0);
-        state.journal = Journal::load(state.client_index(), &mut state.own);
+        state.journal = Journal::load(state.client_index(), &mut state.own).into();
         Some(state)
     }
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     own::Key,
+    shareable::Shareable,
     sized::{QuotaSize, SizedMap},
 };
 
@@ -104,12 +105,16 @@ pub(crate) struct Delay {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sessions {
     all: SizedMap<SessionId, Session>,
-    delays: BTreeMap<Key, Delay>,
+    delays: Shareable<BTreeMap<Key, Delay>>,
     /// The index at which a session was last created or ended.
     changed: u64,
 }
 
 impl Sessions {
+    pub(super) fn share(&self) -> Self {
+        Self { all: self.all.share(), delays: self.delays.share(), changed: self.changed }
+    }
+
     /// The session with this ID.
     pub fn get(&self, id: SessionId) -> Option<&Session> {
         self.all.get(&id)
@@ -135,7 +140,7 @@ impl Sessions {
         self.delays.contains_key(key)
     }
 
-    pub(crate) const fn delays(&self) -> &BTreeMap<Key, Delay> {
+    pub(crate) fn delays(&self) -> &BTreeMap<Key, Delay> {
         &self.delays
     }
 

@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, ops::Deref};
 
 use serde::{Deserialize, Serialize, Serializer};
 
+use super::shareable::Shareable;
+
 /// A value that counts towards a quota.
 pub(crate) trait QuotaSize<K> {
     /// Approximate memory of the value with its key, in bytes.
@@ -15,11 +17,15 @@ pub(crate) trait QuotaSize<K> {
 #[serde(from = "BTreeMap<K, V>")]
 #[serde(bound = "K: Deserialize<'de> + Ord, V: Deserialize<'de> + QuotaSize<K>")]
 pub(super) struct SizedMap<K, V> {
-    map: BTreeMap<K, V>,
+    map: Shareable<BTreeMap<K, V>>,
     bytes: u64,
 }
 
-impl<K: Ord, V: QuotaSize<K>> SizedMap<K, V> {
+impl<K: Ord + Clone, V: QuotaSize<K> + Clone> SizedMap<K, V> {
+    pub(super) fn share(&self) -> Self {
+        Self { map: self.map.share(), bytes: self.bytes }
+    }
+
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -39,7 +45,7 @@ impl<K: Ord, V: QuotaSize<K>> SizedMap<K, V> {
 
     pub(super) fn change_all(&mut self, mut change: impl FnMut(&K, &mut V)) {
         self.bytes = 0;
-        for (key, value) in &mut self.map {
+        for (key, value) in &mut *self.map {
             change(key, value);
             self.bytes += value.quota_bytes(key);
         }
@@ -48,7 +54,7 @@ impl<K: Ord, V: QuotaSize<K>> SizedMap<K, V> {
 
 impl<K, V> Default for SizedMap<K, V> {
     fn default() -> Self {
-        Self { map: BTreeMap::new(), bytes: 0 }
+        Self { map: Shareable::default(), bytes: 0 }
     }
 }
 
@@ -62,7 +68,7 @@ impl<K, V> Deref for SizedMap<K, V> {
 
 impl<K, V: QuotaSize<K>> From<BTreeMap<K, V>> for SizedMap<K, V> {
     fn from(map: BTreeMap<K, V>) -> Self {
-        Self { bytes: map.iter().map(|(key, value)| value.quota_bytes(key)).sum(), map }
+        Self { bytes: map.iter().map(|(key, value)| value.quota_bytes(key)).sum(), map: map.into() }
     }
 }
 

@@ -39,6 +39,7 @@ use tokio::{
 use super::{
     Answers, LocalRequest, RemoteRequest, ReplicaCopy, Store,
     disk::{Found, Writer},
+    jobs::{Jobs, STEP_RECORDS},
     leader_transfer::{older_leader, unseen_leader},
     listener::{ServerPort, listen},
     outbox::{self, Outbox},
@@ -225,6 +226,7 @@ struct Driver {
     store: Arc<Store>,
     server: Server<Client>,
     writer: Writer,
+    jobs: Jobs,
     outbox: Arc<Mutex<Outbox>>,
     /// The version of the member list that was last given to the server.
     members: MembersVersion,
@@ -252,7 +254,10 @@ impl Driver {
         let mut peers = Peers::new(Arc::clone(&store.view), store.keys().clone());
         peers.standby = store.standby.clone();
         Self {
-            server: Server::new(image, lead::members(&view), settings).with_control(control),
+            server: Server::new(image, lead::members(&view), settings)
+                .with_control(control)
+                .with_jobs(STEP_RECORDS),
+            jobs: Jobs::default(),
             reset,
             writer,
             outbox: Outbox::new(peers),
@@ -299,6 +304,11 @@ impl Driver {
                     self.tick();
                 }
                 Some(token) = self.writer.done.recv() => self.server.written(token),
+                job = self.jobs.finished() => {
+                    // After a panic, which is in the log, no further entry can be applied.
+                    let Some(job) = job else { break };
+                    self.server.finish_job(job);
+                }
                 Some(packet) = packets.recv() => self.server.receive(packet),
                 Some(request) = requests.recv() => self.on_request((own.clone(), request)),
                 Some(request) = remote.recv() => self.on_request(request),
@@ -525,6 +535,7 @@ impl Driver {
                 Output::Report(event) => log(&self.node.view(), &event),
             }
         }
+        self.jobs.start(&mut self.server);
     }
 
     fn reply(&self, client: Client, mut response: Response) {

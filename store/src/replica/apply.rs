@@ -1,0 +1,275 @@
+//! Applies committed entries, in steps whose work does not grow with a request or with the data.
+//!
+//! Work that is too large for one step becomes a [`Job`], which the driver runs on another thread.
+//! A job changes only its own copy of the state, so readers never see half of an entry. Later
+//! entries wait for the job, but Raft goes on: the server votes, calls elections, and appends and
+//! commits entries.
+
+use std::collections::VecDeque;
+
+use raft::eraftpb::{Entry, EntryType};
+
+use super::{Output, Position, Replica, Snapshot, clock::only_timestamps};
+use crate::{
+    debug::shows,
+    state::{Changes, Command, Outcome, State},
+};
+
+/// Work that would delay votes and heartbeats if the replica did it itself.
+pub struct Job {
+    origin: Origin,
+    state: State,
+    task: Task,
+}
+
+/// The result of a [`Job`].
+pub struct FinishedJob {
+    origin: Origin,
+    product: Product,
+}
+
+shows!(Job { origin });
+shows!(FinishedJob { origin });
+
+/// Identifies the state that a job began with. The job is void if the server has another by now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Origin {
+    /// The nonce of the replica's start.
+    nonce: u64,
+    index: u64,
+}
+
+enum Task {
+    /// Applies the first waiting entry to a copy of the state.
+    Apply { index: u64, command: Command },
+    /// Copies the state for the disk.
+    Snapshot { at: Position, base: Position },
+    /// Frees the state that a job has replaced. Entries wait for that, because they would have to
+    /// copy the collections that the two states share.
+    Free(Box<State>),
+    /// Does nothing, so that packets and ticks get their turn between two steps.
+    Yield,
+}
+
+enum Product {
+    Applied { state: Box<State>, timestamps: Command, outcome: Outcome, changes: Changes },
+    Snapshot { snapshot: Box<Snapshot>, bytes: usize },
+    Nothing,
+}
+
+impl Job {
+    /// Does the work, which may take seconds.
+    #[must_use]
+    pub fn run(self) -> FinishedJob {
+        let product = match self.task {
+            Task::Apply { index, command } => {
+                let mut state = Box::new(self.state);
+                let timestamps = only_timestamps(&command);
+                let (outcome, changes) = state.apply(index, command);
+                Product::Applied { state, timestamps, outcome, changes }
+            }
+            Task::Snapshot { at, base } => {
+                let snapshot = Box::new(Snapshot { at, state: self.state.clone(), base });
+                Product::Snapshot { snapshot, bytes: self.state.size() }
+            }
+            Task::Free(replaced) => {
+                drop(replaced);
+                Product::Nothing
+            }
+            Task::Yield => Product::Nothing,
+        };
+        FinishedJob { origin: self.origin, product }
+    }
+}
+
+/// The committed entries that are not applied yet. Invariant: entries wait only behind a job.
+#[derive(Default)]
+pub(super) struct Applier {
+    /// How many records one step may visit. `None` if the driver runs no jobs.
+    step_records: Option<usize>,
+    waiting: VecDeque<Entry>,
+    /// The tick at which the unfinished job was created.
+    job_since: Option<u64>,
+    /// That job, until the driver takes it.
+    job: Option<Job>,
+}
+
+impl Applier {
+    /// Drops the waiting entries and the job, because a snapshot of the leader replaces the state.
+    pub(super) fn cancel(&mut self) {
+        *self = Self { step_records: self.step_records, ..Self::default() };
+    }
+
+    /// Whether entries of a term before `term` wait.
+    pub(super) fn has_entries_before(&self, term: u64) -> bool {
+        self.waiting.front().is_some_and(|entry| entry.term < term)
+    }
+}
+
+impl Replica {
+    pub(crate) const fn limit_steps(&mut self, records: Option<usize>) {
+        self.applier.step_records = records;
+    }
+
+    pub(crate) const fn take_job(&mut self) -> Option<Job> {
+        self.applier.job.take()
+    }
+
+    /// Whether a job is unfinished. No log can continue from the state meanwhile, neither after a
+    /// recovery nor on a follower, because the job may have taken the parts of a restore.
+    pub const fn has_job(&self) -> bool {
+        self.applier.job_since.is_some()
+    }
+
+    /// Whether entries wait for a job that has already taken a whole tick. A leader then decides
+    /// nothing by itself, because its state is outdated, and renewals wait, too.
+    pub(crate) fn is_held_up(&self) -> bool {
+        let is_slow = self.applier.job_since.is_some_and(|since| self.now > since + 1);
+        is_slow && !self.applier.waiting.is_empty()
+    }
+
+    /// Whether this server must take no more entries, because those that wait fill its memory.
+    pub(super) fn is_log_full(&self) -> bool {
+        let bytes = self.raft.as_ref().map_or(0, |raft| raft.store().bytes);
+        self.has_job() && bytes / 2 > self.settings.log_bytes
+    }
+
+    /// Applies newly committed entries, or lets them wait for the job.
+    pub(super) fn apply(&mut self, entries: Vec<Entry>) {
+        self.applier.waiting.extend(entries);
+        let mut visited = 0;
+        let before = self.state.index();
+        while !self.has_stopped
+            && !self.has_job()
+            && let Some(entry) = self.applier.waiting.pop_front()
+        {
+            if let Some(task) = self.apply_or_defer(&entry, &mut visited) {
+                self.applier.waiting.push_front(entry);
+                self.start_job(task);
+            }
+        }
+        if self.state.index() != before && !self.has_stopped {
+            self.report_applied();
+        }
+    }
+
+    /// Applies an entry, or returns the task that has to come first. `visited` counts the records
+    /// of this step.
+    fn apply_or_defer(&mut self, entry: &Entry, visited: &mut usize) -> Option<Task> {
+        if entry.get_entry_type() != EntryType::EntryNormal {
+            self.change_servers(entry);
+            return None;
+        }
+        if entry.data.is_empty() {
+            // A new leader begins its term with an empty entry.
+            self.state.skip(entry.index);
+            self.resolve(entry, None);
+            return None;
+        }
+        let Some(command) = Command::from_bytes(&entry.data) else {
+            self.stop_as_too_old();
+            return None;
+        };
+        if let Some(limit) = self.applier.step_records {
+            let cost = self.state.cost(&command, limit);
+            if cost > limit {
+                return Some(Task::Apply { index: entry.index, command });
+            }
+            *visited += cost;
+            if *visited > limit {
+                return Some(Task::Yield);
+            }
+        }
+        self.follow_clock(entry, &command);
+        let (outcome, changes) = self.state.apply(entry.index, command);
+        self.conclude(entry, outcome, changes);
+        None
+    }
+
+    fn follow_clock(&mut self, entry: &Entry, command: &Command) {
+        if !self.is_leader() || entry.term != self.term() {
+            self.clock.observe(entry.index, command);
+        }
+    }
+
+    /// Notes what an entry has changed, and answers the request that proposed it.
+    fn conclude(&mut self, entry: &Entry, outcome: Outcome, changes: Changes) {
+        self.must_write_commit |= !changes.own.is_empty();
+        if changes.all {
+            // After a snapshot restore, the log's entries contain the whole backup and are slow to
+            // replay. Compact the log immediately.
+            self.snapshot_after = 0;
+        }
+        self.changes.extend(changes);
+        self.resolve(entry, Some(outcome));
+    }
+
+    fn report_applied(&mut self) {
+        let Some(raft) = &mut self.raft else { return };
+        raft.mut_store().applied = self.state.index();
+        raft.advance_apply_to(self.state.index());
+        self.settle();
+        self.write_commit_index();
+        self.take_snapshot();
+    }
+
+    /// Gives the driver a copy of the state to write, as the snapshot `at` of a log from `base`.
+    pub(super) fn copy_for_disk(&mut self, at: Position, base: Position) {
+        let task = Task::Snapshot { at, base };
+        if self.applier.step_records.is_some_and(|limit| self.state.records() > limit) {
+            return self.start_job(task);
+        }
+        let finished = Job { origin: self.origin(), state: self.state.share(), task }.run();
+        self.adopt(finished);
+    }
+
+    fn start_job(&mut self, task: Task) {
+        debug_assert!(!self.has_job(), "a second job would begin with an outdated state");
+        self.applier.job_since = Some(self.now);
+        let state = self.state.share();
+        if matches!(task, Task::Apply { command: Command::Restore { .. }, .. }) {
+            // Let the job free each part once it has read it.
+            self.state.drop_restored_parts();
+        }
+        self.applier.job = Some(Job { origin: self.origin(), state, task });
+    }
+
+    const fn origin(&self) -> Origin {
+        Origin { nonce: self.identity.start.nonce, index: self.state.index() }
+    }
+
+    pub(crate) fn finish_job(&mut self, job: FinishedJob) {
+        if self.has_stopped || !self.has_job() || job.origin != self.origin() {
+            return;
+        }
+        self.applier.job_since = None;
+        let is_snapshot = matches!(job.product, Product::Snapshot { .. });
+        self.adopt(job);
+        if !is_snapshot {
+            // This also compacts the log, which has had to wait for the job.
+            self.report_applied();
+        }
+        self.apply(Vec::new());
+        self.finish_reads(Vec::new());
+    }
+
+    /// Takes over the result of a job.
+    fn adopt(&mut self, job: FinishedJob) {
+        match job.product {
+            Product::Applied { state, timestamps, outcome, changes } => {
+                let Some(entry) = self.applier.waiting.pop_front() else { return };
+                let replaced = std::mem::replace(&mut self.state, *state);
+                self.follow_clock(&entry, &timestamps);
+                self.conclude(&entry, outcome, changes);
+                self.start_job(Task::Free(Box::new(replaced)));
+            }
+            Product::Snapshot { snapshot, bytes } => {
+                // Take the next snapshot only after the log has grown by at least the size of the
+                // state. Otherwise, snapshots would cost more than the entries that they replace.
+                self.snapshot_after = self.settings.snapshot_after_bytes.max(bytes);
+                self.outputs.push_back(Output::Snapshot(snapshot));
+            }
+            Product::Nothing => {}
+        }
+    }
+}

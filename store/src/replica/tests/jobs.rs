@@ -1,0 +1,109 @@
+//! What a server does while a large entry is applied. Jobs run only when a test says so.
+
+use super::*;
+
+const KEYS: usize = 20;
+
+/// Three servers with more keys than one step may visit.
+fn filled() -> Cluster {
+    let mut cluster = Cluster::led_by_first(3);
+    for n in 0..KEYS {
+        cluster.leader().propose(Ticket::NONE, &set(&format!("tree/{n}"), "1"));
+    }
+    cluster.run(5);
+    for replica in cluster.nodes.values_mut() {
+        replica.limit_steps(Some(KEYS / 2));
+        replica.snapshot_after = usize::MAX;
+    }
+    cluster
+}
+
+fn delete_tree() -> Command {
+    Command::Keys(vec![Op { key: "tree/".into(), verb: Verb::DeleteTree }])
+}
+
+fn run_jobs(cluster: &mut Cluster, servers: &[u8]) {
+    for n in servers {
+        while let Some(job) = cluster.server(*n).take_job() {
+            cluster.server(*n).finish_job(job.run());
+        }
+    }
+    cluster.run(5);
+}
+
+#[test]
+fn servers_elect_a_leader_while_all_apply_a_large_entry() {
+    let empty = Bytes::from(State::default().to_bytes());
+    let restore = vec![
+        Command::Restore { offset: 0, part: empty.slice(..3), is_last: false },
+        Command::Restore { offset: 3, part: empty.slice(3..), is_last: true },
+    ];
+    for commands in [vec![delete_tree()], restore] {
+        let mut cluster = filled();
+        commands.iter().for_each(|command| cluster.leader().propose(Ticket::NONE, command));
+        cluster.run(5);
+        cluster.nodes.remove(&node(1));
+        cluster.run_until(|c| c.nodes.values().any(Replica::is_leader));
+        let leader = if cluster.server(2).is_leader() { 2 } else { 3 };
+        cluster.server(leader).propose(Ticket(1), &set("tree/later", "1"));
+        cluster.server(leader).confirm_read(Ticket(2), None);
+        cluster.run(100);
+        for replica in cluster.nodes.values() {
+            assert_eq!(replica.leader(), Some(node(leader)));
+            assert_eq!(replica.committed(), replica.last().index);
+            assert_eq!(replica.state().keys().len(), KEYS);
+            assert!(!replica.is_serving());
+        }
+        assert_eq!(cluster.replies, []);
+        run_jobs(&mut cluster, &[2, 3]);
+        assert!(matches!(cluster.replies[..], [Reply::Applied(..), Reply::Current]));
+        assert!(cluster.nodes.values().all(|replica| replica.state().keys().len() == 1));
+    }
+}
+
+#[test]
+fn many_small_entries_take_several_steps() {
+    let mut cluster = filled();
+    for _ in 0..KEYS {
+        cluster.leader().propose(Ticket(1), &set("a", "1"));
+    }
+    cluster.run(5);
+    assert!((1..KEYS).contains(&cluster.replies.len()));
+    run_jobs(&mut cluster, &[1]);
+    assert_eq!(cluster.replies.len(), KEYS);
+}
+
+#[test]
+fn a_session_does_not_expire_while_its_renewal_waits_for_a_job() {
+    let mut cluster = filled();
+    let mut holder = session(1);
+    holder.ttl_ms = 1000;
+    let id = holder.id;
+    cluster.leader().propose(Ticket::NONE, &Command::CreateSession(Box::new(holder)));
+    cluster.run(10);
+    cluster.leader().propose(Ticket::NONE, &delete_tree());
+    cluster.run(1);
+    cluster.leader().renew(Ticket(1), id);
+    cluster.run(200);
+    run_jobs(&mut cluster, &[1]);
+    assert_eq!(cluster.replies, [Reply::Current]);
+    cluster.run(60);
+    assert!(cluster.leader().state().sessions().get(id).is_none());
+}
+
+#[test]
+fn a_job_that_a_snapshot_has_overtaken_changes_nothing() {
+    let mut cluster = filled();
+    cluster.leader().propose(Ticket::NONE, &delete_tree());
+    cluster.run(5);
+    let late = cluster.server(3).take_job().unwrap();
+    cluster.cut_off(&[3]);
+    run_jobs(&mut cluster, &[1, 2]);
+    cluster.leader().snapshot_after = 0;
+    cluster.leader().propose(Ticket::NONE, &set("later", "1"));
+    cluster.run(5);
+    cluster.cut_off(&[]);
+    cluster.run_until(|c| c.server(3).state().keys().get("later").is_some());
+    cluster.server(3).finish_job(late.run());
+    assert!(cluster.server(3).state().keys().get("later").is_some());
+}
