@@ -294,8 +294,9 @@ impl Catalog {
     }
 
     /// The version (change number and hash) of each owner's records, sorted by the owner's ID.
-    pub(crate) fn tops(&self) -> impl Iterator<Item = (NodeId, Top)> {
-        self.sets.iter().map(|(id, s)| (*id, s.top()))
+    /// The list begins behind the owner `last`.
+    pub(crate) fn tops_after(&self, last: Option<NodeId>) -> impl Iterator<Item = (NodeId, Top)> {
+        self.sets_after(last).map(|(id, s)| (*id, s.top()))
     }
 
     /// Takes the next changed record for `Node::poll_record`. With `only_own`, the records of other

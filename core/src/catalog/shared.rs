@@ -114,15 +114,22 @@ impl Catalog {
     }
 
     /// Forgets the tombstones above [`KEPT_TOMBSTONES`] that are old enough. Call it regularly.
-    pub(crate) fn forget_old_tombstones(&mut self, now: Instant) {
+    /// Stops after `most` of them, and returns whether more are due.
+    pub(crate) fn forget_old_tombstones(&mut self, now: Instant, most: usize) -> bool {
         if now < self.tombstones.counted_at + TOMBSTONE_TIME {
-            return;
+            return false;
         }
-        while self.tombstones.counted > 0 && self.tombstones.owners.len() > KEPT_TOMBSTONES {
+        let excess = self.tombstones.owners.len().saturating_sub(KEPT_TOMBSTONES);
+        let due = excess.min(self.tombstones.counted);
+        for _ in 0..due.min(most) {
             self.forget_oldest_tombstone();
+        }
+        if due > most {
+            return true;
         }
         self.tombstones.counted = self.tombstones.owners.len();
         self.tombstones.counted_at = now;
+        false
     }
 
     /// Whether `top` is a tombstone that this catalog may have forgotten on purpose. If agents

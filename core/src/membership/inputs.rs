@@ -167,6 +167,8 @@ impl Node {
             Timer::Publish => self.sharing.publish(cx, members),
             Timer::Compare => self.sharing.on_compare_timer(cx, members),
             Timer::CatchUp => self.sharing.catch_up(cx, members),
+            Timer::ListTops(id) => self.sharing.on_list_timer(cx, id),
+            Timer::Tombstones => self.sharing.forget_old_tombstones(cx),
             Timer::Settle => self.exchange.on_settle_timer(cx, members),
             Timer::FullSync => self.exchange.on_full_sync_timer(cx, members),
             Timer::Reconnect => {
@@ -177,7 +179,7 @@ impl Node {
             Timer::Reap => {
                 self.life.on_reap_timer(cx, members);
                 detect.suspicions.history.forget_old(cx.now);
-                self.sharing.catalog.forget_old_tombstones(cx.now);
+                self.sharing.forget_old_tombstones(cx);
             }
             Timer::SavePeers => self.life.save_peers(cx, members),
             Timer::Rejoin => self.life.on_rejoin_timer(cx, members),

@@ -22,6 +22,7 @@
 //! services do not exist. So a node that still waits for records itself ends a comparison with
 //! `Reject` instead of `Done`. The opener keeps what it got, and retries with a random member.
 
+mod listing;
 mod node;
 
 use alloc::{
@@ -30,6 +31,7 @@ use alloc::{
 };
 use core::{net::SocketAddr, time::Duration};
 
+use self::listing::Listing;
 use super::{
     budget::ComparisonBudget,
     connection::Owner,
@@ -41,7 +43,6 @@ use super::{
 use crate::{
     bounded::BoundedVec,
     catalog::{Catalog, Entry, Learned, Publication, Records, Top, is_shared, total_size},
-    digest::{bucket, is_set},
     error::{CommandError, JoinError},
     identity::NodeId,
     record::{BUILD_TAG, Record, State},
@@ -80,6 +81,11 @@ const EXPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From this protocol version on, the answer to a join says whether the cluster has records.
 const EXPECT_VERSION: u8 = 4;
 
+/// Work on the whole catalog visits this many owners at a time. Probes are answered in between.
+const OWNERS_PER_STEP: usize = 2048;
+/// Time between two such steps.
+const STEP_INTERVAL: Duration = Duration::from_millis(1);
+
 /// An exchange of records on one stream.
 #[derive(Debug)]
 struct Session {
@@ -91,6 +97,8 @@ struct Session {
     /// For each owner of records, the newest change that the other side has. It is collected from
     /// `Tops` messages, and is `None` after the last of them.
     theirs: Option<BTreeMap<NodeId, Top>>,
+    /// The `Tops` that this node has still to send.
+    listing: Option<Listing>,
     /// The owners whose records are still to be requested, each with whether all records are needed
     /// rather than only the latest changes.
     wanted: BTreeMap<NodeId, bool>,
@@ -150,7 +158,16 @@ impl Session {
     fn new(remote: SocketAddr) -> Self {
         let wanted = BTreeMap::new();
         let asked = BTreeMap::new();
-        Self { remote, compared: None, theirs: None, wanted, asked, done: false, is_unsure: false }
+        Self {
+            remote,
+            compared: None,
+            theirs: None,
+            listing: None,
+            wanted,
+            asked,
+            done: false,
+            is_unsure: false,
+        }
     }
 
     fn has_asked(&self, owner: NodeId) -> bool {
@@ -282,6 +299,12 @@ impl Sharing {
     pub(crate) fn forget(&mut self, owner: NodeId) {
         self.catalog.forget(owner);
         self.announced.remove(&owner);
+    }
+
+    pub(crate) fn forget_old_tombstones(&mut self, cx: &mut Context) {
+        if self.catalog.forget_old_tombstones(cx.now, OWNERS_PER_STEP) {
+            cx.timers.set(Timer::Tombstones, cx.now + STEP_INTERVAL);
+        }
     }
 
     pub(crate) fn keep_records_of(&mut self, owners: BTreeSet<NodeId>) {
@@ -485,8 +508,7 @@ impl Sharing {
         match m {
             Message::Buckets(theirs) if id.is_accepted() => {
                 let bits = self.catalog.buckets().differing(&theirs);
-                let here = self.catalog.tops().filter(|(owner, _)| is_set(&bits, bucket(*owner)));
-                cx.say(id, &tops(bits, &here.collect::<Vec<_>>()));
+                s.listing = Listing::all(bits).send_step(cx, id, &self.catalog);
             }
             Message::Tops(t) => self.on_tops(cx, members, id, &t),
             Message::WantRecords(all) => {
@@ -531,16 +553,21 @@ impl Sharing {
         if t.last
             && let Some(theirs) = s.theirs.take()
         {
-            let is_newer = |(owner, top): &(NodeId, Top)| {
-                is_set(&t.bits, bucket(*owner)) && theirs.get(owner) < Some(top)
-            };
-            let newer: Vec<_> = self.catalog.tops().filter(is_newer).collect();
-            if !newer.is_empty() {
-                cx.say(id, &tops(t.bits, &newer));
-            }
+            s.listing = Listing::newer_than(t.bits, theirs).send_step(cx, id, &self.catalog);
         }
         if disputed {
             self.publish(cx, members);
+        }
+    }
+
+    pub(crate) fn on_list_timer(&mut self, cx: &mut Context, id: StreamId) {
+        let Some(s) = self.sessions.get_mut(&id) else { return };
+        let Some(listing) = s.listing.take() else { return };
+        s.listing = listing.send_step(cx, id, &self.catalog);
+        if !id.is_accepted() {
+            // The other side is not stalled: it waits for this node's requests.
+            cx.timers.set(Timer::Stream(id), cx.now + STALL);
+            self.proceed(cx, id);
         }
     }
 
@@ -593,7 +620,7 @@ impl Sharing {
     /// first, exactly once, and the other side ends the stream only after that.
     fn proceed(&mut self, cx: &mut Context, id: StreamId) -> bool {
         let Some(s) = self.sessions.get_mut(&id) else { return false };
-        if s.theirs.is_some() {
+        if s.theirs.is_some() || s.listing.is_some() {
             return false;
         }
         while (s.asked.is_empty() || s.asked.len() <= BATCH && s.wanted.len() >= BATCH)
@@ -642,13 +669,6 @@ fn ask(catalog: &Catalog, s: &mut Session) -> Option<Message> {
         return None;
     }
     Some(Message::WantRecords(BoundedVec::truncated(next)))
-}
-
-/// Packs `all`, the newest change of each owner of records, into as few `Tops` messages as
-/// possible. An empty list still yields one message.
-fn tops(bits: [u64; 4], all: &[(NodeId, Top)]) -> Vec<Message> {
-    let message = |(items, last)| Message::Tops(Tops { bits, items, last });
-    BoundedVec::parts_with_last(all).map(message).collect()
 }
 
 #[cfg(test)]

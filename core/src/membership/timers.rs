@@ -69,6 +69,10 @@ pub(crate) enum Timer {
     Compare,
     /// Try the first comparison of the catalog again.
     CatchUp,
+    /// List the next owners of records in a comparison of large catalogs.
+    ListTops(StreamId),
+    /// Forget the next tombstones of a large removal.
+    Tombstones,
     /// After a restart, stop waiting for the previously known members to come back.
     Restart,
     /// Begin or end a roll call, which pings some members to find out whether this node is cut off.

@@ -127,6 +127,41 @@ fn a_new_agent_does_not_take_the_empty_catalog_of_another_new_one_for_complete()
 }
 
 #[test]
+fn catalogs_that_take_several_steps_to_list_are_compared_in_both_directions() {
+    let mut w = World::new(2);
+    for (host, count) in
+        [2 * super::OWNERS_PER_STEP, 2 * super::OWNERS_PER_STEP + 1].into_iter().enumerate()
+    {
+        for n in 0..count {
+            // This bypasses gossip.
+            w.hosts[host].node.sharing.catalog.share(key(&format!("{host}-{n}")), service(1));
+        }
+    }
+    w.command(1, Command::Join { addr: addr(0) }).unwrap();
+    w.run(ms(200));
+    for host in 0..2 {
+        assert_eq!(w.hosts[host].node.catalog().owner_count(), 4 * super::OWNERS_PER_STEP + 1);
+    }
+}
+
+#[test]
+fn the_tombstones_of_a_large_removal_are_forgotten_in_steps() {
+    let mut w = World::new(1);
+    let catalog = &mut w.hosts[0].node.sharing.catalog;
+    for n in 0..10_000 {
+        catalog.share(key(&format!("{n}")), service(1));
+        catalog.share(key(&format!("{n}")), None);
+    }
+    let mut counts = vec![];
+    for _ in 0..200_000 {
+        w.run(ms(1));
+        counts.push(w.hosts[0].node.catalog().owner_count());
+    }
+    counts.dedup();
+    assert_eq!(counts, [10_000, 7952, 5904, 4096]);
+}
+
+#[test]
 fn a_member_that_was_cut_off_catches_up() {
     let mut w = World::joined(5);
     w.command(1, set("a", service(1))).unwrap();

@@ -59,6 +59,10 @@ const BATCH: usize = 64;
 /// Maximum number of input batches read before the node's timers run, so that a flood of input
 /// cannot starve the timers.
 const BATCHES: usize = 8;
+/// A round that takes this long has worked on a large change, see `Driver::let_probes_pass`.
+const SLOW_ROUND: Duration = Duration::from_micros(500);
+/// The turns of the event loop that a probe over TCP needs, from its accept to its answer.
+const PROBE_TURNS: usize = 5;
 /// While a long member list arrives, the new members are published to DNS and HTTP after each part
 /// of this size, because unpublished changes take ten times as much memory.
 const LIST_PART_BYTES: usize = 128 << 10;
@@ -134,6 +138,8 @@ pub struct Driver<N: Net, C> {
     logged_cluster: Option<u64>,
     /// Once the driver is due to stop: the time at which it will, and the reason.
     ending: Option<(Instant, Stopped)>,
+    /// When a job has begun the current round, which it may do at the end of a wait.
+    busy_since: Option<Instant>,
     incoming: Vec<u8>,
     /// Number of consecutive receive errors.
     receive_errors: u32,
@@ -167,6 +173,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             logged_cluster: None,
             limit_warnings: full::LimitWarnings::default(),
             ending: None,
+            busy_since: None,
             incoming: vec![0; DATAGRAM_BYTES],
             receive_errors: 0,
             outgoing: Vec::new(),
@@ -177,7 +184,12 @@ impl<N: Net, C: Clock> Driver<N, C> {
     /// Runs until the node has left, or until `stop` is sent or dropped. Before it returns, it
     /// stops all its tasks and saves the last state.
     pub async fn run(mut self, mut stop: oneshot::Receiver<()>) -> Stopped {
+        let mut was_slow = false;
         let stopped = loop {
+            if was_slow {
+                self.let_probes_pass().await;
+            }
+            let began = self.busy_since.unwrap_or_else(|| self.clock.now());
             let mut more = self.read();
             if self.is_due() {
                 // Before a timer fires, let the stream tasks deliver what has arrived, so that an
@@ -191,6 +203,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             }
             self.drain(now);
             if self.publisher.prepare(&mut self.node, now) {
+                was_slow = self.end_round(began);
                 yield_now().await;
                 continue;
             }
@@ -208,6 +221,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             {
                 break stopped.clone();
             }
+            was_slow = self.end_round(began);
             if more {
                 yield_now().await;
                 if stop.try_recv() != Err(oneshot::error::TryRecvError::Empty) {
@@ -225,6 +239,22 @@ impl<N: Net, C: Clock> Driver<N, C> {
             }
         }
         stopped
+    }
+
+    /// Returns whether the round was slow.
+    fn end_round(&mut self, began: Instant) -> bool {
+        self.busy_since = None;
+        self.clock.now().since(began) >= SLOW_ROUND
+    }
+
+    /// Serves only the network for some turns of the event loop. A large change takes many slow
+    /// rounds in a row, and a probe would otherwise wait for one of them at each of its turns.
+    async fn let_probes_pass(&mut self) {
+        for _ in 0..PROBE_TURNS {
+            yield_now().await;
+            self.read_network();
+            self.drain(self.clock.now());
+        }
     }
 
     fn is_due(&self) -> bool {
@@ -261,14 +291,20 @@ impl<N: Net, C: Clock> Driver<N, C> {
 
     /// Reads one batch from each source. Returns `true` if one of them was full.
     fn read_batch(&mut self) -> bool {
+        let network = self.read_network();
+        let requests = self.batch(|own| own.requests.try_recv().ok(), Self::on_request);
+        network || requests
+    }
+
+    /// Reads a batch of datagrams and one of stream data. Returns `true` if one of them was full.
+    fn read_network(&mut self) -> bool {
         let datagrams = self.read_datagrams();
         // The datagrams may have made the gossip node close streams. Carry that out first, so that
         // it gets no input from a closed stream.
         self.drain_streams(self.clock.now());
         let streams =
             self.batch(|own| own.streams.try_next(), |own, (id, input)| own.on_stream(id, input));
-        let requests = self.batch(|own| own.requests.try_recv().ok(), Self::on_request);
-        datagrams || streams || requests
+        datagrams || streams
     }
 
     /// Handles up to [`BATCH`] inputs from one source. Returns `true` if the batch was full.
@@ -292,6 +328,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
 
     fn on_job(&mut self, job: Job) {
         let now = self.clock.now();
+        self.busy_since.get_or_insert(now);
         let reply = job(&mut self.node, now);
         self.tell_all(now);
         self.drain_streams(now);

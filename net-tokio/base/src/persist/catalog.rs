@@ -40,7 +40,7 @@ const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
 /// Time after a failed save until the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of owners whose records are copied at a time. Gossip answers probes in between.
-const OWNERS_PER_STEP: usize = 2048;
+const OWNERS_PER_STEP: usize = 512;
 
 /// The copy of the catalog that an earlier run left in this data directory, if it can be used.
 pub fn load_catalog(dir: &Path) -> Option<CatalogCopy> {

@@ -27,7 +27,7 @@ use quorate_core::{StreamError, StreamId};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf},
     sync::mpsc,
-    task::JoinSet,
+    task::{JoinSet, yield_now},
     time::{sleep, timeout},
 };
 
@@ -406,6 +406,10 @@ impl<N: Net> Pump<N> {
                     if let Some(n @ 1..) = received.take() {
                         room.send((self.task.id, Input::Data(buf[..n].to_vec()), None));
                         buf.resize(CHUNK_BYTES, 0);
+                        if n == CHUNK_BYTES {
+                            // A transfer must not fill the queue that probes pass, too.
+                            yield_now().await;
+                        }
                     } else {
                         room.send((self.task.id, Input::Finished, None));
                         is_finished = true;
