@@ -358,6 +358,22 @@ fn the_first_server_returns_after_a_rotation_and_after_the_loss_of_its_data() {
 }
 
 #[test]
+fn the_leader_finds_a_first_server_that_has_failed_and_lost_its_data() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, s3] = [("s1", 11), ("s2", 12), ("s3", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let mut first = s1.set_up("init");
+    let _others = [&s2, &s3].map(|host| host.set_up(&s1.invite("-server")));
+    eventually("all vote", SOON, || s1.ok("operator raft list-peers").matches("true").count() == 3);
+    first.kill();
+    s2.sees("s1", "failed");
+    s3.sees("s1", "failed");
+    s2.ok("kv put a 1");
+    fs::remove_dir_all(s1.dir.join("data")).unwrap();
+    let _first = s1.start();
+    assert_eq!(s1.ok("kv get a"), "1");
+}
+
+#[test]
 fn a_client_fetches_the_gossip_key_from_a_server_that_is_neither_configured_nor_a_saved_peer() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
