@@ -4,8 +4,9 @@ use std::{net::SocketAddr, time::Duration};
 
 use net_tokio::{
     catalog::{record::NodeRecord, view::shared::node_key},
+    certificates::tls::{Authority, Certificates, TlsSettings, new_key},
     rpc::{
-        keys::Keys,
+        keys::{Keys, ServerTls},
         message::{self, Asked, Passed, Replied},
         raw::RawConnection,
     },
@@ -96,6 +97,54 @@ fn with_acls_set_up_by_hand_the_leader_checks_the_requests_of_a_client() {
     ask(Call { request, caller: Caller::new(TOKEN), attempt: None }.into());
     let created = server.get("/v1/acl/policy/name/new").json();
     assert!(!created["ID"].as_str().unwrap().starts_with("07070707"), "{created}");
+}
+
+#[test]
+fn with_certificates_set_up_by_hand_a_client_cannot_pose_as_a_server() {
+    let Some(lab) = lab!() else { return };
+    let life = Duration::from_secs(86_400);
+    let ca = Authority::create("consul", life).unwrap();
+    let ca_file = lab.write("ca.pem", ca.certificate());
+    let issue = |name: &str, file: &str| {
+        let key = new_key().unwrap();
+        let signed = ca.sign(&key, vec![name.into()], name, life).unwrap();
+        let key_file = lab.write(&format!("{file}-key.pem"), key.serialize_pem().as_str());
+        (lab.write(&format!("{file}.pem"), signed.as_str()), key_file)
+    };
+    let (cert_file, key_file) = issue("server.dc1.consul", "one");
+    let tls = format!(
+        "-hcl=ca_file = {ca_file:?} cert_file = {cert_file:?} key_file = {key_file:?} \
+         verify_incoming = true verify_server_hostname = true"
+    );
+    let id = NodeId::from_random([1; 16]);
+    let server = lab.agent("one", "127.0.0.11").server().arg(format!("-node-id={id}"));
+    let server = server.arg(tls).start();
+    eventually("it leads", SOON, || server.put("/v1/kv/a").status == 200);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let port = SocketAddr::new(server.gossip().ip(), 8300);
+    let label = Label::new("dc1").unwrap();
+    for (name, is_refused) in [("server.dc1.consul", false), ("client.dc1.consul", true)] {
+        let (cert_file, key_file) = issue(name, name);
+        let settings = TlsSettings {
+            ca_file: Some(ca_file.clone()),
+            cert_file: Some(cert_file),
+            key_file: Some(key_file),
+            verify_outgoing: true,
+            ..TlsSettings::default()
+        };
+        let certificates = Certificates::new(settings).unwrap();
+        let tls =
+            ServerTls { certificates, domain: "consul".into(), issuer: None, is_enrolled: false };
+        let keys = Keys::new(Some(tls));
+        let mut connection =
+            runtime.block_on(RawConnection::open(port, &keys, &label, id)).unwrap();
+        let end = Command::End { sessions: Vec::new(), delays: vec![("a".into(), 1)] };
+        let request = message::Request::Store(Request::Write(end).into());
+        let response = runtime.block_on(connection.ask(&[request])).unwrap().remove(0);
+        let is_denied = matches!(response, message::Response::Store(Response::Denied(_)));
+        assert_eq!(is_denied, is_refused, "{name}: {response:?}");
+    }
 }
 
 #[test]

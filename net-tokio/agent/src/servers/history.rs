@@ -333,7 +333,7 @@ mod tests {
             let log = history.log();
             let changes = log.within((0, u64::MAX)).map(|(k, c)| (k.clone(), c.clone())).collect();
             let offer = postcard::to_allocvec(&SyncRequest::Offer(member, changes)).unwrap();
-            let sender = Sender::new(false, Some(HostProof::new(secret)));
+            let sender = Sender::new(false, Some(HostProof::new(secret)), String::new());
             leader.handle.store().vet_history(&sender, offer.clone().into()) == offer
         };
         let own = leader.handle.view().by_name("agent-two").unwrap().record.id;

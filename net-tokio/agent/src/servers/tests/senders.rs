@@ -11,10 +11,10 @@ use store::{
     state::Query,
 };
 
-use super::rig::{client, id, port, secs, server, simulate};
+use super::rig::{client, id, secs, server, simulate};
 use crate::{
     eviction::{Removal, force_leave},
-    rpc::{keys::Keys, message, raw::RawConnection},
+    rpc::message,
     servers::access::tests::agent::{self, Agent, authority, managed, server_tls},
 };
 
@@ -22,7 +22,6 @@ use crate::{
 fn only_a_server_can_confirm_a_read() {
     simulate(async |rig| {
         let (leader, _running) = rig.start_leader(None).await;
-        rig.set([server(2), client(3)]);
         let read = |ack| Request::Query {
             query: Query::Servers,
             is_stale: false,
@@ -31,11 +30,11 @@ fn only_a_server_can_confirm_a_read() {
             ack,
         };
         let ack = Some(Ack { id: 2, term: 1 });
-        let keys = Keys::default();
-        for (from, believed) in [(2, ack), (3, None)] {
-            let opened = RawConnection::open(port(1), &keys, &leader.info.label, id(from)).await;
+        for (from, believed) in [(server(2), ack), (client(3), None)] {
+            let agent = rig.start(from);
             leader.calls();
-            opened.unwrap().ask(&[message::Request::Store(read(ack).into())]).await.unwrap();
+            let request = message::Request::Store(read(ack).into());
+            agent.store().links.send(id(1), request).await.unwrap().await.unwrap();
             assert_eq!(leader.calls().pop().unwrap().request, read(believed));
         }
     });
