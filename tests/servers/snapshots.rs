@@ -221,3 +221,29 @@ fn a_snapshot_can_be_saved_through_standard_output() {
     let restored = agent.run(&["snapshot", "restore", path.to_str().unwrap()]);
     assert_eq!(restored.code, Some(0), "{restored:?}");
 }
+
+#[test]
+fn a_delete_and_a_restore_that_are_too_large_for_one_step_reach_all_servers() {
+    const BATCHES: usize = 170;
+    let Some(lab) = lab!() else { return };
+    let servers = [11, 12].map(|n| agent(&lab, "dc1", n).start());
+    let leader = &servers[0];
+    let all_have = |keys: usize| {
+        let count = |agent: &Agent| agent.get("/v1/kv/?keys&stale").body.matches("tree/").count();
+        eventually(&format!("{keys} keys"), SOON, || servers.iter().all(|s| count(s) == keys));
+    };
+    write(&servers[1], "color", b"red");
+    for batch in 0..BATCHES {
+        let set = |n| format!(r#"{{"KV": {{"Verb": "set", "Key": "tree/{batch}/{n}"}}}}"#);
+        let body = format!("[{}]", Vec::from_iter((0..100).map(set)).join(","));
+        eventually("a transaction", SOON, || put(leader, "/v1/txn", body.as_bytes()).0 == 200);
+    }
+    let file = lab.path("backup.snap");
+    let name = file.to_str().unwrap();
+    done(&leader.run(&["snapshot", "save", name]), "Saved");
+    done(&leader.run(&["kv", "delete", "-recurse", "tree/"]), "Success");
+    all_have(0);
+    done(&leader.run(&["snapshot", "restore", name]), "Restored snapshot\n");
+    all_have(100 * BATCHES);
+    write(leader, "color", b"blue");
+}
