@@ -92,3 +92,26 @@ fn a_clone_of_a_host_that_is_off_joins_only_as_a_new_host() {
     clone.fails("services register -name=db", "403");
     s1.ok(&format!("acl token read -self -token={original}"));
 }
+
+#[test]
+fn a_server_from_before_init_restore_joins_with_reset() {
+    let Some(lab) = lab!() else { return };
+    let [old, new] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let mut lost = old.set_up("init");
+    // The first server writes its own record a moment after its start.
+    old.ok(&format!("acl token read -self -token={}", secret(&old, "host")));
+    let snapshot = lab.path("backup.snap").display().to_string();
+    old.ok(&format!("snapshot save {snapshot}"));
+    lost.kill();
+    let _server = new.set_up(&format!("init -restore={snapshot}"));
+    new.ok(&format!("snapshot restore {snapshot}"));
+    new.ok("kv put a 1");
+
+    let join = new.invite("-server");
+    old.fails(&join, "another Raft cluster");
+    // The old record keeps its name for 30 seconds after its enrollment.
+    new.ok("force-leave -prune s1");
+    let _again = old.set_up(&format!("{join} -reset"));
+    assert_eq!(old.ok("kv get a"), "1");
+    assert!(former(old.dir.clone(), "data")[0].join("store.redb").exists());
+}
