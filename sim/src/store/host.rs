@@ -152,7 +152,12 @@ impl World {
             snapshot_after_bytes: 3000,
             kept_bytes: 1000,
             log_bytes: 3000,
-            part_bytes: 700,
+            // Snapshots should have several parts. With a journal, they have all writes.
+            part_bytes: if self.agents.version() > store::versions::RELEASED {
+                10_000
+            } else {
+                700
+            },
             restart_ticks: 7,
             expiry_ticks: 5,
         };

@@ -496,15 +496,16 @@ fn the_entries_after_a_snapshot_stay_for_its_receiver_up_to_a_limit() {
     let (mut cluster, _) = stopped_in_a_snapshot();
     let index = cluster.leader().last().index;
     cluster.leader().settings.log_bytes = 20_000;
-    let mut keeps_after = |writes| {
-        for n in 0..writes {
-            cluster.leader().propose(Ticket::NONE, &set("k0", vec![n; 1000]));
+    let snapshot_bytes = cluster.leader().state().to_bytes().len();
+    let mut keeps_after = |bytes: usize| {
+        for n in 0..15 {
+            cluster.leader().propose(Ticket::NONE, &set("k0", vec![n; bytes / 15]));
             cluster.run(1);
         }
         cluster.leader().raft.as_ref().unwrap().store().base.index <= index
     };
-    assert!(keeps_after(15));
-    assert!(!keeps_after(15));
+    assert!(keeps_after(snapshot_bytes + 5000));
+    assert!(!keeps_after(19_000));
 }
 
 #[test]

@@ -168,8 +168,10 @@ impl Journal {
         };
         self.advance(index, stamp);
         self.append(LaneId::Keys, self.key_changes(touched.keys, keys));
-        let mut changes = records::changes(own, &touched.own);
-        changes.extend(touched.objects);
+        let mut changes = touched.objects;
+        if !touched.own.is_empty() {
+            changes.extend(records::changes(own, &touched.own));
+        }
         if !self.settings.keep_values {
             changes.iter_mut().for_each(Change::drop_values);
         }

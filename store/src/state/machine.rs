@@ -25,7 +25,7 @@ use super::{
     write_ids::{Answered, Name, Named, WriteStatus},
 };
 use crate::{
-    encoding::{decode_all, encode},
+    encoding::{decode_all, encoded_size},
     journal::Author,
     versions::{FORWARDING, IMPORTS, NAMES, OIDC, OWN, RELEASED, WHOLE_RESTORES},
 };
@@ -762,8 +762,11 @@ impl Command {
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let mut out = vec![self.format()];
-        out.extend(encode(self));
+        // Allocate once, because this runs for every write.
+        let mut out = vec![0; 1 + encoded_size(self)];
+        out[0] = self.format();
+        let is_encoded = postcard::to_slice(self, &mut out[1..]).is_ok();
+        debug_assert!(is_encoded, "the buffer has the size of the command");
         out
     }
 

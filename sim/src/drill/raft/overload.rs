@@ -139,6 +139,7 @@ pub(super) fn burst(draws: &mut Draws) -> Checked {
 /// the leader sends the data only once.
 pub(super) fn catch_up(draws: &mut Draws) -> Checked {
     let c = &mut production(draws, 3)?;
+    c.keep_no_values()?;
     let leader = c.leader()?;
     let n = c.follower();
     c.hosts[n].is_cut = true;

@@ -59,6 +59,12 @@ pub(super) fn text(answer: &Value, field: &str) -> String {
 }
 
 impl Cluster {
+    /// Keeps old values out of the journal, so that a snapshot has about the size of the keys.
+    pub(super) fn keep_no_values(&mut self) -> Checked {
+        let settings = serde_json::json!({ "KeepValues": false });
+        self.manage("PUT /v1/quorate/journal/settings", &settings).map(drop)
+    }
+
     pub(super) fn restart(&mut self, n: usize) {
         self.stop(n, Presence::Failed);
         self.start(n);

@@ -90,6 +90,7 @@ pub(super) fn replace_tail(draws: &mut Draws) -> Checked {
 /// leaving leader waits for that follower.
 pub(super) fn keep_log(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
+    c.keep_no_values()?;
     let leader = c.leader()?;
     let n = c.follower();
     let base = |c: &Cluster| Checked::Ok(c.replica(leader)?.progress().ok_or("no log")?.snapshot);

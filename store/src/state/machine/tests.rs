@@ -3,6 +3,7 @@
 use std::sync::mpsc::{Sender, channel};
 
 use super::*;
+use crate::encoding::encode;
 use crate::state::tests::{session, set};
 
 /// A buffer that sends its name to a channel when it is dropped, so that a test sees when it is

@@ -87,6 +87,8 @@ pub(super) fn schedule(w: &mut World, host: usize) -> Checked {
 /// restore a large snapshot.
 pub(super) fn grow(w: &mut World, host: usize) -> Checked {
     let writes = if w.scenario.servers == 1 { 70 } else { 14 };
+    // The file also has the journal's old values, so give them a small budget.
+    w.request(0, "PUT /v1/quorate/journal/settings", &json!({ "KVBytes": 1 << 20 }))?;
     (0..writes).try_for_each(|n| write_large(w, 0, n % 2, n as u8))?;
     let bytes = w.data_file(0, "store.redb")?.len();
     ensure!(bytes < 24 << 20, "store.redb has {bytes} bytes for two keys");
