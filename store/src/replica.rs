@@ -276,6 +276,8 @@ pub struct Replica {
     /// Whether the commit index has to be written, because an entry was applied that this server
     /// needs right after a restart. See `write_commit_index`.
     must_write_commit: bool,
+    /// The commit index on the disk must not fall below this, even if the state is older.
+    commit_floor: u64,
     /// The voters according to this server's disk. After a crash, it would need a quorum of them.
     kept_voters: Vec<NodeId>,
     outputs: VecDeque<Output>,
@@ -323,12 +325,14 @@ impl Replica {
             incoming: None,
             received: None,
             must_write_commit: false,
+            commit_floor: 0,
             kept_voters: Vec::new(),
             snapshot_after,
             outputs: VecDeque::new(),
             changes: Changes::default(),
             has_stopped: false,
         };
+        replica.commit_floor = replica.committed();
         replica.clock.start_after(replica.last().index);
         replica.settle();
         // Apply the committed entries first: they may have changed the voters since the snapshot.

@@ -7,7 +7,7 @@
 use quorate_core::NodeId;
 use raft::{
     StateRole,
-    eraftpb::{Entry, Message, MessageType},
+    eraftpb::{Entry, EntryType, Message, MessageType},
 };
 
 use super::{
@@ -177,6 +177,14 @@ impl Replica {
                 raft.mut_store().append(ready.entries());
                 write.entries = ready.entries().iter().map(LogEntry::from_raft).collect();
             }
+            // After a restart, voters that are two changes old could elect a second leader. So a
+            // change reaches the disk only with a commit index that covers the previous change.
+            let is_change = |e: &&Entry| e.get_entry_type() != EntryType::EntryNormal;
+            let is_second_change = ready.entries().iter().any(|e| is_change(&e))
+                && raft.store().after(self.state.index()).filter(is_change).count() > 1;
+            if is_second_change {
+                self.commit_floor = raft.raft.raft_log.committed;
+            }
             // Write the hard state if the term or the vote has changed, and otherwise only now and
             // then. The commit index need not be durable: after a restart, the leader sends it
             // again.
@@ -184,7 +192,7 @@ impl Replica {
             let vote = raft.raft.vote;
             let has_new_vote = (term, vote) != self.written_vote;
             let is_commit_due = self.next_token.is_multiple_of(WRITES_PER_COMMIT_INDEX);
-            if ready.must_sync() && (has_new_vote || is_commit_due) {
+            if ready.must_sync() && (has_new_vote || is_commit_due || is_second_change) {
                 self.written_vote = (term, vote);
                 let commit = raft.raft.raft_log.committed;
                 write.hard = Some(HardState { term, vote, commit });
@@ -265,7 +273,8 @@ impl Replica {
         self.must_write_commit = false;
         let term = raft.raft.term;
         let vote = raft.raft.vote;
-        let hard = Some(HardState { term, vote, commit: self.state.index() });
+        let commit = self.state.index().max(self.commit_floor);
+        let hard = Some(HardState { term, vote, commit });
         self.written_vote = (term, vote);
         let voters = Some(self.state.servers().voting_nodes());
         self.write(Write { hard, ..Write::default() }, InFlight { voters, ..InFlight::default() });

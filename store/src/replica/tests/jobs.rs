@@ -107,3 +107,27 @@ fn a_job_that_a_snapshot_has_overtaken_changes_nothing() {
     cluster.server(3).finish_job(late.run());
     assert!(cluster.server(3).state().keys().get("later").is_some());
 }
+
+#[test]
+fn a_server_that_crashes_during_a_job_is_at_most_one_change_of_voters_behind() {
+    let mut cluster = Cluster::led_by_first(5);
+    cluster.server(2).limit_steps(Some(0));
+    let record = Op { key: "a".into(), verb: Verb::Set("1".into(), 0) };
+    cluster.write(&Command::Own(vec![record]));
+    for id in [5, 4] {
+        cluster.leader().remove_server(id);
+        cluster.run_until(|c| c.leader().state().servers().was_removed(id));
+    }
+    assert_eq!(cluster.server(2).state().servers().voters().count(), 5);
+    run_jobs(&mut cluster, &[2]);
+    // Restart after each of the writes.
+    let mut disk = voter_of(5, 2, FIRST);
+    let mut removals = 0;
+    for (_, write) in cluster.writes.iter().filter(|(writer, _)| *writer == node(2)) {
+        disk.apply(write);
+        removals = disk.entries.values().filter(|entry| !entry.servers.is_empty()).count();
+        let voters = Replica::new(disk.clone(), settings(2)).kept_voters().len();
+        assert!(voters <= 5 - removals + 1, "{voters} voters after {removals} removals");
+    }
+    assert_eq!(removals, 2);
+}
