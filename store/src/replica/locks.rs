@@ -81,10 +81,12 @@ impl Replica {
     pub(super) fn update_anchors(&mut self, missing: Vec<Op>) {
         let sessions = self.state.sessions();
         let applied = self.state.index();
-        // A session is created one entry after its anchor. Keep an anchor from the last applied
-        // entry, because its session may still follow.
+        // A session is created after its anchor and its stamp for the journal. Keep an anchor from
+        // the last two applied entries, because its session may still follow.
         let unused = Anchor::all(self.state.own())
-            .filter(|(_, id, index)| *index < applied && sessions.get(*id).is_none())
+            .filter(|(_, id, index)| {
+                *index < applied.saturating_sub(1) && sessions.get(*id).is_none()
+            })
             .map(|(key, ..)| delete(key.clone()));
         let ops: Vec<Op> = missing.into_iter().chain(unused).take(MAX_ANCHORS_PER_ENTRY).collect();
         self.write_own(ops);

@@ -131,3 +131,23 @@ fn a_server_that_crashes_during_a_job_is_at_most_one_change_of_voters_behind() {
     }
     assert_eq!(removals, 2);
 }
+
+#[test]
+fn an_anchor_stays_while_its_session_waits_for_the_next_step() {
+    use crate::state::Anchor;
+
+    let mut cluster = Cluster::led_by_first(1);
+    let holder = session(1);
+    let id = holder.id;
+    let leader = cluster.leader();
+    leader.limit_steps(Some(0));
+    leader.write_own([Anchor::new(Some(node(1)), 1).write(id)]);
+    leader.propose(Ticket::NONE, &Command::CreateSession(Box::new(holder)));
+    cluster.settle();
+    while let Some(job) = cluster.leader().take_job() {
+        cluster.leader().finish_job(job.run());
+        cluster.leader().update_anchors(Vec::new());
+        cluster.settle();
+    }
+    assert!(Anchor::of(cluster.leader().state().own(), id).is_some());
+}
