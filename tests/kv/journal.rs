@@ -286,6 +286,31 @@ fn old_values_are_purged_and_their_entries_stay() {
 }
 
 #[test]
+fn commands_say_when_a_secret_stays_in_the_journal() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    ok(&agent, "kv put app/a secret");
+    let id = format!("-id={}", last_id(&agent));
+    for typo in ["-key=app/b", "-key=/app/a", "-key=app/", "-prefix=/app", "-id=99999"] {
+        fails(&agent, &format!("history -purge {typo}"), "matched no change");
+    }
+    for right in ["-key=app/a", "-key=app/a", "-prefix=app/", id.as_str()] {
+        assert!(ok(&agent, &format!("history -purge {right}")).contains("are purged"));
+    }
+    for (prefix, warning) in [
+        ("vault/a/", ""),
+        ("vault/", ""),
+        ("app/", "'vault/' is no longer excluded"),
+        ("", "'app/' is no longer excluded"),
+        ("/app/", "only keys that begin with a slash"),
+    ] {
+        let out = run(&agent, &format!("operator journal -exclude={prefix}"));
+        assert!(out.code == Some(0) && out.stderr.contains(warning), "{prefix}: {out:?}");
+        assert_eq!(out.stderr.is_empty(), warning.is_empty(), "{prefix}: {out:?}");
+    }
+}
+
+#[test]
 fn sessions_and_ttls_have_entries_with_their_author() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);
