@@ -408,7 +408,7 @@ impl<C> Server<C> {
     #[doc(hidden)]
     pub fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         self.ticks += 1;
-        self.backlog.expire(self.uptime());
+        self.tick_backlog();
         if matches!(self.lifecycle, Lifecycle::None) && !self.has_stopped {
             self.first_start();
         }

@@ -29,8 +29,8 @@ const MAX_WAIT: Duration = Duration::from_secs(6);
 const MAX_WAITING_BYTES: usize = 64 << 20;
 /// The window has room for what was finished in this time, so it adapts to links and disks.
 const WINDOW_TIME: Duration = Duration::from_millis(250);
-/// The smallest window. It holds two KV values of the largest default size, so that the network
-/// carries one while the disks write the other.
+/// The smallest window with up to two followers. It holds two KV values of the largest default
+/// size, so that the network carries one while the disks write the other.
 const MIN_WINDOW_BYTES: usize = 1 << 20;
 const MAX_WINDOW_BYTES: usize = 8 << 20;
 /// The largest weight of a small write.
@@ -92,6 +92,13 @@ impl<T> Backlog<T> {
         if weight <= SMALL_BYTES { &mut self.small } else { &mut self.large }
     }
 
+    /// Sets the number of servers to which each write is sent. The copies share the leader's link,
+    /// so the smallest window shrinks as they get more, and always takes the same time to send.
+    pub(super) const fn set_followers(&mut self, followers: usize) {
+        self.small.window.followers = followers;
+        self.large.window.followers = followers;
+    }
+
     /// Whether a new write has to go through [`Backlog::push`]. Otherwise it may begin at once.
     pub fn must_wait(&mut self, now: Duration, weight: usize) -> bool {
         let class = self.class(weight);
@@ -148,6 +155,8 @@ impl<T> Backlog<T> {
 #[derive(Debug, Default)]
 struct Window {
     used: usize,
+    /// See [`Backlog::set_followers`].
+    followers: usize,
     /// The number of the current period. A period lasts for [`WINDOW_TIME`].
     period: u128,
     /// The bytes that were finished in the current period.
@@ -169,7 +178,8 @@ impl Window {
     fn has_room(&mut self, now: Duration) -> bool {
         self.advance(now);
         let carried = self.finished.max(self.finished_before);
-        self.used < carried.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES)
+        let smallest = 2 * MIN_WINDOW_BYTES / self.followers.max(2);
+        self.used < carried.clamp(smallest, MAX_WINDOW_BYTES)
     }
 }
 

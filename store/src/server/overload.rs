@@ -83,6 +83,13 @@ impl<C> Server<C> {
         Duration::from_millis(self.ticks * TICK.as_millis() as u64)
     }
 
+    /// Fits the window to the size of the cluster, and refuses writes that have waited too long.
+    pub(super) fn tick_backlog(&mut self) {
+        let voters = self.replica().map_or(0, |replica| replica.state().servers().voters().count());
+        self.backlog.set_followers(voters.saturating_sub(1));
+        self.backlog.expire(self.uptime());
+    }
+
     /// Handles the writes whose wait is over. Nothing was decided about them yet, so their wait is
     /// like a delay on the network.
     pub(super) fn serve_backlog(&mut self) {

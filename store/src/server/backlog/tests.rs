@@ -64,3 +64,19 @@ fn the_window_follows_the_throughput() {
     };
     assert_eq!([0, 0, 0, 0, 0, 0, 1, 3].map(round), [1, 1, 2, 4, 8, 8, 8, 1]);
 }
+
+#[test]
+fn more_followers_do_not_put_more_bytes_on_the_link() {
+    for followers in [2, 4, 8] {
+        for weight in [SMALL_BYTES, 8 * SMALL_BYTES] {
+            let mut backlog = Backlog::<()>::default();
+            backlog.set_followers(followers);
+            let mut sent = 0;
+            while !backlog.must_wait(NOW, weight) {
+                backlog.begin(weight);
+                sent += followers * weight;
+            }
+            assert_eq!(sent, 2 * MIB, "{followers} followers, writes of {weight} bytes");
+        }
+    }
+}
