@@ -132,6 +132,7 @@ pub(super) fn sweep(flags: &AgentFlags) -> Result<bool, Error> {
     if ignores_profile && flags.profile.is_some() {
         return Err("--profile cannot be used with --doctor faults or --doctor healthy".into());
     }
+    fs::create_dir_all(&flags.keep).map_err(|e| format!("{}: {e}", flags.keep.display()))?;
     let SeedFlags { seeds, first, jobs, max_failures } = flags.range;
     let only = flags.only.as_deref();
     find::silence_panics();
@@ -172,8 +173,8 @@ pub(super) fn sweep(flags: &AgentFlags) -> Result<bool, Error> {
     );
     for (seed, failure) in all.iter().filter_map(|(seed, o)| Some((seed, o.failure.as_ref()?))) {
         let path = flags.keep.join(format!("seed-{seed}.agent"));
-        write(&path, &flags.scenario(*seed).to_string())?;
         println!("seed {seed}: {}: {}", failure.invariant, failure.message);
+        write(&path, &flags.scenario(*seed).to_string())?;
         println!("  shrink: sim shrink {0}\n  events: sim render {0}", shown(&path));
     }
     print_known(&all);

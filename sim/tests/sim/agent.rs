@@ -63,6 +63,14 @@ fn a_profile_overrides_the_range_of_the_seed_and_is_never_ignored() {
 }
 
 #[test]
+fn a_sweep_creates_its_folder_for_failures_before_it_runs_a_seed() {
+    let folder = tempfile::tempdir().unwrap();
+    let line = "agent --seeds 1 --profile basic --only operator --keep new/failed";
+    let output = sim(folder.path(), &Vec::from_iter(line.split(' ')));
+    assert!(folder.path().join("new/failed").is_dir(), "{output:?}");
+}
+
+#[test]
 fn a_file_is_run_and_drawn_and_a_wrong_line_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
