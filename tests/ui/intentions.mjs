@@ -24,7 +24,7 @@ await scenario(() => server(10), {
   async 'the keyboard creates one while others arrive'(tab, one) {
     await tab.open(one, 'intentions');
     await tab.shows('There are no intentions yet.');
-    await tab.type('Tab', 'Enter', 'Tab', 'web', 'Tab', 'a');
+    await tab.type('Tab', 'Tab', 'Enter', 'Tab', 'web', 'Tab', 'a');
     await one.api('PUT', 'config', { Kind: 'service-intentions', Name: 'db',
       Sources: [{ Name: '*', Action: 'deny' }, { Name: 'api', Action: 'allow' }] });
     await tab.shows('api → db');
