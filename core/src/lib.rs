@@ -39,6 +39,7 @@ mod keyring;
 mod membership;
 mod merge;
 mod record;
+pub mod signed;
 mod stats;
 mod stream;
 mod time;

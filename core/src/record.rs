@@ -193,13 +193,22 @@ impl Pairs {
     /// The pairs that fit into a member's record, in their order.
     #[must_use]
     pub fn fitting(&self) -> Self {
-        let mut room = Self::RECORD_BYTES;
+        self.within(Self::RECORD_BYTES, Self::MAX)
+    }
+
+    /// At most `count` pairs that fit into `room` bytes, in their order.
+    pub(crate) fn within(&self, mut room: usize, count: usize) -> Self {
         let fits = self.iter().filter(|(k, v)| {
             let rest = room.checked_sub(k.len() + v.len());
             room = rest.unwrap_or(room);
             rest.is_some()
         });
-        Self::pack(fits.collect::<Vec<_>>().into_iter())
+        Self::pack(fits.take(count).collect::<Vec<_>>().into_iter())
+    }
+
+    /// All pairs except the one with this key.
+    pub(crate) fn without(&self, key: &str) -> Self {
+        Self::pack(self.iter().filter(|(k, _)| *k != key).collect::<Vec<_>>().into_iter())
     }
 
     /// All pairs, sorted by key.

@@ -10,7 +10,10 @@ use alloc::{
     sync::Arc,
     vec::Vec,
 };
-use core::{net::SocketAddr, time::Duration};
+use core::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use super::{connection::Stream, random::Random, spread::Topic, timers::Timers, window::EventKey};
 use crate::{
@@ -20,10 +23,11 @@ use crate::{
     error::JoinError,
     event::Event,
     identity::NodeId,
+    signed::{Refusals, Signer, Verifier},
     stats::{Counter, Stats},
     stream::{StreamAction, StreamId},
     time::Instant,
-    wire::{Cookie, Envelope, Keyring, Message, NotMe, Packed},
+    wire::{Cookie, Envelope, Keyring, Message, NotMe, Packed, Seal},
 };
 
 /// The stages of a node's life.
@@ -162,6 +166,13 @@ pub(crate) struct Context {
     /// of `Node::revision`.
     pub(crate) revision: u64,
     pub(crate) envelope: Envelope,
+    pub(crate) signer: Option<Signer>,
+    pub(crate) verifier: Option<Verifier>,
+    pub(crate) refusals: Refusals,
+    /// The host that has sent the message that is being handled.
+    pub(super) sender: Option<IpAddr>,
+    /// The seal that preceded that message. It may be forged: see [`Context::valid_seal`].
+    pub(super) seal: Option<Seal>,
     pub(crate) streams: BTreeMap<StreamId, Stream>,
     pub(super) streams_opened: u64,
     /// While a join receives a long member list: the deadline for its next part.
@@ -206,6 +217,11 @@ impl Context {
             stats: Stats::default(),
             revision: 0,
             envelope,
+            signer: None,
+            verifier: None,
+            refusals: Refusals::default(),
+            sender: None,
+            seal: None,
             streams: BTreeMap::new(),
             streams_opened: 0,
             list_expected_until: Instant::ZERO,

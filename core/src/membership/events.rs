@@ -8,6 +8,7 @@
 //! stored but not delivered. The Lamport clock never goes down and never wraps.
 
 use alloc::{collections::BTreeSet, string::String, sync::Arc, vec::Vec};
+use core::time::Duration;
 
 use super::{
     context::{Action, Context},
@@ -40,6 +41,8 @@ pub(crate) struct Events {
     joined: bool,
     /// The recent user events, each with whether it was delivered to the application.
     window: Window<(Arc<UserEvent>, bool)>,
+    /// The time from the Unix epoch to [`Instant::ZERO`].
+    pub(super) wall_origin: Duration,
 }
 
 /// Encodes a message for the gossip queue.

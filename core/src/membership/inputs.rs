@@ -284,7 +284,7 @@ impl Node {
             Owner::Catalog => (Purpose::Catalog, Vec::from_iter(self.sharing.greeting(id))),
             Owner::Unknown | Owner::Hedge(_) => return,
         };
-        let record = (**self.members.me()).clone();
+        let record = self.members.me_on_wire();
         let intent = if owner == Owner::Exchange { Some(self.exchange.intent(id)) } else { None };
         let cluster = self.admission.greeting(&mut self.cx, &self.members, id, intent);
         let mut say = Vec::from_iter(cluster);
@@ -388,7 +388,7 @@ impl Node {
             purpose => {
                 let promise = self.sharing.promise(cx, members, &h.record);
                 let Some(rest) = self.exchange.on_hello(cx, members, id, h) else { return };
-                let record = (**members.me()).clone();
+                let record = members.me_on_wire();
                 let mut say = Vec::from_iter(self.admission.on_accepted(cx, members, id));
                 say.push(Message::Welcome(Welcome { record }));
                 self.events.begin_exchange(exchange::is_full(purpose), &mut say);

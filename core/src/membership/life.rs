@@ -304,7 +304,7 @@ impl Life {
         let Some(l) = &self.leaving else { return };
         for (cookie, id) in &l.asked {
             if let Some(to) = members.addr(*id) {
-                let claim = (***members.my_claim()).clone();
+                let claim = members.my_claim().on_wire();
                 cx.reply(to, Message::Leave(Leave { cookie: *cookie, claim }));
             }
         }
@@ -344,7 +344,10 @@ impl Life {
 /// Applies an operator's statement about a member, such as a force-leave. The member is sent the
 /// claim, so that it can refute it if it is alive.
 fn declare(cx: &mut Context, m: &Member, statement: Statement) {
-    let claim = Claim { record: Arc::clone(&m.claim.record), statement };
+    let mut claim = Claim { statement, ..m.claim.on_wire() };
+    if let Some(signer) = &cx.signer {
+        claim = signer.sign_leave(claim);
+    }
     cx.reply(m.addr(), Message::Claim(claim.clone()));
     cx.act(Action::Learn(Packed::new(claim), Origin::Own));
 }

@@ -35,7 +35,9 @@ mod life;
 mod members;
 mod outputs;
 mod random;
+mod seals;
 mod sharing;
+mod signatures;
 mod spread;
 mod streams;
 mod timers;
@@ -557,6 +559,8 @@ impl Node {
             self.spread.flush(&mut self.cx, &self.members);
             self.catalog_spread.flush(&mut self.cx, &self.members);
         }
+        self.cx.sender = None;
+        self.cx.seal = None;
         self.cx.stats.queued_claims = self.spread.queued_claims();
     }
 

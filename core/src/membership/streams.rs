@@ -15,7 +15,7 @@ use crate::{
     error::JoinError,
     stats::Counter,
     stream::{StreamAction, StreamId},
-    wire::{self, KeyId, Message, Salt, StreamCipher},
+    wire::{self, KeyId, Message, Salt, Seal, StreamCipher},
 };
 
 /// Maximum number of received bytes that are buffered for a paused stream, whose join has to wait.
@@ -174,7 +174,12 @@ impl Context {
             }
         }
         let Some(s) = self.streams.get_mut(&id) else { return Ok(None) };
-        match s.reader.next_message() {
+        let next = s.reader.next_message();
+        if let Ok(Some(_)) = next {
+            self.sender = Some(s.remote.ip());
+            self.seal = s.reader.take_seal();
+        }
+        match next {
             Ok(m) if s.foreign => Ok(m.map(Received::Foreign)),
             Ok(m) => Ok(m.map(Received::Message)),
             Err(_) => Err(self.malformed()),
@@ -233,12 +238,24 @@ impl Context {
     }
 
     pub(crate) fn say(&mut self, id: StreamId, messages: &[Message]) {
+        self.say_with_seals(id, messages.iter().map(|m| (None, m)));
+    }
+
+    /// Sends messages, each after its seal if it has one.
+    pub(crate) fn say_with_seals<'a>(
+        &mut self,
+        id: StreamId,
+        messages: impl IntoIterator<Item = (Option<Seal>, &'a Message)>,
+    ) {
         let Some(s) = self.streams.get_mut(&id) else { return };
         let mut bytes = Vec::new();
         if !core::mem::replace(&mut s.head_sent, true) {
             bytes = wire::stream_head(&self.config.label);
         }
-        for m in messages {
+        for (seal, m) in messages {
+            if let Some(seal) = seal {
+                seal.append_frame(s.cipher.as_mut(), &mut bytes);
+            }
             match &mut s.cipher {
                 Some(cipher) => wire::append_encrypted_frame(m, cipher, &mut bytes),
                 None => wire::append_frame(m, &mut bytes),

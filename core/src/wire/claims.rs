@@ -1,7 +1,11 @@
 //! The wire encoding of claims (a member's record and its state), alone and in lists.
 
 use alloc::{sync::Arc, vec::Vec};
-use core::{fmt::Debug, ops::Deref};
+use core::{
+    fmt::Debug,
+    ops::Deref,
+    sync::atomic::{AtomicU32, Ordering},
+};
 use serde::{Deserialize, Serialize};
 
 use super::strict::{self, MessageError};
@@ -9,21 +13,41 @@ use crate::{
     bounded::BoundedBytes,
     digest::Fingerprint,
     identity::NodeId,
-    record::{Claim, Pairs},
+    record::{Claim, Pairs, Statement},
+    signed::{PROOF_TAG, PublicKey, member::Proof},
 };
 
 /// The tag of a claim message. Its body begins with the 16 bytes of the member's ID.
 pub const CLAIM: u8 = 6;
 
 /// A claim together with its encoding: it is encoded once and sent many times.
-#[derive(Debug, PartialEq, Eq)]
+///
+/// Only the encoding has the proof of a signed record. So the proof takes memory once, and members
+/// with otherwise equal tags can share them.
+#[derive(Debug)]
 pub struct Packed {
     claim: Claim,
     /// Tag, length and body, as in a datagram.
     message: Arc<[u8]>,
     fingerprint: Fingerprint,
     name_hash: u32,
+    /// The [`mark`] of the authority under which the signatures are known to be valid, or 0.
+    authentic: AtomicU32,
 }
+
+/// Tells apart the few authorities that a process is ever given. Never 0.
+const fn mark(authority: &PublicKey) -> u32 {
+    let [a, b, c, d, ..] = *authority.as_bytes();
+    u32::from_le_bytes([a, b, c, d]) | 1
+}
+
+impl PartialEq for Packed {
+    fn eq(&self, other: &Self) -> bool {
+        self.message == other.message
+    }
+}
+
+impl Eq for Packed {}
 
 impl Packed {
     /// Encodes a claim.
@@ -47,13 +71,46 @@ impl Packed {
         body.first_chunk().map(|id| NodeId::from_bytes(*id))
     }
 
-    fn with_body(claim: Claim, body: &[u8]) -> Arc<Self> {
+    fn with_body(mut claim: Claim, body: &[u8]) -> Arc<Self> {
+        if claim.record.tags.get(PROOF_TAG).is_some() {
+            let record = Arc::make_mut(&mut claim.record);
+            record.tags = record.tags.without(PROOF_TAG);
+        }
         // The length fits into 16 bits, because all fields of a record are bounded.
         let [l0, l1] = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let message = [CLAIM, l0, l1].iter().chain(body).copied().collect();
         let fingerprint = Fingerprint::new(claim.id(), claim.version(), claim.state());
         let name_hash = claim.record.name.caseless_hash();
-        Arc::new(Self { claim, message, fingerprint, name_hash })
+        Arc::new(Self { claim, message, fingerprint, name_hash, authentic: AtomicU32::new(0) })
+    }
+
+    /// The claim as it is sent: with its proof, if it has one.
+    pub fn on_wire(&self) -> Claim {
+        match postcard::from_bytes(self.body()) {
+            Ok(claim) if claim != self.claim => claim,
+            _ => self.claim.clone(),
+        }
+    }
+
+    /// Another statement about the same record, which keeps its proof.
+    pub(crate) fn restate(&self, statement: Statement) -> Arc<Self> {
+        let body = strict::to_vec(&Claim { statement, ..self.on_wire() });
+        Self::with_body(Claim { record: Arc::clone(&self.record), statement }, &body)
+    }
+
+    /// The record's proof, which may be forged.
+    pub(crate) fn proof(&self) -> Option<Proof> {
+        Proof::read(&self.on_wire().record.tags)
+    }
+
+    /// Whether the claim's signatures are known to be valid under this authority.
+    pub(crate) fn is_authentic(&self, authority: &PublicKey) -> bool {
+        self.authentic.load(Ordering::Relaxed) == mark(authority)
+    }
+
+    /// Remembers that the claim's signatures are valid, so that they are verified only once.
+    pub(crate) fn set_authentic(&self, authority: &PublicKey) {
+        self.authentic.store(mark(authority), Ordering::Relaxed);
     }
 
     /// Tag, length and body, ready for a datagram.

@@ -9,6 +9,7 @@ use super::{
         StreamCipher, TAG_BYTES,
     },
     message::Message,
+    seal::Seal,
     strict::MessageError,
 };
 use crate::identity::Label;
@@ -215,19 +216,27 @@ pub fn open_datagram<'a>(label: &Label, bytes: &'a [u8]) -> Result<&'a [u8], Hea
 
 /// Appends a message to a datagram.
 pub fn append_message(m: &Message, out: &mut Vec<u8>) {
+    append_body(m.tag(), |out| m.encode_body(out), out);
+}
+
+pub(super) fn append_body(tag: u8, encode: impl FnOnce(&mut Vec<u8>), out: &mut Vec<u8>) {
     let at = out.len();
-    out.extend_from_slice(&[m.tag(), 0, 0]);
-    m.encode_body(out);
+    out.extend_from_slice(&[tag, 0, 0]);
+    encode(out);
     let len = u16::try_from(out.len() - at - 3).unwrap_or(u16::MAX);
     out[at + 1..at + 3].copy_from_slice(&len.to_le_bytes());
 }
 
 /// Appends a message to an unencrypted stream.
 pub fn append_frame(m: &Message, out: &mut Vec<u8>) {
+    append_plain(m.tag(), |out| m.encode_body(out), out);
+}
+
+pub(super) fn append_plain(tag: u8, encode: impl FnOnce(&mut Vec<u8>), out: &mut Vec<u8>) {
     let at = out.len();
     out.extend_from_slice(&[0; 4 + CHECKSUM_BYTES]);
-    out.push(m.tag());
-    m.encode_body(out);
+    out.push(tag);
+    encode(out);
     let body = at + 4 + CHECKSUM_BYTES;
     let len = u32::try_from(out.len() - body).unwrap_or(u32::MAX);
     let sum = checksum(&out[body..]);
@@ -237,10 +246,19 @@ pub fn append_frame(m: &Message, out: &mut Vec<u8>) {
 
 /// Appends a message to an encrypted stream.
 pub fn append_encrypted_frame(m: &Message, cipher: &mut StreamCipher, out: &mut Vec<u8>) {
+    append_encrypted(m.tag(), |out| m.encode_body(out), cipher, out);
+}
+
+pub(super) fn append_encrypted(
+    tag: u8,
+    encode: impl FnOnce(&mut Vec<u8>),
+    cipher: &mut StreamCipher,
+    out: &mut Vec<u8>,
+) {
     let at = out.len();
     out.extend_from_slice(&[0; 4]);
-    out.push(m.tag());
-    m.encode_body(out);
+    out.push(tag);
+    encode(out);
     let body = at + 4;
     let len = u32::try_from(out.len() - body).unwrap_or(u32::MAX).to_le_bytes();
     out[at..body].copy_from_slice(&len);
@@ -262,6 +280,8 @@ pub struct FrameReader {
     /// From the head of an encrypted stream: the key, and the other side's part of the stream keys.
     key: Option<(KeyId, Salt)>,
     cipher: Option<StreamCipher>,
+    /// The latest seal, until it is taken.
+    seal: Option<Seal>,
 }
 
 impl FrameReader {
@@ -317,6 +337,11 @@ impl FrameReader {
         self.cipher = Some(cipher);
     }
 
+    /// Takes the seal that preceded the latest message. Call it after each message.
+    pub const fn take_seal(&mut self) -> Option<Seal> {
+        self.seal.take()
+    }
+
     /// Consumes the next `n` bytes of the buffer.
     fn take(&mut self, n: usize) {
         self.taken += n;
@@ -358,6 +383,9 @@ impl FrameReader {
             let head = &buf[4..4 + sum];
             if sum > 0 && checksum(frame) != head {
                 return Err(MessageError::Body(frame[0]));
+            }
+            if frame[0] == Seal::TAG {
+                self.seal = Some(Seal::decode(&frame[1..])?);
             }
             let m = Message::decode(frame[0], &frame[1..])?;
             self.take(4 + sum + len + tag);

@@ -378,6 +378,7 @@ macro_rules! messages {
 }
 
 // Tags 11, 12, 13, 15 and 34 were used by messages that no longer exist. Do not use them again.
+// Tag 43 is that of `Seal`.
 messages! {
     1 Ping(Ping) "probes a member",
     2 Ack(Ack) "answers a probe",

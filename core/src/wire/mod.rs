@@ -21,7 +21,8 @@ mod encryption;
 mod frame;
 mod keys;
 mod message;
-mod strict;
+mod seal;
+pub(crate) mod strict;
 
 pub use crate::cluster::{ClusterHello, ClusterStamp, Intent};
 pub use claims::{CLAIM, ClaimList, Packed, SharedClaims};
@@ -40,6 +41,7 @@ pub use message::{
     Mark, Message, Mismatch, Nack, NackReason, NotMe, Ping, PlacedAck, ProbeRequest, Purpose,
     Reject, Sender, Summaries, Summary, TAGS, Tops, Want, Welcome,
 };
+pub use seal::Seal;
 pub use strict::MessageError;
 
 /// The messages of a datagram as (tag, body) pairs. The iterator ends after the first error.

@@ -53,10 +53,17 @@ impl Flavor for Compare<'_> {
 }
 
 /// Decodes a value that takes up all of `bytes`.
-pub(super) fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub(crate) fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let value = postcard::from_bytes::<T>(bytes).ok()?;
     postcard::serialize_with_flavor(&value, Compare(bytes)).ok()?;
     Some(value)
+}
+
+/// The encoding of a value.
+pub(crate) fn to_vec<T: Serialize>(value: &T) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(value, &mut bytes);
+    bytes
 }
 
 /// Appends the encoding of a value.

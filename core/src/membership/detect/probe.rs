@@ -19,11 +19,11 @@ use crate::{
         members::{Member, Members},
         timers::Timer,
     },
-    record::{Claim, Evidence, State, Statement},
+    record::{Evidence, State, Statement},
     stats::Counter,
     stream::{StreamError, StreamId},
     time::Instant,
-    wire::{Ack, Cookie, Message, Nack, NackReason, NotMe, Packed, ProbeRequest},
+    wire::{Ack, Cookie, Message, Nack, NackReason, NotMe, ProbeRequest},
 };
 
 /// This bit of a cookie marks a repeated ping. It tells an ack to the first ping from one to a
@@ -552,8 +552,7 @@ impl Probe {
             nacks
         };
         let statement = Statement::Suspect { by: members.my_id(), evidence, confirmations };
-        let claim = Claim { record: m.claim.record.clone(), statement };
-        cx.act(Action::Learn(Packed::new(claim), Origin::Own));
+        cx.act(Action::Learn(m.claim.restate(statement), Origin::Own));
         // The ping carries the suspicion, so the member can refute it at once.
         cx.act(Action::Probe(self.target, Reason::Contact));
     }

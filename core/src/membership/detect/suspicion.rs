@@ -18,7 +18,6 @@ use crate::{
     record::{Claim, Evidence, State, Statement},
     stats::Counter,
     time::Instant,
-    wire::Packed,
 };
 
 /// Several members ping a suspected member once more before it is declared failed. Their number is
@@ -172,10 +171,9 @@ impl Suspicions {
         self.stop(cx, id);
         let Some(m) = members.get(id).filter(|m| m.state() == State::Suspect) else { return };
         cx.count(Counter::FailuresDeclared);
-        let record = m.claim.record.clone();
         let to = m.addr();
         let statement = Statement::Failed { by: members.my_id() };
-        cx.act(Action::Learn(Packed::new(Claim { record, statement }), Origin::Own));
+        cx.act(Action::Learn(m.claim.restate(statement), Origin::Own));
         // Send the failure to the member itself, so that it can refute it quickly if it is alive
         // after all.
         cx.send(to, Outgoing::Claim { about: id });

@@ -12,7 +12,8 @@ use crate::{
     identity::{NodeId, Version},
     membership::context::{Action, Context, Origin, Reason},
     merge::{Order, compare, is_plausible, is_refutable, stays_removed},
-    record::{Claim, Evidence, Record, State, Statement},
+    record::{Evidence, Record, State, Statement},
+    signed::member::carry_leave,
     stats::Counter,
     wire::{Message, Packed},
 };
@@ -145,7 +146,7 @@ impl Members {
             if known.state() == State::Alive {
                 let statement =
                     Statement::Suspect { by, evidence: Evidence::Unreachable, confirmations: 0 };
-                let suspicion = Packed::new(Claim { record: Arc::clone(&claim.record), statement });
+                let suspicion = claim.restate(statement);
                 cx.act(Action::Probe(claim.id(), Reason::Contact));
                 return self.store(cx, &suspicion, Origin::Stream { spread: false });
             }
@@ -159,8 +160,7 @@ impl Members {
         if claim.version() < known.version() {
             // Only `Left` can win with an older incarnation, because it holds until the member
             // restarts. Store it with the known record, so that the version does not go down.
-            let record = Arc::clone(&known.record);
-            let left = Packed::new(Claim { record, statement: claim.statement });
+            let left = carry_leave(claim, known);
             return self.store(cx, &left, origin);
         }
         self.store(cx, claim, origin)
@@ -189,7 +189,7 @@ impl Members {
             {
                 // Send the removed member the last claim about it. If it is alive after all, only
                 // its own refutation can bring it back into the list.
-                cx.reply(claim.record.addr, Message::Claim((***last).clone()));
+                cx.reply(claim.record.addr, Message::Claim(last.on_wire()));
             }
             return Verdict::Ignored;
         }

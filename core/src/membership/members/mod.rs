@@ -7,6 +7,7 @@ mod learn;
 mod list;
 mod names;
 mod own;
+mod verify;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -147,6 +148,11 @@ impl Members {
     /// This node's record.
     pub(crate) fn me(&self) -> &Arc<Record> {
         &self.me.record
+    }
+
+    /// This node's record as it is sent, with its proof.
+    pub(crate) fn me_on_wire(&self) -> Record {
+        Arc::unwrap_or_clone(self.me.on_wire().record)
     }
 
     pub(crate) fn my_id(&self) -> NodeId {

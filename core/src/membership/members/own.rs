@@ -15,6 +15,7 @@ use crate::{
     membership::context::{Action, Context},
     merge::{LARGEST_STEP, Order, compare, is_refutable},
     record::{Claim, Record, State, Statement},
+    signed::member::fitting_tags,
     stats::Counter,
     time::Instant,
     wire::Packed,
@@ -161,13 +162,15 @@ impl Own {
     pub(crate) fn publish_changes(&mut self, cx: &mut Context, members: &mut Members) {
         let me = members.me();
         let c = &cx.config;
-        let same = (&me.tags, &me.meta, me.addr) == (&c.tags, &c.meta, c.addr);
+        let tags = if cx.signer.is_some() { fitting_tags(&c.tags) } else { c.tags.clone() };
+        let same = (&me.tags, &me.meta, me.addr) == (&tags, &c.meta, c.addr);
         if !same && cx.is_running() {
             self.publish_next(cx, members);
         }
     }
 
-    fn publish_next(&mut self, cx: &mut Context, members: &mut Members) {
+    /// Publishes this node's record at the next version.
+    pub(crate) fn publish_next(&mut self, cx: &mut Context, members: &mut Members) {
         let Version { generation, incarnation } = members.me().version;
         match incarnation.checked_add(1) {
             Some(incarnation) => publish(cx, members, Version { generation, incarnation }),
@@ -188,7 +191,7 @@ impl Own {
         let epoch = self.earlier_name_epoch.unwrap_or(epoch);
         if epoch != me.name_epoch {
             let record = Record { name_epoch: epoch, ..Record::clone(me) };
-            members.me = alive(record);
+            members.me = alive(cx, record);
             self.publish_next(cx, members);
         }
     }
@@ -215,8 +218,16 @@ impl Own {
     }
 }
 
-fn alive(record: Record) -> Arc<Packed> {
-    Packed::new(Claim { record: Arc::new(record), statement: Statement::Alive })
+/// Encodes a claim of this node about itself, and signs it if the node can.
+fn signed(cx: &Context, claim: Claim) -> Arc<Packed> {
+    let Some(signer) = &cx.signer else { return Packed::new(claim) };
+    let claim = Packed::new(signer.sign_claim(&claim));
+    claim.set_authentic(&signer.authority);
+    claim
+}
+
+fn alive(cx: &Context, record: Record) -> Arc<Packed> {
+    signed(cx, Claim { record: Arc::new(record), statement: Statement::Alive })
 }
 
 /// Publishes this node's record at a new version, with the current tags, metadata and address.
@@ -225,7 +236,7 @@ pub(crate) fn publish(cx: &mut Context, members: &mut Members, version: Version)
     let meta = cx.config.meta.clone();
     let record =
         Record { version, tags, meta, addr: cx.config.addr, ..Record::clone(members.me()) };
-    members.set_me(alive(record));
+    members.set_me(alive(cx, record));
     cx.act(Action::Spread(Arc::clone(&members.me)));
 }
 
@@ -234,6 +245,6 @@ pub(crate) fn publish_leave(cx: &mut Context, members: &mut Members) {
     let by = members.my_id();
     let record = Arc::clone(members.me());
     let statement = Statement::Left { by, prune: false };
-    members.set_me(Packed::new(Claim { record, statement }));
+    members.set_me(signed(cx, Claim { record, statement }));
     cx.act(Action::Spread(Arc::clone(&members.me)));
 }
