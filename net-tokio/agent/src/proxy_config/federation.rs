@@ -7,7 +7,7 @@ use quorate_base::task;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use store::access::Caller;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ProxyConfigError;
 use crate::{
@@ -20,6 +20,8 @@ const CA_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Longest time that a proxy's configuration is held back when this agent fetches the CAs of other
 /// datacenters for the first time.
 const FIRST_CA_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time until a datacenter whose CAs are still unknown is asked again. Each attempt doubles it.
+const FIRST_CA_RETRY: Duration = Duration::from_secs(1);
 
 /// Sends a GET request to another datacenter's HTTP API. Returns the index and the parsed body.
 pub(super) async fn get<T: DeserializeOwned>(
@@ -73,17 +75,42 @@ pub(super) async fn cas(handle: &AgentHandle) -> String {
 
 /// Refreshes the CAs of all other datacenters. A datacenter that does not answer keeps its old CAs.
 async fn ask_all(handle: AgentHandle) {
-    let all = handle.store().datacenter_names().await;
-    for there in all.into_iter().filter(|name| name != handle.info.label.as_str()) {
-        let path = "/v1/connect/ca/roots".to_owned();
-        let Ok((_, found)) = get::<Value>(&handle, &Caller::Anybody, &there, path).await else {
-            continue;
-        };
-        // Skip roots without a trust domain, which sign for agents and not for services.
-        let roots = found["Roots"].as_array().into_iter().flatten();
-        let roots = roots.filter(|root| root["ExternalTrustDomain"] != "");
-        let text = roots.filter_map(|root| Some(format!("{}\n", root["RootCert"].as_str()?)));
-        let text = text.collect();
-        handle.proxies().authorities.send_modify(|(_, all)| drop(all.insert(there, text)));
+    let mut others = handle.store().datacenter_names().await;
+    others.retain(|name| name != handle.info.label.as_str());
+    for there in others {
+        ask(&handle, &there).await;
+        // No connection to a datacenter works without its CAs, so do not wait for the next poll.
+        if !is_known(&handle, &there) {
+            task::spawn(retry(handle.clone(), there));
+        }
     }
+}
+
+fn is_known(handle: &AgentHandle, there: &str) -> bool {
+    handle.proxies().authorities.borrow().1.get(there).is_some_and(|cas| !cas.is_empty())
+}
+
+/// Asks a datacenter until its CAs are known, or the next poll is due.
+async fn retry(handle: AgentHandle, there: String) {
+    let next_poll = Instant::now() + CA_POLL_INTERVAL;
+    let mut pause = FIRST_CA_RETRY;
+    while !is_known(&handle, &there) && Instant::now() + pause < next_poll {
+        sleep(pause).await;
+        ask(&handle, &there).await;
+        pause *= 2;
+    }
+}
+
+/// Fetches the CAs of one datacenter.
+async fn ask(handle: &AgentHandle, there: &str) {
+    let path = "/v1/connect/ca/roots".to_owned();
+    let Ok((_, found)) = get::<Value>(handle, &Caller::Anybody, there, path).await else {
+        return;
+    };
+    // Skip roots without a trust domain, which sign for agents and not for services.
+    let roots = found["Roots"].as_array().into_iter().flatten();
+    let roots = roots.filter(|root| root["ExternalTrustDomain"] != "");
+    let text = roots.filter_map(|root| Some(format!("{}\n", root["RootCert"].as_str()?)));
+    let text = text.collect();
+    handle.proxies().authorities.send_modify(|(_, all)| drop(all.insert(there.to_owned(), text)));
 }
