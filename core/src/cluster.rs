@@ -62,6 +62,14 @@ impl ClusterIdentity {
         }
         self.ids = BoundedVec::truncated(all);
     }
+
+    /// Undoes the loss of a former ID since `before`. A dishonest member could otherwise displace
+    /// the real IDs with invented ones, and lock out the members that are down meanwhile.
+    pub(crate) fn keep_former(&mut self, before: &Self) {
+        if before.former.len() == MAX_IDS {
+            self.former = before.former.clone();
+        }
+    }
 }
 
 impl fmt::Display for ClusterIdentity {

@@ -116,6 +116,9 @@ impl Admission {
     fn merge(&mut self, cx: &mut Context, ids: &[u64], is_bootstrapped: bool) {
         let before = self.identity.clone();
         self.identity.add(ids);
+        if cx.enforced().is_some() {
+            self.identity.keep_former(&before);
+        }
         self.identity.is_bootstrapped |= is_bootstrapped;
         if self.identity != before && self.identity.id().is_some() {
             cx.persist();

@@ -268,7 +268,7 @@ impl Bootstrap {
             || is_client && self.peers.values().all(|p| p.answered.is_none())
     }
 
-    fn ask_soon(&mut self, cx: &mut Context) {
+    pub(super) fn ask_soon(&mut self, cx: &mut Context) {
         self.observer_wait = OBSERVER_WAIT.0;
         cx.timers.set_earlier(Timer::Bootstrap, cx.now + OBSERVER_WAIT.0);
     }

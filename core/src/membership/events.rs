@@ -6,6 +6,9 @@
 //!
 //! A process delivers an event to the application at most once. Events from before it joined are
 //! stored but not delivered. The Lamport clock never goes down and never wraps.
+//!
+//! A server that signs seals its events, and the seal stays with the event wherever it goes. Its
+//! note is the time of day, because a restarted node does not remember which events it delivered.
 
 use alloc::{collections::BTreeSet, string::String, sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -20,10 +23,12 @@ use crate::{
     error::CommandError,
     event::Event,
     identity::NodeId,
+    signed::{PublicKey, Reason, Subject},
     stats::Counter,
     stream::StreamId,
-    user::{EVENT_BYTES, EVENT_QUEUE, EventId, EventName, UserEvent},
-    wire::{self, Message},
+    time::Instant,
+    user::{EVENT_BYTES, EVENT_QUEUE, EVENT_WINDOW, EventId, EventName, UserEvent},
+    wire::{self, Message, Seal},
 };
 
 /// An event that is further ahead of this node's Lamport clock is ignored, so that one damaged or
@@ -32,6 +37,18 @@ const MAX_AHEAD: u64 = 1 << 32;
 /// The highest Lamport time that is accepted in the first exchange. It is far above [`MAX_AHEAD`],
 /// because a new node's clock is 0 and the cluster may be old.
 const MAX_AHEAD_AT_JOIN: u64 = 1 << 62;
+/// An enforcing node delivers no event that was sealed more than this long before the node began to
+/// enforce. The margin allows for clocks that differ.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+
+#[derive(Debug)]
+struct Stored {
+    event: Arc<UserEvent>,
+    /// Whether the event was delivered to the application.
+    is_delivered: bool,
+    /// A server's seal of the event as a `Message::UserEvent`.
+    seal: Option<Seal>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Events {
@@ -39,8 +56,12 @@ pub(crate) struct Events {
     /// Whether this node has completed its first exchange with a member. The user events in that
     /// exchange predate the join, so they are not delivered to the application.
     joined: bool,
-    /// The recent user events, each with whether it was delivered to the application.
-    window: Window<(Arc<UserEvent>, bool)>,
+    /// The recent user events.
+    window: Window<Stored>,
+    /// The authority whose seal this node requires, and since when.
+    enforced: Option<(PublicKey, Instant)>,
+    /// The events that were dropped then. They are not delivered again if they return with a seal.
+    dropped: BTreeSet<EventKey>,
     /// The time from the Unix epoch to [`Instant::ZERO`].
     pub(super) wall_origin: Duration,
 }
@@ -60,7 +81,7 @@ impl Events {
 
     /// The recent user events, oldest first, each with whether it was delivered to the application.
     pub(crate) fn recent(&self) -> impl ExactSizeIterator<Item = (&Arc<UserEvent>, bool)> {
-        self.window.iter().map(|(_, (e, reported))| (e, *reported))
+        self.window.iter().map(|(_, stored)| (&stored.event, stored.is_delivered))
     }
 
     /// Digest of the recent events. It is part of the digest on every ping and ack.
@@ -74,16 +95,10 @@ impl Events {
         self.joined = true;
     }
 
-    /// Advances the Lamport clock to a received time. Returns `false` if that time is implausibly
-    /// far ahead.
-    fn witness(&mut self, cx: &mut Context, time: u64, joined: bool) -> bool {
+    /// Whether a received Lamport time is not too far ahead.
+    const fn is_plausible(&self, time: u64, joined: bool) -> bool {
         let limit = if joined { self.clock.saturating_add(MAX_AHEAD) } else { MAX_AHEAD_AT_JOIN };
-        if time > limit {
-            cx.count(Counter::ImplausibleEvents);
-            return false;
-        }
-        self.clock = self.clock.max(time);
-        true
+        time <= limit
     }
 
     /// Creates a user event and gossips it. `queued` is the number of events in the gossip queue.
@@ -109,7 +124,10 @@ impl Events {
         let time = self.clock.checked_add(1).ok_or(CommandError::EventClock)?;
         let id = EventId::from_bytes(cx.rng.salt());
         let payload = BoundedVec::truncated(payload);
-        self.receive(cx, UserEvent { time, id, origin, name, payload }, true);
+        let event = UserEvent { time, id, origin, name, payload };
+        let note = self.wall_time(cx.now).as_secs().to_le_bytes().to_vec();
+        let seal = cx.make_seal(&Message::UserEvent(event.clone()), note);
+        self.store(cx, event, seal, true);
         Ok(CommandOutcome::Fired { id, time })
     }
 
@@ -126,17 +144,80 @@ impl Events {
             Seen::Before => return cx.act(Action::EventReceived(key)),
             Seen::TooOld => return cx.count(Counter::OldEvents),
         }
-        if !self.witness(cx, key.0, report) {
+        let seal = cx.valid_seal(&Message::UserEvent(e.clone())).cloned();
+        let was_dropped = self.dropped.contains(&key);
+        if seal.is_none() && cx.enforced().is_some() {
+            if !was_dropped {
+                cx.refuse(None, None, Subject::Event, Reason::NotServer);
+            }
             return;
         }
+        if seal.is_none() && !self.is_plausible(key.0, report) {
+            return cx.count(Counter::ImplausibleEvents);
+        }
+        let is_replay = was_dropped || seal.as_ref().is_some_and(|seal| self.is_stale(seal));
+        self.store(cx, e, seal, report && !is_replay);
+    }
+
+    fn store(&mut self, cx: &mut Context, e: UserEvent, seal: Option<Seal>, report: bool) {
+        let key = e.key();
+        self.clock = self.clock.max(e.time);
         cx.count(Counter::UserEvents);
         let event = Arc::new(e);
-        self.window.insert(key, (Arc::clone(&event), report));
         if report {
-            let message = encode(&Message::UserEvent((*event).clone()));
-            cx.act(Action::SpreadEvent(key, message));
-            cx.event(Event::User { event });
+            let mut message = Vec::new();
+            if let Some(seal) = &seal {
+                seal.append(&mut message);
+            }
+            wire::append_message(&Message::UserEvent((*event).clone()), &mut message);
+            cx.act(Action::SpreadEvent(key, message.into()));
+            cx.event(Event::User { event: Arc::clone(&event) });
         }
+        self.window.insert(key, Stored { event, is_delivered: report, seal });
+    }
+
+    // ---- seals ----
+
+    fn wall_time(&self, at: Instant) -> Duration {
+        self.wall_origin.saturating_add(at.since(Instant::ZERO))
+    }
+
+    /// Whether an event was sealed before this node began to enforce, so that the node may have
+    /// delivered and forgotten it.
+    fn is_stale(&self, seal: &Seal) -> bool {
+        let Some((_, since)) = self.enforced else { return false };
+        let sealed = seal.note.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        Duration::from_secs(sealed) < self.wall_time(since).saturating_sub(MAX_CLOCK_SKEW)
+    }
+
+    /// Drops the events without a valid seal when enforcement begins. New members would refuse
+    /// them, so the digests would never agree.
+    pub(crate) fn on_verifier_change(&mut self, cx: &Context) {
+        let authority = cx.enforced().map(|verifier| verifier.authority);
+        if authority == self.enforced.map(|(authority, _)| authority) {
+            return;
+        }
+        self.enforced = authority.map(|authority| (authority, cx.now));
+        let Some(authority) = authority else { return };
+        let is_sealed = |stored: &Stored| {
+            let message = Message::UserEvent((*stored.event).clone());
+            stored.seal.as_ref().is_some_and(|seal| seal.is_valid(&authority, &message))
+        };
+        let unsealed = self.window.iter().filter(|(_, stored)| !is_sealed(stored));
+        let unsealed: Vec<EventKey> = unsealed.map(|(key, _)| *key).collect();
+        for key in unsealed {
+            self.window.remove(&key);
+            self.dropped.insert(key);
+            if self.dropped.len() > EVENT_WINDOW {
+                self.dropped.pop_first();
+            }
+        }
+    }
+
+    /// The seal to send before a `Message::Events`. A sealed event has such a message to itself.
+    pub(crate) fn seal_of(&self, message: &Message) -> Option<Seal> {
+        let Message::Events(events) = message else { return None };
+        self.window.get(&events.first()?.key())?.seal.clone()
     }
 
     // ---- exchanges ----
@@ -153,8 +234,11 @@ impl Events {
 
     fn events_where(&self, want: impl Fn(&EventKey) -> bool, out: &mut Vec<Message>) {
         let wanted = self.window.iter().filter(|(key, _)| want(key));
-        let all: Vec<UserEvent> = wanted.map(|(_, (e, _))| (**e).clone()).collect();
-        out.extend(BoundedVec::parts(&all).map(Message::Events));
+        let all: Vec<&Stored> = wanted.map(|(_, stored)| stored).collect();
+        for run in all.chunk_by(|a, b| a.seal.is_none() && b.seal.is_none()) {
+            let events: Vec<UserEvent> = run.iter().map(|stored| (*stored.event).clone()).collect();
+            out.extend(BoundedVec::parts(&events).map(Message::Events));
+        }
     }
 
     pub(crate) fn on_stream_message(&mut self, cx: &mut Context, id: StreamId, m: Message) {
@@ -171,7 +255,7 @@ impl Events {
                 let theirs: BTreeSet<&EventKey> = theirs.iter().collect();
                 let mut missing = Vec::new();
                 self.events_where(|key| !theirs.contains(key), &mut missing);
-                cx.say(id, &missing);
+                cx.say_with_seals(id, missing.iter().map(|m| (self.seal_of(m), m)));
             }
             _ => {}
         }

@@ -16,10 +16,11 @@ use super::{
 use crate::{
     coordinate::Place,
     error::{CommandError, JoinError},
+    signed::{Reason, Subject},
     stats::Counter,
     stream::{StreamError, StreamEvent, StreamId},
     time::Instant,
-    wire::{self, Ack, HeadError, Hello, Message, Purpose, Reject, Welcome},
+    wire::{self, Ack, HeadError, Hello, Message, Purpose, Reject, Seal, Welcome},
 };
 
 impl Node {
@@ -67,8 +68,18 @@ impl Node {
             }
             return self.finish();
         }
+        let mut seal = None;
         for message in wire::bodies(&body) {
-            if !self.on_message(from, message) {
+            self.cx.sender = Some(from.ip());
+            self.cx.seal = seal.take();
+            let is_valid = match message {
+                Ok((Seal::TAG, body)) => {
+                    seal = Seal::decode(body).ok();
+                    seal.is_some()
+                }
+                _ => self.on_message(from, message),
+            };
+            if !is_valid {
                 self.cx.count(Counter::DropMalformed);
                 break;
             }
@@ -93,13 +104,16 @@ impl Node {
             }
             return true;
         }
-        let cx = &mut self.cx;
-        let members = &mut self.members;
         let Ok(decoded) = Message::decode(tag, body) else { return false };
         let Some(m) = decoded else {
-            cx.count(Counter::UnknownTag);
+            self.cx.count(Counter::UnknownTag);
             return true;
         };
+        if !self.admits_message(None, &m) {
+            return true;
+        }
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         match m {
             Message::Ping(p) => {
                 let place = Place::from(&self.coordinates.own());
@@ -212,6 +226,7 @@ impl Node {
             Timer::Observers => detect.liveness.on_timer(cx, members),
             Timer::Overdue(id) => detect.on_overdue(cx, members, id),
             Timer::Down(id) => self.sharing.catalog.set_down(id, true),
+            Timer::Recheck => self.on_recheck_timer(),
             Timer::Restart => self.on_restart_timer(),
             Timer::RollCall => {
                 if let Some(trust) = &mut self.trust {
@@ -291,7 +306,7 @@ impl Node {
         say.push(Message::Hello(Hello { purpose, record }));
         say.extend(events);
         say.extend(rest);
-        self.cx.say(id, &say);
+        self.say_first(id, purpose, &say);
     }
 
     /// Handles everything that has arrived on a stream.
@@ -314,6 +329,11 @@ impl Node {
 
     /// Handles a message on a stream. Returns whether the stream is finished and should be closed.
     fn on_stream_message(&mut self, id: StreamId, m: Message) -> Result<bool, JoinError> {
+        if !self.admits_message(Some(id), &m) {
+            self.cx.say(id, &[Message::Reject(Reject::Unavailable)]);
+            self.close_stream(id, Err(JoinError::Unavailable));
+            return Ok(false);
+        }
         let cx = &mut self.cx;
         let members = &mut self.members;
         let is_enabled = admission::is_enabled(cx);
@@ -349,6 +369,7 @@ impl Node {
     /// Handles the `Hello` with which another agent begins a stream: refuses the stream, or passes
     /// it to the part that serves its purpose.
     fn on_hello(&mut self, id: StreamId, h: Hello) {
+        let too_old = self.refuse_too_old(&h.record);
         let cx = &mut self.cx;
         let members = &mut self.members;
         if !self.admission.admits(cx, members, id, &h, self.bootstrap.status().quorum.is_some()) {
@@ -370,7 +391,10 @@ impl Node {
             cx.say_last(id, Message::Reject(Reject::Unavailable));
             return self.exchange.on_invitation(cx, members, h.record.addr);
         }
-        if let Some(r) = exchange::refusal(cx, &h) {
+        if too_old.is_some() {
+            cx.refuse(Some(h.record.id), Some(&h.record.name), Subject::Member, Reason::Unsigned);
+        }
+        if let Some(r) = too_old.or_else(|| exchange::refusal(cx, &h)) {
             cx.say_last(id, Message::Reject(r));
             return;
         }
@@ -379,7 +403,7 @@ impl Node {
                 let from = wire::Sender { id: h.record.id, version: h.record.version };
                 let Some(remote) = cx.streams.get(&id).map(|s| s.remote) else { return };
                 self.admission.on_accepted(cx, members, id);
-                exchange::introduce(cx, h.record, remote, true);
+                exchange::introduce(cx, members, h.record, remote, true);
                 self.run_actions();
                 self.detect.liveness.on_hello(&mut self.cx, &self.members, id, from, target);
             }
@@ -396,7 +420,7 @@ impl Node {
                     say.extend(promise);
                 }
                 say.extend(rest);
-                cx.say(id, &say);
+                self.say_first(id, purpose, &say);
             }
         }
     }

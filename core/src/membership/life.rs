@@ -19,6 +19,7 @@ use crate::{
     event::Event,
     identity::{Name, NodeId},
     record::{Claim, Evidence, Record, State, Statement},
+    signed::{Identity, PROOF_TAG, member::Proof},
     stats::Counter,
     time::Instant,
     wire::{Cookie, Leave, LeaveAck, Message, Packed},
@@ -29,10 +30,15 @@ use crate::{
 const SAVE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of members that are saved on disk, to rejoin through them after a restart.
 const SAVED_PEERS: usize = 128;
+/// In a cluster with signatures, up to this many live servers come first among the saved peers.
+const SAVED_SERVERS: usize = 3;
 /// Number of saved peers that are contacted at the same time after a restart.
 const REJOIN_PARALLEL: usize = 3;
 /// Time between two attempts to reach saved peers. It doubles from the first value to the second.
 const REJOIN_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(2));
+/// How long a restarted node in a large enforcing cluster waits for a server, before it also
+/// contacts other saved peers.
+const SERVER_HEAD_START: Duration = Duration::from_millis(500);
 /// Maximum time between two checks for failed or left members that are due to be reaped.
 const REAP_EVERY: Duration = Duration::from_secs(30);
 /// Number of members that are asked to confirm a leave, and number of confirmations to wait for.
@@ -74,6 +80,16 @@ impl Life {
         self.rejoin_until = cx.now + cx.config.tuning.reconnect_timeout;
         cx.timers.set(Timer::Reconnect, cx.now + cx.config.tuning.reconnect_interval);
         self.arm_reap(cx);
+        // A long list from a server takes far fewer verifications than one from a client, so a
+        // server gets a head start.
+        if cx.enforced().is_some()
+            && self.peers.len() == SAVED_PEERS
+            && let Some(server) = self.peers.iter().find(|p| p.role.is_server())
+        {
+            cx.act(Action::Contact(server.addr));
+            cx.timers.set(Timer::Rejoin, cx.now + SERVER_HEAD_START);
+            return;
+        }
         self.on_rejoin_timer(cx, members);
     }
 
@@ -92,6 +108,10 @@ impl Life {
         let is_known = |id: NodeId| members.is_live(id) || members.tombstone(id).is_some();
         let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr) && !is_known(p.id);
         self.peers.retain(|p| missed(p) && cx.now < self.rejoin_until);
+        // A peer that this node would refuse leaves no tombstone to end the search.
+        if !alone && let Some(verifier) = cx.enforced() {
+            self.peers.retain(|p| signer_of(p).is_some_and(|by| !verifier.is_revoked(p.id, &by)));
+        }
         if self.peers.is_empty() {
             return;
         }
@@ -184,13 +204,21 @@ impl Life {
         if !flags_changed
             && saved.len() == SAVED_PEERS
             && saved.iter().all(|id| members.is_live(*id))
+            && (cx.signer.is_none() || are_saved_peers_current(cx, members))
         {
             return;
         }
-        let record = |m: &Member| Arc::clone(&m.claim.record);
+        let record = |m: &Member| m.claim.on_wire().record;
+        let is_server = |m: &&Member| m.is_live() && m.claim.record.role.is_server();
+        let servers = if cx.signer.is_some() { SAVED_SERVERS } else { 0 };
+        let servers = members.iter().filter(is_server).take(servers);
         let kept = saved.iter().filter_map(|id| members.get(*id));
         let others = members.iter().filter(|m| !saved.contains(&m.claim.id()));
-        let live = kept.chain(others).filter(|m| m.is_live());
+        let mut chosen = BTreeSet::new();
+        let live = servers
+            .chain(kept)
+            .chain(others)
+            .filter(|m| m.is_live() && chosen.insert(m.claim.id()));
         let mut peers: Vec<Arc<Record>> = live.take(SAVED_PEERS).map(record).collect();
         if peers.len() < SAVED_PEERS {
             let failed = members.iter().filter(|m| m.state() == State::Failed).map(record);
@@ -202,7 +230,7 @@ impl Life {
             peers.extend(rest);
         }
         peers.sort_by_key(|p| p.id);
-        let same = |(a, b): (&Arc<Record>, &Arc<Record>)| a.id == b.id && !differs(a, b);
+        let same = |(a, b): (&Arc<Record>, &Arc<Record>)| is_same_peer(a, b);
         let old = &cx.durable.peers;
         if flags_changed || peers.len() != old.len() || !peers.iter().zip(old.iter()).all(same) {
             cx.durable.peers = Arc::new(BoundedVec::truncated(peers));
@@ -339,6 +367,25 @@ impl Life {
         cx.act(Action::Learn(Packed::new(l.claim), Origin::Datagram(from)));
         cx.reply(from, Message::LeaveAck(LeaveAck { cookie: l.cookie, from: members.my_id() }));
     }
+}
+
+/// Who has signed a saved peer's record, according to that record.
+fn signer_of(peer: &Record) -> Option<Identity> {
+    Proof::read(&peer.tags).map(|proof| proof.identity())
+}
+
+/// Whether saving one record in place of the other is not worth a disk write. The signature changes
+/// with each version, so only the credential counts.
+fn is_same_peer(a: &Record, b: &Record) -> bool {
+    let unsigned = |r: &Record| Record { tags: r.tags.without(PROOF_TAG), ..r.clone() };
+    a.id == b.id && signer_of(a) == signer_of(b) && !differs(&unsigned(a), &unsigned(b))
+}
+
+/// Whether the saved peers include a server, and have their current credentials.
+fn are_saved_peers_current(cx: &Context, members: &Members) -> bool {
+    let current = |id| Some(members.claim(id)?.proof()?.identity());
+    let peers = &cx.durable.peers;
+    peers.iter().any(|p| p.role.is_server()) && peers.iter().all(|p| signer_of(p) == current(p.id))
 }
 
 /// Applies an operator's statement about a member, such as a force-leave. The member is sent the

@@ -8,6 +8,7 @@
 //! | part | question that it answers |
 //! |---|---|
 //! | `admission` | Does a packet come from this cluster? |
+//! | `requirements` | Which signature does a message need? |
 //! | `members` | Which claim about a member is believed? Who holds a name? |
 //! | `detect` | Which members work? |
 //! | `trust` | Is a failed member down, or is this node cut off? |
@@ -35,6 +36,8 @@ mod life;
 mod members;
 mod outputs;
 mod random;
+mod recheck;
+mod requirements;
 mod seals;
 mod sharing;
 mod signatures;
@@ -61,6 +64,7 @@ use self::{
     life::Life,
     members::{Change, Members, Own, Verdict, publish, publish_leave},
     random::Random,
+    recheck::Recheck,
     sharing::Sharing,
     spread::{Spread, Topic},
     trust::Trust,
@@ -136,6 +140,7 @@ pub struct Node {
     bootstrap: Bootstrap,
     coordinates: Coordinates,
     life: Life,
+    recheck: Recheck,
     sharing: Sharing,
     catalog_spread: Spread,
 }
@@ -189,6 +194,7 @@ impl Node {
             bootstrap,
             coordinates: Coordinates::default(),
             life: Life::default(),
+            recheck: Recheck::default(),
             sharing,
             catalog_spread: Spread::new(Topic::Catalog),
         })
@@ -358,6 +364,9 @@ impl Node {
     }
 
     fn run_command(&mut self, c: Command) -> Result<CommandOutcome, CommandError> {
+        if let Some(error) = self.error_without_server(&c) {
+            return Err(error);
+        }
         let cx = &mut self.cx;
         let members = &mut self.members;
         let mut join = |addr, intent| {
@@ -421,6 +430,9 @@ impl Node {
     fn learn(&mut self, claim: &Arc<Packed>, origin: Origin) {
         let cx = &mut self.cx;
         let members = &mut self.members;
+        if !members.believes(cx, claim, origin) {
+            return;
+        }
         let id = claim.id();
         if id == members.my_id() {
             if claim.version().generation > cx.durable.generation {

@@ -89,7 +89,11 @@ impl Node {
             }
             Outgoing::BootstrapReport { id, echo } => {
                 let report = self.bootstrap.report(cx, members, id, echo);
-                wire::append_message(&Message::BootstrapReport(report), buf);
+                let report = Message::BootstrapReport(report);
+                if let Some(seal) = self.seal_report(id, &report) {
+                    seal.append(buf);
+                }
+                wire::append_message(&report, buf);
             }
             Outgoing::Gossip { id, topic: Topic::Membership } => {
                 self.spread.fill(cx, members, id, buf);

@@ -5,6 +5,7 @@ use core::time::Duration;
 use super::Node;
 use crate::{
     command::Command,
+    error::CommandError,
     identity::NodeId,
     signed::{Identity, Reason, Refusal, Signer, SignerError, Verifier},
     time::Instant,
@@ -33,6 +34,8 @@ impl Node {
     fn on_signer_change(&mut self) {
         if self.cx.is_running() {
             self.own.publish_next(&mut self.cx, &mut self.members);
+            // Enforcing servers have not answered this node while it had no credential.
+            self.bootstrap.ask_soon(&mut self.cx);
         }
     }
 
@@ -50,6 +53,8 @@ impl Node {
 
     fn on_verifier_change(&mut self) {
         self.cx.revision += 1;
+        self.events.on_verifier_change(&self.cx);
+        self.recheck_members();
     }
 
     /// Tells the node the time since the Unix epoch. Call it at the start, and again when the clock
@@ -77,11 +82,26 @@ impl Node {
     /// Whether a command must be given to a server instead, because other members would not believe
     /// this node. [`Node::command`] fails for such a command, but cannot give this reason.
     pub fn needs_server(&self, command: &Command) -> bool {
-        let is_order = matches!(
-            command,
-            Command::UserEvent { .. } | Command::ForceLeave { .. } | Command::Keyring(_)
-        );
-        is_order && self.is_enforcing() && self.cx.authority_secret().is_none()
+        let is_shared = matches!(command, Command::SetShared { entries } if !entries.is_empty());
+        is_shared && self.lacks_authority() || self.error_without_server(command).is_some()
+    }
+
+    fn lacks_authority(&self) -> bool {
+        self.is_enforcing() && self.cx.authority_secret().is_none()
+    }
+
+    /// The error for an order that this node cannot sign. It is the closest one that
+    /// `CommandError` has, because a new variant would break the programs that match on it.
+    pub(super) fn error_without_server(&self, command: &Command) -> Option<CommandError> {
+        if !self.lacks_authority() {
+            return None;
+        }
+        match command {
+            Command::UserEvent { .. } => Some(CommandError::EventsBusy(self.queued_events())),
+            Command::ForceLeave { name, .. } => Some(CommandError::UnknownMember(name.clone())),
+            Command::Keyring(_) => Some(CommandError::KeyringBusy),
+            _ => None,
+        }
     }
 
     /// The latest refusals, oldest first.
@@ -106,3 +126,6 @@ impl Node {
         Some(self.members.claim(id)?.proof()?.identity())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -73,6 +73,8 @@ pub(crate) enum Timer {
     ListTops(StreamId),
     /// Forget the next tombstones of a large removal.
     Tombstones,
+    /// Check the signatures of the next stored members.
+    Recheck,
     /// After a restart, stop waiting for the previously known members to come back.
     Restart,
     /// Begin or end a roll call, which pings some members to find out whether this node is cut off.

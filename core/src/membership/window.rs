@@ -60,6 +60,17 @@ impl<T> Window<T> {
         }
     }
 
+    pub(crate) fn get(&self, key: &EventKey) -> Option<&T> {
+        self.items.get(key)
+    }
+
+    /// Removes an item. The window then has room again, also for an item that fell out earlier.
+    pub(crate) fn remove(&mut self, key: &EventKey) {
+        if self.items.remove(key).is_some() {
+            self.digest = self.digest.wrapping_sub(hash(key));
+        }
+    }
+
     /// A hash of the keys in the window, independent of their order of arrival. 0 if the window is
     /// empty.
     pub(crate) const fn digest(&self) -> u64 {

@@ -24,3 +24,6 @@ pub use refusal::{Reason, Refusal, Subject};
 pub use rules::{ServiceRule, ServiceRules};
 pub use signer::{Signer, SignerError};
 pub use verifier::{Amendment, Verifier};
+
+#[cfg(test)]
+mod tests;

@@ -13,7 +13,7 @@ use crate::{
     bounded::BoundedBytes,
     digest::Fingerprint,
     identity::NodeId,
-    record::{Claim, Pairs, Statement},
+    record::{Claim, Pairs, State, Statement},
     signed::{PROOF_TAG, PublicKey, member::Proof},
 };
 
@@ -95,7 +95,12 @@ impl Packed {
     /// Another statement about the same record, which keeps its proof.
     pub(crate) fn restate(&self, statement: Statement) -> Arc<Self> {
         let body = strict::to_vec(&Claim { statement, ..self.on_wire() });
-        Self::with_body(Claim { record: Arc::clone(&self.record), statement }, &body)
+        let new = Self::with_body(Claim { record: Arc::clone(&self.record), statement }, &body);
+        // A leave is the only statement with a signature of its own.
+        if self.state() != State::Left && new.state() != State::Left {
+            new.authentic.store(self.authentic.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
+        new
     }
 
     /// The record's proof, which may be forged.

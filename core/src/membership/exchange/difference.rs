@@ -11,16 +11,21 @@
 //! ```
 
 use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
+use core::time::Duration;
 
 use crate::{
     bounded::BoundedVec,
     digest::is_set,
     identity::NodeId,
-    membership::context::{Action, Reason},
+    membership::context::{Action, Context, Reason},
     membership::members::Members,
     merge::{Order, compare, stays_removed},
+    record::State,
     wire::{ClaimList, Forgotten, Message, Mismatch, Packed, Summaries, Summary, Want},
 };
+
+/// How long a member must have been failed before an enforcing node reaps it on a client's word.
+const MIN_ABSENCE: Duration = Duration::from_secs(600);
 
 /// The state of a comparison, on the side that has opened the stream.
 #[derive(Debug, Default)]
@@ -77,10 +82,22 @@ pub(crate) fn answer_want(members: &Members, w: &Want) -> Vec<Message> {
 /// Decides what to do about members that the other side has removed from its list. Failed and left
 /// ones are removed here too, or the digests would differ forever. One that counts as alive here is
 /// probed, because the members that have removed it will not report its failure again.
-pub(crate) fn on_forgotten(members: &Members, f: &Forgotten) -> Vec<Action> {
+///
+/// A failed member may only be cut off, and its services may still be in DNS. An enforcing node
+/// therefore removes it early only if a server has sealed the message.
+pub(crate) fn on_forgotten(
+    cx: &Context,
+    members: &Members,
+    f: &Forgotten,
+    is_sealed: bool,
+) -> Vec<Action> {
+    let is_believed = is_sealed || cx.enforced().is_none();
     let action = |s: &Summary| {
         let m =
             members.get(s.id).filter(|m| stays_removed((s.version, s.state), m.claim.rank()))?;
+        if !is_believed && m.state() == State::Failed && cx.now.since(m.since) < MIN_ABSENCE {
+            return None;
+        }
         Some(if m.is_live() { Action::Probe(s.id, Reason::Doubt) } else { Action::Remove(s.id) })
     };
     f.items.iter().filter_map(action).collect()
@@ -122,6 +139,10 @@ impl Difference {
             },
             (None, Some((version, state))) if stays_removed((version, state), theirs) => {
                 self.forgotten.push(Summary { id: s.id, version, state });
+                // A signed leave convinces a node that does not take this node's word.
+                let is_signed_leave =
+                    |c: &&Arc<Packed>| state == State::Left && c.proof().is_some();
+                self.offered.extend(members.last_claim(s.id).filter(is_signed_leave).cloned());
             }
             (None, _) => self.wanted.push(s.id),
         }

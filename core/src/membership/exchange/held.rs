@@ -14,6 +14,7 @@ use crate::{
         timers::Timer,
     },
     record::Record,
+    signed::PROOF_TAG,
     stats::Counter,
     stream::StreamId,
     wire::{Hello, Message, Reject},
@@ -39,6 +40,7 @@ pub(super) fn holder_of(members: &Members, r: &Record) -> Option<(NodeId, Socket
 /// Refuses a join, because a live member has the name or the ID.
 fn refuse(cx: &mut Context, id: StreamId, record: Record, holder: NodeId, addr: SocketAddr) {
     cx.say_last(id, Message::Reject(Reject::NameTaken { holder, addr }));
+    let record = Record { tags: record.tags.without(PROOF_TAG), ..record };
     cx.event(Event::Refused { record: Arc::new(record), holder, addr });
 }
 

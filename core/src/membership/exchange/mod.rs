@@ -8,9 +8,12 @@ mod difference;
 mod held;
 mod join_storm;
 mod joins;
+mod vouch;
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
+
+pub(crate) use vouch::seal;
 
 use self::{difference::Difference, held::holder_of, join_storm::JoinStorm, joins::Joins};
 use super::{
@@ -214,7 +217,7 @@ impl Exchange {
         let s = cx.streams.get_mut(&id)?;
         s.owner = Owner::Exchange;
         let remote = s.remote;
-        introduce(cx, h.record.clone(), remote, true);
+        introduce(cx, members, h.record.clone(), remote, true);
         if !is_full(h.purpose) {
             self.sessions.insert(id, Session::of(Kind::Serve));
             return Some(Vec::new());
@@ -265,6 +268,7 @@ impl Exchange {
         m: Message,
     ) -> Result<bool, JoinError> {
         let Some(s) = self.sessions.get_mut(&id) else { return Err(JoinError::NotQuorate) };
+        let is_sealed = cx.valid_seal(&m).is_some();
         match (&mut s.kind, m) {
             (_, Message::Welcome(Welcome { record })) if !id.is_accepted() => {
                 if record.id == members.my_id() {
@@ -276,22 +280,25 @@ impl Exchange {
                     return Err(JoinError::Unavailable);
                 }
                 let Some(remote) = cx.streams.get(&id).map(|s| s.remote) else { return Ok(false) };
-                introduce(cx, record, remote, s.spread);
+                introduce(cx, members, record, remote, s.spread);
             }
             (_, Message::Reject(r)) => return Err(rejected(members, r)),
             (_, Message::Claims(all)) => {
-                s.learned += learn_all(cx, members, &all, s.spread)?;
+                s.learned += learn_all(cx, members, &all, s.spread, is_sealed)?;
                 if all.is_long() {
                     s.on_long_list(cx, id, self.storm.has_list);
                 }
             }
             (_, Message::Forgotten(f)) => {
-                difference::on_forgotten(members, &f).into_iter().for_each(|action| cx.act(action));
+                let actions = difference::on_forgotten(cx, members, &f, is_sealed);
+                actions.into_iter().for_each(|action| cx.act(action));
             }
             (Kind::Serve, Message::Buckets(theirs)) => {
-                cx.say(id, &difference::answer_buckets(members, &theirs));
+                vouch::say(cx, members, id, &difference::answer_buckets(members, &theirs));
             }
-            (Kind::Serve, Message::Want(w)) => cx.say(id, &difference::answer_want(members, &w)),
+            (Kind::Serve, Message::Want(w)) => {
+                vouch::say(cx, members, id, &difference::answer_want(members, &w))
+            }
             (Kind::Serve, Message::Done(())) => {
                 cx.say(id, &[Message::Done(())]);
                 return Ok(true);
@@ -299,7 +306,7 @@ impl Exchange {
             (Kind::Differences(d), Message::Mismatch(m)) => d.on_mismatch(&m),
             (Kind::Differences(d), Message::Summaries(theirs)) => {
                 let say = d.on_summaries(members, &theirs);
-                cx.say(id, &say);
+                vouch::say(cx, members, id, &say);
             }
             (Kind::Full, Message::Refer(to)) if !id.is_accepted() => {
                 s.kind = Kind::ReferredTo(to);
@@ -493,14 +500,21 @@ pub(crate) fn refusal(cx: &Context, h: &Hello) -> Option<Reject> {
 }
 
 /// Learns the record that a member has sent about itself at the start of a stream.
-pub(crate) fn introduce(cx: &mut Context, record: Record, remote: SocketAddr, spread: bool) {
+pub(crate) fn introduce(
+    cx: &mut Context,
+    members: &Members,
+    record: Record,
+    remote: SocketAddr,
+    spread: bool,
+) {
     // A stream from the IP address in the record shows that the member itself has sent it.
     let proven = record.addr.ip() == remote.ip();
     let origin = if proven { Origin::Introduction { spread } } else { Origin::Stream { spread } };
     let id = record.id;
-    let claim = Claim { record: Arc::new(record), statement: Statement::Alive };
-    cx.act(Action::Learn(Packed::new(claim), origin));
-    if proven {
+    let claim = Packed::new(Claim { record: Arc::new(record), statement: Statement::Alive });
+    let is_believed = members.objection(cx, &claim).is_none();
+    cx.act(Action::Learn(claim, origin));
+    if proven && is_believed {
         cx.act(Action::Verified(id));
     }
 }
@@ -510,16 +524,20 @@ fn all_claims(members: &Members) -> Vec<Message> {
 }
 
 /// Queues received claims for merging into the member list. Returns how many of them are about live
-/// members.
+/// members. `is_sealed` says that a server vouches for their signatures.
 fn learn_all(
     cx: &mut Context,
     members: &mut Members,
     all: &ClaimList,
     spread: bool,
+    is_sealed: bool,
 ) -> Result<usize, JoinError> {
     let mut live = 0;
     for body in all.bodies() {
         let claim = body.and_then(|b| members.decode(b)).map_err(|_| cx.malformed())?;
+        if is_sealed && let Some(verifier) = &cx.verifier {
+            claim.set_authentic(&verifier.authority);
+        }
         live += usize::from(claim.is_live());
         cx.act(Action::Learn(claim, Origin::Stream { spread }));
     }

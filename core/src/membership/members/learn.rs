@@ -161,16 +161,29 @@ impl Members {
             // Only `Left` can win with an older incarnation, because it holds until the member
             // restarts. Store it with the known record, so that the version does not go down.
             let left = carry_leave(claim, known);
+            if self.objection(cx, &left).is_some() {
+                return Verdict::Ignored;
+            }
             return self.store(cx, &left, origin);
         }
         self.store(cx, claim, origin)
     }
 
     fn store(&mut self, cx: &mut Context, claim: &Arc<Packed>, origin: Origin) -> Verdict {
+        Verdict::Changed(self.change(cx, claim, origin))
+    }
+
+    /// Puts a claim into the list, and emits the events for that.
+    pub(super) fn change(
+        &mut self,
+        cx: &mut Context,
+        claim: &Arc<Packed>,
+        origin: Origin,
+    ) -> Change {
         let before = self.put(claim, cx.now);
         let change = Change { before, after: Arc::clone(claim), origin };
         report(cx, &change);
-        Verdict::Changed(change)
+        change
     }
 
     fn learn_unknown(&mut self, cx: &mut Context, claim: &Arc<Packed>, origin: Origin) -> Verdict {

@@ -1,0 +1,411 @@
+//! Tests of clusters with signatures. Host 0 is a server, and host 3 is the one that lies.
+
+use crate::{
+    membership::{connection::Owner, tests::*},
+    signed::{
+        Credential, PROOF_TAG, Reason, SecretKey, ServiceRules, Signer, Subject, Terms, Verifier,
+    },
+    wire::{ClaimList, ClusterHello, Forgotten, Hello, Intent, KeyOp, Purpose, Seal, Summary},
+};
+
+const SERVER: Role = Role::Server { port: 8300, expect: 1, bootstrap: false };
+
+fn authority() -> SecretKey {
+    SecretKey::from_seed([255; 32])
+}
+
+fn signer(i: usize) -> Signer {
+    let key = SecretKey::from_seed([i as u8; 32]);
+    let terms = Terms {
+        id: id(i),
+        name: name(i),
+        is_server: i == 0,
+        key: key.public(),
+        host: i as u64,
+        serial: 1,
+        services: ServiceRules::all(),
+    };
+    let credential = Credential::issue(&authority(), terms);
+    let authority_secret = (i == 0).then(authority);
+    Signer { authority: authority().public(), key, credential, authority_secret }
+}
+
+fn sign(w: &mut World, i: usize) {
+    w.hosts[i].node.set_signer(w.now, Some(signer(i))).unwrap();
+    w.drain();
+}
+
+fn enforce(w: &mut World, i: usize, is_enforced: bool) {
+    w.hosts[i].node.set_verifier(w.now, Some(Verifier::new(authority().public(), is_enforced)));
+    w.drain();
+}
+
+fn cluster_of(config: impl Fn(usize) -> Config, is_enforced: bool) -> World {
+    let server = Config { role: SERVER, ..config(0) };
+    let mut w = World::of([server, config(1), config(2), config(3)]);
+    for i in 0..4 {
+        sign(&mut w, i);
+        enforce(&mut w, i, is_enforced);
+    }
+    for i in 1..4 {
+        w.join(i, 0).unwrap();
+    }
+    w.run(secs(5));
+    for i in 0..4 {
+        assert_eq!(w.alive(i), 3);
+        assert_eq!(w.hosts[i].node.refusal_count(), 0);
+        w.hosts[i].events.clear();
+    }
+    w
+}
+
+fn enforcing() -> World {
+    cluster_of(config, true)
+}
+
+fn last_refusal(w: &World, i: usize) -> Option<(Subject, Reason)> {
+    w.hosts[i].node.refusals().last().map(|r| (r.subject.clone(), r.reason))
+}
+
+/// A statement about a host's real record, which any member can make.
+fn about(w: &World, i: usize, statement: Statement) -> Claim {
+    Claim { statement, ..w.hosts[i].node.members.my_claim().on_wire() }
+}
+
+fn alive(record: Record) -> Claim {
+    Claim { record: record.into(), statement: Statement::Alive }
+}
+
+/// Opens an exchange from host 3 to host `to`, and sends a message that `key` has sealed.
+fn exchange(w: &mut World, to: usize, key: &SecretKey, message: &Message) {
+    let record = w.hosts[3].node.members.me_on_wire();
+    let mut bytes = wire::stream_head(&config(0).label);
+    if let Message::ClusterHello(_) = message {
+        wire::append_frame(message, &mut bytes);
+    }
+    wire::append_frame(&Message::Hello(Hello { purpose: Purpose::Sync, record }), &mut bytes);
+    Seal::new(key, message, Vec::new()).unwrap().append_frame(None, &mut bytes);
+    wire::append_frame(message, &mut bytes);
+    for event in
+        [StreamEvent::Accepted { from: addr(3) }, StreamEvent::Data(&bytes), StreamEvent::Finished]
+    {
+        w.hosts[to].node.handle_stream(w.now, StreamId::accepted(1 << 20), event);
+    }
+}
+
+fn fire() -> Command {
+    Command::UserEvent { name: "deploy".into(), payload: vec![0; EVENT_BYTES - 6] }
+}
+
+fn delivered(w: &World, i: usize) -> usize {
+    w.events(i, |e| matches!(e, Event::User { .. }))
+}
+
+#[test]
+fn failures_and_leaves_spread_and_the_proof_stays_hidden() {
+    let mut w = enforcing();
+    assert_eq!(w.member(1, 2).unwrap().record.tags.get(PROOF_TAG), None);
+    assert!(w.hosts[1].node.bootstrap().quorum.is_some());
+    w.kill(2);
+    w.command(3, Command::Leave).unwrap();
+    w.run(secs(5));
+    assert_eq!(w.state(1, 2), Some(State::Failed));
+    assert_eq!(w.state(1, 3), Some(State::Left));
+    let force = Command::ForceLeave { name: name(2), prune: false };
+    assert!(w.hosts[1].node.needs_server(&force));
+    assert!(w.command(1, force.clone()).is_err());
+    w.command(0, force).unwrap();
+    w.run(secs(1));
+    assert_eq!(w.state(1, 2), Some(State::Left));
+    assert_eq!(last_refusal(&w, 1), None);
+}
+
+#[test]
+fn a_client_speaks_only_for_itself() {
+    let mut w = enforcing();
+    let liar = Signer { authority_secret: Some(signer(3).key), ..signer(3) };
+    let later = version(9, 0);
+    let moved = Record { addr: addr(3), version: later, ..w.hosts[2].node.members.me_on_wire() };
+    let left = |by| about(&w, 2, Statement::Left { by: id(by), prune: true });
+    let lies = [
+        (alive(record(2, later)), Reason::Unsigned),
+        (alive(liar.sign_record(&moved)), Reason::Forged),
+        (alive(moved), Reason::Forged),
+        (alive(liar.sign_record(&Record { name: name(2), ..record(3, later) })), Reason::Forged),
+        (alive(liar.sign_record(&Record { id: id(9), ..record(3, later) })), Reason::Forged),
+        (alive(liar.sign_record(&Record { role: SERVER, ..record(3, later) })), Reason::NotServer),
+        (left(2), Reason::Unsigned),
+        (liar.sign_leave(left(2)), Reason::Forged),
+        (liar.sign_leave(left(3)), Reason::Forged),
+    ];
+    let digest = w.hosts[1].node.digest();
+    for (lie, reason) in lies {
+        for to in [1, 2] {
+            w.send(to, addr(3), &[Message::Claim(lie.clone())]);
+            w.drain();
+            let refusal = w.hosts[to].node.refusals().last().unwrap();
+            assert_eq!((refusal.reason, refusal.from), (reason, Some(addr(3).ip())), "{lie:?}");
+            assert_eq!(w.hosts[to].node.digest(), digest, "{lie:?}");
+        }
+    }
+}
+
+#[test]
+fn a_false_failure_is_refuted() {
+    let mut w = enforcing();
+    let lie = about(&w, 2, Statement::Failed { by: id(3) });
+    w.send(1, addr(3), &[Message::Claim(lie)]);
+    assert_eq!(w.state(1, 2), Some(State::Suspect));
+    w.drain();
+    assert_eq!(w.state(1, 2), Some(State::Alive));
+    assert_eq!(w.events(1, |e| matches!(e, Event::Updated { .. })), 0);
+}
+
+#[test]
+fn a_forced_leave_holds_for_its_generation_and_no_longer() {
+    let mut w = enforcing();
+    let left = signer(0).sign_leave(about(&w, 2, Statement::Left { by: id(0), prune: false }));
+    w.act(2, Action::Raise);
+    w.run(secs(1));
+    w.pause(2);
+    w.send(1, addr(0), &[Message::Claim(left.clone())]);
+    w.run(ms(500));
+    assert_eq!(w.state(3, 2), Some(State::Left));
+    w.resume(2);
+    w.run(secs(10));
+    let signature = left.record.tags.clone();
+    let record = Record { tags: signature, ..Record::clone(&w.own(2)) }.into();
+    let moved = Claim { record, ..left.clone() };
+    w.send(1, addr(3), &[Message::Claim(left), Message::Claim(moved)]);
+    assert_eq!(w.state(1, 2), Some(State::Alive));
+}
+
+#[test]
+fn an_agent_is_listed_once_it_has_a_credential() {
+    let mut w = enforcing();
+    w.start(config(4));
+    assert_eq!(w.join(4, 0), Ok(4));
+    w.run(secs(60));
+    assert_eq!((w.alive(4), w.state(0, 4)), (4, None));
+    assert_eq!(last_refusal(&w, 0), Some((Subject::Member, Reason::Unsigned)));
+    sign(&mut w, 4);
+    w.run(secs(1));
+    assert!(w.hosts[4].node.bootstrap().quorum.is_some());
+    for i in 0..4 {
+        assert_eq!((w.alive(i), last_refusal(&w, i)), (4, None));
+    }
+}
+
+#[test]
+fn an_older_agent_relays_proofs_until_enforcement_begins() {
+    let tuning = Arc::new(Tuning { protocol: (1, 6), ..Tuning::default() });
+    let mut w = cluster_of(config, false);
+    w.start(Config { tuning, ..config(4) });
+    w.join(4, 0).unwrap();
+    w.start(config(5));
+    enforce(&mut w, 5, true);
+    w.join(5, 4).unwrap();
+    assert_eq!((w.alive(5), w.state(5, 4)), (4, None));
+    enforce(&mut w, 0, true);
+    assert!(matches!(w.join(4, 0), Err(JoinError::Incompatible { min: 7, .. })));
+}
+
+#[test]
+fn enforcement_drops_earlier_forgeries_and_nothing_else() {
+    let mut w = cluster_of(config, false);
+    let statement = Statement::Left { by: id(3), prune: true };
+    let tombstone = Claim { record: record(4, version(1 << 30, 0)).into(), statement };
+    for lie in (10..110).map(forged).chain([tombstone]) {
+        w.learn(1, lie, Origin::Stream { spread: false });
+    }
+    (0..4).for_each(|i| enforce(&mut w, i, true));
+    assert!(w.alive(1) > 3, "one step checks only some members");
+    w.run(secs(1));
+    assert_eq!(w.hosts[1].node.members().count(), 3);
+    assert_eq!(w.events(1, |e| matches!(e, Event::Left { .. })), 100);
+    assert_eq!(w.hosts[1].node.members.tombstones().count(), 0);
+    assert_eq!(w.hosts[1].node.refusals().count(), 64);
+}
+
+#[test]
+fn a_revoked_host_is_dropped_and_stays_out() {
+    let mut w = enforcing();
+    let verifier = Verifier { revoked: [3].into(), ..Verifier::new(authority().public(), true) };
+    for i in 0..3 {
+        w.hosts[i].node.set_verifier(w.now, Some(verifier.clone()));
+    }
+    w.act(3, Action::Raise);
+    w.run(secs(30));
+    for i in 0..3 {
+        assert_eq!((w.alive(i), w.state(i, 3)), (2, None));
+        assert_eq!(last_refusal(&w, i), Some((Subject::Member, Reason::Revoked)));
+    }
+}
+
+#[test]
+fn saved_peers_keep_their_proofs() {
+    let mut w = enforcing();
+    let durable = w.hosts[1].node.cx.durable.clone();
+    (0..4).for_each(|i| w.kill(i));
+    w.hosts[1].node = Node::new(Config { durable, ..config(1) }, [9; 32], w.now).unwrap();
+    sign(&mut w, 1);
+    enforce(&mut w, 1, true);
+    w.hosts[1].process = Process::Running;
+    w.drain();
+    assert_eq!(w.state(1, 0), Some(State::Failed));
+    assert_eq!(
+        w.hosts[1].node.check_member(id(1)),
+        Some(Ok(signer(1).credential.terms.identity()))
+    );
+}
+
+#[test]
+fn only_a_seal_of_the_authority_spares_the_verification() {
+    let mut w = enforcing();
+    let list = |claim: &Packed| Message::Claims(ClaimList::pack([claim]).remove(0));
+    let forgery = list(&Packed::new(signer(3).sign_claim(&forged(9))));
+    let real = list(w.hosts[2].node.members.my_claim());
+    let server = &w.hosts[0].node;
+    let seal = |message| crate::membership::exchange::seal(&server.cx, &server.members, message);
+    assert!(seal(&real).is_some());
+    assert!(seal(&forgery).is_none());
+    exchange(&mut w, 1, &signer(3).key, &forgery);
+    assert_eq!(w.state(1, 9), None);
+    exchange(&mut w, 1, &authority(), &forgery);
+    assert_eq!(w.state(1, 9), Some(State::Alive));
+}
+
+#[test]
+fn a_client_cannot_have_a_member_reaped_that_has_just_failed() {
+    let mut w = enforcing();
+    w.kill(2);
+    w.run(secs(5));
+    let summary = Summary { id: id(2), version: w.own(2).version, state: State::Left };
+    let forgotten = Message::Forgotten(Forgotten { items: BoundedVec::truncated(vec![summary]) });
+    exchange(&mut w, 1, &authority(), &forgotten);
+    assert_eq!(w.state(1, 2), None);
+    exchange(&mut w, 0, &signer(3).key, &forgotten);
+    w.run(secs(500));
+    assert_eq!(w.state(0, 2), Some(State::Failed));
+    w.run(secs(130));
+    assert_eq!((w.state(0, 2), w.state(3, 2)), (None, None));
+}
+
+#[test]
+fn invented_cluster_ids_do_not_displace_the_real_one() {
+    let mut w = enforcing();
+    let real = w.hosts[1].node.cluster().id().unwrap();
+    for invented in (1..40).rev() {
+        let ids = BoundedVec::truncated(vec![invented]);
+        let hello = ClusterHello {
+            ids,
+            is_bootstrapped: true,
+            is_orphan: false,
+            intent: Intent::Join,
+            addressee: None,
+        };
+        exchange(&mut w, 1, &signer(3).key, &Message::ClusterHello(hello));
+    }
+    assert_eq!(w.hosts[1].node.cluster().id(), Some(1));
+    assert!(w.hosts[1].node.cluster().has_any(&[real]));
+}
+
+#[test]
+fn only_servers_fire_events_and_clients_pass_them_on() {
+    let mut w = enforcing();
+    assert!(w.command(3, fire()).is_err());
+    enforce(&mut w, 3, false);
+    w.command(3, fire()).unwrap();
+    w.run(secs(5));
+    assert_eq!(last_refusal(&w, 1), Some((Subject::Event, Reason::NotServer)));
+    enforce(&mut w, 3, true);
+    w.cut.insert(2);
+    w.command(0, fire()).unwrap();
+    w.command(0, fire()).unwrap();
+    w.run(secs(60));
+    w.kill(0);
+    w.cut.clear();
+    w.run(secs(30));
+    assert_eq!([1, 2].map(|i| delivered(&w, i)), [2, 2]);
+    assert_eq!(w.hosts[2].node.digest(), w.hosts[3].node.digest());
+}
+
+#[test]
+fn an_event_from_before_the_start_is_not_delivered() {
+    for (age, expected) in [(200, 1), (400, 0)] {
+        let mut w = enforcing();
+        w.start(config(4));
+        w.hosts[4].node.set_wall_clock(w.now, secs(1000 + age));
+        w.hosts[0].node.set_wall_clock(w.now, secs(1000));
+        sign(&mut w, 4);
+        enforce(&mut w, 4, true);
+        w.join(4, 0).unwrap();
+        w.command(0, fire()).unwrap();
+        w.run(secs(2));
+        assert_eq!(w.hosts[4].node.recent_events().len(), 1);
+        assert_eq!(delivered(&w, 4), expected);
+    }
+}
+
+#[test]
+fn only_servers_give_keyring_orders() {
+    let mut w = cluster_of(|i| encrypted(i, 1), true);
+    for i in 0..4 {
+        w.command(i, Command::InstallKey(key(2))).unwrap();
+    }
+    let keys = |w: &World| w.hosts[1].node.keyring().unwrap().keys().count();
+    let order = Command::Keyring(KeyOp::Remove(key(2)));
+    enforce(&mut w, 3, false);
+    w.command(3, order.clone()).unwrap();
+    assert_eq!(keys(&w), 2);
+    assert_eq!(last_refusal(&w, 1), Some((Subject::Keyring, Reason::NotServer)));
+    w.command(0, order).unwrap();
+    assert_eq!(keys(&w), 1);
+}
+
+#[test]
+fn a_keyring_order_holds_for_one_stream_and_one_node() {
+    let mut w = cluster_of(|i| encrypted(i, 1), true);
+    let node = &mut w.hosts[1].node;
+    let is_open = |s: &crate::membership::connection::Stream| matches!(s.owner, Owner::Liveness(_));
+    let stream = node.cx.streams_where(is_open).into_iter().find(|s| s.is_accepted()).unwrap();
+    let salt = node.cx.streams[&stream].key.unwrap().1;
+    let order = Message::KeyRequest(KeyOp::List);
+    for (target, salt, is_valid) in [(1, salt, true), (3, salt, false), (1, [0; 16], false)] {
+        node.cx.seal = Seal::new(&authority(), &order, [*id(target).as_bytes(), salt].concat());
+        assert_eq!(node.admits_message(Some(stream), &order), is_valid);
+    }
+}
+
+#[test]
+fn a_client_cannot_report_in_the_name_of_a_server() {
+    let mut w = enforcing();
+    let before = w.hosts[1].node.bootstrap().clone();
+    let report = |node: &Node, echo| node.bootstrap.report(&node.cx, &node.members, id(3), echo);
+    let mut lie = report(&w.hosts[0].node, report(&w.hosts[1].node, 0).cookie);
+    let Stage::Final { attempt, .. } = &mut lie.memory.stage else { panic!("{lie:?}") };
+    Arc::make_mut(attempt).cluster = ClusterId::from_random([3; 16]);
+    let lie = [Message::BootstrapReport(lie)];
+    w.send(1, addr(0), &lie);
+    assert_eq!(*w.hosts[1].node.bootstrap(), before);
+    enforce(&mut w, 1, false);
+    w.send(1, addr(0), &lie);
+    assert_ne!(*w.hosts[1].node.bootstrap(), before);
+}
+
+#[test]
+fn a_record_with_full_tags_and_metadata_fits_a_datagram() {
+    let tags = Pairs::new([("t", "x".repeat(131))]).unwrap();
+    let meta = Pairs::new((0..60).map(|n| (format!("{n:04}"), "meta"))).unwrap();
+    let label = Label::new("d".repeat(Label::MAX)).unwrap();
+    let large = |i| Config {
+        tags: tags.clone(),
+        meta: meta.clone(),
+        label: label.clone(),
+        ..encrypted(i, 1)
+    };
+    let mut w = cluster_of(large, true);
+    w.command(3, Command::Leave).unwrap();
+    assert_eq!(w.events(3, |e| *e == Event::LeaveFinished { confirmed: 3 }), 1);
+    assert_eq!(w.member(1, 3).map(|m| (m.state, m.record.tags.clone())), Some((State::Left, tags)));
+}
