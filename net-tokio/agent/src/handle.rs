@@ -183,6 +183,13 @@ impl AgentHandle {
         &self.access
     }
 
+    /// Whether this agent is a client under enforcement. Other members then believe it only about
+    /// itself, so it must ask a server for whatever concerns the whole cluster.
+    #[doc(hidden)]
+    pub fn is_confined(&self) -> bool {
+        !self.info.role.is_server() && self.store.enforces_hosts()
+    }
+
     pub(crate) fn proxies(&self) -> &Proxies {
         &self.proxies
     }

@@ -1,6 +1,6 @@
-//! Forwards HTTP requests to other datacenters.
+//! Forwards HTTP requests to other datacenters, and to the servers of this one.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use hyper::{
     HeaderMap, Method, StatusCode, Uri,
@@ -13,7 +13,7 @@ use quorate_agent::{
     handle::AgentHandle,
     rpc::message::{Asked, Replied},
 };
-use quorate_base::task::BoxFuture;
+use quorate_base::{task::BoxFuture, text::escape};
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 use store::{
@@ -27,6 +27,9 @@ use crate::{
 };
 
 pub(super) const TOKEN_HEADER: &str = "x-consul-token";
+/// How long a client waits for gossip to bring what a server has done for it, so that its caller
+/// can read the result at the same agent.
+pub(super) const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The value of the field `Datacenter` in a JSON request body, if it has one.
 pub(super) fn in_body(body: &[u8]) -> Option<String> {
@@ -86,14 +89,32 @@ pub(super) fn pass<'a>(
             headers: headers.collect(),
             body: Bytes::copy_from_slice(body),
         };
-        let Replied::Http { status, headers, body } =
-            handle.store().pass(caller, datacenter, asked).await?
-        else {
-            return Err(ApiError::internal("another datacenter has answered something else"));
-        };
-        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-        Ok(Reply { body, headers: Some(Arc::new(read(headers))), ..Reply::empty(status) })
+        reply(handle.store().pass(caller, datacenter, asked).await?)
     })
+}
+
+/// Lets a server of this datacenter answer a `PUT` request, for a client that
+/// [is confined](AgentHandle::is_confined). `last` names a server to avoid.
+pub(super) fn to_server<'a>(
+    handle: &'a AgentHandle,
+    call: &'a Call<'a>,
+    last: Option<&'a str>,
+) -> BoxFuture<'a, Result<Reply, ApiError>> {
+    let pairs = call.query.pairs.iter().filter(|(name, _)| name != "token");
+    let pairs = pairs.map(|(name, value)| format!("{}={}", escape(name), escape(value)));
+    let target = format!("{}?{}", call.path, Vec::from_iter(pairs).join("&"));
+    let asked = Asked::http_as(call.caller, "PUT".into(), target, call.body.to_vec().into());
+    Box::pin(
+        async move { reply(handle.store().pass_to_own_server(call.caller, asked, last).await?) },
+    )
+}
+
+fn reply(replied: Replied) -> Result<Reply, ApiError> {
+    let Replied::Http { status, headers, body } = replied else {
+        return Err(ApiError::internal("another datacenter has answered something else"));
+    };
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+    Ok(Reply { body, headers: Some(Arc::new(read(headers))), ..Reply::empty(status) })
 }
 
 /// The path and query string to forward. `?token=` is removed, because the token is forwarded in a

@@ -110,6 +110,8 @@ pub(crate) enum Flag {
     ForReaders,
     /// The body has the caller's credentials, so it is read even without a token.
     SecretsInBody,
+    /// Under enforcement, a server takes the request from other agents despite the scope `Host`.
+    ForClients,
 }
 
 /// An entry of the route table. A row of `routes!` gives these fields in the same order.
@@ -243,7 +245,7 @@ routes! {
     PUT "/v1/agent/reload" Agent(Write), Changes, Both, Host [NoNamespaces] => run!(agent::reload),
         "reload the configuration";
     PUT "/v1/agent/force-leave/{node}" Whole(Operator, Write), Changes, Stays, Host
-        [NoNamespaces] => run!(leave::force),
+        [NoNamespaces, ForClients] => run!(leave::force),
         "mark a failed member as left; `?prune` also removes it from the list, and `?evict` even \
          a live enrolled host; `?wan` affects only the WAN pool";
     GET "/v1/agent/services" Filtered, Shows, Stays, Host => run!(local::services),

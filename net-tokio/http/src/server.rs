@@ -54,7 +54,7 @@ use crate::{
     readers::ENDS,
     reply::{MAX_JSON_BYTES, Reply, too_large},
     router::{may_be_passed, route_of, without_secrets},
-    routes::Scope,
+    routes::{Flag, Scope},
     socket::{Accepted, Acceptor, Listener},
     state::until_stopped,
     stream_body::StreamBody,
@@ -174,6 +174,12 @@ impl HttpStreams {
         Box::pin(crate::handlers::vet::check(&self.api.handle, &self.api.orders, sender, call))
     }
 
+    /// Whether another agent may forward this request here.
+    fn takes(&self, method: &hyper::Method, path: &str) -> bool {
+        let is_for_clients = route_of(method, path).is_some_and(|r| r.has(Flag::ForClients));
+        may_be_passed(method, path) || is_for_clients && self.api.store().enforces_hosts()
+    }
+
     /// Answers an HTTP request that another agent has forwarded over RPC.
     pub async fn answer(
         &self,
@@ -183,7 +189,7 @@ impl HttpStreams {
         body: Bytes,
     ) -> Replied {
         let reply = match (method.parse(), target.parse::<Uri>()) {
-            (Ok(method), Ok(uri)) if may_be_passed(&method, uri.path()) => {
+            (Ok(method), Ok(uri)) if self.takes(&method, uri.path()) => {
                 self.api.answer(&method, &uri, &forward::read(headers), &body).await
             }
             _ => ApiError::BodyBroken.into(),

@@ -145,7 +145,8 @@ pub enum Replied {
 impl Asked {
     /// An HTTP request with the caller's token. An anonymous caller gets the anonymous token
     /// explicitly, so that the remote agent does not substitute its own default token.
-    pub(crate) fn http_as(caller: &Caller, method: String, target: String, body: Bytes) -> Self {
+    #[doc(hidden)]
+    pub fn http_as(caller: &Caller, method: String, target: String, body: Bytes) -> Self {
         let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
         Self::Http { method, target, headers: vec![("x-consul-token".into(), token.into())], body }
     }

@@ -304,7 +304,10 @@ impl Store {
         let passed = Passed { datacenter: datacenter.to_owned(), asked };
         let response = match self.datacenters() {
             Some(all) => all.ask(caller, passed).await,
-            None => self.pass_to_server(caller, passed).await,
+            None => {
+                let servers = other_servers(&self.view.load()).collect();
+                self.pass_to_server(caller, passed, servers).await
+            }
         };
         match response {
             Response::Passed(reply) => Ok(reply),
@@ -312,6 +315,34 @@ impl Store {
             Response::Store(server::Response::Unknown) => Err(StoreError::Unknown),
             Response::NoPath(true) => Err(StoreError::CutOff(datacenter.to_owned())),
             _ => Err(StoreError::NoServer(datacenter.to_owned())),
+        }
+    }
+
+    /// Lets a server of this datacenter answer a request that a client may not carry out itself.
+    /// The server with the name `last` is asked only if no other one answers.
+    #[doc(hidden)]
+    pub async fn pass_to_own_server(
+        &self,
+        caller: &Caller,
+        asked: Asked,
+        last: Option<&str>,
+    ) -> Result<Replied, StoreError> {
+        let view = self.view.load_full();
+        let last = last.and_then(|name| view.member_by_name(name)).map(|m| m.record.id);
+        let leader = view.lead().map(|(id, _)| id);
+        let is_suspect = |id| view.by_id(id).is_some_and(|m| m.suspect);
+        let mut servers = Vec::from_iter(other_servers(&view));
+        servers.sort_by_key(|id| (Some(*id) == last, is_suspect(*id), Some(*id) != leader));
+        let passed = Passed { datacenter: view.label.to_string(), asked };
+        drop(view);
+        match self.pass_to_server(caller, passed, servers).await {
+            Response::Passed(reply) => Ok(reply),
+            Response::Store(server::Response::Unknown) => Err(StoreError::Unknown),
+            _ => Err(StoreError::NoLeader(
+                "this cluster enforces host policies, so this request needs a server, and none \
+                 answers"
+                    .into(),
+            )),
         }
     }
 
@@ -361,18 +392,22 @@ impl Store {
         sorted
     }
 
-    /// Asks the other servers of this datacenter in turn to forward a request to its datacenter.
-    async fn pass_to_server(&self, caller: &Caller, passed: Passed) -> Response {
-        let view = self.view.load_full();
+    /// Asks these servers of this datacenter in turn to forward a request to its datacenter.
+    async fn pass_to_server(
+        &self,
+        caller: &Caller,
+        passed: Passed,
+        servers: Vec<NodeId>,
+    ) -> Response {
         let start = Instant::now();
         let repeats = passed.asked.can_repeat();
         let request = Request::Pass(caller.clone(), Box::new(passed));
         // `last` is returned if no other server forwards the request. It starts as "unknown
         // datacenter" on a server, which may be the only one, and as "no server reached" on a
         // client agent.
-        let is_alone = view.local().is_some_and(|m| m.record.role.is_server());
+        let is_alone = self.view.load().local().is_some_and(|m| m.record.role.is_server());
         let mut last = if is_alone { Response::NoPath(false) } else { refused() };
-        for server in other_servers(&view) {
+        for server in servers {
             match self.attempt_there(server, request.clone(), FORWARD_TIMEOUT, false).await {
                 // A server that has just started may not know the datacenter yet, so try the
                 // others.

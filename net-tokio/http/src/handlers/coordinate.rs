@@ -25,6 +25,7 @@ use crate::{
     call::Call,
     compute::{Work, compute},
     error::ApiError,
+    forward,
     list::List,
     reply::Reply,
     responses::{CoordinateJson, NodeCoordinate},
@@ -146,7 +147,17 @@ pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     if member.external.is_none() {
         return Err(bad(format!("the agent of '{node}' measures its coordinate itself")));
     }
-    if view.coordinates.get(&member.record.id) != Some(&new) {
+    let id = member.record.id;
+    drop(view);
+    let is_set = || handle.view().coordinates.get(&id) == Some(&new);
+    if handle.is_confined() {
+        let reply = forward::to_server(handle, call, None).await?;
+        if reply.status.is_success() {
+            handle.changes().wait_until(&Topic::Coordinates, forward::ECHO_TIMEOUT, is_set).await;
+        }
+        return Ok(reply);
+    }
+    if !is_set() {
         let invalid = |e: quorate_core::TooLong| bad(e.to_string());
         let key = coordinate_key(&node).map_err(invalid)?;
         handle.set_shared(key, Some(coordinate_body(&new).map_err(invalid)?)).await?;

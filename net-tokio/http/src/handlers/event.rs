@@ -12,7 +12,9 @@ use quorate_catalog::topics::Topic;
 use serde_json::{Value, json};
 use store::{access::Kind, state::migration::Phase};
 
-use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply, state::ServerState};
+use crate::{
+    call::Call, error::ApiError, forward, handlers::kv::reading, reply::Reply, state::ServerState,
+};
 
 /// Longest wait of a blocking query whose index is from Consul, during a migration. An early answer
 /// protects watches: Go's HTTP client retries after a closed connection only if that connection has
@@ -37,6 +39,9 @@ pub(crate) async fn fire(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let filter = |key| call.query.get(key).unwrap_or_default().to_owned();
     let filters = Filters { node: filter("node"), service: filter("service"), tag: filter("tag") };
     filters.check()?;
+    if handle.is_confined() {
+        return fire_at_server(handle, call, &filters).await;
+    }
     let name = call.param.to_owned();
     let payload = call.body.to_vec();
     let event = handle.fire(name, payload, filters).await.map_err(|e| match e {
@@ -45,6 +50,24 @@ pub(crate) async fn fire(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     })?;
     // As in Consul, the Lamport time is 0 in this reply.
     Ok(call.reply(&event_json(&event, 0)))
+}
+
+/// Lets a server fire the event. An event without filters is in this agent's list afterwards.
+async fn fire_at_server(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    filters: &Filters,
+) -> Result<Reply, ApiError> {
+    let reply = forward::to_server(handle, call, None).await?;
+    let fired: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
+    if let Some(id) = fired["ID"].as_str()
+        && *filters == Filters::default()
+    {
+        let has_arrived =
+            || handle.events().list(Some(call.param)).iter().any(|e| e.id.to_string() == id);
+        handle.changes().wait_until(&Topic::Events, forward::ECHO_TIMEOUT, has_arrived).await;
+    }
+    Ok(reply)
 }
 
 /// `GET /v1/event/list`.

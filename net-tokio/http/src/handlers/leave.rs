@@ -8,14 +8,18 @@ use quorate_agent::{
     handle::AgentHandle,
     pool::node::RequestError,
 };
+use quorate_catalog::{topics::Topic, view::Status};
 use quorate_core::{CommandError, Name};
+use serde_json::json;
 use store::access::{Access, Whole};
 use tokio::time::timeout;
 
 use crate::{
     call::Call,
     error::ApiError,
+    forward,
     handlers::join::is_wan,
+    query::Query,
     reply::{Content, Reply},
     state::{ServerState, until_stopped},
 };
@@ -47,6 +51,14 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         }
     }
     let name = Name::new(call.param).map_err(|_| unknown(call))?;
+    if handle.is_confined() && !name.eq_ignore_case(&handle.info.name) {
+        let reply = forward::to_server(handle, call, Some(name.as_str())).await?;
+        // A text in a successful reply says why the member stays.
+        if reply.status.is_success() && reply.body.is_empty() {
+            await_removal(handle, &name, removal).await;
+        }
+        return Ok(reply);
+    }
     match force_leave(handle, call.caller, name, removal).await {
         Ok(()) => Ok(Reply::empty(StatusCode::OK)),
         Err(RemovalError::Alive(name)) => Ok(stays(handle, &name, removal)),
@@ -60,6 +72,36 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         Err(RemovalError::Refused(why)) => Err(ApiError::Parameter(why)),
         Err(RemovalError::TokensKept(why)) => Err(ApiError::TokensKept(why)),
     }
+}
+
+/// Marks a failed member as left, because the catalog API has deregistered its node.
+pub(super) async fn deregister_failed(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    name: Name,
+) -> Result<(), ApiError> {
+    if !handle.is_confined() {
+        handle.force_leave(name, false).await?;
+        return Ok(());
+    }
+    let body = json!({ "Node": name.as_str() }).to_string();
+    let query = &Query { pairs: Vec::new() };
+    let call = Call { path: "/v1/catalog/deregister", query, body: body.as_bytes(), ..*call };
+    let reply = forward::to_server(handle, &call, None).await?;
+    if !reply.status.is_success() {
+        return Err(ApiError::internal(String::from_utf8_lossy(&reply.body)));
+    }
+    await_removal(handle, &name, Removal::Leave).await;
+    Ok(())
+}
+
+/// Waits briefly until this agent has heard that a server has removed a member.
+async fn await_removal(handle: &AgentHandle, name: &Name, removal: Removal) {
+    let is_removed = || match handle.view().member_by_name(name.as_str()) {
+        Some(member) => removal == Removal::Leave && member.status == Status::Left,
+        None => true,
+    };
+    handle.changes().wait_until(&Topic::Members, forward::ECHO_TIMEOUT, is_removed).await;
 }
 
 fn unknown(call: &Call<'_>) -> ApiError {

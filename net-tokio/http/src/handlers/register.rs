@@ -31,7 +31,10 @@ use store::{
 use crate::{
     call::Call,
     error::ApiError,
-    handlers::definition::{Registration, check_meta, registration, service_id},
+    handlers::{
+        definition::{Registration, check_meta, registration, service_id},
+        leave::deregister_failed,
+    },
     ownership::{Ownership, registered_by_name},
     reply::Reply,
 };
@@ -467,7 +470,7 @@ pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<
         Ok((writes, failed.map(|m| m.record.name.clone())))
     };
     if let Some(failed) = write(handle, call, &r, decide).await? {
-        handle.force_leave(failed, false).await?;
+        deregister_failed(handle, call, failed).await?;
     }
     Ok(call.reply(&true))
 }

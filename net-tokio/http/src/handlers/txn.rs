@@ -294,7 +294,7 @@ impl Transaction {
             self.errors.append(&mut plan.errors);
             match keys {
                 Ok(found) if self.errors.is_empty() => {
-                    self.results = plan.finish(handle).await?;
+                    self.results = plan.finish(handle, call).await?;
                     self.found = found;
                     return Ok(());
                 }

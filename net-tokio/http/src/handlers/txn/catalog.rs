@@ -17,6 +17,7 @@ use crate::{
     handlers::{
         definition::{Registration, registration},
         health::CheckJson,
+        leave::deregister_failed,
         nodes::NodeJson,
         register,
         service::ServiceJson,
@@ -305,9 +306,13 @@ pub(super) fn plan(
 impl Plan {
     /// Completes a committed transaction, and returns its results. A result whose content still
     /// matches the catalog gets the catalog's indexes, so that the client can use them in a `cas`.
-    pub(super) async fn finish(self, handle: &AgentHandle) -> Result<Vec<(u32, Value)>, ApiError> {
+    pub(super) async fn finish(
+        self,
+        handle: &AgentHandle,
+        call: &Call<'_>,
+    ) -> Result<Vec<(u32, Value)>, ApiError> {
         for name in self.failed {
-            handle.force_leave(name, false).await?;
+            deregister_failed(handle, call, name).await?;
         }
         let content = |found: &Value| {
             let mut fields = found.as_object()?.values().next()?.as_object()?.clone();
