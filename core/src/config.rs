@@ -16,7 +16,7 @@ use crate::{
 /// New features come as new messages with new tags, which older members skip and count. A member is
 /// sent a newer message only if its record says that it understands it. Version 2 added
 /// `PlacedAck` and the catalog. Versions 3, 4, 6 and 7 added requests to servers, and log entries.
-/// Version 4 also added `Heartbeat` and `Refer`, and version 5 cluster IDs.
+/// Version 4 also added `Heartbeat` and `Refer`, version 5 cluster IDs, and version 7 signatures.
 /// `docs/internals/protocol.md` lists them.
 pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 7);
 

@@ -1,5 +1,5 @@
-//! Time as the driver passes it in: this package never reads a clock, and no wall clock takes part
-//! in the protocol.
+//! Time as the driver passes it in: this package never reads a clock, and no timeout or version
+//! depends on a wall clock.
 
 use core::{fmt, ops::Add, time::Duration};
 

@@ -5,11 +5,10 @@
 //! failed. Those two statements need no signature, because the owner can refute them.
 
 use alloc::{sync::Arc, vec::Vec};
-use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Credential, Identity, PublicKey, Purpose, Reason, Signature, Signer,
+    Credential, Identity, PublicKey, Purpose, Reason, Signature, Signer, ascii,
     credential::ShortCredential,
 };
 use crate::{
@@ -19,8 +18,8 @@ use crate::{
 
 /// The tag that has a record's proof on the wire. The records that a node reports lack this tag.
 pub const PROOF_TAG: &str = "~";
-/// Maximum size of that tag in bytes: 260 bytes in Base64, and the key.
-const PROOF_BYTES: usize = 348;
+/// Maximum size of that tag in bytes: 260 bytes as ASCII, and the key.
+const PROOF_BYTES: usize = 299;
 
 /// The content of [`PROOF_TAG`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +34,7 @@ pub(crate) struct Proof {
 impl Proof {
     /// Reads the proof from the tags of a record as it is on the wire.
     pub(crate) fn read(tags: &Pairs) -> Option<Self> {
-        strict::decode(&STANDARD_NO_PAD.decode(tags.get(PROOF_TAG)?).ok()?)
+        strict::decode(&ascii::decode(tags.get(PROOF_TAG)?)?)
     }
 
     /// Who the proof says has signed, whether or not that is true.
@@ -45,7 +44,7 @@ impl Proof {
 
     /// The record as it is on the wire. `None` if its tags leave no room for the proof.
     fn attach(&self, record: &Record) -> Option<Record> {
-        let text = STANDARD_NO_PAD.encode(strict::to_vec(self));
+        let text = ascii::encode(&strict::to_vec(self));
         let others = record.tags.iter().filter(|(key, _)| *key != PROOF_TAG);
         let tags = Pairs::new(others.chain([(PROOF_TAG, text.as_str())])).ok()?;
         (tags.fitting() == tags).then(|| Record { tags, ..record.clone() })

@@ -8,6 +8,7 @@
 //! A node signs once it has a [`Signer`], and checks once its [`Verifier`] says so. Nothing here
 //! expires, so a cluster keeps working while its servers are down.
 
+mod ascii;
 mod credential;
 mod keys;
 pub(crate) mod member;

@@ -95,7 +95,7 @@ fn every_byte_of_a_leave_is_signed_even_beside_a_verified_claim() {
 
 #[test]
 fn the_largest_proof_fits_beside_any_tags() {
-    let long = Pairs::new([("a", "x".repeat(131)), ("b", "x".repeat(300))]).unwrap();
+    let long = Pairs::new([("a", "x".repeat(180)), ("b", "x".repeat(300))]).unwrap();
     let many = Pairs::new((0..Pairs::MAX).map(|n| (n.to_string(), ""))).unwrap();
     for (tags, kept) in [(long, 1), (many, Pairs::MAX - 1)] {
         let record = Arc::new(Record { tags, ..record() });

@@ -117,6 +117,12 @@ impl Envelope {
         self.encryptor.as_mut()
     }
 
+    /// Number of bytes that [`Envelope::begin`] writes.
+    pub(crate) const fn header(&self) -> usize {
+        self.head.len()
+            + if self.encryptor.is_some() { ENCRYPTION_HEAD_BYTES } else { CHECKSUM_BYTES }
+    }
+
     /// Number of bytes that [`Envelope::finish`] appends.
     pub const fn trailer(&self) -> usize {
         if self.encryptor.is_some() { TAG_BYTES } else { 0 }

@@ -313,6 +313,10 @@ impl Exchange {
                 return Ok(true);
             }
             (Kind::Full | Kind::Referred | Kind::Differences(_), Message::Done(())) => {
+                // A join that has brought no valid member must fail, or nobody would repeat it.
+                if s.join.is_some() && cx.enforced().is_some() && members.live_ids().is_empty() {
+                    return Err(JoinError::Unavailable);
+                }
                 return Ok(true);
             }
             _ => return Err(cx.malformed()),

@@ -395,7 +395,7 @@ fn a_client_cannot_report_in_the_name_of_a_server() {
 
 #[test]
 fn a_record_with_full_tags_and_metadata_fits_a_datagram() {
-    let tags = Pairs::new([("t", "x".repeat(131))]).unwrap();
+    let tags = Pairs::new([("t", "x".repeat(180))]).unwrap();
     let meta = Pairs::new((0..60).map(|n| (format!("{n:04}"), "meta"))).unwrap();
     let label = Label::new("d".repeat(Label::MAX)).unwrap();
     let large = |i| Config {
@@ -408,4 +408,26 @@ fn a_record_with_full_tags_and_metadata_fits_a_datagram() {
     w.command(3, Command::Leave).unwrap();
     assert_eq!(w.events(3, |e| *e == Event::LeaveFinished { confirmed: 3 }), 1);
     assert_eq!(w.member(1, 3).map(|m| (m.state, m.record.tags.clone())), Some((State::Left, tags)));
+}
+
+#[test]
+fn a_record_that_fits_no_datagram_does_not_block_the_gossip_queue() {
+    let mut w = enforcing();
+    let tags = Pairs::new((0..60).map(|n| (format!("{n:03}"), ""))).unwrap();
+    let meta = Pairs::new((0..60).map(|n| (format!("{n:04}"), "meta"))).unwrap();
+    let huge = Record { tags, meta, ..record(3, version(9, 0)) };
+    Arc::make_mut(&mut w.hosts[1].node.cx.config.limits).datagram_bytes = 1100;
+    w.learn(1, alive(signer(3).sign_record(&huge)), Origin::Stream { spread: true });
+    assert_eq!(*w.member(1, 3).unwrap().record, huge);
+    assert_eq!(w.hosts[1].node.stats().queued_claims, 0);
+}
+
+#[test]
+fn a_join_fails_if_all_members_have_another_authority() {
+    let mut w = enforcing();
+    w.start(config(4));
+    w.hosts[4].node.set_verifier(w.now, Some(Verifier::new(signer(4).key.public(), true)));
+    assert_eq!(w.join(4, 0), Err(JoinError::Unavailable));
+    enforce(&mut w, 4, true);
+    assert_eq!(w.join(4, 0), Ok(4));
 }

@@ -67,6 +67,10 @@ impl Spread {
 
     /// Queues an update about a member.
     pub(crate) fn push(&mut self, cx: &mut Context, about: NodeId, message: Arc<[u8]>) {
+        // An update that fits no datagram would stay queued forever. Anti-entropy spreads it.
+        if cx.envelope.header() + message.len() > cx.datagram_room() {
+            return self.withdraw(about);
+        }
         let limit = cx.config.limits.queued_claims;
         if !self.members.push(about, message, limit) {
             cx.count(Counter::GossipDisplaced);
