@@ -62,9 +62,9 @@ use leader::Leader;
 use log::Log;
 use ready::InFlight;
 use requests::{Proposals, Reads};
-use transfer::{Incoming, SentSnapshot, Transfer};
+use transfer::{Decoded, Incoming, SentSnapshot, Transfer};
 
-pub use apply::{FinishedJob, Job};
+pub(crate) use apply::{FinishedJob, Job};
 pub use autopilot::Autopilot;
 pub(crate) use clock::MIN_STEP_MS;
 pub use convert::{HardState, LogEntry, Position, RaftMessage};
@@ -265,12 +265,14 @@ pub struct Replica {
     flow: Flow,
     /// The leader's timers. `None` unless this server leads.
     leader: Option<Leader>,
+    /// The followers whose snapshot is not encoded yet, by Raft ID, each with its `MsgSnapshot`.
+    unstarted_transfers: BTreeMap<u64, RaftMessage>,
     transfers: BTreeMap<u64, Transfer>,
     /// The followers that have been sent a snapshot and still lag, by Raft ID.
     catching_up: BTreeMap<u64, SentSnapshot>,
     incoming: Option<Incoming>,
     /// The state from a received snapshot, until the `raft` crate asks for it to be installed.
-    received: Option<State>,
+    received: Option<Box<Decoded>>,
     /// Number of log bytes after which a snapshot is taken.
     snapshot_after: usize,
     /// Whether the commit index has to be written, because an entry was applied that this server
@@ -282,6 +284,8 @@ pub struct Replica {
     kept_voters: Vec<NodeId>,
     outputs: VecDeque<Output>,
     changes: Changes,
+    /// See [`Replica::take_is_replaced`].
+    is_replaced: bool,
     has_stopped: bool,
 }
 
@@ -320,6 +324,7 @@ impl Replica {
             reads: Reads::default(),
             flow: Flow::default(),
             leader: None,
+            unstarted_transfers: BTreeMap::new(),
             transfers: BTreeMap::new(),
             catching_up: BTreeMap::new(),
             incoming: None,
@@ -330,6 +335,7 @@ impl Replica {
             snapshot_after,
             outputs: VecDeque::new(),
             changes: Changes::default(),
+            is_replaced: false,
             has_stopped: false,
         };
         replica.commit_floor = replica.committed();
@@ -447,6 +453,11 @@ impl Replica {
     /// What has changed in the state since the last call.
     pub fn take_changes(&mut self) -> Changes {
         std::mem::take(&mut self.changes)
+    }
+
+    /// Whether a restore or the leader's snapshot has replaced the state since the last call.
+    pub(crate) fn take_is_replaced(&mut self) -> bool {
+        std::mem::take(&mut self.is_replaced)
     }
 
     /// The state as this server knows it. Other servers may be ahead.

@@ -6,7 +6,9 @@
 //! by which the driver routes a reply to the waiting client.
 //!
 //! - `overload` admits requests, by the limits in `rates` and the fair queues in `backlog`.
-//! - `clients` answers requests. `waiting` has the queries that wait for a change.
+//! - `clients` answers requests, and `queries` those that read. `waiting` has the queries that wait
+//!   for a change.
+//! - `jobs` has the work that is too large for one step.
 //! - `journal` names the authors of writes, and holds the watchers of the journal of changes.
 //! - `deduplicate` has writes that an agent sends again.
 //! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
@@ -20,9 +22,11 @@ mod answer_size;
 mod backlog;
 mod clients;
 mod deduplicate;
+mod jobs;
 mod journal;
 mod members;
 mod overload;
+mod queries;
 mod quota;
 mod rates;
 mod request;
@@ -41,6 +45,7 @@ use siphasher::sip::SipHasher13;
 pub use crate::state::Attempt;
 pub use access::Control;
 pub use backlog::{Backlog, Origin, Turn};
+pub use jobs::{FinishedJob, Job};
 pub use members::{
     Lead, Leads, Member, Members, Obstacle, current_voters, is_counted, leader, voters,
 };
@@ -53,9 +58,8 @@ use crate::{
     access::{Caller, Sender, Who},
     manage::{Manage, ReplicationStatus, Then, is_removed_server},
     replica::{
-        Ack, Body, FinishedJob, Health, Image, Job, Judge, LogId, MIN_STEP_MS,
-        Output as ReplicaOutput, Packet, Position, Presence, Replica, Settings, Snapshot, Ticket,
-        Why, Write,
+        Ack, Body, Health, Image, Judge, LogId, MIN_STEP_MS, Output as ReplicaOutput, Packet,
+        Position, Presence, Replica, Settings, Snapshot, Ticket, Why, Write,
     },
     state::{Changes, Session, State},
 };
@@ -167,6 +171,7 @@ pub struct Server<C> {
     settings: Settings,
     /// See [`Server::with_jobs`].
     step_records: Option<usize>,
+    jobs: jobs::Jobs<C>,
     /// Counts the calls of `random`, which hashes this counter with the seed.
     draws: u64,
     members: Members,
@@ -188,8 +193,8 @@ pub struct Server<C> {
     above_limits: u64,
     waiting: WaitingQueries<Client<C>>,
     attempts: Attempts,
-    /// Requests for a lock whose lock delay is about to end, and a recovery that waits for a job.
-    /// They are retried on each tick.
+    /// Requests for a lock whose lock delay is about to end, and a recovery that waits for a
+    /// restore. They are retried on each tick.
     postponed: Vec<(Call, Client<C>)>,
     is_leaving: bool,
     /// The term in which this server was first told to stop or to leave.
@@ -244,6 +249,7 @@ impl<C> Server<C> {
         let mut server = Self {
             settings,
             step_records: None,
+            jobs: jobs::Jobs::default(),
             draws: 0,
             obstacle: members.obstacle(),
             members,
@@ -286,27 +292,6 @@ impl<C> Server<C> {
             server.begin(image, false);
         }
         server
-    }
-
-    /// Lets a new server visit at most about `step_records` records in one step of applying the
-    /// log. The driver must then run the jobs of [`Server::take_job`].
-    #[must_use]
-    pub const fn with_jobs(mut self, step_records: usize) -> Self {
-        self.step_records = Some(step_records);
-        self
-    }
-
-    /// Work that the driver should run on another thread, while it goes on giving this server
-    /// inputs. Ask for it when [`Server::poll`] has returned `None`.
-    pub fn take_job(&mut self) -> Option<Job> {
-        self.running()?.take_job()
-    }
-
-    /// Takes the result of a job.
-    pub fn finish_job(&mut self, job: FinishedJob) {
-        if let Some(replica) = self.running() {
-            replica.finish_job(job);
-        }
     }
 
     fn random(&mut self) -> u64 {
@@ -549,7 +534,10 @@ impl<C> Server<C> {
             match self.running()?.poll() {
                 Some(wanted) => self.carry_out(wanted),
                 None if self.answer_waiting() => {}
-                None => return None,
+                None => {
+                    self.jobs.end_step();
+                    return None;
+                }
             }
         }
         self.outputs.pop_front()
@@ -606,6 +594,7 @@ impl<C> Server<C> {
         self.requests.clear();
         self.backlog = Backlog::default();
         self.postponed.clear();
+        self.jobs = jobs::Jobs::default();
         self.waiting = WaitingQueries::default();
         self.watchers = journal::Watchers::default();
     }

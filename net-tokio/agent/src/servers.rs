@@ -269,7 +269,7 @@ impl Store {
 
     /// Copies the local server's replica, once it has caught up with a leader. This bypasses ACLs,
     /// so it is deliberately not a request that a client could send. Returns `None` if a later call
-    /// has superseded this one.
+    /// has superseded this one, or if the replica is replaced meanwhile.
     pub(crate) async fn copy_replica(&self) -> Option<ReplicaCopy> {
         let (request, copy) = oneshot::channel();
         *self.copy_request.locked() = Some(request);

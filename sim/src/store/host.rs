@@ -2,9 +2,9 @@
 
 use quorate_core::NodeId;
 use store::{
-    replica::{Ack, Health, Job, Packet, Presence, Replica, Settings, Snapshot, Write},
+    replica::{Ack, Health, Packet, Presence, Replica, Settings, Snapshot, Write},
     server::{
-        Call, Event as Reported, Lead, Member, Members, Output, Request, Response, Server,
+        Call, Event as Reported, Job, Lead, Member, Members, Output, Request, Response, Server,
         is_counted, voters,
     },
     state::Session,

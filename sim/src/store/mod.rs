@@ -27,8 +27,8 @@ use std::{collections::BTreeMap, fmt, hash::Hasher};
 use quorate_core::{ClusterId, NodeId};
 use siphasher::sip::SipHasher13;
 use store::{
-    replica::{Job, Packet},
-    server::{Call, Members, Response},
+    replica::Packet,
+    server::{Call, Job, Members, Response},
 };
 
 use agents::Agents;

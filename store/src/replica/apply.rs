@@ -7,23 +7,24 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::{Output, Position, Replica, Snapshot, clock::only_timestamps};
+use super::{Output, Position, Replica, Snapshot, clock::only_timestamps, transfer::Decoded};
 use crate::{
     debug::shows,
     state::{Changes, Command, Outcome, State},
 };
 
 /// Work that would delay votes and heartbeats if the replica did it itself.
-pub struct Job {
+pub(crate) struct Job {
     origin: Origin,
     state: State,
     task: Task,
 }
 
 /// The result of a [`Job`].
-pub struct FinishedJob {
+pub(crate) struct FinishedJob {
     origin: Origin,
     product: Product,
 }
@@ -39,14 +40,18 @@ struct Origin {
     index: u64,
 }
 
-enum Task {
+pub(super) enum Task {
     /// Applies the first waiting entry to a copy of the state.
     Apply { index: u64, command: Command },
     /// Copies the state for the disk.
     Snapshot { at: Position, base: Position },
-    /// Frees the state that a job has replaced. Entries wait for that, because they would have to
-    /// copy the collections that the two states share.
-    Free(Box<State>),
+    /// Encodes the state for the followers that need a snapshot.
+    Encode,
+    /// Decodes the parts of the leader's snapshot.
+    Decode(Vec<Bytes>),
+    /// Frees states that are no longer used. Entries wait for that, because they would have to
+    /// copy the collections that the current state shares with these.
+    Free(Vec<State>),
     /// Does nothing, so that packets and ticks get their turn between two steps.
     Yield,
 }
@@ -54,13 +59,31 @@ enum Task {
 enum Product {
     Applied { state: Box<State>, timestamps: Command, outcome: Outcome, changes: Changes },
     Snapshot { snapshot: Box<Snapshot>, bytes: usize },
+    Encoded(Bytes),
+    Decoded(Option<Box<Decoded>>),
     Nothing,
 }
 
+impl FinishedJob {
+    /// The state from a restore or from the leader's snapshot, if the job has made one.
+    pub(crate) fn replacement(&self) -> Option<&State> {
+        match &self.product {
+            Product::Applied { state, changes, .. } if changes.all => Some(state),
+            Product::Decoded(Some(decoded)) => Some(&decoded.state),
+            _ => None,
+        }
+    }
+}
+
 impl Job {
+    /// The state that the replica has until this job is finished.
+    pub(crate) const fn state(&self) -> &State {
+        &self.state
+    }
+
     /// Does the work, which may take seconds.
     #[must_use]
-    pub fn run(self) -> FinishedJob {
+    pub(crate) fn run(self) -> FinishedJob {
         let product = match self.task {
             Task::Apply { index, command } => {
                 let mut state = Box::new(self.state);
@@ -72,6 +95,8 @@ impl Job {
                 let snapshot = Box::new(Snapshot { at, state: self.state.clone(), base });
                 Product::Snapshot { snapshot, bytes: self.state.size() }
             }
+            Task::Encode => Product::Encoded(self.state.to_bytes().into()),
+            Task::Decode(parts) => Product::Decoded(Decoded::from_parts(parts)),
             Task::Free(replaced) => {
                 drop(replaced);
                 Product::Nothing
@@ -92,12 +117,15 @@ pub(super) struct Applier {
     job_since: Option<u64>,
     /// That job, until the driver takes it.
     job: Option<Job>,
+    /// Whether the latest job has taken the parts of a restore out of the state.
+    has_taken_parts: bool,
 }
 
 impl Applier {
-    /// Drops the waiting entries and the job, because a snapshot of the leader replaces the state.
+    /// Drops the waiting entries, because a snapshot of the leader replaces the state.
     pub(super) fn cancel(&mut self) {
-        *self = Self { step_records: self.step_records, ..Self::default() };
+        debug_assert!(self.job_since.is_none(), "the state does not change during a job");
+        self.waiting.clear();
     }
 
     /// Whether entries of a term before `term` wait.
@@ -115,8 +143,13 @@ impl Replica {
         self.applier.job.take()
     }
 
-    /// Whether a job is unfinished. No log can continue from the state meanwhile, neither after a
-    /// recovery nor on a follower, because the job may have taken the parts of a restore.
+    /// Whether a job applies a restore. No log can continue from the state meanwhile, because the
+    /// job has taken the parts of the restore.
+    pub(crate) const fn is_restoring(&self) -> bool {
+        self.has_job() && self.applier.has_taken_parts
+    }
+
+    /// Whether a job is unfinished. The state does not change meanwhile.
     pub const fn has_job(&self) -> bool {
         self.applier.job_since.is_some()
     }
@@ -199,6 +232,7 @@ impl Replica {
             // After a snapshot restore, the log's entries contain the whole backup and are slow to
             // replay. Compact the log immediately.
             self.snapshot_after = 0;
+            self.is_replaced = true;
         }
         self.changes.extend(changes);
         self.resolve(entry, Some(outcome));
@@ -219,6 +253,35 @@ impl Replica {
         if self.applier.step_records.is_some_and(|limit| self.state.records() > limit) {
             return self.start_job(task);
         }
+        self.run_now(task);
+    }
+
+    /// Makes sure that there is a job, so that another thread can read the state.
+    pub(crate) fn ensure_job(&mut self) {
+        if !self.has_job() {
+            self.start_job(Task::Yield);
+        }
+    }
+
+    pub(super) fn free(&mut self, states: Vec<State>) {
+        if self.applier.step_records.is_some() {
+            self.start_job(Task::Free(states));
+        }
+    }
+
+    /// Encodes or decodes a snapshot that waits for that, unless a job has to finish first.
+    pub(super) fn work_on_transfers(&mut self) {
+        if self.has_job() || self.has_stopped {
+            return;
+        }
+        let Some(task) = self.next_transfer_task() else { return };
+        match self.applier.step_records {
+            Some(_) => self.start_job(task),
+            None => self.run_now(task),
+        }
+    }
+
+    fn run_now(&mut self, task: Task) {
         let finished = Job { origin: self.origin(), state: self.state.share(), task }.run();
         self.adopt(finished);
     }
@@ -227,7 +290,9 @@ impl Replica {
         debug_assert!(!self.has_job(), "a second job would begin with an outdated state");
         self.applier.job_since = Some(self.now);
         let state = self.state.share();
-        if matches!(task, Task::Apply { command: Command::Restore { .. }, .. }) {
+        self.applier.has_taken_parts =
+            matches!(task, Task::Apply { command: Command::Restore { .. }, .. });
+        if self.applier.has_taken_parts {
             // Let the job free each part once it has read it.
             self.state.drop_restored_parts();
         }
@@ -238,17 +303,31 @@ impl Replica {
         Origin { nonce: self.identity.start.nonce, index: self.state.index() }
     }
 
+    /// Whether `job` is this replica's, and not that of a replica which it has replaced.
+    pub(crate) fn awaits(&self, job: &FinishedJob) -> bool {
+        !self.has_stopped && self.has_job() && job.origin == self.origin()
+    }
+
     pub(crate) fn finish_job(&mut self, job: FinishedJob) {
-        if self.has_stopped || !self.has_job() || job.origin != self.origin() {
+        if !self.awaits(&job) {
             return;
         }
         self.applier.job_since = None;
         let is_snapshot = matches!(job.product, Product::Snapshot { .. });
         self.adopt(job);
-        if !is_snapshot {
+        if self.received.is_some() {
+            // Install the leader's snapshot before another job can begin with the former state.
+            self.proceed();
+        }
+        if self.has_stopped {
+            return;
+        }
+        if !is_snapshot && !self.is_installing() {
             // This also compacts the log, which has had to wait for the job.
             self.report_applied();
         }
+        // Snapshots come before entries, because on a busy server one job follows another.
+        self.work_on_transfers();
         self.apply(Vec::new());
         self.finish_reads(Vec::new());
     }
@@ -261,7 +340,7 @@ impl Replica {
                 let replaced = std::mem::replace(&mut self.state, *state);
                 self.follow_clock(&entry, &timestamps);
                 self.conclude(&entry, outcome, changes);
-                self.start_job(Task::Free(Box::new(replaced)));
+                self.free(vec![replaced]);
             }
             Product::Snapshot { snapshot, bytes } => {
                 // Take the next snapshot only after the log has grown by at least the size of the
@@ -269,6 +348,8 @@ impl Replica {
                 self.snapshot_after = self.settings.snapshot_after_bytes.max(bytes);
                 self.outputs.push_back(Output::Snapshot(snapshot));
             }
+            Product::Encoded(data) => self.start_transfers(&data),
+            Product::Decoded(decoded) => self.on_decoded(decoded),
             Product::Nothing => {}
         }
     }

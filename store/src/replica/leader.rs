@@ -229,6 +229,7 @@ impl Replica {
     pub(super) fn role_changed(&mut self) {
         self.leader = self.is_leader().then(Leader::default);
         self.clock.forget_rebase(self.state.index());
+        self.unstarted_transfers.clear();
         self.transfers.clear();
         self.catching_up.clear();
         if self.leader.is_none() {
@@ -407,7 +408,9 @@ impl Replica {
     /// restart the snapshot. If that leader is leaving too, it would hand leadership back, and the
     /// voter would never catch up.
     pub(crate) fn hand_over_to_leave(&mut self) {
-        if !self.state.servers().voters().any(|id| self.transfers.contains_key(&id)) {
+        let is_receiving =
+            |id| self.transfers.contains_key(&id) || self.unstarted_transfers.contains_key(&id);
+        if !self.state.servers().voters().any(is_receiving) {
             self.hand_over(None);
         }
     }

@@ -5,8 +5,8 @@ use super::{Replica, Ticket};
 use crate::{
     journal::Settings,
     state::{
-        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, delete,
-        journal::records::SETTINGS, own::HOSTS, put, raise_floor,
+        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, delete, journal::records::SETTINGS,
+        own::HOSTS, put, raise_floor,
     },
     versions::WHOLE_RESTORES,
 };
@@ -99,17 +99,10 @@ impl Replica {
         }
     }
 
-    /// The state to put into a backup snapshot that a client saves. It includes the IDs of the
-    /// servers' Raft files, by which a restore tells whether the snapshot is from the same Raft
-    /// log.
-    #[doc(hidden)]
-    pub fn copy(&self) -> State {
-        self.state.public().with_servers(self.servers_with_disks())
-    }
-
     /// The Raft servers, each with the ID of the Raft file with which it last started. The
-    /// replicated state lacks these IDs for the initial voters.
-    fn servers_with_disks(&self) -> Servers {
+    /// replicated state lacks these IDs for the initial voters. A backup includes them, so that a
+    /// restore can tell whether it is from the same Raft log.
+    pub(crate) fn servers_with_disks(&self) -> Servers {
         let own = (self.identity.id, self.identity.start.disk);
         let seen = self.seen.iter().map(|(id, start)| (*id, start.disk));
         self.state.servers().with_disks(seen.chain([own]))

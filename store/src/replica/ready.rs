@@ -16,6 +16,7 @@ use super::{
     image::Write,
     leader::to_conf_change,
     log::conf_state,
+    transfer::Decoded,
 };
 use crate::{
     encoding::decode_all,
@@ -156,21 +157,24 @@ impl Replica {
             messages.extend(after.messages.extract_if(.., is_early));
             let reads = ready.take_read_states();
             let committed = ready.take_committed_entries();
+            let mut replaced = None;
             if !ready.snapshot().is_empty() {
                 let meta = ready.snapshot().get_metadata();
                 let at = Position { term: meta.term, index: meta.index };
                 after.snapshot = Some(at.index);
-                let Some(state) = self.received.take() else {
+                let Some(received) = self.received.take() else {
                     debug_assert!(false, "the library was given the snapshot with its state");
                     return self.begin_anew(self.identity.log_id);
                 };
+                let Decoded { state, for_disk } = *received;
                 raft.mut_store().reset(at);
                 raft.mut_store().servers = conf_state(state.servers());
-                write.snapshot = Some((at, state.clone()));
+                write.snapshot = Some((at, for_disk));
                 write.base = Some(at);
                 write.clears_log = true;
                 after.voters = Some(state.servers().voting_nodes());
-                self.state = state;
+                replaced = Some(std::mem::replace(&mut self.state, state));
+                self.is_replaced = true;
                 self.changes.all = true;
             }
             if !ready.entries().is_empty() {
@@ -198,6 +202,9 @@ impl Replica {
                 write.hard = Some(HardState { term, vote, commit });
             }
             raft.advance_append_async(ready);
+            if let Some(state) = replaced {
+                self.free(vec![state]);
+            }
             self.settle();
             self.drop_spare_heartbeats(&mut messages);
             self.send_messages(messages);

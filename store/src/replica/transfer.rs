@@ -9,6 +9,7 @@
 //! the leader first sends an empty part. Its answer shows whether the part before it was lost.
 
 use bytes::Bytes;
+use quorate_core::NodeId;
 use raft::{
     SnapshotStatus,
     eraftpb::{Message, Snapshot},
@@ -16,6 +17,7 @@ use raft::{
 
 use super::{
     Identity, Presence, Replica,
+    apply::Task,
     autopilot::MAX_TRAILING_ENTRIES,
     convert::{Position, RaftMessage},
     log::conf_state,
@@ -70,42 +72,76 @@ pub(super) struct Incoming {
     parts: Vec<Bytes>,
     /// The total size of the parts received so far, in bytes.
     bytes: u64,
-    /// Whether the whole snapshot has arrived. `parts` is then empty, and a repeated part is only
-    /// acknowledged.
+    /// Whether the whole snapshot has arrived. A repeated part is then only acknowledged.
     is_complete: bool,
+    /// The sender of the last part and its `MsgSnapshot`, until the snapshot is decoded. That part
+    /// is acknowledged only afterwards, or the leader would find this server still behind, and
+    /// send another snapshot.
+    undecoded: Option<(NodeId, RaftMessage)>,
+}
+
+/// The state in the leader's snapshot.
+pub(super) struct Decoded {
+    pub(super) state: State,
+    /// A copy of `state`.
+    pub(super) for_disk: State,
+}
+
+impl Decoded {
+    /// `None` if the snapshot has a newer format.
+    pub(super) fn from_parts(parts: Vec<Bytes>) -> Option<Box<Self>> {
+        let state = State::from_parts(parts.into_iter())?;
+        Some(Box::new(Self { for_disk: state.clone(), state }))
+    }
 }
 
 impl Replica {
     /// Starts sending a snapshot of the current state to the follower that `m` is addressed to.
     pub(super) fn begin_transfer(&mut self, m: &Message) {
-        if self.has_job() {
-            // `raft` asks again after the next heartbeat.
-            return self.end_transfer(m.to, SnapshotStatus::Failure);
-        }
         let Some(message) = RaftMessage::from_raft(m) else { return };
+        // Share the encoded state if another follower is receiving the same snapshot.
+        let same = self.transfers.values().find(|t| t.at.index == self.state.index());
+        let data = same.map(|t| t.data.clone());
+        self.transfers.remove(&m.to);
+        self.unstarted_transfers.insert(m.to, message);
+        match data {
+            Some(data) => self.start_transfers(&data),
+            None => self.work_on_transfers(),
+        }
+    }
+
+    /// The work that a snapshot waits for. Call this only while there is no job.
+    pub(super) fn next_transfer_task(&mut self) -> Option<Task> {
+        if let Some(incoming) = &mut self.incoming
+            && incoming.undecoded.is_some()
+        {
+            return Some(Task::Decode(std::mem::take(&mut incoming.parts)));
+        }
+        if self.unstarted_transfers.is_empty() { None } else { Some(Task::Encode) }
+    }
+
+    /// Sends the first part of `data`, the current state, to each follower that waits for it.
+    pub(super) fn start_transfers(&mut self, data: &Bytes) {
+        let followers = std::mem::take(&mut self.unstarted_transfers);
         let Some(raft) = &self.raft else { return };
-        // Do not use the index in the message: more entries may have been applied since it was
-        // made.
+        // Do not use the index in a message: more entries may have been applied since it was made.
         let index = self.state.index();
         let Ok(term) = raft::Storage::term(raft.store(), index) else { return };
-        let at = Position { term, index };
-        // Share the encoded state if another follower is receiving the same snapshot.
-        let same = self.transfers.values().find(|t| t.at == at).map(|t| t.data.clone());
-        let data = same.unwrap_or_else(|| self.state.to_bytes().into());
-        self.catching_up.insert(m.to, SentSnapshot { index, bytes: data.len() });
-        let clock_offset = self.clock.offset_at(index);
-        let transfer = Transfer {
-            message,
-            at,
-            data,
-            clock_offset,
-            received: 0,
-            answered: self.now,
-            sent: self.now,
-            is_asking: false,
-        };
-        self.transfers.insert(m.to, transfer);
-        self.send_part(m.to, self.settings.part_bytes);
+        for (to, message) in followers {
+            self.catching_up.insert(to, SentSnapshot { index, bytes: data.len() });
+            let transfer = Transfer {
+                message,
+                at: Position { term, index },
+                data: data.clone(),
+                clock_offset: self.clock.offset_at(index),
+                received: 0,
+                answered: self.now,
+                sent: self.now,
+                is_asking: false,
+            };
+            self.transfers.insert(to, transfer);
+            self.send_part(to, self.settings.part_bytes);
+        }
     }
 
     /// Whether log compaction has to wait, because a follower still needs the entries after the
@@ -155,6 +191,13 @@ impl Replica {
     /// answering.
     pub(super) fn tick_transfers(&mut self) {
         let now = self.now;
+        for (to, t) in &mut self.transfers {
+            // The follower answers the last part only when it has decoded the snapshot.
+            let is_last = t.data.len() - t.received <= self.settings.part_bytes;
+            if is_last && Self::is_heard(&self.heard, *to, now) {
+                t.answered = now;
+            }
+        }
         let due = self.transfers.iter().filter(|(_, t)| now >= t.sent + RESEND_TICKS);
         for (to, answered) in due.map(|(to, t)| (*to, t.answered)).collect::<Vec<_>>() {
             if now >= answered + TIMEOUT_TICKS {
@@ -200,7 +243,7 @@ impl Replica {
     /// installed.
     pub(super) fn on_part(&mut self, from: &Identity, message: &RaftMessage, part: SnapshotPart) {
         let SnapshotPart { at, total, offset, part } = part;
-        if self.is_installing() {
+        if self.is_installing() || self.incoming.as_ref().is_some_and(|i| i.undecoded.is_some()) {
             return;
         }
         self.known_commit = self.known_commit.max(at.index);
@@ -213,6 +256,7 @@ impl Replica {
                 parts: Vec::new(),
                 bytes: 0,
                 is_complete: false,
+                undecoded: None,
             });
         }
         let Some(incoming) = &mut self.incoming else { return };
@@ -223,34 +267,44 @@ impl Replica {
         let bytes = if incoming.is_complete { total } else { incoming.bytes };
         if bytes == total && !incoming.is_complete {
             incoming.is_complete = true;
-            let parts = std::mem::take(&mut incoming.parts);
-            let Some(state) = State::from_parts(parts.into_iter()) else {
-                return self.stop_as_too_old();
-            };
-            self.install(message, at, state);
+            incoming.undecoded = Some((from.node, message.clone()));
+            return self.work_on_transfers();
         }
         self.send(from.node, Body::Received { at, bytes });
     }
 
-    fn install(&mut self, message: &RaftMessage, at: Position, state: State) {
+    /// Installs the leader's snapshot, and acknowledges its last part. To Raft, the time of the
+    /// decoding is a delay on the network.
+    pub(super) fn on_decoded(&mut self, decoded: Option<Box<Decoded>>) {
+        let Some(incoming) = &mut self.incoming else { return };
+        let Some((sender, message)) = incoming.undecoded.take() else { return };
+        let Incoming { at, bytes, .. } = *incoming;
+        let Some(decoded) = decoded else { return self.stop_as_too_old() };
+        self.install(&message, at, decoded);
+        self.send(sender, Body::Received { at, bytes });
+    }
+
+    fn install(&mut self, message: &RaftMessage, at: Position, decoded: Box<Decoded>) {
         let Some(raft) = &mut self.raft else { return };
         let Some(mut m) = message.to_raft() else { return };
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
         meta.index = at.index;
         meta.term = at.term;
-        meta.set_conf_state(conf_state(state.servers()));
+        meta.set_conf_state(conf_state(decoded.state.servers()));
         m.set_snapshot(snapshot);
-        // `raft` silently ignores a snapshot that is too old, so keep `state` only if `raft`
+        // `raft` silently ignores a snapshot that is too old, so keep the state only if `raft`
         // reports the snapshot as pending afterwards.
         let _ = raft.step(m);
         let accepted = raft.snap().map(raft::eraftpb::Snapshot::get_metadata);
         if accepted.is_some_and(|meta| (meta.index, meta.term) == (at.index, at.term)) {
-            self.received = Some(state);
+            self.received = Some(decoded);
             self.applier.cancel();
             if let Some(now) = message.context.first_chunk() {
                 self.clock.install(u64::from_le_bytes(*now));
             }
+        } else {
+            self.free(vec![decoded.state, decoded.for_disk]);
         }
         self.settle();
     }

@@ -1,7 +1,7 @@
 //! A server's ACL checks, and the leader's upkeep of ACL records. The server checks the token of a
 //! request itself, even if the forwarding agent has done so.
 
-use std::{cell::Cell, sync::Arc};
+use std::sync::Arc;
 
 use siphasher::sip::SipHasher13;
 
@@ -113,7 +113,7 @@ impl<C> Server<C> {
     pub(super) fn learn(&mut self) {
         let Lifecycle::Running(replica) = &mut self.lifecycle else { return };
         let changes = replica.take_changes();
-        match self.ledger.is_replaced(replica.state(), &changes) {
+        match replica.take_is_replaced() || self.ledger.has_new_origin(replica.state(), &changes) {
             true => self.read_ledger(),
             false => self.ledger.learn(replica.state(), &changes),
         }
@@ -191,7 +191,7 @@ impl<C> Server<C> {
     }
 
     /// Checks the ACLs for a query, and returns the caller's permissions. Listings are filtered
-    /// later, by [`Server::visible`].
+    /// later, by `queries::visible`.
     pub(super) fn permit_query(
         &self,
         caller: &Caller,
@@ -223,39 +223,6 @@ impl<C> Server<C> {
             Query::Servers | Query::Access(_) => Ok(()),
         };
         allowed.map(|()| who).map_err(refuse)
-    }
-
-    /// Answers a query, without the items that `who` may not read. `index` becomes the response's
-    /// index.
-    pub(super) fn visible(&self, who: &Who, state: &State, query: &Query, index: u64) -> Response {
-        let has_hidden = Cell::new(false);
-        let sees = |kind, name: &str| {
-            let sees = who.may(kind, name, Access::Read);
-            has_hidden.set(has_hidden.get() || !sees);
-            sees
-        };
-        let mut answer = match query {
-            Query::Access(after) => self.ledger.after(state, *after),
-            Query::Snapshot if let Some(replica) = self.replica() => {
-                Answer::Copy(Box::new(replica.copy()))
-            }
-            Query::Names(start, separator) => {
-                Answer::Names(state.names(start, separator, |key| sees(Kind::Key, key)))
-            }
-            Query::Ops(ops) => match excess(who, state, ops) {
-                Some(excess) => Answer::Refused(vec![excess]),
-                None => state.answer(query),
-            },
-            _ => state.answer(query),
-        };
-        match (&mut answer, query) {
-            (Answer::Entries(all), Query::Tree(_)) => all.retain(|(key, _)| sees(Kind::Key, key)),
-            (Answer::Found(found), _) => hide(who, found),
-            (Answer::Sessions(all), _) => all.retain(|s| sees(Kind::Session, &s.node)),
-            _ => {}
-        }
-        let answer = Response::Answer(index, answer);
-        if has_hidden.get() { Response::Filtered(Box::new(answer)) } else { answer }
     }
 
     /// The leader's periodic upkeep of internal records: writes the ACL settings, built-in records

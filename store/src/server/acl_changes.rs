@@ -1,7 +1,11 @@
 //! A server's ACL state, and a log of its latest changes, from which agents update their replicas.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeSet, VecDeque},
+};
 
+use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
 use crate::{
@@ -10,12 +14,14 @@ use crate::{
     replica::LogId,
     state::{
         Answer, Changes, Entry, Key, State, floor,
-        own::{ACL_PREFIX, SWITCH},
+        own::{ACL_PREFIX, SWITCH, key},
     },
 };
 
 /// Number of changes that are remembered. An agent that is further behind gets all records.
 const MAX_CHANGES: usize = 8192;
+/// Converting the JSON of a record for agents costs as much as this many visits of a KV key.
+const VISITS_PER_RECORD: usize = 8;
 
 /// The key prefixes of the records that agents replicate.
 pub(super) const PREFIXES: [&str; 3] = [ACL_PREFIX, revocations::PREFIX, enforcement::PREFIX];
@@ -84,10 +90,10 @@ impl AclChangeLog {
         index < self.index || index >> INDEX_BITS != 0
     }
 
-    /// Whether all ACLs have to be read from the state again, because [`AclChangeLog::learn`]
-    /// cannot apply these changes one by one.
-    pub(super) fn is_replaced(&self, state: &State, changes: &Changes) -> bool {
-        changes.all || !changes.own.is_empty() && origin(state) != self.origin
+    /// Whether these changes begin another history of ACLs, which [`AclChangeLog::learn`] cannot
+    /// follow.
+    pub(super) fn has_new_origin(&self, state: &State, changes: &Changes) -> bool {
+        !changes.own.is_empty() && origin(state) != self.origin
     }
 
     /// Applies the changed records to the ACL state, and remembers their keys for agents.
@@ -103,28 +109,50 @@ impl AclChangeLog {
         }
     }
 
-    /// The update for an agent whose ACL replica has this version: the changed records, or all of
-    /// them.
-    pub(super) fn after(&self, state: &State, version: u64) -> Answer {
-        // A version from another log keeps high bits after the XOR, so it exceeds every index and
-        // gets all records.
+    /// The changed records for an agent whose ACL replica has this version. `None` if the agent
+    /// needs [`all`] records.
+    pub(super) fn after(&self, state: &State, version: u64) -> Option<Answer> {
+        // A version from another log keeps high bits after the XOR, so it exceeds every index.
         let index = version ^ self.log_id;
-        let is_whole = index < self.since || index > self.index;
-        let keys: BTreeSet<&Key> = match is_whole {
-            true => entries(state).map(|(key, _)| key).collect(),
-            false => {
-                let new = self.latest.iter().rev().take_while(|(at, _)| *at > index);
-                new.map(|(_, key)| key).collect()
-            }
-        };
-        let records = keys.into_iter().map(|key| {
-            let accessor = |secret: &str| self.acls.accessor(secret).map(str::to_owned);
-            let value = state.own().get(key).map(|entry| match key.starts_with(ACL_PREFIX) {
-                true => for_agents(key, entry, accessor),
-                false => entry.value.to_vec(),
-            });
-            (key.clone(), value.unwrap_or_default().into())
-        });
-        Answer::Access { is_whole, records: records.collect() }
+        if index < self.since || index > self.index {
+            return None;
+        }
+        let new = self.latest.iter().rev().take_while(|(at, _)| *at > index);
+        let records = records(state, new.map(|(_, key)| key).collect(), || &self.acls);
+        Some(Answer::Access { is_whole: false, records })
     }
+}
+
+/// All records for an agent's ACL replica.
+pub(super) fn all(state: &State) -> Answer {
+    let tokens = LazyCell::new(|| {
+        let mut acls = AclState::default();
+        state.own().tree(&key("token", "")).for_each(|(key, entry)| acls.set(key, &entry.value));
+        acls
+    });
+    let records = records(state, entries(state).map(|(key, _)| key).collect(), || &*tokens);
+    Answer::Access { is_whole: true, records }
+}
+
+/// The work of [`all`], in visits of a record. Counting stops above `limit`.
+pub(super) fn cost_of_all(state: &State, limit: usize) -> usize {
+    entries(state).take(limit / VISITS_PER_RECORD + 1).count() * VISITS_PER_RECORD
+}
+
+/// The records with these keys as agents get them. Only a prepared query with a token needs
+/// `tokens`.
+fn records<'a>(
+    state: &State,
+    keys: BTreeSet<&Key>,
+    tokens: impl Fn() -> &'a AclState,
+) -> Vec<(Key, Bytes)> {
+    let records = keys.into_iter().map(|key| {
+        let accessor = |secret: &str| tokens().accessor(secret).map(str::to_owned);
+        let value = state.own().get(key).map(|entry| match key.starts_with(ACL_PREFIX) {
+            true => for_agents(key, entry, accessor),
+            false => entry.value.to_vec(),
+        });
+        (key.clone(), value.unwrap_or_default().into())
+    });
+    records.collect()
 }

@@ -8,7 +8,7 @@ use crate::{
     access::{Caller, Sender, Who},
     manage::{self, Manage, Plan, PlanContext},
     replica::{Ack, Position, Refusal, Replica, Reply, Ticket},
-    state::{Command, Outcome, State, Topic},
+    state::{Command, Outcome, State},
 };
 
 impl<C> Server<C> {
@@ -90,7 +90,7 @@ impl<C> Server<C> {
     }
 
     /// Whether this server leads, and its state has all writes that earlier leaders have answered.
-    fn is_current(&mut self) -> bool {
+    pub(super) fn is_current(&mut self) -> bool {
         let Some(replica) = self.replica().filter(|replica| replica.is_serving()) else {
             return false;
         };
@@ -164,7 +164,7 @@ impl<C> Server<C> {
                 return self.await_read(Pending::Plan(client, caller, request), None);
             }
             Request::Recover if replica.term() == 0 => Response::NotLeader,
-            Request::Recover if replica.has_job() => {
+            Request::Recover if replica.is_restoring() => {
                 return self.postponed.push((Call { request, caller, attempt }, client));
             }
             Request::Recover => {
@@ -295,51 +295,6 @@ impl<C> Server<C> {
         self.await_replica(pending, |replica, ticket| replica.propose(ticket, command));
     }
 
-    /// Answers a query, or lets it wait until the answer has changed.
-    fn answer(&mut self, waiting: Waiting<Client<C>>) {
-        // Refuse a stale read if the cluster has ACLs enabled but this server has not applied that
-        // yet, because it would answer without checking the token.
-        if waiting.is_stale && self.is_controlled() && !self.ledger.acls.is_on() {
-            return self.reply(waiting.client, Response::NotLeader);
-        }
-        // A token may have been deleted or changed while its query waited.
-        let who = match self.permit_query(&waiting.caller, &waiting.client.sender, &waiting.query) {
-            Ok(who) => who,
-            Err(refusal) => return self.reply(waiting.client, refusal),
-        };
-        let knows_all = !waiting.is_stale || self.is_current();
-        let Some(replica) = self.replica() else { return };
-        let state = replica.state();
-        let (index, is_news) = match waiting.query.topic() {
-            // An agent asks the leader for ACL changes. If its version differs from the leader's,
-            // it needs an update. That includes a higher version, which must be from a lost Raft
-            // log.
-            Topic::Access if !waiting.is_stale => {
-                (self.ledger.version(), self.ledger.version() != waiting.after)
-            }
-            Topic::Access => (self.ledger.version(), self.ledger.is_newer_than(waiting.after)),
-            // The client's index is ahead of this server, which may just lag. Send the client to
-            // the leader. Without a leader nothing changes, so the query waits.
-            _ if waiting.after > state.client_index() && !knows_all => match replica.leader() {
-                Some(_) => return self.reply(waiting.client, Response::NotLeader),
-                None => (0, false),
-            },
-            topic => {
-                let index = state.index_of(&topic);
-                // If the client's index is ahead of the leader's, it comes from another cluster, so
-                // do not block.
-                (index, index > waiting.after || waiting.after > state.client_index())
-            }
-        };
-        if is_news {
-            let response = self.visible(&who, state, &waiting.query, index);
-            self.reply(waiting.client, response);
-        } else {
-            let topic = state.waking_topic(&waiting.query);
-            self.waiting.add(topic, waiting);
-        }
-    }
-
     /// Answers the blocking queries whose results have changed. If this server no longer leads, it
     /// refuses those that need a leader. Returns whether any output is now queued.
     pub(super) fn answer_waiting(&mut self) -> bool {
@@ -361,6 +316,7 @@ impl<C> Server<C> {
     /// Forgets the queries of clients that no longer wait.
     pub fn forget_clients(&mut self, has_gone: impl Fn(&C) -> bool) {
         self.waiting.take_all(|waiting| has_gone(&waiting.client.handle));
+        self.jobs.forget(&has_gone);
         self.watchers.forget(|client| has_gone(&client.handle));
     }
 

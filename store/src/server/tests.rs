@@ -2,6 +2,7 @@
 
 mod batches;
 mod initial;
+mod jobs;
 mod records;
 mod starts;
 

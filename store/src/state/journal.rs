@@ -96,6 +96,11 @@ impl Journal {
         self.lanes.iter().map(Lane::bytes).fold(0, u64::saturating_add)
     }
 
+    /// An upper bound on the number of changes.
+    pub(super) fn records(&self) -> usize {
+        usize::try_from(self.bytes() / CHANGE_OVERHEAD_BYTES).unwrap_or(usize::MAX)
+    }
+
     /// Whether the leader has to write something, because entries expire only at a write.
     pub(crate) fn is_idle(&self, now_ms: u64) -> bool {
         self.bytes() > 0 && now_ms.saturating_sub(self.latest.1.time_ms()) > DAY_MS

@@ -285,6 +285,22 @@ impl Table {
         }
     }
 
+    /// Number of keys and tombstones.
+    pub(super) fn records(&self) -> usize {
+        self.entries.len() + self.deleted.len()
+    }
+
+    /// Number of keys and tombstones below `prefix`, but at most `most`.
+    pub(super) fn records_below(&self, prefix: &str, most: usize) -> usize {
+        let tombstones = within(&self.deleted, prefix).map(|(key, _)| key);
+        self.tree(prefix).map(|(key, _)| key).chain(tombstones).take(most).count()
+    }
+
+    /// How many tombstones a restore has left above their limit. The next deletion visits them.
+    pub(super) fn excess_tombstones(&self) -> usize {
+        self.deleted.len().saturating_sub(MAX_TOMBSTONES)
+    }
+
     /// Whether the table has no keys.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()

@@ -1,7 +1,7 @@
 //! Runs the Raft server's long jobs on other threads, so that it goes on voting meanwhile.
 
 use quorate_host::thread;
-use store::{replica::FinishedJob, server::Server};
+use store::server::{FinishedJob, Server};
 use tokio::sync::oneshot;
 
 /// How many records the Raft server may visit in one step, at 1 to 2 µs each.

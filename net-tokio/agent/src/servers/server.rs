@@ -447,7 +447,7 @@ impl Driver {
 
     /// Answers a pending [`Store::copy_replica`]. It waits for a complete catalog, because a
     /// snapshot also contains the external nodes.
-    fn answer_copy_request(&self, view: &View) {
+    fn answer_copy_request(&mut self, view: &View) {
         let mut request = self.store.copy_request.locked();
         if let Some(replica) = self.server.replica()
             && request.is_some()
@@ -455,11 +455,17 @@ impl Driver {
             && self.node.is_complete(view)
             && let Some(to) = request.take()
         {
-            let state = Box::new(replica.copy());
             let cluster = replica.identity().log_id.cluster;
             let last_index = replica.last().index;
-            // Sending fails only if the caller of `copy_replica` has stopped waiting.
-            let _ = to.send(ReplicaCopy { cluster, last_index, state });
+            let (reply, response) = oneshot::channel();
+            let client = Client { reply, since: Instant::now(), is_acl_bootstrap: false };
+            self.server.request_backup(client);
+            task::spawn(async move {
+                if let Ok(Response::Answer(_, Answer::Copy(state))) = response.await {
+                    // Sending fails only if the caller of `copy_replica` has stopped waiting.
+                    let _ = to.send(ReplicaCopy { cluster, last_index, state });
+                }
+            });
         }
     }
 

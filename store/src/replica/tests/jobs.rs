@@ -1,6 +1,6 @@
 //! What a server does while a large entry is applied. Jobs run only when a test says so.
 
-use super::*;
+use super::{transfers::outrun_third, *};
 
 const KEYS: usize = 20;
 
@@ -92,7 +92,7 @@ fn a_session_does_not_expire_while_its_renewal_waits_for_a_job() {
 }
 
 #[test]
-fn a_job_that_a_snapshot_has_overtaken_changes_nothing() {
+fn the_leaders_snapshot_waits_for_a_running_job() {
     let mut cluster = filled();
     cluster.leader().propose(Ticket::NONE, &delete_tree());
     cluster.run(5);
@@ -103,8 +103,12 @@ fn a_job_that_a_snapshot_has_overtaken_changes_nothing() {
     cluster.leader().propose(Ticket::NONE, &set("later", "1"));
     cluster.run(5);
     cluster.cut_off(&[]);
-    cluster.run_until(|c| c.server(3).state().keys().get("later").is_some());
+    cluster.run(5);
+    run_jobs(&mut cluster, &[1, 3]);
+    assert!(cluster.server(3).incoming.is_some());
+    assert_eq!(cluster.server(3).state().keys().len(), KEYS);
     cluster.server(3).finish_job(late.run());
+    run_jobs(&mut cluster, &[3]);
     assert!(cluster.server(3).state().keys().get("later").is_some());
 }
 
@@ -150,4 +154,60 @@ fn an_anchor_stays_while_its_session_waits_for_the_next_step() {
         cluster.settle();
     }
     assert!(Anchor::of(cluster.leader().state().own(), id).is_some());
+}
+
+/// Three servers, of which the third has received a snapshot, and the job that decodes it.
+fn decoding() -> (Cluster, Job) {
+    let mut cluster = Cluster::led_by_first(3);
+    cluster.server(3).limit_steps(Some(KEYS));
+    outrun_third(&mut cluster);
+    cluster.run(5);
+    let job = cluster.server(3).take_job().unwrap();
+    (cluster, job)
+}
+
+#[test]
+fn a_follower_votes_while_it_decodes_a_snapshot() {
+    let (mut cluster, job) = decoding();
+    cluster.nodes.remove(&node(1));
+    cluster.run_until(|c| c.server(2).is_leader());
+    cluster.server(3).finish_job(job.run());
+    cluster.run_until(|c| {
+        run_jobs(c, &[3]);
+        c.server(2).is_serving()
+    });
+    assert!(cluster.server(3).state().keys().get("large").is_some());
+}
+
+#[test]
+fn a_snapshot_is_sent_once_however_long_its_decoding_takes() {
+    let (mut cluster, job) = decoding();
+    cluster.sent.clear();
+    cluster.run(300);
+    cluster.stalled_disks.insert(node(3));
+    cluster.server(3).finish_job(job.run());
+    run_jobs(&mut cluster, &[3]);
+    cluster.resume_disk(node(3));
+    cluster.write(&set("later", "1"));
+    cluster.run(5);
+    assert!(cluster.server(3).state().keys().get("later").is_some());
+    assert!(!cluster.sent.iter().any(|(_, p)| matches!(p.body, Body::Part { offset: 0, .. })));
+}
+
+#[test]
+fn a_follower_gets_its_snapshot_from_a_leader_that_always_has_a_job() {
+    let mut cluster = Cluster::led_by_first(3);
+    outrun_third(&mut cluster);
+    cluster.leader().limit_steps(Some(0));
+    (0..KEYS).for_each(|_| cluster.leader().propose(Ticket::NONE, &set("a", "1")));
+    cluster.cut_off(&[3]);
+    cluster.settle();
+    cluster.cut_off(&[]);
+    for _ in 0..KEYS / 2 {
+        let job = cluster.leader().take_job().unwrap();
+        cluster.leader().finish_job(job.run());
+        assert!(cluster.leader().has_job());
+        cluster.run(1);
+    }
+    assert!(cluster.server(3).state().keys().get("large").is_some());
 }

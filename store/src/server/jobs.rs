@@ -1,0 +1,163 @@
+//! Work that is too large for one step of the server, and that the driver runs on another thread.
+//!
+//! There is one job at a time, and the state does not change while it runs. Each job has a task of
+//! the replica, such as applying a large entry, and takes the next large queries along. So entries
+//! and queries take turns, and neither can starve the other.
+//!
+//! A job that replaces the state also reads the new ACLs. State and ACLs then change in one step,
+//! and no request is checked by the tokens of another state.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use super::{
+    Response, Server,
+    acl_changes::AclChangeLog,
+    queries::{Reader, Reading},
+};
+use crate::{
+    debug::shows,
+    replica::{self, LogId},
+};
+
+/// Work that would delay votes and heartbeats if the server did it itself.
+pub struct Job {
+    task: replica::Job,
+    readings: Vec<Reading>,
+    datacenter: String,
+    log_id: LogId,
+    unused_acls: Option<AclChangeLog>,
+}
+
+/// The result of a [`Job`].
+pub struct FinishedJob {
+    task: replica::FinishedJob,
+    responses: Vec<Option<Response>>,
+    /// The ACLs of the state that replaces the server's, if the job has made one.
+    acls: Option<AclChangeLog>,
+}
+
+shows!(Job { task });
+shows!(FinishedJob { task });
+
+impl Job {
+    /// Does the work, which may take seconds.
+    #[must_use]
+    pub fn run(self) -> FinishedJob {
+        drop(self.unused_acls);
+        let state = self.task.state();
+        let responses = self.readings.into_iter().map(|reading| reading.run(state)).collect();
+        let task = self.task.run();
+        let read_acls = |state| AclChangeLog::read(&self.datacenter, &self.log_id, state);
+        let acls = task.replacement().map(read_acls);
+        FinishedJob { task, responses, acls }
+    }
+}
+
+/// The server's part in the current job and the next ones.
+pub(super) struct Jobs<C> {
+    /// How many records queries have visited in the current step.
+    visited: usize,
+    /// The readers that wait for a job.
+    queued: VecDeque<Reader<C>>,
+    /// The readers of the running job, in the order of its responses.
+    running: Vec<Reader<C>>,
+    /// Replaced ACLs, which the next job frees.
+    unused_acls: Option<AclChangeLog>,
+}
+
+impl<C> Default for Jobs<C> {
+    fn default() -> Self {
+        Self { visited: 0, queued: VecDeque::new(), running: Vec::new(), unused_acls: None }
+    }
+}
+
+impl<C> Jobs<C> {
+    pub(super) const fn end_step(&mut self) {
+        self.visited = 0;
+    }
+
+    pub(super) fn forget(&mut self, has_gone: impl Fn(&C) -> bool) {
+        self.queued.retain(|reader| !has_gone(&reader.client().handle));
+    }
+}
+
+impl<C> Server<C> {
+    /// Lets a new server visit at most about `step_records` records in one step of applying the
+    /// log, and as many for queries. The driver must then run the jobs of [`Server::take_job`].
+    #[must_use]
+    pub const fn with_jobs(mut self, step_records: usize) -> Self {
+        self.step_records = Some(step_records);
+        self
+    }
+
+    /// Serves a reader now if the current step has room for that, and otherwise in a job.
+    pub(super) fn read_or_defer(&mut self, reader: Reader<C>) {
+        let reading = self.reading_for(&reader);
+        let Some(state) = self.state() else { return };
+        let mut cost = 0;
+        if let Some(limit) = self.step_records {
+            let room = limit.saturating_sub(self.jobs.visited);
+            cost = reading.cost(state, room);
+            if cost > room {
+                // The estimate has visited records, too. Half of the room remains, so that small
+                // queries still get their answers in this step.
+                self.jobs.visited += room / 2;
+                return self.jobs.queued.push_back(reader);
+            }
+        }
+        let response = reading.run(state);
+        self.jobs.visited += cost;
+        self.finish_reading(reader, response);
+    }
+
+    /// Work that the driver should run on another thread, while it goes on giving this server
+    /// inputs. Ask for it when [`Server::poll`] has returned `None`.
+    pub fn take_job(&mut self) -> Option<Job> {
+        let mut room = self.step_records?.max(1);
+        let has_readers = !self.jobs.queued.is_empty();
+        let replica = self.running()?;
+        if has_readers {
+            replica.ensure_job();
+        }
+        let task = replica.take_job()?;
+        let log_id = replica.identity().log_id;
+        self.learn();
+        let mut readings = Vec::new();
+        while room > 0
+            && let Some(reader) = self.jobs.queued.pop_front()
+        {
+            let reading = self.reading_for(&reader);
+            room = room.saturating_sub(reading.cost(task.state(), room).max(1));
+            readings.push(reading);
+            self.jobs.running.push(reader);
+        }
+        let datacenter = self.control.datacenter.clone();
+        Some(Job { task, readings, datacenter, log_id, unused_acls: self.jobs.unused_acls.take() })
+    }
+
+    /// Takes the result of a job.
+    pub fn finish_job(&mut self, job: FinishedJob) {
+        let FinishedJob { task, responses, mut acls } = job;
+        if !self.replica().is_some_and(|replica| replica.awaits(&task)) {
+            return;
+        }
+        for (reader, response) in std::mem::take(&mut self.jobs.running).into_iter().zip(responses)
+        {
+            self.finish_reading(reader, response);
+        }
+        let new_index = task.replacement().map(|state| state.index());
+        let Some(replica) = self.running() else { return };
+        replica.finish_job(task);
+        // Raft ignores a snapshot that has become outdated during the job.
+        if let Some(acls) = &mut acls
+            && new_index == Some(replica.state().index())
+            && replica.take_is_replaced()
+        {
+            let changes = replica.take_changes();
+            self.changes.extend(changes);
+            acls.acls.set_seen(Arc::clone(&self.control.seen));
+            std::mem::swap(&mut self.ledger, acls);
+        }
+        self.jobs.unused_acls = acls;
+    }
+}

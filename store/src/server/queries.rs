@@ -1,0 +1,182 @@
+//! Answers queries, in two stages. The first checks the ACLs, and needs the whole server. The
+//! second, a [`Reading`], needs only the state, so that a job can take it over if it is large.
+
+use std::cell::Cell;
+
+use super::{
+    Client, Response, Server, access::hide, acl_changes, answer_size::excess, waiting::Waiting,
+};
+use crate::{
+    access::{Access, Kind, Sender, Who},
+    state::{Answer, Query, Servers, State, Topic},
+};
+
+/// A client that reads the state.
+pub(super) enum Reader<C> {
+    Query(Waiting<Client<C>>),
+    /// See [`Server::request_backup`].
+    Backup(Client<C>),
+}
+
+impl<C> Reader<C> {
+    pub(super) const fn client(&self) -> &Client<C> {
+        match self {
+            Self::Query(Waiting { client, .. }) | Self::Backup(client) => client,
+        }
+    }
+}
+
+/// What remains to be done for a permitted query.
+pub(super) enum Reading {
+    /// The response does not depend on the size of the data, and is ready.
+    Done(Response),
+    /// The query goes on waiting for a change.
+    Unchanged,
+    /// Answers `query` if its result has changed after the index `after`.
+    Query { query: Query, who: Who, after: u64 },
+    /// Copies the state for a backup that lists these servers.
+    Backup(Servers),
+    /// Collects all records for an agent's ACL replica, which then has this version.
+    Acls(u64),
+}
+
+impl Reading {
+    /// About how many records [`Reading::run`] visits. Counting stops above `limit`.
+    pub(super) fn cost(&self, state: &State, limit: usize) -> usize {
+        match self {
+            Self::Done(_) | Self::Unchanged => 0,
+            Self::Query { query, .. } => state.cost_of_query(query, limit),
+            Self::Backup(_) => state.records(),
+            Self::Acls(_) => acl_changes::cost_of_all(state, limit),
+        }
+    }
+
+    /// The response, or `None` if the query has to wait for a change.
+    pub(super) fn run(self, state: &State) -> Option<Response> {
+        match self {
+            Self::Done(response) => Some(response),
+            Self::Unchanged => None,
+            Self::Query { query, who, after } => {
+                let index = index_of_news(state, &query.topic(), after)?;
+                Some(visible(&who, state, &query, index))
+            }
+            Self::Backup(servers) => {
+                let copy = Box::new(state.public().with_servers(servers));
+                Some(Response::Answer(state.index_of(&Topic::All), Answer::Copy(copy)))
+            }
+            Self::Acls(version) => Some(Response::Answer(version, acl_changes::all(state))),
+        }
+    }
+}
+
+/// The index of `topic`, unless a client that knows the index `after` has to wait.
+fn index_of_news(state: &State, topic: &Topic, after: u64) -> Option<u64> {
+    let index = state.index_of(topic);
+    // If the client's index is ahead of the leader's, it comes from another cluster, so do not
+    // block.
+    (index > after || after > state.client_index()).then_some(index)
+}
+
+/// Answers a query, without the items that `who` may not read. `index` becomes the response's
+/// index.
+fn visible(who: &Who, state: &State, query: &Query, index: u64) -> Response {
+    let has_hidden = Cell::new(false);
+    let sees = |kind, name: &str| {
+        let sees = who.may(kind, name, Access::Read);
+        has_hidden.set(has_hidden.get() || !sees);
+        sees
+    };
+    let mut answer = match query {
+        Query::Names(start, separator) => {
+            Answer::Names(state.names(start, separator, |key| sees(Kind::Key, key)))
+        }
+        Query::Ops(ops) => match excess(who, state, ops) {
+            Some(excess) => Answer::Refused(vec![excess]),
+            None => state.answer(query),
+        },
+        _ => state.answer(query),
+    };
+    match (&mut answer, query) {
+        (Answer::Entries(all), Query::Tree(_)) => all.retain(|(key, _)| sees(Kind::Key, key)),
+        (Answer::Found(found), _) => hide(who, found),
+        (Answer::Sessions(all), _) => all.retain(|s| sees(Kind::Session, &s.node)),
+        _ => {}
+    }
+    let answer = Response::Answer(index, answer);
+    if has_hidden.get() { Response::Filtered(Box::new(answer)) } else { answer }
+}
+
+impl<C> Server<C> {
+    /// Answers a query, or lets it wait until the answer has changed.
+    pub(super) fn answer(&mut self, waiting: Waiting<Client<C>>) {
+        self.read_or_defer(Reader::Query(waiting));
+    }
+
+    /// Replies with an [`Answer::Copy`] of this server's state. This bypasses ACLs, so it is
+    /// deliberately not a request that an agent could send.
+    pub fn request_backup(&mut self, client: C) {
+        let client = Client { handle: client, sender: Sender::SERVER };
+        self.read_or_defer(Reader::Backup(client));
+    }
+
+    /// Decides what a reader gets. The result holds only until the state changes.
+    pub(super) fn reading_for(&mut self, reader: &Reader<C>) -> Reading {
+        match (reader, self.replica()) {
+            (Reader::Query(waiting), _) => self.check_query(waiting).unwrap_or_else(Reading::Done),
+            (Reader::Backup(_), Some(replica)) => Reading::Backup(replica.servers_with_disks()),
+            (Reader::Backup(_), None) => Reading::Done(Response::NotLeader),
+        }
+    }
+
+    fn check_query(&mut self, waiting: &Waiting<Client<C>>) -> Result<Reading, Response> {
+        let Waiting { ref query, is_stale, after, .. } = *waiting;
+        // Refuse a stale read if the cluster has ACLs enabled but this server has not applied that
+        // yet, because it would answer without checking the token.
+        if is_stale && self.is_controlled() && !self.ledger.acls.is_on() {
+            return Err(Response::NotLeader);
+        }
+        // A token may have been deleted or changed while its query waited.
+        let who = self.permit_query(&waiting.caller, &waiting.client.sender, query)?;
+        let knows_all = !is_stale || self.is_current();
+        let replica = self.replica().ok_or(Response::NotLeader)?;
+        let state = replica.state();
+        let version = self.ledger.version();
+        Ok(match query {
+            // If an agent's ACL version differs from the leader's, it needs an update. That
+            // includes a higher version, which must be from a lost Raft log.
+            Query::Access(_) if !is_stale && version == after => Reading::Unchanged,
+            Query::Access(_) if is_stale && !self.ledger.is_newer_than(after) => Reading::Unchanged,
+            Query::Access(known) => match self.ledger.after(state, *known) {
+                Some(changed) => Reading::Done(Response::Answer(version, changed)),
+                None => Reading::Acls(version),
+            },
+            // The client's index is ahead of this server, which may just lag. Send the client to
+            // the leader. Without a leader nothing changes, so the query waits.
+            _ if after > state.client_index() && !knows_all => match replica.leader() {
+                Some(_) => return Err(Response::NotLeader),
+                None => Reading::Unchanged,
+            },
+            Query::Snapshot => match index_of_news(state, &Topic::All, after) {
+                Some(_) => Reading::Backup(replica.servers_with_disks()),
+                None => Reading::Unchanged,
+            },
+            _ => Reading::Query { query: query.clone(), who, after },
+        })
+    }
+
+    /// Passes on the result of [`Reading::run`]. The state must still be the one that was read, or
+    /// a query that begins to wait would have missed a change.
+    pub(super) fn finish_reading(&mut self, reader: Reader<C>, response: Option<Response>) {
+        match (reader, response) {
+            (Reader::Query(Waiting { client, .. }) | Reader::Backup(client), Some(response)) => {
+                self.reply(client, response);
+            }
+            (Reader::Query(waiting), None) => {
+                let Some(state) = self.state() else { return };
+                let topic = state.waking_topic(&waiting.query);
+                self.waiting.add(topic, waiting);
+            }
+            (Reader::Backup(_), None) => debug_assert!(false, "a backup waits for no change"),
+        }
+    }
+}
