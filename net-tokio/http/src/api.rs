@@ -8,7 +8,9 @@ use std::{
     },
 };
 
-use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT, http::request::Parts};
+use hyper::{
+    HeaderMap, Method, StatusCode, Uri, body::Bytes, header::ACCEPT, http::request::Parts,
+};
 use quorate_agent::{
     catalog::history::History, handle::AgentHandle, migration::FOR_CONSUL, pool::near,
 };
@@ -137,7 +139,7 @@ impl Api {
         headers: &'a HeaderMap,
         body: &'a [u8],
     ) -> BoxFuture<'a, Reply> {
-        self.exchange(method, uri, headers, body, None)
+        self.exchange(method, uri, headers, Bytes::copy_from_slice(body), None)
     }
 
     /// Answers a request. For a snapshot, `upload` streams the body while the handler runs. The
@@ -148,11 +150,11 @@ impl Api {
         method: &'a Method,
         uri: &'a Uri,
         headers: &'a HeaderMap,
-        body: &'a [u8],
+        body: Bytes,
         upload: Option<&'a Upload>,
     ) -> BoxFuture<'a, Reply> {
         Box::pin(async move {
-            let outcome = self.route(method, uri, headers, body, upload).await;
+            let outcome = self.route(method, uri, headers, &body, upload).await;
             self.counted(outcome.unwrap_or_else(Reply::from))
         })
     }
@@ -198,9 +200,10 @@ impl Api {
         method: &Method,
         uri: &Uri,
         headers: &HeaderMap,
-        body: &[u8],
+        raw_body: &Bytes,
         upload: Option<&Upload>,
     ) -> Result<Reply, ApiError> {
+        let body = &raw_body[..];
         if headers.contains_key(FOR_CONSUL) {
             return Ok(Reply::empty(StatusCode::MISDIRECTED_REQUEST));
         }
@@ -259,6 +262,7 @@ impl Api {
                 param,
                 query,
                 body,
+                raw_body,
                 upload,
                 accepted,
                 headers,

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hyper::HeaderMap;
+use hyper::{HeaderMap, body::Bytes};
 use quorate_agent::{catalog::history::History, handle::AgentHandle};
 use serde::Serialize;
 use store::access::{Access, Caller, Kind, Who};
@@ -27,6 +27,8 @@ pub(crate) struct Call<'a> {
     pub(crate) query: &'a Query,
     /// The request body, or nothing.
     pub(crate) body: &'a [u8],
+    /// The body as the client has sent it, for a handler that keeps it without a copy.
+    pub(crate) raw_body: &'a Bytes,
     /// The streamed body of a snapshot request. `None` for other requests, and if another
     /// datacenter has sent the snapshot in one message.
     pub(crate) upload: Option<&'a Upload>,

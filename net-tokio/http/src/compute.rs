@@ -200,6 +200,7 @@ impl Job {
             param: &self.param,
             query: &self.query,
             body: &[],
+            raw_body: &Default::default(),
             upload: None,
             accepted: &self.accepted,
             headers: &self.headers,

@@ -532,7 +532,9 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
             admitted.apply(Box::pin(api.logins.run(from.ip, step)).await)
         }
         Ok(admitted) => {
-            admitted.apply(api.answer(&head.method, &head.uri, &head.headers, &body).await)
+            // The body may become a KV value, which must not keep spare capacity.
+            let body = Bytes::from(body.into_boxed_slice());
+            admitted.apply(api.exchange(&head.method, &head.uri, &head.headers, body, None).await)
         }
         Err(e) => api.counted(e.into()),
     }
@@ -549,7 +551,9 @@ async fn exchange(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Reply 
         Peer::Agent { .. } => Ok(()),
     };
     let reply = match admitted {
-        Ok(()) => api.exchange(&head.method, &head.uri, &head.headers, &[], Some(&upload)).await,
+        Ok(()) => {
+            api.exchange(&head.method, &head.uri, &head.headers, Bytes::new(), Some(&upload)).await
+        }
         Err(e) => api.refuse(e),
     };
     // Discard the unread body, because many clients read the reply only after they have sent it

@@ -268,7 +268,7 @@ pub(crate) async fn put(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
         return Err(ApiError::MissingParameter("key name".into()));
     }
     check_conflicts(call, &["acquire", "cas", "release"])?;
-    let value = Bytes::copy_from_slice(call.body);
+    let value = Bytes::clone(call.raw_body);
     let flags = number(call, "flags")?.unwrap_or(0);
     let verb = if let Some(index) = number(call, "cas")? {
         Verb::Cas(value, flags, index)

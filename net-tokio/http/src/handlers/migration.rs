@@ -96,6 +96,7 @@ async fn nodes(handle: &AgentHandle, caller: &Caller) -> Result<Value, ApiError>
         param: "",
         query: &Query::default(),
         body: &[],
+        raw_body: &Default::default(),
         upload: None,
         accepted: "",
         headers: &HeaderMap::new(),

@@ -396,6 +396,7 @@ pub(crate) async fn repeat_in_catalog(
         param: "",
         query: &crate::query::Query::default(),
         body,
+        raw_body: &Default::default(),
         upload: None,
         accepted: "",
         headers: &HeaderMap::new(),
