@@ -2,26 +2,53 @@
 //! records and their version. Records that are compressed ("packed") in memory are unpacked for
 //! encoding, one owner at a time, so packing does not affect the format.
 
-use alloc::vec::Vec;
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    Catalog, Entry, PACKED_FROM_BYTES, PackedRecords, Top, is_packable,
+    Catalog, Entry, PACKED_FROM_BYTES, PackedRecords, RecordKey, Top, is_packable,
     packed::Templates,
+    permission::Withheld,
+    proofs::Proof,
     replica::{PackedSet, Replica},
     total_size,
 };
-use crate::identity::NodeId;
+use crate::{identity::NodeId, signed::PublicKey};
 
 /// A copy of the catalog, to be kept on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct CatalogCopy {
     sets: Vec<(NodeId, Top, Copied)>,
     /// The agents with records in this copy that were known to be down. A copy written by version
     /// 0.6 lacks this field, and [`CatalogDecoder`] reads copies with and without it.
-    #[serde(skip_serializing_if = "Vec::is_empty", skip_deserializing)]
+    #[serde(skip_deserializing)]
     down: Vec<NodeId>,
+    /// Present in a cluster with an authority. Version 0.6 ignores this field, too.
+    #[serde(skip_deserializing)]
+    verified: Option<Verified>,
+}
+
+/// The results of the checks of signatures and permissions, so that a restart repeats none.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Verified {
+    authority: PublicKey,
+    /// Sorted by owner, like the sets.
+    proofs: Vec<(NodeId, Proof)>,
+    withheld: BTreeMap<NodeId, BTreeSet<RecordKey>>,
+}
+
+impl Serialize for CatalogCopy {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        match &self.verified {
+            Some(verified) => (&self.sets, &self.down, verified).serialize(s),
+            None if self.down.is_empty() => (&self.sets,).serialize(s),
+            None => (&self.sets, &self.down).serialize(s),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -103,7 +130,10 @@ impl CatalogDecoder {
     /// Returns the decoded copy, or `None` if the input was incomplete or invalid.
     pub fn finish(mut self) -> Option<CatalogCopy> {
         self.decode();
-        self.copy.down = postcard::from_bytes(&self.waiting).unwrap_or_default();
+        if let Ok((down, rest)) = postcard::take_from_bytes(&self.waiting) {
+            self.copy.down = down;
+            self.copy.verified = postcard::from_bytes(rest).ok();
+        }
         (self.count == Some(self.copy.sets.len())).then_some(self.copy)
     }
 
@@ -148,8 +178,24 @@ impl Catalog {
     /// copy is complete. The catalog may change between two calls, because each owner's records
     /// have their own version.
     pub fn extend_copy(&self, copy: &mut CatalogCopy, owners: usize) -> bool {
+        if copy.verified.as_ref().map(|verified| verified.authority) != self.proofs.authority {
+            let empty =
+                |authority| Verified { authority, proofs: Vec::new(), withheld: BTreeMap::new() };
+            *copy = CatalogCopy {
+                verified: self.proofs.authority.map(empty),
+                ..CatalogCopy::default()
+            };
+        }
         let mut rest = self.sets_after(copy.sets.last().map(|(id, ..)| *id));
         for (id, set) in rest.by_ref().take(owners) {
+            if let Some(verified) = &mut copy.verified {
+                verified
+                    .proofs
+                    .extend(self.proofs.all.get(id).map(|proof| (*id, proof.to_saved())));
+                verified
+                    .withheld
+                    .extend(self.proofs.withheld.get(id).map(|keys| (*id, keys.clone())));
+            }
             let packed = set.packed().cloned().map(Copied::Packed);
             copy.sets.push((
                 *id,
@@ -164,14 +210,15 @@ impl Catalog {
     /// A value that changes whenever the result of [`Catalog::copy`] does, so that the caller knows
     /// when to save again. It is 0 until there is something to save.
     pub const fn copy_digest(&self) -> u64 {
-        self.digest().wrapping_add(self.down_changes)
+        self.visible_digest().wrapping_add(self.down_changes).wrapping_add(self.proofs.changes)
     }
 
     /// Loads the copy that an earlier run has saved on disk. Damaged parts are ignored.
     pub(crate) fn restore(&mut self, copy: CatalogCopy) {
         self.down.extend(copy.down);
+        let mut damaged = BTreeSet::new();
         for (id, top, copied) in copy.sets {
-            match copied {
+            let is_restored = match copied {
                 Copied::Packed(records) if id != self.me && !self.sets.contains_key(&id) => self
                     .change_replica(id, |set, _| {
                         *set = Replica::Packed(PackedSet::new(top, records));
@@ -179,6 +226,20 @@ impl Catalog {
                     }),
                 other => self.change(id, |set| set.learn(top, true, other.into_entries())),
             };
+            if !is_restored {
+                damaged.insert(id);
+            }
+        }
+        let Some(verified) = copy.verified else { return };
+        if *self.proofs.authority.get_or_insert(verified.authority) == verified.authority {
+            for (id, proof) in verified.proofs.into_iter().filter(|(id, _)| !damaged.contains(id)) {
+                self.attach(id, proof);
+            }
+        }
+        for (id, keys) in verified.withheld {
+            if id != self.me && self.has_owner(id) {
+                self.withhold(id, Withheld { keys, ..Withheld::default() });
+            }
         }
     }
 }

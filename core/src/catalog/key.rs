@@ -38,11 +38,42 @@ impl RecordKind {
     pub const TEMPORARY: Self = Self(9);
     /// A shared record with the network coordinate of an external node. Since version 0.3.
     pub const COORDINATE: Self = Self(10);
+    /// A [`Grant`](super::Grant) of the owning agent, under the service's name. Since version 0.7.
+    pub const GRANT: Self = Self(11);
+    /// The [`Credential`](crate::signed::Credential) of the owning agent, under the empty ID. Since
+    /// version 0.7.
+    pub const CREDENTIAL: Self = Self(12);
+    /// The newest kind that this version knows.
+    const LAST: Self = Self::CREDENTIAL;
+    /// Never stored: the entry that carries the signature in a message. Since version 0.7.
+    pub const SIGNATURE: Self = Self(255);
+
+    /// Whether the record is a credential or a grant. Only the catalog itself reads and writes
+    /// these, so lookups do not show them.
+    pub const fn is_permit(self) -> bool {
+        matches!(self, Self::GRANT | Self::CREDENTIAL)
+    }
+
+    /// Whether a client may not own records of this kind. A new kind is for servers only until it
+    /// is listed here. Agents of earlier versions cannot read it, and so need not object.
+    pub(super) const fn is_of_servers(self) -> bool {
+        let is_of_clients =
+            matches!(self, Self::SERVICE | Self::CHECK | Self::STOPPING | Self::META);
+        self.0 <= Self::LAST.0 && !is_of_clients && !self.is_permit()
+    }
 
     /// Whether the cluster itself needs records of this kind. They are few and small, so even a
     /// full catalog accepts them.
     pub(crate) const fn is_needed(self) -> bool {
-        matches!(self, Self::REMOVAL | Self::STOPPING | Self::LEAD | Self::TAGS | Self::META)
+        matches!(
+            self,
+            Self::REMOVAL
+                | Self::STOPPING
+                | Self::LEAD
+                | Self::TAGS
+                | Self::META
+                | Self::CREDENTIAL
+        )
     }
 }
 
@@ -86,6 +117,11 @@ impl RecordKey {
     /// The ID, unique among the records of this kind on one node.
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// The key in the form in which it compares with [`super::RecordRef::place`].
+    pub(super) fn place(&self) -> (RecordKind, &str) {
+        (self.kind, &self.id)
     }
 }
 

@@ -27,15 +27,24 @@
 //!
 //! In a large catalog, the records of other agents are [`PackedRecords`]. An index can share them,
 //! see [`Catalog::packed`].
+//!
+//! In a cluster with an [authority](crate::signed), agents sign their records, and servers the
+//! shared ones. An enforcing node shows only what the owner has signed and may announce. Give it a
+//! [`Reader`], which finds the names of services in bodies.
 
 mod copy;
 mod delta;
+mod grant;
 mod key;
 mod own;
 mod packed;
+mod permission;
+mod proofs;
 mod replica;
 mod set;
 mod shared;
+mod signature;
+mod verify;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -45,20 +54,30 @@ use core::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 pub use copy::{CatalogCopy, CatalogDecoder};
+pub use grant::{Grant, MAX_GRANTS};
 pub use key::{Body, RecordKey, RecordKind};
 pub use packed::{PackedRecords, RecordRef, UnpackedRecords};
+pub use permission::{Needs, Reader, quota};
 pub use set::{Entry, Top};
 #[doc(hidden)]
 pub use shared::SharedRecord;
 pub use shared::{is_shared, shared_owner};
+pub use signature::{sign, voucher};
 
-pub(crate) use self::own::Publication;
 use self::{
     own::OwnRecords,
     packed::Templates,
+    permission::Withheld,
+    proofs::Proofs,
     replica::Replica,
     set::{Set, size},
     shared::Tombstones,
+};
+pub(crate) use self::{
+    own::Publication,
+    proofs::{Refused, Settings},
+    signature::Hash,
+    verify::{Overdue, Received},
 };
 use crate::{
     bounded::BoundedVec,
@@ -71,6 +90,10 @@ pub const OWN_RECORDS: usize = 16_384;
 /// Number of records that an agent may own on top of [`OWN_RECORDS`]. They are reserved for
 /// internal records and for maintenance modes.
 pub const RESERVED_RECORDS: usize = 256;
+/// Maximum number of all records of an agent, with its grants and its credential.
+const MAX_RECORDS: usize = OWN_RECORDS + RESERVED_RECORDS + MAX_GRANTS + 1;
+/// Maximum number of entries in a transfer of one agent's records, with removals and the signature.
+pub(crate) const MAX_ENTRIES: usize = MAX_RECORDS + set::REMOVED_KEPT + 1;
 
 /// Once the catalog has this many bytes, the records of other agents are packed (delta-compressed)
 /// to save memory.
@@ -135,6 +158,8 @@ pub(crate) enum Learned {
     Disputed,
     /// The records would exceed the size limit of the catalog.
     Full,
+    /// The records lack a valid signature, or exceed their owner's quota.
+    Refused,
 }
 
 /// All records that this agent knows. See the module documentation.
@@ -164,6 +189,8 @@ pub struct Catalog {
     down: BTreeSet<NodeId>,
     /// Counts the changes of `down`, so that such a change causes the catalog to be saved again.
     down_changes: u64,
+    proofs: Proofs,
+    pub(crate) reader: Reader,
 }
 
 impl Catalog {
@@ -183,6 +210,8 @@ impl Catalog {
             tombstones: Tombstones::default(),
             down: BTreeSet::new(),
             down_changes: 0,
+            proofs: Proofs::default(),
+            reader: permission::read_first_fields,
         }
     }
 
@@ -192,6 +221,11 @@ impl Catalog {
     /// decompressed copy of all of them until they change. [`Catalog::find`] avoids that memory
     /// cost.
     pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<&Body> {
+        if self.is_visible(owner, key) { self.stored(owner, key) } else { None }
+    }
+
+    /// Like [`Catalog::get`], also for records that lookups do not show.
+    fn stored(&self, owner: NodeId, key: &RecordKey) -> Option<&Body> {
         if owner == self.me
             && let Some(waiting) = self.own.waiting.get(key)
         {
@@ -202,14 +236,22 @@ impl Catalog {
 
     /// Looks up the content of a record. Unlike `get`, it caches no decompressed records.
     pub fn find(&self, owner: NodeId, key: &RecordKey) -> Option<Body> {
-        match self.packed(owner) {
+        if !self.is_visible(owner, key) {
+            return None;
+        }
+        match self.stored_packed(owner) {
             Some(all) => all.unpack().get(key).map(RecordRef::to_body),
             None => self.get(owner, key).cloned(),
         }
     }
 
-    /// The records of an agent in compressed form, or `None` if they are not stored that way.
+    /// The records of an agent in compressed form, or `None` if they are not stored that way, or
+    /// if any is withheld. They include the agent's credential and grants.
     pub fn packed(&self, owner: NodeId) -> Option<&PackedRecords> {
+        if self.proofs.withheld.contains_key(&owner) { None } else { self.stored_packed(owner) }
+    }
+
+    fn stored_packed(&self, owner: NodeId) -> Option<&PackedRecords> {
         self.sets.get(&owner)?.packed()
     }
 
@@ -239,6 +281,10 @@ impl Catalog {
     /// The records of an agent, in no particular order. Like [`Catalog::get`], it caches a
     /// decompressed copy if they are stored compressed.
     pub fn records(&self, owner: NodeId) -> impl Iterator<Item = (&RecordKey, &Body)> {
+        self.all_stored(owner).filter(move |(key, _)| self.is_visible(owner, key))
+    }
+
+    fn all_stored(&self, owner: NodeId) -> impl Iterator<Item = (&RecordKey, &Body)> {
         let waiting = if owner == self.me { Some(&self.own.waiting) } else { None };
         let is_replaced = move |key| waiting.is_some_and(|w| w.contains_key(key));
         let published = self.sets.get(&owner).into_iter().flat_map(|s| s.set().iter());
@@ -284,9 +330,12 @@ impl Catalog {
     }
 
     /// The catalog's digest, with one hash per bucket of node IDs. Comparing the buckets tells two
-    /// agents whose records they need to exchange.
+    /// agents whose records they need to exchange. It covers the owners that [`Self::counts`].
     pub(crate) const fn buckets(&self) -> &Digest {
-        &self.digest
+        match &self.proofs.digest {
+            Some(signed) if self.proofs.is_enforced => signed,
+            _ => &self.digest,
+        }
     }
 
     pub(crate) fn top(&self, owner: NodeId) -> Top {
@@ -311,14 +360,16 @@ impl Catalog {
                 self.reporting = None;
                 let owner = self.unreported.pop_first()?;
                 let all = self.sets.get(&owner).into_iter().flat_map(Replica::entries);
-                self.changed.extend(all.map(|(key, _)| (owner, key)));
+                let visible = all.filter(|(key, _)| self.is_visible(owner, key));
+                self.changed = visible.map(|(key, _)| (owner, key)).collect();
             }
             self.changed.pop_first()?
         };
         if self.reporting.as_ref().is_none_or(|(known, _)| *known != owner) {
-            self.reporting = self.packed(owner).map(|all| (owner, all.unpack()));
+            self.reporting = self.stored_packed(owner).map(|all| (owner, all.unpack()));
         }
         let body = match &self.reporting {
+            _ if !self.is_visible(owner, &key) => None,
             Some((_, all)) => all.get(&key).map(RecordRef::to_body),
             None => self.get(owner, &key).cloned(),
         };
@@ -329,7 +380,8 @@ impl Catalog {
     /// returns `true`, [`Self::next_change`] does not report those records one by one.
     pub(crate) fn report_packed(&mut self, mut take: impl FnMut(NodeId, &PackedRecords) -> bool) {
         self.unreported.retain(|owner| {
-            !self.sets.get(owner).and_then(Replica::packed).is_some_and(|all| take(*owner, all))
+            let packed = self.sets.get(owner).and_then(Replica::packed);
+            self.proofs.withheld.contains_key(owner) || !packed.is_some_and(|all| take(*owner, all))
         });
     }
 
@@ -373,6 +425,9 @@ impl Catalog {
         old.into_iter().for_each(|f| self.digest.remove(f));
         new.into_iter().for_each(|f| self.digest.add(f));
         let is_changed = changed.is_some();
+        if is_changed {
+            self.proofs.remove(owner, old);
+        }
         if !self.unreported.contains(&owner) {
             self.report(owner, changed.into_iter().flatten());
         }
@@ -381,7 +436,7 @@ impl Catalog {
 
     /// Queues changed records for [`Self::next_change`].
     fn report(&mut self, owner: NodeId, keys: impl Iterator<Item = RecordKey>) {
-        let changed = keys.map(|key| (owner, key));
+        let changed = keys.filter(|key| !key.kind.is_permit()).map(|key| (owner, key));
         if self.changed.is_empty() {
             // Building a tree from sorted keys is much faster than inserting each.
             self.changed = changed.collect();
@@ -401,6 +456,7 @@ impl Catalog {
             self.change_replica(owner, |set, _| {
                 Some(core::mem::take(set).entries().into_iter().map(|(key, _)| key).collect())
             });
+            self.withhold(owner, Withheld::default());
             self.unreported.remove(&owner);
         }
     }
@@ -433,6 +489,18 @@ impl Catalog {
         if top <= known {
             return if top == known { Learned::Known } else { Learned::Outdated };
         }
+        self.store(owner, top, whole, entries, limit)
+    }
+
+    /// Like [`Catalog::learn`], for records that are known to be news.
+    fn store(
+        &mut self,
+        owner: NodeId,
+        top: Top,
+        whole: bool,
+        entries: Vec<Entry>,
+        limit: usize,
+    ) -> Learned {
         if owner == self.me {
             // Others know a higher change number than this agent, probably from its earlier run. If
             // the records are the same, adopting that number is enough.
@@ -479,7 +547,7 @@ impl Catalog {
         let mut parts = Vec::new();
         let mut next = Vec::new();
         let mut bytes = 0;
-        for e in entries {
+        for e in entries.into_iter().chain(self.signature_entry(owner)) {
             let size = own::encoded(&e);
             if bytes + size > PART_BYTES || next.len() == BoundedVec::<Entry, 4096>::MAX {
                 parts.push(part(core::mem::take(&mut next)));

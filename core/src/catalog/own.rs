@@ -9,12 +9,15 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
 
 use super::{
-    Catalog, OWN_RECORDS, RESERVED_RECORDS, Records, TooManyRecords,
-    key::{Body, RecordKey},
+    Catalog, Grant, MAX_GRANTS, OWN_RECORDS, RESERVED_RECORDS, Records, TooManyRecords, Top,
+    key::{Body, RecordKey, RecordKind},
+    proofs::{MAX_UNCHECKED_NUMBER, Proof, Settings},
+    quota,
     replica::Replica,
     set::Entry,
+    signature::{self, Chunks, Content},
 };
-use crate::{bounded::BoundedVec, identity::NodeId, time::Instant};
+use crate::{bounded::BoundedVec, identity::NodeId, signed::Reason, time::Instant};
 
 /// How many catalog updates an agent may gossip in a row before the rate limit delays the next one.
 const BURST: u32 = 32;
@@ -59,9 +62,17 @@ pub(super) struct OwnRecords {
     /// The highest change number that another process has used under this agent's node ID, until
     /// this agent has overridden it.
     disputed: Option<u64>,
+    /// This agent's grants. Until it has named them, those in its restored records stay.
+    grants: Option<Vec<Grant>>,
+    /// The credential and grants that must be among the records from the next publication on.
+    permits: Option<BTreeMap<RecordKey, Option<Body>>>,
 }
 
 impl OwnRecords {
+    fn has_news(&self) -> bool {
+        !self.waiting.is_empty() || self.disputed.is_some()
+    }
+
     /// Notes that other agents have a change with this agent's ID that it did not write, or does
     /// not remember. The next publication overrides it with a higher number.
     pub(super) fn dispute(&mut self, number: u64) {
@@ -106,7 +117,7 @@ impl Catalog {
                 return Err(TooManyRecords(count));
             }
         }
-        changes.retain(|key, body| self.get(self.me, key) != body.as_ref());
+        changes.retain(|key, body| self.stored(self.me, key) != body.as_ref());
         self.report(self.me, changes.keys().cloned());
         if self.own.waiting.is_empty() {
             self.own.waiting = changes;
@@ -116,9 +127,103 @@ impl Catalog {
         Ok(())
     }
 
+    /// Estimated memory in bytes that this agent's registrations may still take. A quarter of its
+    /// quota is held back for the output of checks, which grows without a registration.
+    pub(crate) fn own_room(&self, limit: usize) -> usize {
+        if !self.proofs.is_enforced {
+            return self.room(limit);
+        }
+        self.room(limit).min((quota(limit) / 4 * 3).saturating_sub(self.own_bytes()))
+    }
+
+    fn own_bytes(&self) -> usize {
+        self.sets.get(&self.me).map_or(0, Replica::bytes)
+    }
+
+    /// Replaces this agent's grants, and returns whether they have changed.
+    pub(crate) fn set_grants(&mut self, mut grants: Vec<Grant>) -> bool {
+        grants.truncate(MAX_GRANTS);
+        self.own.grants.replace(grants) != self.own.grants
+    }
+
+    /// Decides which credential and grants this agent publishes. Others would refuse all its records
+    /// because of one grant of another authority, so such grants are left out.
+    pub(crate) fn renew_permits(&mut self, settings: Settings<'_>) {
+        self.own.permits = settings.signer.map(|signer| {
+            let old =
+                Vec::from_iter(self.all_stored(self.me).filter(|(key, _)| key.kind.is_permit()));
+            let old_grants = old.iter().filter(|(key, _)| key.kind == RecordKind::GRANT);
+            let old_grants = old_grants.filter_map(|(_, body)| Grant::decode(body));
+            let grants = self.own.grants.clone().unwrap_or_else(|| old_grants.collect());
+            let valid = grants.iter().filter(|grant| grant.verify(&signer.authority));
+            let mut permits =
+                BTreeMap::from_iter(old.iter().map(|(key, _)| ((*key).clone(), None)));
+            permits.extend(valid.filter_map(Grant::to_entry));
+            let key = RecordKey { kind: RecordKind::CREDENTIAL, id: "".into() };
+            permits.insert(key, Body::new(signer.credential.encode()).ok());
+            permits
+        });
+    }
+
+    /// Queues the credential and the grants. An agent without any records needs to publish neither.
+    fn queue_permits(&mut self) {
+        if (self.has_owner(self.me) || self.own.has_news())
+            && let Some(mut permits) = self.own.permits.take()
+        {
+            permits.retain(|key, body| self.stored(self.me, key) != body.as_ref());
+            self.own.waiting.extend(permits);
+        }
+    }
+
+    /// Returns to a usable change number, if a forged one was adopted before enforcement began.
+    pub(super) fn drop_unchecked_number(&mut self) {
+        self.own.disputed = self.own.disputed.map(|number| number.min(MAX_UNCHECKED_NUMBER));
+        let top = self.top(self.me);
+        if top.number <= MAX_UNCHECKED_NUMBER || self.is_signed(self.me) {
+            return;
+        }
+        self.change_replica(self.me, |replica, _| {
+            let all = core::mem::take(replica).entries();
+            let top = Top { number: MAX_UNCHECKED_NUMBER, ..top };
+            replica.as_plain(|set| set.learn(top, true, all)).map(|_| Vec::new())
+        });
+        self.own.dispute(MAX_UNCHECKED_NUMBER);
+    }
+
+    /// Signs this agent's published records, which had the chunks `old` before `changes`. Returns
+    /// whether it has.
+    fn sign_own(&mut self, settings: Settings<'_>, old: &Chunks, changes: &[Entry]) -> bool {
+        let top = self.top(self.me);
+        let Some(signer) = settings.signer else { return false };
+        if top.number == 0 || !settings.may_sign(top) {
+            return false;
+        }
+        // Others would fetch these records again and again, only to refuse them.
+        if self.own_bytes() > quota(settings.limit) {
+            if settings.enforced().is_some() {
+                self.refuse(self.me, Reason::Quota);
+            }
+            return false;
+        }
+        let content = self.read(self.me, |all| Content::after(self.me, top, all, old, changes));
+        let signature = content.sign(&signer.key, &signer.authority);
+        self.attach(self.me, Proof::new(content, signature));
+        true
+    }
+
     /// Publishes the pending changes, if the rate limit for a cluster of this size allows it now.
-    pub(crate) fn publish(&mut self, now: Instant, generation: u64, members: usize) -> Publication {
-        if self.own.waiting.is_empty() && self.own.disputed.is_none() {
+    pub(crate) fn publish(
+        &mut self,
+        settings: Settings<'_>,
+        now: Instant,
+        generation: u64,
+        members: usize,
+    ) -> Publication {
+        self.queue_permits();
+        if !self.own.has_news() {
+            if !self.is_signed(self.me) && self.sign_own(settings, &Chunks::default(), &[]) {
+                return Publication::Announce(self.announcement(self.me, self.top(self.me).number));
+            }
             return Publication::Nothing;
         }
         let pace = Duration::from_millis(members as u64).clamp(PACE.0, PACE.1);
@@ -136,10 +241,12 @@ impl Catalog {
         let disputed = own.disputed.take();
         let known = disputed.unwrap_or_default().max(last);
         let number = known.saturating_add(1).max(generation.saturating_mul(GENERATION));
-        let changes = core::mem::take(&mut own.waiting).into_iter().collect();
+        let changes = Vec::from_iter(core::mem::take(&mut own.waiting));
         if disputed.is_some() {
             own.before = number;
         }
+        let chunks = self.proofs.all.get_mut(&self.me).map(|old| core::mem::take(&mut old.chunks));
+        let hashed = if chunks.is_some() { changes.clone() } else { Vec::new() };
         self.change(self.me, |set| {
             set.publish(number, changes);
             if disputed.is_some() {
@@ -149,20 +256,25 @@ impl Catalog {
             }
             Some(Vec::new())
         });
+        self.sign_own(settings, &chunks.unwrap_or_default(), &hashed);
+        if !self.counts(self.me) {
+            return Publication::Nothing;
+        }
         Publication::Announce(self.announcement(self.me, self.own.before))
     }
 
     /// Builds the gossip message with an owner's changes after the change number `after`. It has
     /// only as many of the latest changes as fit into a datagram.
-    pub(super) fn announcement(&self, owner: NodeId, after: u64) -> Records {
+    pub(crate) fn announcement(&self, owner: NodeId, after: u64) -> Records {
         let changes = self.sets.get(&owner).and_then(|s| s.set().changes(after));
         let mut changes = changes.unwrap_or_default();
         let mut sizes: BTreeMap<u64, usize> = BTreeMap::new();
         for (number, e) in &changes {
             *sizes.entry(*number).or_default() += encoded(e);
         }
+        let signature = self.signature_entry(owner);
+        let mut room = ANNOUNCED_BYTES - signature.as_ref().map_or(0, |_| signature::ENTRY_BYTES);
         // Changes with the same number were published together, so include all of them or none.
-        let mut room = ANNOUNCED_BYTES;
         let mut first = u64::MAX;
         for (number, size) in sizes.into_iter().rev() {
             let Some(rest) = room.checked_sub(size) else { break };
@@ -170,7 +282,8 @@ impl Catalog {
             first = number;
         }
         changes.retain(|(number, _)| *number >= first);
-        let entries = BoundedVec::truncated(changes.into_iter().map(|c| c.1).collect());
+        let entries =
+            BoundedVec::truncated(changes.into_iter().map(|c| c.1).chain(signature).collect());
         Records { owner, top: self.top(owner), whole: false, more: false, entries }
     }
 }

@@ -61,6 +61,16 @@ impl<'a> RecordRef<'a> {
         Self { kind: key.kind, id: key.id(), body }
     }
 
+    /// The record that an entry writes, or `None` for a removal.
+    pub(super) fn written((key, body): &'a Entry) -> Option<Self> {
+        Some(Self::new(key, body.as_ref()?))
+    }
+
+    /// What records are sorted by.
+    pub(super) const fn place(self) -> (RecordKind, &'a str) {
+        (self.kind, self.id)
+    }
+
     /// A copy of the record's key.
     pub fn to_key(self) -> RecordKey {
         RecordKey { kind: self.kind, id: self.id.into() }

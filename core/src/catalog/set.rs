@@ -22,7 +22,7 @@ use super::{
 
 /// Maximum number of tombstones (keys of removed records) in one set. They are kept so that the
 /// removals can be sent to agents that missed them.
-const REMOVED_KEPT: usize = 64;
+pub(super) const REMOVED_KEPT: usize = 64;
 /// Memory that a record takes besides its ID and content, in bytes.
 pub(super) const OVERHEAD: usize = 128;
 

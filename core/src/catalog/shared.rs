@@ -5,6 +5,9 @@
 //! next change number. If two agents write a record at the same time, the version with the higher
 //! hash wins everywhere. A [`SharedRecord`] already has its number, from the Raft log or from a
 //! clock.
+//!
+//! In an enforcing cluster only servers write them, and sign each version with the authority's key.
+//! A server never signs what it merely hears, because it may not know yet that the cluster enforces.
 
 use alloc::{collections::VecDeque, vec};
 use core::{
@@ -14,8 +17,14 @@ use core::{
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::{Body, Catalog, Entry, RecordKey, Records, Top, has_room, set::OVERHEAD, total_size};
-use crate::{identity::NodeId, time::Instant};
+use super::{
+    Body, Catalog, Entry, RecordKey, RecordRef, Records, Top, has_room,
+    proofs::{MAX_UNCHECKED_NUMBER, Proof, Settings},
+    set::OVERHEAD,
+    signature::Content,
+    total_size,
+};
+use crate::{bounded::BoundedVec, identity::NodeId, time::Instant};
 
 /// Number of tombstones of shared records that are kept for good. If more records are removed while
 /// an agent is partitioned away, that agent brings the oldest of them back when it returns.
@@ -110,6 +119,7 @@ impl Catalog {
             && self.sets.get(&oldest).is_some_and(|set| set.len() == 0)
         {
             self.sets.remove(&oldest);
+            self.proofs.remove(oldest, None);
         }
     }
 
@@ -139,24 +149,64 @@ impl Catalog {
         is_tombstone && !self.has_owner(owner) && self.tombstones.owners.len() >= KEPT_TOMBSTONES
     }
 
-    /// Looks up the locally known version of a shared record, one that belongs to no agent.
+    /// Looks up the locally known version of a shared record, one that belongs to no agent. Under
+    /// enforcement, a version without a signature counts as never written.
     #[doc(hidden)]
     pub fn shared(&self, key: RecordKey) -> SharedRecord {
         let owner = shared_owner(&key);
+        if !self.counts(owner) {
+            return SharedRecord { key, number: 0, body: None };
+        }
         SharedRecord { number: self.top(owner).number, body: self.find(owner, &key), key }
     }
 
+    /// A shared record or its tombstone with the signature, for another agent's
+    /// [`Node::merge_signed`](crate::Node::merge_signed). `None` if it is unknown or unsigned.
+    pub fn signed(&self, key: &RecordKey) -> Option<Records> {
+        let owner = shared_owner(key);
+        let entries = vec![(key.clone(), self.find(owner, key)), self.signature_entry(owner)?];
+        let entries = BoundedVec::truncated(entries);
+        Some(Records { owner, top: self.top(owner), whole: false, more: false, entries })
+    }
+
     /// Stores a version of a shared record if it is newer than the local one, and the catalog stays
-    /// within `limit` bytes. Returns the message that gossips the change.
-    pub(crate) fn merge(&mut self, record: SharedRecord, limit: usize) -> Option<Records> {
+    /// within its limit. A server signs it, also if it has the same version without a signature.
+    /// Returns the message that gossips the change.
+    pub(crate) fn merge(
+        &mut self,
+        settings: Settings<'_>,
+        record: SharedRecord,
+    ) -> Option<Records> {
         let owner = shared_owner(&record.key);
         let top = record.top();
-        let last = self.top(owner);
-        let entries = vec![(record.key, record.body)];
-        if top <= last || !has_room(self.bytes, &entries, |key| self.find(owner, key), limit) {
+        let secret = if settings.may_sign(top) { settings.authority_secret() } else { None };
+        let lacks_signature = secret.is_some() && !self.is_signed(owner);
+        let is_news = top > self.top_to_beat(owner) || top == self.top(owner) && lacks_signature;
+        let entry = (record.key, record.body);
+        let old = |key: &RecordKey| self.find(owner, key);
+        let fits = || has_room(self.bytes, core::slice::from_ref(&entry), old, settings.limit);
+        if top.number == 0 || !is_news || !settings.may_share() || !fits() {
             return None;
         }
-        self.change(owner, |set| set.learn(top, false, entries));
+        // The unsigned version may be forged, with any number and with further records.
+        if lacks_signature
+            && (top < self.top(owner) || self.all_stored(owner).any(|(key, _)| *key != entry.0))
+        {
+            self.forget(owner);
+        }
+        let proof = secret.map(|secret| {
+            let content = Content::new(owner, top, RecordRef::written(&entry).as_slice());
+            let signature = content.sign(secret, &secret.public());
+            Proof::new(content, signature)
+        });
+        let last = self.top(owner);
+        let is_stored = top == last && self.stored(owner, &entry.0) == entry.1.as_ref();
+        if !is_stored && !self.change(owner, |set| set.learn(top, false, vec![entry])) {
+            return None;
+        }
+        if let Some(proof) = proof {
+            self.attach(owner, proof);
+        }
         Some(self.announcement(owner, last.number))
     }
 
@@ -169,12 +219,23 @@ impl Catalog {
 
     /// Writes or removes a record that belongs to no agent. Returns the message that gossips the
     /// change, or `None` if nothing has changed.
-    pub(crate) fn share(&mut self, key: RecordKey, body: Option<Body>) -> Option<Records> {
+    pub(crate) fn share(
+        &mut self,
+        settings: Settings<'_>,
+        key: RecordKey,
+        body: Option<Body>,
+    ) -> Option<Records> {
         let owner = shared_owner(&key);
-        if self.get(owner, &key) == body.as_ref() {
+        let is_change = self.get(owner, &key) != body.as_ref();
+        let last = self.top(owner).number;
+        if settings.authority_secret().is_some() {
+            let last = if self.counts(owner) { last } else { last.min(MAX_UNCHECKED_NUMBER) };
+            let record = SharedRecord { key, number: last.saturating_add(is_change.into()), body };
+            return self.merge(Settings { limit: usize::MAX, ..settings }, record);
+        }
+        if !is_change {
             return None;
         }
-        let last = self.top(owner).number;
         self.change(owner, |set| {
             set.publish(last.saturating_add(1), vec![(key.clone(), body)]);
             Some(vec![key])

@@ -183,6 +183,8 @@ impl Node {
             Timer::CatchUp => self.sharing.catch_up(cx, members),
             Timer::ListTops(id) => self.sharing.on_list_timer(cx, id),
             Timer::Tombstones => self.sharing.forget_old_tombstones(cx),
+            Timer::ReviewRecords => self.sharing.review(cx, members),
+            Timer::AuditRecords => self.sharing.on_audit_timer(cx, members),
             Timer::Settle => self.exchange.on_settle_timer(cx, members),
             Timer::FullSync => self.exchange.on_full_sync_timer(cx, members),
             Timer::Reconnect => {

@@ -21,7 +21,11 @@
 //! After its first comparison, a node takes its catalog for complete, and answers that unknown
 //! services do not exist. So a node that still waits for records itself ends a comparison with
 //! `Reject` instead of `Done`. The opener keeps what it got, and retries with a random member.
+//!
+//! In a cluster with an authority, the first comparison is with a server if one answers. A server
+//! holds nothing back, and it vouches for the signatures of a whole batch with a single seal.
 
+mod audit;
 mod listing;
 mod node;
 
@@ -31,7 +35,7 @@ use alloc::{
 };
 use core::{net::SocketAddr, time::Duration};
 
-use self::listing::Listing;
+use self::{audit::Audits, listing::Listing};
 use super::{
     budget::ComparisonBudget,
     connection::Owner,
@@ -42,12 +46,16 @@ use super::{
 };
 use crate::{
     bounded::BoundedVec,
-    catalog::{Catalog, Entry, Learned, Publication, Records, Top, is_shared, total_size},
+    catalog::{
+        Catalog, Entry, Hash, Learned, MAX_ENTRIES, Publication, Received, Records, Settings, Top,
+        is_shared, quota, shared_owner, total_size,
+    },
     error::{CommandError, JoinError},
     identity::NodeId,
     record::{BUILD_TAG, Record, State},
+    signed::Reason,
     stats::Counter,
-    stream::StreamId,
+    stream::{StreamError, StreamId},
     time::Instant,
     wire::{CatalogDigest, Message, Reject, Tops},
 };
@@ -81,6 +89,15 @@ const EXPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From this protocol version on, the answer to a join says whether the cluster has records.
 const EXPECT_VERSION: u8 = 4;
 
+/// Under enforcement, a stream to a client ends after this time without new records. Otherwise the
+/// client could keep this node waiting by sending anything else.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The part of `PATIENCE` that the new records of one owner restore.
+const PATIENCE_PER_OWNER: Duration = Duration::from_millis(100);
+/// A server that signs refuses further comparisons while it has this many catalog streams. When many
+/// agents start at once, the rest then get the catalog from each other.
+const MAX_SERVED: usize = 16;
+
 /// Work on the whole catalog visits this many owners at a time. Probes are answered in between.
 const OWNERS_PER_STEP: usize = 2048;
 /// Time between two such steps.
@@ -108,6 +125,14 @@ struct Session {
     done: bool,
     /// Whether this node may lack records that the cluster has.
     is_unsure: bool,
+    /// Whether this node has opened the stream to compare its catalog with a server's.
+    is_with_server: bool,
+    /// Whether the stream is an [`audit`].
+    is_audit: bool,
+    /// When this node's [`PATIENCE`] ends.
+    deadline: Option<Instant>,
+    /// The signatures in the current batch that a server has verified.
+    vouchers: Vec<Hash>,
 }
 
 #[derive(Debug)]
@@ -134,6 +159,7 @@ pub(crate) struct Sharing {
     /// Until this time, comparisons fetch records only of agents that are already in the catalog,
     /// because the catalog is full.
     full_until: Instant,
+    audits: Audits,
 }
 
 /// The one release that speaks protocol version 2 but has no catalog, so it must be recognized by
@@ -144,6 +170,12 @@ const WITHOUT_CATALOG: &str = "0.1.0";
 pub(super) fn understands(cx: &Context, members: &Members, id: NodeId) -> bool {
     let build = members.get(id).and_then(|m| m.claim.record.tags.get(BUILD_TAG));
     members.version_with(cx, id) >= Some(CATALOG_VERSION) && build != Some(WITHOUT_CATALOG)
+}
+
+fn settings(cx: &Context) -> Settings<'_> {
+    let verifier = cx.verifier.as_ref();
+    let signer = cx.signer.as_ref().filter(|s| verifier.is_none_or(|v| v.authority == s.authority));
+    Settings { verifier, signer, limit: cx.config.limits.catalog_bytes }
 }
 
 /// Whether the catalog should keep this owner's records: always for this node and for shared
@@ -167,6 +199,10 @@ impl Session {
             asked,
             done: false,
             is_unsure: false,
+            is_with_server: false,
+            is_audit: false,
+            deadline: None,
+            vouchers: Vec::new(),
         }
     }
 
@@ -188,7 +224,13 @@ impl Sharing {
             budget: ComparisonBudget::default(),
             drops: 0,
             full_until: Instant::ZERO,
+            audits: Audits::default(),
         }
+    }
+
+    /// The digest that this node compares with those of others.
+    const fn root(&self) -> u64 {
+        self.catalog.buckets().root()
     }
 
     // ---- own records ----
@@ -212,11 +254,15 @@ impl Sharing {
         cx: &mut Context,
         entries: Vec<Entry>,
     ) -> Result<(), CommandError> {
-        if !self.catalog.can_share(&entries, cx.config.limits.catalog_bytes) {
+        let is_change =
+            |(key, body): &Entry| self.catalog.get(shared_owner(key), key) != body.as_ref();
+        // Callers learn this reason from `Node::needs_server`.
+        let needs_server = !settings(cx).may_share() && entries.iter().any(is_change);
+        if needs_server || !self.catalog.can_share(&entries, cx.config.limits.catalog_bytes) {
             return Err(CommandError::CatalogFull);
         }
         for (key, body) in entries {
-            if let Some(records) = self.catalog.share(key, body) {
+            if let Some(records) = self.catalog.share(settings(cx), key, body) {
                 announce(cx, records);
             }
         }
@@ -229,11 +275,12 @@ impl Sharing {
             return;
         }
         let generation = members.me().version.generation;
-        match self.catalog.publish(cx.now, generation, members.live_count()) {
+        match self.catalog.publish(settings(cx), cx.now, generation, members.live_count()) {
             Publication::Nothing => {}
             Publication::Later(at) => cx.timers.set(Timer::Publish, at),
             Publication::Announce(r) => announce(cx, r),
         }
+        self.report_refused(cx, members);
     }
 
     // ---- gossip ----
@@ -246,16 +293,26 @@ impl Sharing {
         r: Records,
     ) {
         let owner = r.owner;
-        let known = self.catalog.top(r.owner);
-        if r.top == known {
+        let known = self.catalog.top_to_beat(owner);
+        let lacks_signature = cx.verifier.is_some() && !self.catalog.is_signed(owner);
+        if r.top == known && !lacks_signature {
             return cx.act(Action::RecordsReceived(owner));
         }
         if r.top < known {
             return;
         }
         let message = Message::Records(r.clone());
-        match self.learn(cx, members, r, Vec::new()) {
-            Learned::New => cx.act(Action::SpreadRecords(owner, encode(&message))),
+        match self.learn(cx, members, r, Vec::new(), None) {
+            Learned::Known => cx.act(Action::RecordsReceived(owner)),
+            Learned::New => {
+                let message = encode(&message);
+                // The signature covers the result of the changes, so a relay can pad the message.
+                if cx.enforced().is_some() && message.len() > cx.datagram_room() {
+                    self.announce_top(cx, owner);
+                } else {
+                    cx.act(Action::SpreadRecords(owner, message));
+                }
+            }
             Learned::Incomplete => {
                 self.announced.insert(owner, from);
                 if !self.has_asked(owner) {
@@ -263,6 +320,16 @@ impl Sharing {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Gossips only the version of an owner's records, which makes other members fetch them.
+    fn announce_top(&self, cx: &mut Context, owner: NodeId) {
+        if self.catalog.counts(owner) {
+            let top = self.catalog.top(owner);
+            let entries =
+                BoundedVec::truncated(Vec::from_iter(self.catalog.signature_entry(owner)));
+            announce(cx, Records { owner, top, whole: false, more: false, entries });
         }
     }
 
@@ -274,29 +341,44 @@ impl Sharing {
         members: &Members,
         r: Records,
         mut parts: Vec<Entry>,
+        stream: Option<StreamId>,
     ) -> Learned {
         if !is_kept(members, r.owner) {
             return Learned::Outdated;
         }
         parts.extend(r.entries.into_inner());
-        let limit = cx.config.limits.catalog_bytes;
-        let learned = self.catalog.learn(r.owner, r.top, r.whole, parts, limit);
+        let received = Received { owner: r.owner, top: r.top, whole: r.whole, entries: parts };
+        let session = stream.and_then(|id| self.sessions.get_mut(&id));
+        let vouchers = session.as_ref().map_or(&[][..], |s| &s.vouchers);
+        let learned = self.catalog.receive(settings(cx), received, vouchers);
         match learned {
             Learned::New => {
                 self.announced.remove(&r.owner);
+                if let Some(deadline) = session.and_then(|s| s.deadline.as_mut()) {
+                    *deadline = (*deadline + PATIENCE_PER_OWNER).min(cx.now + PATIENCE);
+                }
+                if r.owner == members.my_id() && cx.signer.is_some() {
+                    // The adopted change number needs a signature.
+                    self.publish(cx, members);
+                }
             }
             Learned::Disputed => self.publish(cx, members),
             Learned::Full => {
                 cx.count(Counter::DropFull);
                 self.drops += 1;
             }
-            Learned::Known | Learned::Outdated | Learned::Incomplete => {}
+            Learned::Known | Learned::Outdated | Learned::Incomplete | Learned::Refused => {}
         }
+        self.report_refused(cx, members);
         learned
     }
 
     /// Drops the records of a member that has left or was removed from the list.
     pub(crate) fn forget(&mut self, owner: NodeId) {
+        // A member must not remove a shared record by choosing that record's ID, and leaving.
+        if is_shared(owner) {
+            return;
+        }
         self.catalog.forget(owner);
         self.announced.remove(&owner);
     }
@@ -344,7 +426,7 @@ impl Sharing {
     /// The message that tells a joining member to expect catalog records. `None` if this node knows
     /// of none, or if the member is too old for the message.
     pub(crate) fn promise(&self, cx: &Context, members: &Members, to: &Record) -> Option<Message> {
-        let digest = CatalogDigest { from: members.my_id(), root: self.catalog.digest() };
+        let digest = CatalogDigest { from: members.my_id(), root: self.root() };
         let has_records = self.catalog.is_synced() && digest.root != 0;
         let understands =
             common_version(cx.config.tuning.protocol, to.protocol) >= Some(EXPECT_VERSION);
@@ -362,7 +444,7 @@ impl Sharing {
 
     /// The digest for a ping or ack, unless the catalog is empty.
     pub(crate) fn digest(&self, cx: &Context, members: &Members, to: NodeId) -> Option<Message> {
-        let root = self.catalog.digest();
+        let root = self.root();
         let digest = CatalogDigest { from: members.my_id(), root };
         if root == 0 || !understands(cx, members, to) {
             return None;
@@ -371,7 +453,11 @@ impl Sharing {
     }
 
     pub(crate) fn on_digest(&mut self, cx: &mut Context, members: &Members, d: CatalogDigest) {
-        if d.root == self.catalog.digest() {
+        if cx.enforced().is_some() && !self.catalog.is_synced() {
+            // Any member can send any digest, so only `catch_up` may end the wait for the catalog.
+            return cx.timers.set_if_idle(Timer::CatchUp, cx.now + COMPARE_DELAY);
+        }
+        if d.root == self.root() {
             self.differing = None;
             // With equal digests, the catalog counts as synced without a comparison, but only if
             // all agents with records in it are in the member list. After a restart some may be
@@ -382,6 +468,7 @@ impl Sharing {
             }
             return;
         }
+        Self::plan_audit(cx);
         if self.differing.is_none()
             && cx.now >= self.budget.next
             && self.fruitless.is_none_or(|at| cx.now >= at + COMPARE_BACKOFF)
@@ -395,7 +482,7 @@ impl Sharing {
     /// so it is assumed to differ.
     pub(crate) fn miss_digest(&mut self, cx: &mut Context, members: &Members, from: NodeId) {
         if understands(cx, members, from) {
-            self.on_digest(cx, members, CatalogDigest { from, root: !self.catalog.digest() });
+            self.on_digest(cx, members, CatalogDigest { from, root: !self.root() });
         }
     }
 
@@ -403,7 +490,7 @@ impl Sharing {
     /// by now.
     pub(crate) fn on_compare_timer(&mut self, cx: &mut Context, members: &Members) {
         if let Some(d) = self.differing.take()
-            && d.root != self.catalog.digest()
+            && d.root != self.root()
             && members.is_live(d.from)
         {
             self.compare(cx, members, d.from);
@@ -415,6 +502,12 @@ impl Sharing {
         if self.catalog.is_synced() || members.live_ids().is_empty() {
             return;
         }
+        if cx.verifier.is_some()
+            && self.first_comparison().is_none()
+            && let Some(server) = self.choose_server(cx, members)
+        {
+            return self.compare(cx, members, server);
+        }
         let (before, after) = members.live_ids().split_at(cx.rng.below(members.live_ids().len()));
         match after.iter().chain(before).find(|id| understands(cx, members, **id)) {
             Some(id) => self.compare(cx, members, *id),
@@ -425,15 +518,24 @@ impl Sharing {
 
     fn compare(&mut self, cx: &mut Context, members: &Members, with: NodeId) {
         let compares = self.sessions.values().any(|s| s.compared.is_some());
-        if !compares
-            && !cx.has_partial_list()
-            && let Some(to) = members.addr(with)
-        {
-            self.budget.spend(cx.now, self.catalog.owner_count());
-            let compared = Some(self.catalog.digest());
-            let theirs = Some(BTreeMap::new());
-            self.open(cx, Session { compared, theirs, ..Session::new(to) });
+        if !compares && let Some(session) = self.comparison(cx, members, with) {
+            self.open(cx, session);
         }
+    }
+
+    /// The session for a comparison with a member, unless comparisons must wait.
+    fn comparison(&mut self, cx: &Context, members: &Members, with: NodeId) -> Option<Session> {
+        if cx.has_partial_list() {
+            return None;
+        }
+        let partner = members.get(with)?;
+        self.budget.spend(cx.now, self.catalog.owner_count());
+        Some(Session {
+            compared: Some(self.root()),
+            theirs: Some(BTreeMap::new()),
+            is_with_server: partner.claim.record.role.is_server(),
+            ..Session::new(partner.addr())
+        })
     }
 
     /// Fetches over a stream the catalog changes that gossip has mentioned but not delivered. One
@@ -454,7 +556,9 @@ impl Sharing {
     }
 
     fn has_asked(&self, owner: NodeId) -> bool {
-        self.sessions.values().any(|s| s.has_asked(owner))
+        // Under enforcement, a member that has offered records is not trusted to send them.
+        let is_reliable = |id: &StreamId| !id.is_accepted() || !self.catalog.is_enforced();
+        self.sessions.iter().any(|(id, s)| is_reliable(id) && s.has_asked(owner))
     }
 
     fn may_open(&self, cx: &Context) -> bool {
@@ -462,9 +566,15 @@ impl Sharing {
         opened < MAX_STREAMS && !cx.is_busy() && cx.is_running()
     }
 
-    fn open(&mut self, cx: &mut Context, s: Session) -> bool {
-        if !self.may_open(cx) {
+    fn open(&mut self, cx: &mut Context, mut s: Session) -> bool {
+        let is_enforced = cx.enforced().is_some();
+        // Any member can cause fetches, so they must not use up the streams for comparisons.
+        let has_own_place = is_enforced && s.compared.is_some() && cx.is_running();
+        if !has_own_place && !self.may_open(cx) {
             return false;
+        }
+        if is_enforced && !s.is_with_server {
+            s.deadline = Some(cx.now + PATIENCE);
         }
         let Some(id) = cx.open(s.remote, Owner::Catalog, STALL) else { return false };
         self.sessions.insert(id, s);
@@ -478,6 +588,14 @@ impl Sharing {
         let s = self.sessions.get_mut(&id)?;
         if s.theirs.is_none() {
             return ask(&self.catalog, s);
+        }
+        // Tombstones are in no digest, but a new agent needs them to recognize a replayed record.
+        // Without buckets, all of them count as different.
+        if self.catalog.is_enforced()
+            && !self.catalog.is_synced()
+            && self.catalog.owner_count() <= 1
+        {
+            return Some(Message::Buckets(BoundedVec::default()));
         }
         Some(Message::Buckets(BoundedVec::truncated(self.catalog.buckets().buckets().to_vec())))
     }
@@ -502,21 +620,33 @@ impl Sharing {
         id: StreamId,
         m: Message,
     ) -> Result<bool, JoinError> {
+        let is_crowded = cx.authority_secret().is_some() && self.sessions.len() > MAX_SERVED;
         let Some(s) = self.sessions.get_mut(&id) else { return Err(JoinError::NotQuorate) };
+        if s.deadline.is_some_and(|deadline| cx.now > deadline) {
+            self.audits.wants_server = true;
+            return Err(JoinError::Stream(StreamError::TimedOut));
+        }
+        if matches!(m, Message::Records(_))
+            && let Some(note) = cx.sealed_note(&m)
+        {
+            s.vouchers = note.as_chunks().0.to_vec();
+        }
         let limit = if id.is_accepted() { cx.config.tuning.stream_timeout } else { STALL };
         cx.timers.set(Timer::Stream(id), cx.now + limit);
         match m {
+            Message::Buckets(_) if id.is_accepted() && is_crowded => {
+                cx.say(id, &[Message::Reject(Reject::Unavailable)]);
+                return Ok(true);
+            }
             Message::Buckets(theirs) if id.is_accepted() => {
                 let bits = self.catalog.buckets().differing(&theirs);
                 s.listing = Listing::all(bits).send_step(cx, id, &self.catalog);
             }
-            Message::Tops(t) => self.on_tops(cx, members, id, &t),
-            Message::WantRecords(all) => {
-                for (owner, after) in all.iter() {
-                    let records = self.catalog.tell(*owner, *after).into_iter();
-                    cx.say(id, &records.map(Message::Records).collect::<Vec<_>>());
-                }
+            Message::Tops(_) if s.deadline.is_some() && s.theirs.is_none() => {
+                return Err(cx.malformed());
             }
+            Message::Tops(t) => self.on_tops(cx, members, id, &t),
+            Message::WantRecords(all) => self.send_records(cx, id, &all),
             Message::Records(r) => self.on_records(cx, members, id, r),
             Message::Done(()) if !id.is_accepted() => return Ok(true),
             Message::Done(()) => s.done = true,
@@ -524,6 +654,26 @@ impl Sharing {
             _ => return Err(cx.malformed()),
         }
         Ok(self.proceed(cx, id))
+    }
+
+    /// Answers a request for the records of some owners, each after a change number. A server seals
+    /// the first message, with the vouchers of all of them.
+    fn send_records(&self, cx: &mut Context, id: StreamId, wanted: &[(NodeId, u64)]) {
+        let mut vouchers = Vec::new();
+        if wanted.len() > 1 && settings(cx).authority_secret().is_some() {
+            vouchers.extend(wanted.iter().filter_map(|(owner, _)| self.catalog.voucher(*owner)));
+        }
+        for (owner, after) in wanted {
+            let mut parts = self.catalog.tell(*owner, *after).into_iter().map(Message::Records);
+            if !vouchers.is_empty()
+                && let Some(first) = parts.next()
+            {
+                cx.say_sealed(id, &first, core::mem::take(&mut vouchers).into_flattened());
+            }
+            if parts.len() > 0 {
+                cx.say(id, &Vec::from_iter(parts));
+            }
+        }
     }
 
     /// Handles a `Tops` message, which lists the other side's newest change for each owner of
@@ -535,12 +685,13 @@ impl Sharing {
         let only_known = is_full || id.is_accepted() && self.is_loading();
         let Some(s) = self.sessions.get_mut(&id) else { return };
         for (owner, top) in t.items.iter() {
-            let known = self.catalog.top(*owner);
+            let known = self.catalog.top_to_beat(*owner);
             if *top <= known || self.catalog.is_spare_tombstone(*owner, *top) {
                 continue;
             }
-            let is_skipped = only_known && known.number == 0;
-            if *owner == members.my_id() {
+            let is_skipped = only_known && !self.catalog.has_owner(*owner);
+            // A top has no signature, so under enforcement this agent asks to see its own records.
+            if *owner == members.my_id() && cx.enforced().is_none() {
                 self.catalog.learn(*owner, *top, false, Vec::new(), usize::MAX);
                 disputed = true;
             } else if is_kept(members, *owner) && !is_skipped {
@@ -577,7 +728,13 @@ impl Sharing {
         let is_comparison = s.compared.is_some() || id.is_accepted();
         if r.more {
             parts.extend(r.entries.into_inner());
-            if total_size(&parts) <= cx.config.limits.catalog_bytes {
+            let limit = cx.config.limits.catalog_bytes;
+            let bytes = total_size(&parts);
+            if cx.enforced().is_some() && (bytes > quota(limit) || parts.len() > MAX_ENTRIES) {
+                // The signature comes last, so the owner may have nothing to do with these.
+                self.catalog.refuse(r.owner, Reason::Forged);
+                self.report_refused(cx, members);
+            } else if bytes <= limit {
                 s.asked.insert(r.owner, parts);
             } else {
                 cx.count(Counter::DropFull);
@@ -587,16 +744,12 @@ impl Sharing {
             return;
         }
         let owner = r.owner;
-        let top = r.top;
         let whole = r.whole;
         let was_synced = self.catalog.is_synced();
-        match self.learn(cx, members, r, parts) {
+        match self.learn(cx, members, r, parts, Some(id)) {
             // Other members may have missed this change too, so gossip its sequence number, which
             // makes them fetch it. Skip that in the first sync, whose records are new only here.
-            Learned::New if was_synced => {
-                let entries = BoundedVec::default();
-                announce(cx, Records { owner, top, whole: false, more: false, entries });
-            }
+            Learned::New if was_synced => self.announce_top(cx, owner),
             Learned::Full => self.back_off(cx, is_comparison),
             Learned::Incomplete if !whole => {
                 if let Some(s) = self.sessions.get_mut(&id) {
@@ -644,11 +797,12 @@ impl Sharing {
         if ok && let Some(before) = s.compared {
             cx.count(Counter::CatalogSyncs);
             self.mark_synced(members);
-            self.fruitless = (before == self.catalog.digest()).then_some(cx.now);
+            self.fruitless = (before == self.root()).then_some(cx.now);
         } else if s.compared.is_some() && !self.catalog.is_synced() {
             let wait = CATCH_UP_AGAIN / 2 + cx.rng.part_of(CATCH_UP_AGAIN / 2);
             cx.timers.set(Timer::CatchUp, cx.now + wait);
         }
+        self.note_end(cx, members, &s, ok);
         self.fetch(cx);
     }
 }

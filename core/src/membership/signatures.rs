@@ -27,6 +27,7 @@ impl Node {
         self.cx.now = now;
         self.cx.signer = signer;
         self.on_signer_change();
+        self.sharing.on_settings_change(&mut self.cx, &self.members);
         self.finish();
         Ok(())
     }
@@ -48,6 +49,7 @@ impl Node {
         self.cx.now = now;
         self.cx.verifier = verifier;
         self.on_verifier_change();
+        self.sharing.on_settings_change(&mut self.cx, &self.members);
         self.finish();
     }
 

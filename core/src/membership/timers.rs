@@ -75,6 +75,10 @@ pub(crate) enum Timer {
     Tombstones,
     /// Check the signatures of the next stored members.
     Recheck,
+    /// Apply a changed verifier to the records of the next owners.
+    ReviewRecords,
+    /// Compare the catalog with that of a member of this node's own choice.
+    AuditRecords,
     /// After a restart, stop waiting for the previously known members to come back.
     Restart,
     /// Begin or end a roll call, which pings some members to find out whether this node is cut off.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::{
     Pairs, TooLong,
-    catalog::{Body, RecordKey},
+    catalog::{Body, Needs, RecordKey, RecordKind},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -51,6 +51,9 @@ pub const PROXY: &str = "connect-proxy";
 
 /// The service name under which a host's shared mesh proxy is registered.
 pub const HOST_PROXY: &str = "quorate-proxy";
+
+/// The name and the ID of the service that every server offers.
+pub(crate) const SERVER_SERVICE: &str = "consul";
 
 /// A host and port under a name such as `lan`, `wan` or `wan_ipv6`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,6 +133,13 @@ impl ServiceRecord {
         self.extra("Ports").and_then(|all| serde_json::from_value(all).ok()).unwrap_or_default()
     }
 
+    /// The services, in lower case, that a host must be allowed to write in order to announce this
+    /// instance under `id`: its own service and, for a proxy, its destination.
+    pub fn needed_names(&self, id: &str) -> Vec<String> {
+        let proxy = self.extra("Proxy").unwrap_or_default();
+        needed_names(id, &self.name, proxy["DestinationServiceName"].as_str())
+    }
+
     /// Whether the service is neither a proxy nor a gateway.
     pub fn is_ordinary(&self) -> bool {
         self.name != HOST_PROXY && self.extra("Kind").is_none_or(|kind| kind == "typical")
@@ -157,6 +167,37 @@ impl ServiceRecord {
         let is_native = self.extra("Connect")?["Native"] == true;
         if is_native { Some(self.name.clone()) } else { None }
     }
+}
+
+fn needed_names(id: &str, name: &str, destination: Option<&str>) -> Vec<String> {
+    let mut names = Vec::new();
+    // The host proxy receives only the connections for the services of its own node.
+    if id != HOST_PROXY || name != HOST_PROXY {
+        names.push(name.to_ascii_lowercase());
+    }
+    names.extend(destination.filter(|name| !name.is_empty()).map(str::to_ascii_lowercase));
+    if id == SERVER_SERVICE {
+        names.push(SERVER_SERVICE.to_owned());
+    }
+    names.dedup();
+    names
+}
+
+/// Reads which permissions a host needs to announce a service or check, for
+/// [`quorate_core::Node::read_records_with`].
+pub fn needs(kind: RecordKind, id: &str, body: &[u8]) -> Needs {
+    if kind == RecordKind::CHECK {
+        return match CheckRef::decode(body) {
+            Some(check) if check.service_id.is_empty() => Needs::Node,
+            Some(check) => Needs::Instance(check.service_id.to_owned()),
+            None => Needs::Unreadable,
+        };
+    }
+    let names = ServiceRef::decode(body).and_then(|service| match service.with_extra {
+        Some(body) => Some(ServiceRecord::decode(body)?.needed_names(id)),
+        None => Some(needed_names(id, service.name, None)),
+    });
+    names.map_or(Needs::Unreadable, Needs::Services)
 }
 
 /// A node without an agent.
@@ -423,6 +464,32 @@ mod tests {
             assert_eq!(stamp_of(&body), stamp);
             assert_eq!(CheckRecord::decode(&body).unwrap().details(), details);
         }
+    }
+
+    #[test]
+    fn an_instance_needs_every_service_whose_answers_it_changes() {
+        let assert_needs = |id, name: &str, destination: Option<&str>, names: &[&str]| {
+            let proxy =
+                |to| ("Proxy".to_owned(), format!(r#"{{"DestinationServiceName":"{to}"}}"#));
+            let extra = Vec::from_iter(destination.map(proxy));
+            let record = ServiceRecord { name: name.into(), extra, ..ServiceRecord::default() };
+            assert_eq!(record.needed_names(id), names);
+            let read = needs(RecordKind::SERVICE, id, &record.encode().unwrap());
+            assert_eq!(read, Needs::Services(record.needed_names(id)));
+        };
+        assert_needs("db", "Web", None, &["web"]);
+        assert_needs("a", "web-sidecar-proxy", Some("DB"), &["web-sidecar-proxy", "db"]);
+        assert_needs("consul", "web", None, &["web", "consul"]);
+        assert_needs(HOST_PROXY, HOST_PROXY, None, &[]);
+        assert_needs(HOST_PROXY, HOST_PROXY, Some("db"), &["db"]);
+        assert_needs(HOST_PROXY, "db", None, &["db"]);
+        assert_needs("a", HOST_PROXY, None, &[HOST_PROXY]);
+        assert_eq!(needs(RecordKind::SERVICE, "a", b"\x03web"), Needs::Unreadable);
+        let check = CheckRecord { service_id: "db-1".into(), ..CheckRecord::default() };
+        assert_eq!(
+            needs(RecordKind::CHECK, "a", &check.encode().unwrap()),
+            Needs::Instance("db-1".into())
+        );
     }
 
     fn texts<const N: usize>(texts: [&str; N]) -> [String; N] {

@@ -221,6 +221,7 @@ impl Pool {
         let mut seed = [0; 32];
         random::fill(&mut seed).map_err(StartError::Random)?;
         let mut node = Node::new(own, seed, clock.now())?;
+        node.read_records_with(quorate_catalog::record::needs);
         node.restore_cluster(stored.cluster);
         let disk = first_save(&mut node, stored.dir, &clock).await?;
         if let Some(copy) = stored.catalog {

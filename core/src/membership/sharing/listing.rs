@@ -45,7 +45,9 @@ impl Listing {
         self.after = tops.last().map(|(owner, _)| *owner);
         let theirs = self.theirs.as_ref();
         tops.retain(|(owner, top)| {
-            is_set(&self.bits, bucket(*owner)) && theirs.and_then(|all| all.get(owner)) < Some(top)
+            is_set(&self.bits, bucket(*owner))
+                && theirs.and_then(|all| all.get(owner)) < Some(top)
+                && catalog.counts(*owner)
         });
         // The opener waits for the end of the first list, but nobody waits for the answer.
         if !tops.is_empty() || (is_complete && theirs.is_none()) {

@@ -2,13 +2,16 @@
 
 use alloc::vec::Vec;
 
-use super::announce;
+use super::{STEP_INTERVAL, announce, settings};
 use crate::{
-    catalog::{Catalog, CatalogCopy, Entry, PackedRecords, RecordChange, SharedRecord},
+    catalog::{
+        Catalog, CatalogCopy, Entry, Grant, Learned, PackedRecords, Reader, RecordChange, Records,
+        SharedRecord, is_shared,
+    },
     command::Command,
     error::CommandError,
     identity::{Name, NodeId},
-    membership::Node,
+    membership::{Node, timers::Timer},
     time::Instant,
 };
 
@@ -20,13 +23,36 @@ impl Node {
 
     /// Estimated memory in bytes that new services and checks may take in the catalog.
     pub fn catalog_room(&self) -> usize {
-        self.sharing.catalog.room(self.cx.config.limits.catalog_bytes)
+        self.sharing.catalog.own_room(self.cx.config.limits.catalog_bytes)
     }
 
     /// Loads the copy of the catalog that an earlier run has saved. Call it before the first input.
     /// `Node::poll_record` then returns all its records as changes.
     pub fn restore_catalog(&mut self, copy: CatalogCopy) {
         self.sharing.catalog.restore(copy);
+        if self.cx.verifier.is_some() || self.cx.signer.is_some() {
+            self.sharing.on_settings_change(&mut self.cx, &self.members);
+        } else if self.sharing.catalog.needs_review() {
+            // What was withheld stays so until the caller has had the chance to set a verifier.
+            self.cx.timers.set(Timer::ReviewRecords, self.cx.now + STEP_INTERVAL);
+        }
+    }
+
+    /// Sets how an enforcing node finds out which permissions a service or check needs. Call it
+    /// before the catalog has any records.
+    pub const fn read_records_with(&mut self, reader: Reader) {
+        self.sharing.catalog.reader = reader;
+    }
+
+    /// Replaces the grants that this agent publishes with its records. [`Command::SetRecords`]
+    /// leaves them alone. Only the first [`MAX_GRANTS`](crate::catalog::MAX_GRANTS) count.
+    pub fn set_grants(&mut self, now: Instant, grants: Vec<Grant>) {
+        self.cx.now = now;
+        if self.sharing.catalog.set_grants(grants) {
+            self.sharing.catalog.renew_permits(settings(&self.cx));
+            self.sharing.publish(&mut self.cx, &self.members);
+            self.finish();
+        }
     }
 
     /// The next service or check that appeared, changed or is gone. Take all of them after each
@@ -52,13 +78,30 @@ impl Node {
     }
 
     /// Merges cluster-wide records, which belong to no agent, into the catalog. Those that are
-    /// newer than the known version are stored and gossiped.
+    /// newer than the known version are stored and gossiped. Under enforcement, only a server with
+    /// the authority's key can do that.
     #[doc(hidden)]
     pub fn merge_shared(&mut self, now: Instant, records: Vec<SharedRecord>) {
         self.cx.now = now;
-        let limit = self.cx.config.limits.catalog_bytes;
-        for news in records.into_iter().filter_map(|r| self.sharing.catalog.merge(r, limit)) {
-            announce(&mut self.cx, news);
+        for record in records {
+            if let Some(news) = self.sharing.catalog.merge(settings(&self.cx), record) {
+                announce(&mut self.cx, news);
+            }
+        }
+        self.finish();
+    }
+
+    /// Merges shared records from a server's [`Catalog::signed`], with the same checks as gossip.
+    pub fn merge_signed(&mut self, now: Instant, records: Vec<Records>) {
+        self.cx.now = now;
+        for record in records.into_iter().filter(|record| is_shared(record.owner)) {
+            let owner = record.owner;
+            let last = self.sharing.catalog.top(owner).number;
+            if self.sharing.learn(&mut self.cx, &self.members, record, Vec::new(), None)
+                == Learned::New
+            {
+                announce(&mut self.cx, self.sharing.catalog.announcement(owner, last));
+            }
         }
         self.finish();
     }

@@ -3,12 +3,14 @@
 use crate::{
     catalog::{
         Body, CatalogCopy, Entry, OWN_RECORDS, RESERVED_RECORDS, RecordKey, RecordKind, Records,
-        SharedRecord, TooManyRecords, Top, shared_owner,
+        Settings, SharedRecord, TooManyRecords, Top, shared_owner,
     },
     config::Limits,
     membership::{spread::Topic, tests::*},
     wire::CatalogDigest,
 };
+
+const UNSIGNED: Settings<'_> = Settings { verifier: None, signer: None, limit: usize::MAX };
 
 fn key(id: &str) -> RecordKey {
     RecordKey::service(id).unwrap()
@@ -134,7 +136,11 @@ fn catalogs_that_take_several_steps_to_list_are_compared_in_both_directions() {
     {
         for n in 0..count {
             // This bypasses gossip.
-            w.hosts[host].node.sharing.catalog.share(key(&format!("{host}-{n}")), service(1));
+            w.hosts[host].node.sharing.catalog.share(
+                UNSIGNED,
+                key(&format!("{host}-{n}")),
+                service(1),
+            );
         }
     }
     w.command(1, Command::Join { addr: addr(0) }).unwrap();
@@ -149,8 +155,8 @@ fn the_tombstones_of_a_large_removal_are_forgotten_in_steps() {
     let mut w = World::new(1);
     let catalog = &mut w.hosts[0].node.sharing.catalog;
     for n in 0..10_000 {
-        catalog.share(key(&format!("{n}")), service(1));
-        catalog.share(key(&format!("{n}")), None);
+        catalog.share(UNSIGNED, key(&format!("{n}")), service(1));
+        catalog.share(UNSIGNED, key(&format!("{n}")), None);
     }
     let mut counts = vec![];
     for _ in 0..200_000 {
@@ -314,7 +320,7 @@ fn the_opener_says_once_that_it_is_done_and_still_answers_requests() {
     // Change the catalog directly, so that the change is not gossiped.
     let catalog = &mut w.hosts[0].node.sharing.catalog;
     catalog.edit(vec![(key("a"), service(1))], false).unwrap();
-    catalog.publish(w.now, 1, 2);
+    catalog.publish(UNSIGNED, w.now, 1, 2);
     let end = compare(&mut w);
     let mut reader = wire::FrameReader::default();
     assert_eq!(informed(&w, 0), [0, 1]);

@@ -13,7 +13,7 @@ use crate::record::ServiceRecord;
 /// The version of Consul that clients should see. Some refuse to work with older ones.
 pub const CONSUL_VERSION: &str = "1.8.7";
 /// The name and the ID of the service that every server offers.
-pub const SERVER_SERVICE: &str = "consul";
+pub const SERVER_SERVICE: &str = crate::record::SERVER_SERVICE;
 /// The Raft protocol of Consul 1.8.
 pub const RAFT_PROTOCOL: u8 = 3;
 /// Serf's memberlist protocol as of Consul 1.8: oldest, newest and current version.

@@ -277,7 +277,7 @@ impl Publisher {
     /// view's index is mixed in to make it match no other agent's.
     fn catalog_digest(&self, node: &Node) -> u64 {
         let differs = node.catalog().has_unpublished() || node.is_comparing();
-        node.catalog().digest().wrapping_add(if differs { self.view.index } else { 0 })
+        node.catalog().visible_digest().wrapping_add(if differs { self.view.index } else { 0 })
     }
 
     /// Loads a large catalog, from disk or from the first sync, into the view in its compact

@@ -88,10 +88,10 @@ pub(super) struct PackedNode {
 impl PackedNode {
     /// Creates a node whose records first appear at `index`. `all` is `records` decompressed.
     /// Returns `None` if there are no records, or any that are neither services nor readable
-    /// checks.
+    /// checks, apart from the agent's credential and grants.
     pub(super) fn new(records: &PackedRecords, all: &UnpackedRecords, index: u64) -> Option<Self> {
         let rows = rows(all, index);
-        if rows.len() != all.iter().len() {
+        if rows.len() != all.iter().filter(|record| !record.kind.is_permit()).count() {
             return None;
         }
         Self::of_rows(records, &rows, index)

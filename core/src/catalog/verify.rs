@@ -1,0 +1,275 @@
+//! Checks received records before they are stored, and stored ones when the verifier has changed.
+//!
+//! An enforcing catalog stores whatever is authentic, not revoked and within the quota. Of that, it
+//! withholds from lookups what the owner may not announce. So agents agree on their digests whatever
+//! a host announces, and one forbidden service does not stop the health updates of the others.
+
+use alloc::vec::Vec;
+
+use super::{
+    Catalog, Entry, Learned, RecordRef, Replica, Top, is_shared,
+    permission::{Announced, Withheld},
+    proofs::{Checked, Proof, Settings},
+    set::hash_of,
+    signature::{self, Content, Hash},
+};
+use crate::{
+    identity::NodeId,
+    signed::{Reason, Signature, Verifier},
+};
+
+/// A review counts its work in visits of owners. Reading an owner's records costs this many, and
+/// one more for each record.
+const READING_COST: usize = 32;
+
+/// The records of one owner as they have arrived, possibly in several messages.
+#[derive(Debug)]
+pub(crate) struct Received {
+    pub(crate) owner: NodeId,
+    pub(crate) top: Top,
+    /// Whether `entries` are all of the owner's records, rather than its latest changes.
+    pub(crate) whole: bool,
+    pub(crate) entries: Vec<Entry>,
+}
+
+/// Received records that have passed all checks.
+struct Accepted {
+    proof: Proof,
+    withheld: Withheld,
+    /// Whether the catalog has these very records, and lacked only the signature.
+    is_stored: bool,
+}
+
+enum Rejected {
+    /// The changes do not apply to the local copy, so nothing can be said about the signature.
+    Incomplete,
+    Refused(Reason),
+}
+
+impl From<Reason> for Rejected {
+    fn from(reason: Reason) -> Self {
+        Self::Refused(reason)
+    }
+}
+
+/// The unsigned records whose time is up, because no signed version of them was found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Overdue {
+    #[default]
+    None,
+    OfAgents,
+    All,
+}
+
+/// The records `old` after the sorted `changes`, and what these add to the hash in the top.
+fn apply<'a>(mut old: &[RecordRef<'a>], changes: &'a [Entry]) -> (Vec<RecordRef<'a>>, u64) {
+    let mut all = Vec::with_capacity(old.len() + changes.len());
+    let mut added = 0_u64;
+    for change in changes {
+        let place = change.0.place();
+        let (before, rest) = old.split_at(old.partition_point(|record| record.place() < place));
+        all.extend_from_slice(before);
+        old = rest;
+        if let Some((replaced, rest)) = old.split_first()
+            && replaced.place() == place
+        {
+            added = added.wrapping_sub(hash_of(*replaced));
+            old = rest;
+        }
+        if let Some(new) = RecordRef::written(change) {
+            added = added.wrapping_add(hash_of(new));
+            all.push(new);
+        }
+    }
+    all.extend_from_slice(old);
+    (all, added)
+}
+
+impl Catalog {
+    /// Like [`Catalog::learn`], with the checks that `settings` ask for. `vouchers` name the
+    /// signatures that a server has verified.
+    pub(crate) fn receive(
+        &mut self,
+        settings: Settings<'_>,
+        mut received: Received,
+        vouchers: &[Hash],
+    ) -> Learned {
+        let Received { owner, top, whole, .. } = received;
+        let signature = signature::take(&mut received.entries);
+        let Some(verifier) = settings.verifier else {
+            return self.learn(owner, top, whole, received.entries, settings.limit);
+        };
+        let is_held = top == self.top(owner);
+        if is_held && (signature.is_none() || owner == self.me || self.is_signed(owner)) {
+            return Learned::Known;
+        }
+        if top.number == 0 || top < self.top_to_beat(owner) {
+            return Learned::Outdated;
+        }
+        let examined = match signature {
+            Some(signature) => self.read(owner, |old| {
+                self.examine(verifier, settings.limit, old, &received, signature, vouchers)
+            }),
+            None => Err(Reason::Unsigned.into()),
+        };
+        let accepted = match examined {
+            Ok(accepted) => accepted,
+            Err(_) if !verifier.is_enforced => {
+                return self.learn(owner, top, whole, received.entries, settings.limit);
+            }
+            Err(Rejected::Incomplete) => return Learned::Incomplete,
+            // The fault may lie in the unsigned copy, so only the whole set can tell.
+            Err(Rejected::Refused(Reason::Forged))
+                if !whole && self.has_owner(owner) && !self.is_signed(owner) =>
+            {
+                return Learned::Incomplete;
+            }
+            Err(Rejected::Refused(reason)) => {
+                self.refuse(owner, reason);
+                return Learned::Refused;
+            }
+        };
+        let learned = if accepted.is_stored {
+            Learned::New
+        } else {
+            self.store(owner, top, whole, received.entries, settings.limit)
+        };
+        // This agent signs its own records itself, and hides none of them from itself.
+        if learned == Learned::New && owner != self.me {
+            self.attach(owner, accepted.proof);
+            self.withhold(owner, accepted.withheld);
+        }
+        learned
+    }
+
+    /// Calls `read` with all published records of an owner, sorted by key.
+    pub(super) fn read<T>(&self, owner: NodeId, read: impl FnOnce(&[RecordRef<'_>]) -> T) -> T {
+        match self.sets.get(&owner) {
+            None => read(&[]),
+            Some(Replica::Packed(set)) => read(&Vec::from_iter(set.records.unpack().iter())),
+            Some(Replica::Plain(set)) => {
+                read(&Vec::from_iter(set.iter().map(|(key, body)| RecordRef::new(key, body))))
+            }
+        }
+    }
+
+    /// Checks the records that the owner would have if `received` were applied to `old`.
+    fn examine(
+        &self,
+        verifier: &Verifier,
+        limit: usize,
+        old: &[RecordRef<'_>],
+        received: &Received,
+        signature: Signature,
+        vouchers: &[Hash],
+    ) -> Result<Accepted, Rejected> {
+        let Received { owner, top, whole, ref entries } = *received;
+        if !entries.is_sorted_by(|a, b| a.0 < b.0) {
+            return Err(Reason::Forged.into());
+        }
+        let written = || entries.iter().filter_map(RecordRef::written);
+        let all = if whole {
+            written().collect()
+        } else {
+            let (all, added) = apply(old, entries);
+            if self.top(owner).hash.wrapping_add(added) != top.hash {
+                return Err(Rejected::Incomplete);
+            }
+            all
+        };
+        let base = if whole { None } else { self.proofs.all.get(&owner) };
+        let content = match base {
+            Some(base) => Content::after(owner, top, &all, &base.chunks, entries),
+            None => Content::new(owner, top, &all),
+        };
+
+        let authority = &verifier.authority;
+        let announced = if is_shared(owner) { None } else { Some(Announced::new(owner, &all)?) };
+        if !vouchers.contains(&content.voucher(&signature)) {
+            let key = announced.as_ref().map_or(authority, |announced| &announced.terms().key);
+            if !content.is_signed_by(key, authority, &signature) {
+                return Err(Reason::Forged.into());
+            }
+            if let Some(announced) = &announced {
+                announced.check_issuer(authority, if self.is_signed(owner) { old } else { &[] })?;
+            }
+        }
+
+        let mut proof = Proof::new(content, signature);
+        let mut withheld = Withheld::default();
+        if let Some(announced) = announced
+            && verifier.is_enforced
+        {
+            announced.check_storable(verifier, limit)?;
+            let stays_allowed = base.is_some_and(|base| base.is_all_allowed(verifier))
+                && !entries.iter().any(|(key, _)| key.kind.is_permit())
+                && written().all(|new| announced.objection(verifier, self.reader, new).is_none());
+            if !stays_allowed {
+                withheld = announced.withheld(verifier, self.reader);
+            }
+            if withheld.keys.is_empty() {
+                proof.allowed = Some(Checked::new(verifier, announced.terms().host));
+            }
+        }
+        Ok(Accepted { proof, withheld, is_stored: top == self.top(owner) && all == old })
+    }
+
+    /// Whether [`Catalog::review`] may find anything to do.
+    pub(crate) fn needs_review(&self) -> bool {
+        self.proofs.is_enforced || !self.proofs.withheld.is_empty()
+    }
+
+    /// Applies the present settings to the stored records of an owner. Returns what that has cost,
+    /// in visits of owners.
+    pub(crate) fn review(
+        &mut self,
+        settings: Settings<'_>,
+        owner: NodeId,
+        overdue: Overdue,
+    ) -> usize {
+        let Some(verifier) = settings.enforced() else {
+            self.withhold(owner, Withheld::default());
+            return 1;
+        };
+        if owner == self.me {
+            return 1;
+        }
+        let cost = READING_COST + self.sets.get(&owner).map_or(0, Replica::len);
+        let proof = self.proofs.all.get(&owner);
+        let is_overdue =
+            overdue == Overdue::All || overdue == Overdue::OfAgents && !is_shared(owner);
+        if proof.is_none() && is_overdue {
+            self.evict(owner, Reason::Unsigned);
+            return cost;
+        }
+        if is_shared(owner) || proof.is_some_and(|proof| proof.is_all_allowed(verifier)) {
+            return 1;
+        }
+        let checked = self.read(owner, |all| {
+            let announced = Announced::new(owner, all)?;
+            if proof.is_none() {
+                announced.check_issuer(&verifier.authority, &[])?;
+            }
+            announced.check_storable(verifier, settings.limit)?;
+            Ok((announced.terms().host, announced.withheld(verifier, self.reader)))
+        });
+        match checked {
+            Ok((host, withheld)) => {
+                if let Some(proof) = self.proofs.all.get_mut(&owner) {
+                    proof.allowed = withheld.keys.is_empty().then(|| Checked::new(verifier, host));
+                }
+                self.withhold(owner, withheld);
+            }
+            Err(reason) => self.evict(owner, reason),
+        }
+        cost
+    }
+
+    fn evict(&mut self, owner: NodeId, reason: Reason) {
+        // The operator needs no report about a tombstone, or about a host that was just removed.
+        if reason != Reason::Revoked && self.sets.get(&owner).is_some_and(|set| set.len() > 0) {
+            self.refuse(owner, reason);
+        }
+        self.forget(owner);
+    }
+}
