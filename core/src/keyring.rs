@@ -13,6 +13,29 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyringId(pub(crate) u64);
 
+/// What a node tells others about its gossip keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeySharing {
+    /// Requests and replies contain the keys, so whoever has one key can learn the others.
+    #[default]
+    Open,
+    /// Requests and replies contain *stand-ins*: hashes that only a holder of the key recognizes.
+    /// Members must get a new key in another way, and installing it only confirms that they have.
+    Concealed,
+    /// Like `Concealed`, and no request of another member changes this node's keyring.
+    Fixed,
+}
+
+impl KeySharing {
+    /// What a message contains for `key`.
+    pub(crate) fn show(self, key: &Key) -> Key {
+        match self {
+            Self::Open => key.clone(),
+            Self::Concealed | Self::Fixed => key.stand_in(),
+        }
+    }
+}
+
 /// Why a member did not carry out the operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyFailure {

@@ -59,7 +59,7 @@ pub use durable::{Durable, Persist, PersistToken};
 pub use error::{CommandError, JoinError};
 pub use event::Event;
 pub use identity::{Label, Name, NameError, NodeId, NodeIdError, Version};
-pub use keyring::{KeyFailure, KeyringId, KeyringReport};
+pub use keyring::{KeyFailure, KeySharing, KeyringId, KeyringReport};
 pub use membership::{Knowledge, Local, LocalState, Member, Node, Standing};
 pub use merge::{LARGEST_REFUTED_STEP, LARGEST_STEP, Order, compare, is_plausible};
 pub use record::{BUILD_TAG, Claim, Evidence, Pairs, PairsError, Record, Role, State, Statement};

@@ -540,6 +540,11 @@ impl Node {
         Ok(())
     }
 
+    /// Sets what this node tells others about its gossip keys.
+    pub const fn set_key_sharing(&mut self, sharing: crate::KeySharing) {
+        self.keyrings.sharing = sharing;
+    }
+
     /// Closes the streams whose keys were derived from a removed key.
     pub(super) fn close_streams_without_key(&mut self) {
         for key in core::mem::take(&mut self.keyrings.removed) {

@@ -25,7 +25,7 @@ use crate::{
     error::{CommandError, JoinError},
     event::Event,
     identity::NodeId,
-    keyring::{KeyFailure, KeyringId, KeyringReport},
+    keyring::{KeyFailure, KeySharing, KeyringId, KeyringReport},
     record::State,
     stats::Counter,
     stream::StreamId,
@@ -92,14 +92,22 @@ pub(crate) struct Keyrings {
     targets: BTreeMap<StreamId, NodeId>,
     /// Keys that were removed. Streams that depend on them are closed.
     pub(super) removed: Vec<KeyId>,
+    pub(super) sharing: KeySharing,
 }
 
 fn own_keys(cx: &Context) -> Vec<Key> {
     cx.keyring().map(|r| r.keys().cloned().collect()).unwrap_or_default()
 }
 
-fn reply(cx: &Context) -> Message {
-    Message::KeyReply(KeyReply::Keys(BoundedVec::truncated(own_keys(cx))))
+fn reply(cx: &Context, sharing: KeySharing) -> Message {
+    let shown = own_keys(cx).iter().map(|key| sharing.show(key)).collect();
+    Message::KeyReply(KeyReply::Keys(BoundedVec::truncated(shown)))
+}
+
+/// The key among `known` for which `shown` is a stand-in, or else `shown` itself.
+fn recognize(shown: &Key, known: &[Key]) -> Key {
+    let meant = known.iter().find(|key| shown.is_stand_in() && key.stand_in() == *shown);
+    meant.unwrap_or(shown).clone()
 }
 
 /// Why `op` would cut off a member whose keyring has these `keys`. `None` if it is safe.
@@ -127,11 +135,16 @@ impl Keyrings {
         let mut ring = encryptor.ring().clone();
         match op {
             KeyOp::List => {}
+            KeyOp::Install(key) if key.is_stand_in() => return Err(KeyError::Unknown.into()),
             KeyOp::Install(key) => ring.install(key.clone())?,
             KeyOp::Use(key) => ring.use_key(key)?,
             KeyOp::Remove(key) => {
                 ring.remove(key)?;
-                if let Some(by) = encryptor.user_of(key.id(), now, IN_USE) {
+                // Keys are concealed from evicted hosts, which could otherwise keep the old key
+                // alive just by sending packets with it.
+                if self.sharing == KeySharing::Open
+                    && let Some(by) = encryptor.user_of(key.id(), now, IN_USE)
+                {
                     return Err(KeyError::InUse(by).into());
                 }
                 self.removed.push(key.id());
@@ -173,7 +186,8 @@ impl Keyrings {
         members: &Members,
         op: &KeyOp,
     ) -> Result<Option<PersistToken>, KeyError> {
-        match self.change(cx, members, op) {
+        let op = op.map(|key| recognize(key, &own_keys(cx)));
+        match self.change(cx, members, &op) {
             Ok(token) => Ok(token),
             Err(CommandError::Key(KeyError::Unknown)) if matches!(op, KeyOp::Remove(_)) => Ok(None),
             Err(CommandError::Key(e)) => Err(e),
@@ -325,7 +339,8 @@ impl Keyrings {
 
     /// The target and the request of a stream that this node opened.
     pub(crate) fn greeting(&self, id: StreamId) -> Option<(NodeId, Message)> {
-        Some((*self.targets.get(&id)?, Message::KeyRequest(self.running.as_ref()?.request())))
+        let request = self.running.as_ref()?.request().map(|key| self.sharing.show(key));
+        Some((*self.targets.get(&id)?, Message::KeyRequest(request)))
     }
 
     /// Accepts a stream on which a member wants to list or change this node's keys. Refuses it if
@@ -357,20 +372,23 @@ impl Keyrings {
     ) -> Result<bool, JoinError> {
         match (self.targets.get(&id).copied(), m) {
             (None, Message::KeyRequest(op)) => {
+                let op = if self.sharing == KeySharing::Fixed { KeyOp::List } else { op };
                 let reply = match self.carry_out(cx, members, &op) {
                     Ok(Some(token)) => {
                         self.unsaved.push((token, Waiter::Stream(id)));
                         return Ok(false);
                     }
-                    Ok(None) => reply(cx),
+                    Ok(None) => reply(cx, self.sharing),
                     Err(e) => Message::KeyReply(KeyReply::Refused(e)),
                 };
                 cx.say(id, &[reply]);
                 Ok(true)
             }
             (Some(member), Message::KeyReply(reply)) => {
+                let mut known = own_keys(cx);
+                known.extend(self.running.as_ref().and_then(|r| r.op.key()).cloned());
                 let answer = match reply {
-                    KeyReply::Keys(keys) => Ok(keys.into_inner()),
+                    KeyReply::Keys(keys) => Ok(keys.iter().map(|k| recognize(k, &known)).collect()),
                     KeyReply::Refused(e) => Err(e.into()),
                 };
                 self.answered(member, answer);
@@ -409,7 +427,7 @@ impl Keyrings {
         let saved: Vec<_> = self.unsaved.extract_if(.., |(t, _)| *t <= token).collect();
         for (_, waiter) in saved {
             match waiter {
-                Waiter::Stream(id) => cx.say_last(id, reply(cx)),
+                Waiter::Stream(id) => cx.say_last(id, reply(cx, self.sharing)),
                 Waiter::Own => {
                     self.answered(members.my_id(), Ok(own_keys(cx)));
                     self.proceed(cx, members);

@@ -36,6 +36,8 @@ const MAX_ACTIVE_PEERS: usize = 4096;
 const MAX_OLD_BOOT_IDS: usize = 16;
 /// Number of 64-bit words in the bitmap of a replay window.
 const WORDS: usize = (WINDOW / 64) as usize;
+/// The first bytes of a key's stand-in. An operator sees them in Base64, as `ConcealedKey`.
+const STAND_IN_PREFIX: [u8; 9] = [0x0a, 0x89, 0xdc, 0x79, 0xa9, 0x5e, 0x74, 0xa7, 0xb2];
 
 /// Random bytes for deriving a key from the gossip key. Each side of a stream draws a salt, and so
 /// does each sender of datagrams, whose salt is called its boot ID.
@@ -101,6 +103,20 @@ impl Key {
     /// The key's ID on the wire.
     pub fn id(&self) -> KeyId {
         KeyId(self.derive(&[], "quorate 1 key id"))
+    }
+
+    /// What names this key in a message that must not reveal it. A stand-in stands for itself.
+    pub(crate) fn stand_in(&self) -> Self {
+        if self.is_stand_in() {
+            return self.clone();
+        }
+        let hash = self.derive::<23>(&[], "quorate 1 key stand-in");
+        Self([&STAND_IN_PREFIX[..], &hash].concat())
+    }
+
+    /// Whether this only names a key, see [`crate::KeySharing::Concealed`].
+    pub(crate) fn is_stand_in(&self) -> bool {
+        self.0.starts_with(&STAND_IN_PREFIX)
     }
 
     fn derive<const N: usize>(&self, salt: &[u8], what: &str) -> [u8; N] {

@@ -22,6 +22,26 @@ pub enum KeyOp {
     Remove(Key),
 }
 
+impl KeyOp {
+    /// The key that the operation is about.
+    pub(crate) const fn key(&self) -> Option<&Key> {
+        match self {
+            Self::List => None,
+            Self::Install(key) | Self::Use(key) | Self::Remove(key) => Some(key),
+        }
+    }
+
+    /// The same operation, with its key replaced.
+    pub(crate) fn map(&self, replace: impl FnOnce(&Key) -> Key) -> Self {
+        match self {
+            Self::List => Self::List,
+            Self::Install(key) => Self::Install(replace(key)),
+            Self::Use(key) => Self::Use(replace(key)),
+            Self::Remove(key) => Self::Remove(replace(key)),
+        }
+    }
+}
+
 /// A member's answer to a [`KeyOp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyReply {

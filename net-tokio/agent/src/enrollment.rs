@@ -44,7 +44,7 @@ pub use crate::keyring::gossip_key_ids;
 use crate::{
     eviction,
     handle::AgentHandle,
-    keyring::key_id,
+    keyring::{self, key_id},
     pool::node::NodeHandle,
     rpc::{enroll::Candidate, keys::Keys},
     servers::{access::AccessConfig, enroll::MAX_SERVERS},
@@ -107,6 +107,7 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     let host = HostRequest { node, token, management: None, invitation, is_returning: true };
     handle.store().host.token.get_or_init(|| host.token.clone());
     let mut tasks = vec![Task::start(report_alias(handle.clone()))];
+    tasks.push(Task::start(keyring::follow_enforcement(handle.clone())));
     if handle.info.role.is_server() {
         tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
         tasks.push(Task::start(members::prune_removed(handle.clone())));
@@ -343,13 +344,14 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     }
     tracing::info!("this agent has missed a rotation of the gossip key; a server has sent it");
     replace_keys((handle.node(), handle.store().keys()), &keys).await;
-    replace_wan_keys(handle, &keys).await;
+    keyring::copy_to_wan(handle).await;
     rejoin(handle, grant).await;
     true
 }
 
 /// Copies the gossip keys of the LAN pool to the WAN pool if that has missed a rotation, as it does
-/// while its port is closed, or if it still accepts an evicted host's key.
+/// while its port is closed, or if it still accepts an evicted host's key. Under enforcement, the
+/// WAN pool has no other source of keys.
 async fn follow_lan_keys(handle: AgentHandle) {
     let Some(wan) = handle.datacenters() else { return };
     loop {
@@ -359,20 +361,14 @@ async fn follow_lan_keys(handle: AgentHandle) {
         let extra = BTreeSet::from_iter(extra.map(key_id));
         let is_exposed =
             || handle.access().with_book(|acls| !acls.revoked().key_holders(&extra).is_empty());
-        if lan.keys().all(|key| key.id() != own.primary()) || !extra.is_empty() && is_exposed() {
-            replace_wan_keys(&handle, &Vec::from_iter(lan.keys().cloned())).await;
+        let is_outdated = if keyring::is_private(&handle) {
+            lan != own
+        } else {
+            lan.keys().all(|key| key.id() != own.primary()) || !extra.is_empty() && is_exposed()
+        };
+        if is_outdated {
+            keyring::copy_to_wan(&handle).await;
         }
-    }
-}
-
-/// Gives the WAN pool the keys of the LAN pool. If a new key must stay secret from the holders of
-/// the old one, the WAN pool gets only the primary key, because it lists its keys to any member.
-async fn replace_wan_keys(handle: &AgentHandle, keys: &[Key]) {
-    let Some((wan, primary)) = handle.datacenters().zip(keys.first()) else { return };
-    if handle.access().with_book(|acls| acls.enforces_hosts()) {
-        eviction::keep_only_in_wan(handle, primary.clone()).await;
-    } else {
-        replace_keys((wan.node(), wan.keys()), keys).await;
     }
 }
 

@@ -10,12 +10,10 @@
 //! - `request` asks for a rotation, and waits for it.
 //! - `lease` lets one agent rotate at a time.
 //! - `rotation` replaces the gossip key on all members.
-//! - `delivery` hands out a new gossip key over TLS.
 //! - `removal` carries out `force-leave`.
 //! - `members` removes a gossip member and its vote.
 //! - `records` reads and writes the leader's records.
 
-mod delivery;
 mod lease;
 mod members;
 mod pending;
@@ -24,7 +22,6 @@ mod removal;
 mod request;
 mod rotation;
 
-pub(crate) use delivery::{fetch_key, keep_only_in_wan};
 pub(crate) use pending::finish_pending;
 pub use removal::{Removal, RemovalError, force_leave};
 pub use request::rotate_key;

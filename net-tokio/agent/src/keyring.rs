@@ -1,4 +1,8 @@
 //! Lists and changes the gossip keys in the LAN pool, the WAN pool and the other datacenters.
+//!
+//! `delivery` keeps the keys out of gossip in a cluster that enforces host policies.
+
+mod delivery;
 
 use std::collections::BTreeSet;
 
@@ -9,14 +13,27 @@ use quorate_core::{
     wire::{Key, KeyOp},
 };
 use serde_json::{Value, json};
-use store::access::{Caller, NOBODY};
+use store::access::Caller;
 
 use crate::{
     handle::AgentHandle,
-    pool::node::RequestError,
+    pool::node::{NodeHandle, RequestError},
     rpc::message::{Asked, Replied},
     servers::StoreError,
 };
+pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement, is_private};
+
+/// The pools that an operation covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The LAN pool of this datacenter.
+    Lan,
+    /// All pools.
+    All,
+    /// Like `All`, but under enforcement a listing leaves out the WAN pool, where an evicted host
+    /// could delay the listing or add keys to it.
+    Trusted,
+}
 
 /// Why an operation on the keyrings has failed.
 #[derive(Debug, thiserror::Error)]
@@ -90,8 +107,8 @@ pub(crate) fn key_id(key: &Key) -> u32 {
     u32::from_be_bytes(key.id().0)
 }
 
-/// Runs an operation in this agent's pools, and in the datacenters that it knows. With
-/// `is_lan_only`, runs it only in the LAN pool. Other datacenters check the token of `caller`.
+/// Runs an operation in this agent's pools, and in the datacenters that it knows. Other datacenters
+/// check the token of `caller`.
 ///
 /// # Errors
 /// Fails if a change has not reached all live members. A listing reports such members instead.
@@ -99,21 +116,70 @@ pub async fn run(
     handle: &AgentHandle,
     caller: &Caller,
     op: &KeyOp,
-    is_lan_only: bool,
+    scope: Scope,
 ) -> Result<Vec<PoolReport>, KeyringError> {
-    let is_list = matches!(op, KeyOp::List);
-    let can_split = matches!(op, KeyOp::Use(_) | KeyOp::Remove(_));
-    let all = if is_lan_only { None } else { handle.datacenters() };
-    let others = match all {
+    let all = if scope == Scope::Lan { None } else { handle.datacenters() };
+    let mut others = match all {
         Some(all) => all.by_distance().await.into_iter().skip(1).map(|d| d.name).collect(),
         None => Vec::new(),
     };
+    let wan = all.map(|all| all.node());
+    let is_private = is_private(handle);
+    delivery::set_sharing(handle, is_private).await;
+    if !is_private {
+        return run_in(handle, caller, op, wan, others).await;
+    }
+    if let Some(reply) = delegate(handle, caller, op, scope).await? {
+        return pools_in(reply);
+    }
+    others.retain(|name| all.is_some_and(|all| all.has_answered(name)));
+    match op {
+        KeyOp::List if scope == Scope::All => return run_in(handle, caller, op, wan, others).await,
+        KeyOp::List => return run_in(handle, caller, op, None, others).await,
+        KeyOp::Install(key) => delivery::install(handle, key).await?,
+        // A server that has missed the previous step would be cut off from the WAN pool.
+        KeyOp::Use(_) | KeyOp::Remove(_) => delivery::update_wan(handle, &others).await?,
+    }
+    let pools = run_in(handle, caller, op, None, others.clone()).await?;
+    delivery::update_wan(handle, &others).await?;
+    Ok(pools)
+}
+
+/// Passes the operation on, if this agent cannot run it under enforcement: members obey only
+/// servers, and fetch keys only from the leader.
+async fn delegate(
+    handle: &AgentHandle,
+    caller: &Caller,
+    op: &KeyOp,
+    scope: Scope,
+) -> Result<Option<Replied>, StoreError> {
+    let own = handle.info.label.as_str();
+    let asked = request(caller, op, (scope == Scope::Lan).then_some(own));
+    match op {
+        _ if !handle.info.role.is_server() => {
+            handle.store().pass(caller, own, asked).await.map(Some)
+        }
+        KeyOp::Install(_) => handle.store().pass_to_leader(caller, asked).await,
+        KeyOp::List | KeyOp::Use(_) | KeyOp::Remove(_) => Ok(None),
+    }
+}
+
+/// Runs an operation in the LAN pool, in the `wan` pool, and in the datacenters `others`.
+async fn run_in(
+    handle: &AgentHandle,
+    caller: &Caller,
+    op: &KeyOp,
+    wan: Option<&NodeHandle>,
+    others: Vec<String>,
+) -> Result<Vec<PoolReport>, KeyringError> {
+    let is_list = matches!(op, KeyOp::List);
+    let can_split = matches!(op, KeyOp::Use(_) | KeyOp::Remove(_));
     if can_split {
         keep_together(handle, caller, &others, op).await?;
     }
     let mut pools = Vec::new();
     let mut problems = Vec::new();
-    let nodes = [(false, handle.node())].into_iter().chain(all.map(|all| (true, all.node())));
+    let nodes = [(false, handle.node())].into_iter().chain(wan.map(|node| (true, node)));
     for (wan, node) in nodes {
         if wan && let KeyOp::Use(key) = op {
             // Install the key in the WAN pool first, which lacks it if it was installed through a
@@ -191,6 +257,14 @@ pub(crate) async fn forward(
     op: &KeyOp,
     datacenter: Option<&str>,
 ) -> Result<Vec<PoolReport>, KeyringError> {
+    let caller = handle.access().elsewhere(caller).await;
+    let asked = request(&caller, op, datacenter);
+    let datacenter = datacenter.unwrap_or(handle.info.label.as_str());
+    pools_in(handle.store().pass(&caller, datacenter, asked).await?)
+}
+
+/// The HTTP request for an operation in the LAN pool of `datacenter`, or else in all pools.
+fn request(caller: &Caller, op: &KeyOp, datacenter: Option<&str>) -> Asked {
     let (method, key) = match op {
         KeyOp::List => ("GET", None),
         KeyOp::Install(key) => ("POST", Some(key)),
@@ -199,17 +273,12 @@ pub(crate) async fn forward(
     };
     let body = key.map(|key| json!({ "Key": STANDARD.encode(key.reveal()) }).to_string());
     let query = datacenter.map(|name| format!("?dc={name}")).unwrap_or_default();
-    let caller = handle.access().elsewhere(caller).await;
-    // Always send a token, or the server would apply its own default token.
-    let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
-    let asked = Asked::Http {
-        method: method.into(),
-        target: format!("/v1/operator/keyring{query}"),
-        headers: vec![("x-consul-token".into(), token.into())],
-        body: body.unwrap_or_default().into(),
-    };
-    let datacenter = datacenter.unwrap_or(handle.info.label.as_str());
-    let why = match handle.store().pass(&caller, datacenter, asked).await? {
+    let target = format!("/v1/operator/keyring{query}");
+    Asked::http_as(caller, method.into(), target, body.unwrap_or_default().into())
+}
+
+fn pools_in(reply: Replied) -> Result<Vec<PoolReport>, KeyringError> {
+    let why = match reply {
         Replied::Http { status: 200..300, body, .. } => {
             let pools: Vec<Value> = serde_json::from_slice(&body).unwrap_or_default();
             return Ok(pools.into_iter().map(PoolReport::Remote).collect());

@@ -19,7 +19,7 @@ use quorate_base::{
     task::Task,
 };
 use quorate_catalog::view::{ALL_DATACENTERS, AgentInfo, Member, Status};
-use quorate_core::{BUILD_TAG, Config, Label, Name, NodeId, Pairs, Role, Tuning};
+use quorate_core::{BUILD_TAG, Config, KeySharing, Label, Name, NodeId, Pairs, Role, Tuning};
 use quorate_host::{fs, thread::EventLoop};
 use tokio::time::sleep;
 
@@ -117,7 +117,11 @@ impl Wan {
             ..own
         };
         let keys = keys.with_own_ring();
-        let pool = Pool::new(wan, own, info, stored, sockets, keys.clone()).await?;
+        let mut pool = Pool::new(wan, own, info, stored, sockets, keys.clone()).await?;
+        if keys.tls().is_some_and(|tls| tls.is_enrolled) {
+            // The agent opens the keyring once it knows that its cluster does not enforce.
+            pool.driver.node.set_key_sharing(KeySharing::Fixed);
+        }
         let view = Arc::clone(&pool.driver.publisher.published().view);
         let all = Arc::new(Datacenters::new(pool.joiner.node.clone(), view, keys));
         Ok(Some(Self { all, pool }))

@@ -1,6 +1,7 @@
 //! Keys that are replaced while the cluster runs, and changes that would cut a member off.
 
 use crate::{
+    KeySharing,
     membership::tests::*,
     wire::{Hello, KeyError, KeyOp, Purpose},
 };
@@ -56,6 +57,52 @@ fn a_key_is_replaced_on_all_members_without_losing_a_packet() {
         assert_eq!(node.observers().count(), 3, "connections are open again");
         assert!(node.cx.streams.values().all(|s| !s.uses_key(key(1).id())));
     }
+}
+
+fn concealing(n: usize, sharing: KeySharing) -> World {
+    let mut w = cluster(n);
+    w.hosts.iter_mut().for_each(|host| host.node.set_key_sharing(sharing));
+    w
+}
+
+#[test]
+fn neither_a_request_nor_a_reply_reveals_a_concealed_key() {
+    let mut w = concealing(3, KeySharing::Concealed);
+    w.hosts[2].node.set_key_sharing(KeySharing::Open);
+    w.command(1, Command::InstallKey(key(2))).unwrap();
+    let report = operate(&mut w, 0, KeyOp::Install(key(2)));
+    assert_eq!(failures(&report), [("n2", &KeyError::Unknown.into())]);
+    assert_eq!(keys(&w, 2), [key(1)]);
+    let listed = operate(&mut w, 2, KeyOp::List).keys;
+    assert_eq!(listed.len(), 2);
+    assert!(listed.contains(&(key(1), 3)) && listed.contains(&(key(2).stand_in(), 2)));
+    // An operator can remove a stray key by what the listing shows.
+    assert!(operate(&mut w, 2, KeyOp::Remove(key(2).stand_in())).is_complete());
+    assert!((0..3).all(|i| keys(&w, i) == [key(1)]));
+}
+
+#[test]
+fn a_concealed_key_is_removed_although_a_former_member_has_just_used_it() {
+    let mut w = concealing(3, KeySharing::Concealed);
+    w.kill(2);
+    w.run(secs(1));
+    for i in 0..2 {
+        w.command(i, Command::InstallKey(key(2))).unwrap();
+    }
+    let began = w.now;
+    for op in [KeyOp::Use(key(2)), KeyOp::Remove(key(1))] {
+        assert!(operate(&mut w, 0, op).is_complete());
+    }
+    assert!(w.now.since(began) <= secs(2));
+    assert!((0..2).all(|i| keys(&w, i) == [key(2)]));
+}
+
+#[test]
+fn no_request_changes_a_fixed_keyring() {
+    let mut w = concealing(2, KeySharing::Fixed);
+    w.hosts[0].node.set_key_sharing(KeySharing::Open);
+    operate(&mut w, 0, KeyOp::Install(key(2)));
+    assert_eq!(keys(&w, 1), [key(1)]);
 }
 
 #[test]

@@ -11,10 +11,10 @@ use quorate_host::random;
 use store::access::Caller;
 use tokio::time::{Instant, sleep};
 
-use super::{delivery, members::await_departure, records::enrolled_names};
+use super::{members::await_departure, records::enrolled_names};
 use crate::{
     handle::AgentHandle,
-    keyring::{self, KeyringError, PoolReport, gossip_key_ids},
+    keyring::{self, KeyringError, PoolReport, Scope, gossip_key_ids},
 };
 
 /// How long a rotation waits for restarting members to return. If they missed the new key, their
@@ -128,58 +128,14 @@ impl<'a> Rotator<'a> {
         let mut bytes = [0; 32];
         random::fill(&mut bytes).map_err(incomplete)?;
         let new = Key::new(&bytes).map_err(incomplete)?;
-        let mut pools = self.step(&KeyOp::List).await?;
-        let is_private = self.can_deliver_privately(&pools)?;
-        if is_private {
-            pools.retain(|pool| matches!(pool, PoolReport::Own { is_wan: false, .. }));
-        }
+        let pools = self.step(&KeyOp::List).await?;
         for op in plan(&pools, &new) {
-            if is_private {
-                self.private_step(&op).await?;
-            } else {
-                self.step(&op).await?;
-            }
+            self.step(&op).await?;
             if self.await_evicted().await? {
                 return Ok(None);
             }
         }
         Ok(Some(new))
-    }
-
-    /// Whether all members of the `pools` can fetch a key over TLS. Those of other datacenters
-    /// cannot. A datacenter counts only if it has answered, because an evicted host could make one
-    /// up in the WAN pool.
-    fn can_deliver_privately(&self, pools: &[PoolReport]) -> Result<bool, KeyringError> {
-        if !self.handle.access().with_book(|acls| acls.is_on() && acls.enforces_hosts()) {
-            return Ok(false);
-        }
-        for pool in pools {
-            if let PoolReport::Failed { datacenter, why } = pool {
-                return Err(incomplete(format!(
-                    "a new gossip key would cut off the datacenter {datacenter}: {why} (if it is \
-                     gone for good, remove its servers with 'force-leave')"
-                )));
-            }
-        }
-        Ok(!pools.iter().any(|pool| matches!(pool, PoolReport::Remote(_))))
-    }
-
-    /// Like [`Self::step`], but never sends a new key under an old one.
-    async fn private_step(&self, op: &KeyOp) -> Result<(), KeyringError> {
-        let handle = self.handle;
-        await_members(handle).await?;
-        match op {
-            KeyOp::Install(new) => delivery::install(handle, new).await,
-            KeyOp::Use(new) => {
-                handle.node().change_own_keyring(op.clone()).await?;
-                keyring::run(handle, self.caller, op, true).await?;
-                delivery::switch_wan(handle, new).await;
-                Ok(())
-            }
-            KeyOp::List | KeyOp::Remove(_) => {
-                keyring::run(handle, self.caller, op, true).await.map(drop)
-            }
-        }
     }
 
     /// Runs one operation on all keyrings.
@@ -192,7 +148,7 @@ impl<'a> Rotator<'a> {
                 answer => return answer,
             }
         }
-        keyring::run(self.handle, self.caller, op, false).await
+        keyring::run(self.handle, self.caller, op, Scope::Trusted).await
     }
 
     /// Waits for evicted hosts to leave, and fails if one stays. Returns whether one was a member.

@@ -19,6 +19,7 @@ use quorate_host::{random, sync::Lock as _};
 use store::{
     access::{Caller, Sender},
     limits::MAX_FAILOVER_DATACENTERS,
+    manage::ops::ReadRotation,
     prepared::Failover,
     server,
 };
@@ -227,6 +228,12 @@ impl Datacenters {
         (last.elapsed() < UNREACHABLE_TIMEOUT).then_some(server)
     }
 
+    /// Whether a datacenter has ever answered this server. With TLS, that takes a certificate,
+    /// while a gossip key is enough to make a datacenter up in the WAN pool.
+    pub(crate) fn has_answered(&self, datacenter: &str) -> bool {
+        self.ways.locked().contains_key(&datacenter.to_ascii_lowercase())
+    }
+
     /// Whether a datacenter has answered no ping for so long that requests to it should fail
     /// immediately, instead of waiting for it to come back.
     fn is_lost(&self, datacenter: &str) -> bool {
@@ -343,6 +350,28 @@ impl Store {
                  answers"
                     .into(),
             )),
+        }
+    }
+
+    /// Lets the leader answer a request. Returns `None` if this server leads.
+    pub(crate) async fn pass_to_leader(
+        &self,
+        caller: &Caller,
+        asked: Asked,
+    ) -> Result<Option<Replied>, StoreError> {
+        // The read waits for an election, and its error says why there is no leader.
+        let _ = self.run(caller, ReadRotation {}).await?;
+        let datacenter = self.view.load().label.to_string();
+        let unreached = StoreError::NoServer(datacenter.clone());
+        let Some(leader) = self.known_leader() else { return Err(unreached) };
+        if leader.id == self.view.load().local_id {
+            return Ok(None);
+        }
+        let request = Request::Pass(caller.clone(), Box::new(Passed { datacenter, asked }));
+        match self.attempt_there(leader.id, request, FORWARD_TIMEOUT, false).await {
+            Delivery::Answered(Response::Passed(reply)) => Ok(Some(reply)),
+            Delivery::Lost => Err(StoreError::Unknown),
+            Delivery::Answered(_) | Delivery::NotSent => Err(unreached),
         }
     }
 

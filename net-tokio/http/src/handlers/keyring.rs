@@ -7,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use quorate_agent::{
     handle::AgentHandle,
-    keyring::{self, KeyringError, PoolReport},
+    keyring::{self, KeyringError, PoolReport, Scope},
 };
 use quorate_base::text::key_bytes;
 use quorate_core::{
@@ -100,14 +100,15 @@ pub(crate) async fn run(
     };
     let is_lan_only = call.query.has("dc") || call.query.has("datacenter") || is_local(verb, call)?;
     // A client agent forwards to a server, because only servers know the other datacenters. If no
-    // server answers, the operation covers only the LAN pool.
+    // server answers, the operation covers only the LAN pool, or fails under enforcement.
     if !is_lan_only
         && !handle.info.role.is_server()
         && let Ok(reply) = ask_server(handle, verb, call).await
     {
         return Ok(reply);
     }
-    let pools = keyring::run(handle, call.caller, &op, is_lan_only).await?;
+    let scope = if is_lan_only { Scope::Lan } else { Scope::All };
+    let pools = keyring::run(handle, call.caller, &op, scope).await?;
     if verb != Verb::List {
         return Ok(Reply::empty(StatusCode::OK));
     }

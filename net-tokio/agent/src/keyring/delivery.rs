@@ -1,0 +1,166 @@
+//! Under enforcement, gives a new gossip key to all members without sending it under the old one.
+//!
+//! An evicted host knows the old key, and may still run and read the network. So the leader tells
+//! each member only the ID of the new key. The member fetches the key over TLS, and the leader
+//! checks its host token. Gossip names keys only by their stand-ins.
+//!
+//! Whoever has a gossip key can join the WAN pool. A server therefore takes no keyring request from
+//! that pool, and copies the keys of its LAN pool instead.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use quorate_base::text::key_bytes;
+use quorate_catalog::view::{Member, Status, View};
+use quorate_core::{
+    Command, KeySharing, Node, Record,
+    wire::{Key, KeyOp},
+};
+use quorate_host::sync::Lock as _;
+use store::{access::Caller, manage::ops::FetchGossipKeys};
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{KeyringError, key_id};
+use crate::{handle::AgentHandle, servers::enroll::Pool};
+
+/// Maximum number of members that fetch a key at the same time.
+const MAX_FETCHING: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Whether gossip must not carry keys.
+pub(crate) fn is_private(handle: &AgentHandle) -> bool {
+    handle.access().with_book(|acls| acls.is_on() && acls.enforces_hosts())
+}
+
+/// Lets the gossip nodes conceal their keys for as long as the cluster enforces host policies.
+pub(crate) async fn follow_enforcement(handle: AgentHandle) {
+    loop {
+        set_sharing(&handle, is_private(&handle)).await;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(super) async fn set_sharing(handle: &AgentHandle, is_private: bool) {
+    let wan = handle.datacenters().map(|wan| (wan.node(), KeySharing::Fixed));
+    for (pool, private) in [(handle.node(), KeySharing::Concealed)].into_iter().chain(wan) {
+        let sharing = if is_private { private } else { KeySharing::Open };
+        pool.changes().jobs().run(move |node, _| node.set_key_sharing(sharing)).await;
+    }
+}
+
+/// Installs `key` in the LAN pool: on this server, which must lead, and then on each live member.
+pub(super) async fn install(handle: &AgentHandle, key: &Key) -> Result<(), KeyringError> {
+    handle.node().change_own_keyring(KeyOp::Install(key.clone())).await?;
+    let members = others(&handle.view(), |_| true);
+    prompt(handle, Pool::Lan, members, key).await.map_err(|names| {
+        KeyringError::Incomplete(format!(
+            "these members have not fetched the new gossip key from the leader: {names}; see \
+             'quorate doctor', or remove them with 'force-leave -evict'"
+        ))
+    })
+}
+
+/// Lets the servers of this datacenter and of the `remote` ones copy their LAN keys to the WAN pool.
+pub(super) async fn update_wan(
+    handle: &AgentHandle,
+    remote: &[String],
+) -> Result<(), KeyringError> {
+    let primary = handle.store().keys().get().and_then(|ring| ring.keys().next().cloned());
+    let Some(primary) = primary else { return Ok(()) };
+    copy_to_wan(handle).await;
+    let near = others(&handle.view(), |m| m.record.role.is_server());
+    // A server of this datacenter that misses the prompt follows by itself.
+    let _ = prompt(handle, Pool::Lan, near, &primary).await;
+    let Some(wan) = handle.datacenters() else { return Ok(()) };
+    let view = wan.node().view();
+    let far = others(&view, |m| remote.iter().any(|name| name == view.datacenter(m)));
+    drop(view);
+    prompt(handle, Pool::Wan, far, &primary).await.map_err(|names| {
+        KeyringError::Incomplete(format!(
+            "these servers have not updated their keys in the WAN pool: {names}; upgrade them if \
+             they have version 0.6 or older, and see 'quorate doctor'"
+        ))
+    })
+}
+
+/// The chosen live members, except this agent.
+fn others(view: &View, is_chosen: impl Fn(&Member) -> bool) -> Vec<Arc<Record>> {
+    let live = view.members().filter(|m| m.status == Status::Alive && is_chosen(m));
+    live.filter(|m| m.record.id != view.local_id).map(|m| Arc::clone(&m.record)).collect()
+}
+
+/// Makes the `members` run [`answer_prompt`]. The error names some that lack `key` afterwards.
+async fn prompt(
+    handle: &AgentHandle,
+    pool: Pool,
+    members: Vec<Arc<Record>>,
+    key: &Key,
+) -> Result<(), String> {
+    let ask = handle.store().host.key_prompt.locked().clone();
+    let mut lacking = BTreeSet::from_iter(members.iter().map(|record| record.name.to_string()));
+    let mut waiting = members.into_iter();
+    let mut asked = JoinSet::new();
+    loop {
+        while asked.len() < MAX_FETCHING
+            && let Some((ask, record)) = ask.as_ref().zip(waiting.next())
+        {
+            let has_key = ask(pool, record.id, record.addr, key_id(key));
+            asked.spawn(async move { (has_key.await, record) });
+        }
+        let Some(answer) = asked.join_next().await else { break };
+        if let Ok((true, record)) = answer {
+            lacking.remove(record.name.as_str());
+        }
+    }
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    Err(Vec::from_iter(lacking.into_iter().take(10)).join(", "))
+}
+
+/// Fetches the key with this ID from the leader, unless this agent has it, and updates the WAN
+/// pool. Returns whether the agent has the key now. Anybody may prompt this, because the leader
+/// alone decides what is installed.
+pub(crate) async fn answer_prompt(handle: &AgentHandle, id: u32) -> bool {
+    let Some(ring) = handle.store().keys().get() else { return false };
+    let has_key = ring.keys().any(|key| key_id(key) == id) || fetch(handle, id).await.is_some();
+    if has_key {
+        copy_to_wan(handle).await;
+    }
+    has_key
+}
+
+async fn fetch(handle: &AgentHandle, id: u32) -> Option<()> {
+    // An agent that has not heard of enforcement yet would list the key to others.
+    if !is_private(handle) {
+        return None;
+    }
+    set_sharing(handle, true).await;
+    let texts = handle.store().run(&Caller::Anybody, FetchGossipKeys {}).await.ok()?.ok()?;
+    let mut keys = texts.iter().filter_map(|text| Key::new(&key_bytes(text).ok()?).ok());
+    let key = keys.find(|key| key_id(key) == id)?;
+    handle.node().change_own_keyring(KeyOp::Install(key)).await.ok()
+}
+
+/// Gives this server's WAN pool exactly the keys of its LAN pool.
+pub(crate) async fn copy_to_wan(handle: &AgentHandle) {
+    let Some(wan) = handle.datacenters() else { return };
+    let lan = handle.store().keys().clone();
+    let copy = move |node: &mut Node, now| {
+        let Some(new) = lan.get() else { return };
+        let all = node.keyring().into_iter().flat_map(|ring| ring.keys());
+        let old = Vec::from_iter(all.filter(|old| new.keys().all(|key| key != *old)).cloned());
+        // The first removals make room. The old primary key can go only after the switch, so some
+        // removals fail in each round.
+        for old in &old {
+            let _ = node.discard_key(now, old);
+        }
+        let installs = new.keys().cloned().map(Command::InstallKey);
+        for command in installs.chain(new.keys().next().cloned().map(Command::UseKey)) {
+            let _ = node.command(now, command);
+        }
+        for old in &old {
+            let _ = node.discard_key(now, old);
+        }
+    };
+    wan.node().changes().jobs().run(copy).await;
+}
