@@ -16,11 +16,13 @@
 //! - `scrape` fetches the metrics of other agents over the same connections.
 //! - `gauges` has the metrics about services and findings.
 //! - `wire` has the connections and their messages.
+//! - `clearance` decides who gets a whole report.
 //! - `routing` asks the kernel why a connection has failed.
 //! - `latest` shares results between callers.
 
 mod apart;
 mod arrival;
+mod clearance;
 mod facts;
 mod filters;
 mod gauges;
@@ -71,6 +73,7 @@ use crate::{
     servers::enroll::Pool,
 };
 pub use apart::report_left;
+pub use clearance::WholeReports;
 pub use facts::DoctorConfig;
 pub use filters::has_listener;
 pub use inquiry::inquire;
@@ -404,6 +407,9 @@ impl Doctor {
         let mut report = Report::clone(&report);
         limit(&mut report.notices);
         report.hidden_from_dns.truncate(MAX_SENT_ITEMS);
+        if !session.is_cleared {
+            report = report.outside();
+        }
         session.send(&report).await
     }
 }

@@ -10,6 +10,7 @@
 //! - `path` has the steps from a program to a service.
 //! - `reader` decides who may read a finding.
 //! - `repairs` turns observations into findings.
+//! - `outside` has the part of a report that any member may have.
 //! - `rebuild` corrects the findings of the other modules after `init -restore`.
 //! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
 //! - `settings` has the rules for changes that have not taken effect.
@@ -32,6 +33,7 @@ mod network;
 pub mod observation;
 #[doc(hidden)]
 pub mod obstacles;
+mod outside;
 #[doc(hidden)]
 pub mod path;
 mod reader;
@@ -81,6 +83,7 @@ const SYMPTOMS: [(&str, &str); 10] = [
 pub fn reminders(survey: &Survey) -> Vec<Finding> {
     [
         setup::reminders(survey),
+        outside::reminders(survey),
         repairs::observed(survey, Audience::Reminders),
         repairs::maintenance(&survey.view),
     ]

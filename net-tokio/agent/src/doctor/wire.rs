@@ -9,14 +9,15 @@ use quorate_catalog::doctor::{
     report::{Reach, shortened},
 };
 use quorate_certificates::tls::words;
-use quorate_core::{Label, NodeId};
+use quorate_core::{Label, NodeId, signed::Signature};
 use quorate_host::{clock::now_ms, net::TcpStream, random};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::routing::shortage;
+use super::{clearance, routing::shortage};
 use crate::{
     handle::AgentHandle,
+    keyring::is_private,
     pool::gossip::{DatagramCounter, TestSockets},
     rpc::{
         keys::Keys,
@@ -64,6 +65,9 @@ struct SessionRequest {
     /// The ID of a gossip key that the agent is to fetch, instead of sending its report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key: Option<u32>,
+    /// Whether the sender wants the whole report, and will answer a challenge for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_server: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,6 +75,9 @@ struct Greeting {
     /// The answering agent's clock in ms since 1970. `None` if it is not the agent that was asked
     /// for.
     clock_ms: Option<u64>,
+    /// A random number that a server must sign next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    challenge: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -100,6 +107,8 @@ pub(super) struct Session {
     pub(super) nonce: u64,
     pub(super) is_scrape: bool,
     pub(super) key: Option<u32>,
+    /// On an accepted connection: whether the other agent may have the whole report.
+    pub(super) is_cleared: bool,
 }
 
 impl Session {
@@ -209,6 +218,7 @@ impl Dialer {
     ) -> Result<(Session, (i64, i64)), OpenError> {
         let is_test = kind == SessionKind::DatagramTest;
         let is_scrape = kind == SessionKind::Metrics;
+        let is_server = kind == SessionKind::Report && self.handle.info.role.is_server();
         let key = if let SessionKind::FetchKey(id) = kind { Some(id) } else { None };
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
@@ -218,17 +228,20 @@ impl Dialer {
                 let (rd, wr) =
                     link::begin(plain, label, keys.as_ref(), Purpose::Everything, None).await?;
                 let nonce = random::u64().map_err(|_| Reach::Unknown)?;
-                let mut session = Session { rd, wr, nonce, is_scrape, key };
+                let mut session = Session { rd, wr, nonce, is_scrape, key, is_cleared: false };
                 let sent = now_ms();
-                session
-                    .send(&SessionRequest { to, nonce: is_test.then_some(nonce), is_scrape, key })
-                    .await?;
-                let Greeting { clock_ms } = session.receive(MAX_MESSAGE_BYTES).await?;
+                let nonce = is_test.then_some(nonce);
+                session.send(&SessionRequest { to, nonce, is_scrape, key, is_server }).await?;
+                let Greeting { clock_ms, challenge } = session.receive(MAX_MESSAGE_BYTES).await?;
                 let text = "another agent answers there".into();
                 let theirs =
                     clock_ms.ok_or(OpenError { reach: Reach::Stranger, text, shortage: None })?;
                 let ahead = |own: u64| theirs.wrapping_sub(own).cast_signed();
-                Ok((session, (ahead(now_ms()), ahead(sent))))
+                let bounds = (ahead(now_ms()), ahead(sent));
+                if let Some(challenge) = challenge {
+                    session.send(&clearance::sign(&own.handle, to, challenge).await).await?;
+                }
+                Ok((session, bounds))
             })
         };
         self.dial(addr, if is_test { ATTEMPTS } else { 2 * ATTEMPTS }, begin).await
@@ -256,17 +269,24 @@ impl Dialer {
         let plain = Connection::Plain(stream);
         let admit = |_, _| std::future::ready(Ok(()));
         let (rd, wr, ..) = link::answer(plain, &pools, Purpose::Everything, admit).await?;
-        let mut session = Session { rd, wr, nonce: 0, is_scrape: false, key: None };
-        let SessionRequest { to, nonce, is_scrape, key } =
+        let is_cleared = !is_private(&self.handle);
+        let mut session = Session { rd, wr, nonce: 0, is_scrape: false, key: None, is_cleared };
+        let SessionRequest { to, nonce, is_scrape, key, is_server } =
             session.receive(MAX_MESSAGE_BYTES).await?;
         session.is_scrape = is_scrape;
         session.key = key;
         if to != info.id {
-            session.send(&Greeting { clock_ms: None }).await?;
+            session.send(&Greeting { clock_ms: None, challenge: None }).await?;
             return Err(io::ErrorKind::NotFound.into());
         }
         let counter = nonce.map(|nonce| self.sockets.expect(nonce));
-        session.send(&Greeting { clock_ms: Some(now_ms()) }).await?;
+        let challenge = if is_server && !is_cleared { random::u64().ok() } else { None };
+        session.send(&Greeting { clock_ms: Some(now_ms()), challenge }).await?;
+        if let Some(challenge) = challenge
+            && let Some(answer) = session.receive::<Option<Signature>>(MAX_MESSAGE_BYTES).await?
+        {
+            session.is_cleared = clearance::verify(&self.handle, challenge, &answer).await;
+        }
         Ok((session, counter))
     }
 }

@@ -4,7 +4,9 @@ use store::access::{Access, Kind, Who, Whole};
 
 use super::{
     finding::Finding,
+    observation::Observation,
     repairs::{CALLER_UNIDENTIFIED, CLIENT_TOKEN, INTENTION_DENIES},
+    report::Report,
 };
 
 /// Somebody who asks for findings.
@@ -29,6 +31,22 @@ impl Reader<'_> {
     /// only for administrators of ACLs, so a result without them is still complete.
     pub fn is_addressed(&self, f: &Finding) -> bool {
         f.id != CLIENT_TOKEN || self.who.may_whole(Whole::Acl, Access::Read)
+    }
+
+    /// A report without the observations whose findings are not [meant](Self::is_addressed) for
+    /// this reader.
+    pub fn addressed_part(&self, report: &Report) -> Report {
+        let mut part = report.clone();
+        if !self.who.may_whole(Whole::Acl, Access::Read) {
+            part.notices.retain(|notice| {
+                !matches!(
+                    serde_json::from_str(&notice.detail),
+                    Ok(Observation::ClientTokenExpires { .. }
+                        | Observation::ClientTokenRefused { .. })
+                )
+            });
+        }
+        part
     }
 
     /// Whether the reader may read everything that a finding reveals.

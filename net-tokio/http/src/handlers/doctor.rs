@@ -7,11 +7,16 @@ use std::{
     time::Duration,
 };
 
-use quorate_agent::{doctor::inquire, servers::StoreError};
+use quorate_agent::{
+    doctor::{WholeReports, inquire},
+    servers::StoreError,
+};
 use quorate_catalog::{
     doctor::{
         CHECK_FAILING, Examination, Finding, Reader, Severity, diagnose_hosts, is_closed_to_all,
-        merge, own_connections, reminders, report::Survey, trace::trace,
+        merge, own_connections, reminders,
+        report::{Response, Survey},
+        trace::trace,
     },
     view::View,
 };
@@ -32,6 +37,8 @@ use crate::{
 
 /// Timeout for asking the leader for the enrolled hosts. `?quick` divides it by 8.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a server's survey on behalf of a client. `?quick` divides it by 8.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum length of the name in `/v1/quorate/path`.
 const MAX_NAME_BYTES: usize = 1024;
@@ -88,6 +95,36 @@ async fn hosts(server: &ServerState, call: &Call<'_>) -> Option<Vec<HostSummary>
     timeout(time, server.store().run(call.caller, ListHosts { node: None })).await.ok()?.ok()?.ok()
 }
 
+/// Asks a server for the reports of other agents, if the caller may see inside them.
+async fn whole_reports(server: &ServerState, call: &Call<'_>, who: &Who) -> WholeReports {
+    if !who.may_whole(Whole::Operator, Access::Read) {
+        return WholeReports::default();
+    }
+    let time = if call.query.has("quick") { REPORTS_TIMEOUT / 8 } else { REPORTS_TIMEOUT };
+    let query = ["quick", "cached"].into_iter().find(|name| call.query.has(name));
+    Box::pin(WholeReports::fetch(server, call.caller, query.unwrap_or_default(), time)).await
+}
+
+/// `GET /v1/quorate/doctor?reports`: the reports of the agents that the caller may see inside. A
+/// report can name any service, so the caller must be able to read them all.
+fn reports(survey: &Survey, call: &Call<'_>) -> Reply {
+    let who = call.permit.unobserved();
+    let reader = Reader { who: &who, own_node: None };
+    let reads_all = survey.view.services.listings().all(|service| {
+        [Kind::Service, Kind::Intention].iter().all(|k| who.may(*k, service.name(), Access::Read))
+    });
+    let mut shown = Vec::new();
+    for m in survey.view.members() {
+        if let Some(Response::Report(report, _)) = survey.responses.get(&m.record.id)
+            && reads_all
+            && reader.sees_inside(m.record.name.as_str())
+        {
+            shown.push((m.record.id, reader.addressed_part(report)));
+        }
+    }
+    call.reply(&shown)
+}
+
 /// `GET /v1/quorate/doctor`. With `?local`, a caller with `agent:write` gets the problems that
 /// concern this agent.
 pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
@@ -109,9 +146,11 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
             _ => doctor.survey().await,
         }
     };
-    let (survey, hosts) = tokio::join!(biased; survey, hosts(server, call));
-    let survey = survey.ok_or(ApiError::Stopped)?;
+    let whole = whole_reports(server, call, &who);
+    let (survey, hosts, whole) = tokio::join!(biased; survey, hosts(server, call), whole);
+    let survey = whole.complete(survey.ok_or(ApiError::Stopped)?);
     let work: Work = Arc::new(move |handle, _, call| match call.spend(cost(&survey.view)) {
+        true if call.query.has("reports") => Ok(reports(&survey, call)),
         true => diagnose(&survey, hosts.as_deref(), handle.info.name.as_str(), call),
         false => Ok(Reply::default()),
     });
@@ -156,7 +195,12 @@ pub(crate) async fn path(server: &ServerState, call: &Call<'_>) -> Result<Reply,
     let who = call.who().clone().unobserved();
     let may_examine = check(&who, &server.view(), server.info.name.as_str(), true).is_ok();
     let (survey, hosts) = match &server.config.doctor {
-        Some(doctor) if may_examine => tokio::join!(biased; doctor.survey(), hosts(server, call)),
+        Some(doctor) if may_examine => {
+            let whole = whole_reports(server, call, &who);
+            let (survey, hosts, whole) =
+                tokio::join!(biased; doctor.survey(), hosts(server, call), whole);
+            (survey.map(|survey| whole.complete(survey)), hosts)
+        }
         _ => (None, None),
     };
     let inquiry = inquire(server, &who, call.param).await.map_err(ApiError::internal)?;
