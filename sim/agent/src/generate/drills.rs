@@ -29,7 +29,17 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
         36 => (1, &["mesh", "invite"]),
         39 => (3, &["wan", "tls"]),
         40 => (3, &["invite", "enforced"]),
+        41 | 42 => (1, &["invite", "enforced"]),
         _ => (1, &[]),
+    }
+}
+
+/// The number of clients that a drill needs.
+const fn clients(drill: usize) -> usize {
+    match drill {
+        41 => 2,
+        42 => 3,
+        _ => 1,
     }
 }
 
@@ -61,7 +71,8 @@ pub fn generate_drills(seed: u64) -> Scenario {
         Step::new(at_ms, Kind::Drill, random.between(0, servers as u64) as usize, drill as i64)
     };
     let steps = [3000, 6000, 9000].into_iter().zip(drills).map(step).collect();
-    Scenario { servers, clients: 1, seed, features, steps }
+    let clients = clients(drills[0]);
+    Scenario { servers, clients, seed, features, steps }
 }
 
 /// Number of scenarios of [`generate_link_fault`].

@@ -39,6 +39,7 @@ mod links;
 mod members;
 mod mesh;
 mod secrets;
+mod serverless;
 mod servers;
 mod state;
 mod tools;
@@ -99,6 +100,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("server-change", changes::change_servers),
     ("wan-change", datacenters::change),
     ("dishonest-client", dishonest::overreach),
+    ("month-without-servers", serverless::last_a_month),
 ];
 
 impl World {
