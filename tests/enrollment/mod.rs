@@ -2,6 +2,7 @@
 
 mod dead_ends;
 mod enforcement;
+mod gossip_keys;
 pub(crate) mod hosts;
 pub(crate) mod joining;
 mod rejoining;

@@ -361,7 +361,7 @@ async fn follow_lan_keys(handle: AgentHandle) {
         let extra = BTreeSet::from_iter(extra.map(key_id));
         let is_exposed =
             || handle.access().with_book(|acls| !acls.revoked().key_holders(&extra).is_empty());
-        let is_outdated = if keyring::is_private(&handle) {
+        let is_outdated = if handle.store().enforces_hosts() {
             lan != own
         } else {
             lan.keys().all(|key| key.id() != own.primary()) || !extra.is_empty() && is_exposed()

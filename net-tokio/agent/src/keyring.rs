@@ -21,7 +21,7 @@ use crate::{
     rpc::message::{Asked, Replied},
     servers::StoreError,
 };
-pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement, is_private};
+pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement};
 
 /// The pools that an operation covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,9 +124,9 @@ pub async fn run(
         None => Vec::new(),
     };
     let wan = all.map(|all| all.node());
-    let is_private = is_private(handle);
-    delivery::set_sharing(handle, is_private).await;
-    if !is_private {
+    let is_enforced = handle.store().enforces_hosts();
+    delivery::set_sharing(handle, is_enforced).await;
+    if !is_enforced {
         return run_in(handle, caller, op, wan, others).await;
     }
     if let Some(reply) = delegate(handle, caller, op, scope).await? {
@@ -157,7 +157,7 @@ async fn delegate(
     let asked = request(caller, op, (scope == Scope::Lan).then_some(own));
     match op {
         _ if !handle.info.role.is_server() => {
-            handle.store().pass(caller, own, asked).await.map(Some)
+            handle.store().pass_to_own_server(caller, asked, None).await.map(Some)
         }
         KeyOp::Install(_) => handle.store().pass_to_leader(caller, asked).await,
         KeyOp::List | KeyOp::Use(_) | KeyOp::Remove(_) => Ok(None),

@@ -17,7 +17,6 @@ use tokio::time::timeout;
 
 use crate::{
     handle::AgentHandle,
-    keyring::is_private,
     rpc::message::{Asked, Replied},
 };
 
@@ -55,12 +54,12 @@ impl WholeReports {
     /// Asks a server for the reports that `caller` may read, if this agent does not get them by
     /// itself. `query` has further parameters of `/v1/quorate/doctor`.
     pub async fn fetch(handle: &AgentHandle, caller: &Caller, query: &str, time: Duration) -> Self {
-        if handle.info.role.is_server() || !is_private(handle) {
+        if !handle.is_confined() {
             return Self::default();
         }
         let target = format!("/v1/quorate/doctor?reports&{query}");
         let asked = Asked::http_as(caller, "GET".into(), target, Bytes::new());
-        let passed = handle.store().pass(caller, handle.info.label.as_str(), asked);
+        let passed = handle.store().pass_to_own_server(caller, asked, None);
         // After a failure, the diagnosis says which reports are incomplete.
         let Ok(Ok(Replied::Http { status: 200, body, .. })) = timeout(time, passed).await else {
             return Self::default();

@@ -17,7 +17,6 @@ use tokio::{task::JoinSet, time::timeout};
 use super::{clearance, routing::shortage};
 use crate::{
     handle::AgentHandle,
-    keyring::is_private,
     pool::gossip::{DatagramCounter, TestSockets},
     rpc::{
         keys::Keys,
@@ -269,7 +268,7 @@ impl Dialer {
         let plain = Connection::Plain(stream);
         let admit = |_, _| std::future::ready(Ok(()));
         let (rd, wr, ..) = link::answer(plain, &pools, Purpose::Everything, admit).await?;
-        let is_cleared = !is_private(&self.handle);
+        let is_cleared = !self.handle.store().enforces_hosts();
         let mut session = Session { rd, wr, nonce: 0, is_scrape: false, key: None, is_cleared };
         let SessionRequest { to, nonce, is_scrape, key, is_server } =
             session.receive(MAX_MESSAGE_BYTES).await?;

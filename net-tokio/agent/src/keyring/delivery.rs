@@ -26,23 +26,18 @@ use crate::{handle::AgentHandle, servers::enroll::Pool};
 const MAX_FETCHING: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether gossip must not carry keys.
-pub(crate) fn is_private(handle: &AgentHandle) -> bool {
-    handle.access().with_book(|acls| acls.is_on() && acls.enforces_hosts())
-}
-
 /// Lets the gossip nodes conceal their keys for as long as the cluster enforces host policies.
 pub(crate) async fn follow_enforcement(handle: AgentHandle) {
     loop {
-        set_sharing(&handle, is_private(&handle)).await;
+        set_sharing(&handle, handle.store().enforces_hosts()).await;
         sleep(POLL_INTERVAL).await;
     }
 }
 
-pub(super) async fn set_sharing(handle: &AgentHandle, is_private: bool) {
+pub(super) async fn set_sharing(handle: &AgentHandle, is_enforced: bool) {
     let wan = handle.datacenters().map(|wan| (wan.node(), KeySharing::Fixed));
     for (pool, private) in [(handle.node(), KeySharing::Concealed)].into_iter().chain(wan) {
-        let sharing = if is_private { private } else { KeySharing::Open };
+        let sharing = if is_enforced { private } else { KeySharing::Open };
         pool.changes().jobs().run(move |node, _| node.set_key_sharing(sharing)).await;
     }
 }
@@ -131,7 +126,7 @@ pub(crate) async fn answer_prompt(handle: &AgentHandle, id: u32) -> bool {
 
 async fn fetch(handle: &AgentHandle, id: u32) -> Option<()> {
     // An agent that has not heard of enforcement yet would list the key to others.
-    if !is_private(handle) {
+    if !handle.store().enforces_hosts() {
         return None;
     }
     set_sharing(handle, true).await;

@@ -100,9 +100,11 @@ pub(crate) async fn run(
     };
     let is_lan_only = call.query.has("dc") || call.query.has("datacenter") || is_local(verb, call)?;
     // A client agent forwards to a server, because only servers know the other datacenters. If no
-    // server answers, the operation covers only the LAN pool, or fails under enforcement.
+    // server answers, the operation covers only the LAN pool. Under enforcement, `keyring::run`
+    // always asks a server.
     if !is_lan_only
         && !handle.info.role.is_server()
+        && !handle.is_confined()
         && let Ok(reply) = ask_server(handle, verb, call).await
     {
         return Ok(reply);

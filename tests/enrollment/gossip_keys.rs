@@ -1,0 +1,93 @@
+//! Changes of the gossip key under enforcement, where gossip does not carry keys.
+
+use std::fs;
+
+use net_tokio::certificates::tls::{Authority, new_key};
+use serde_json::json;
+
+use crate::{
+    enrollment::{
+        hosts::{SOON, secret},
+        joining::Host,
+    },
+    support::{Agent, Lab, eventually, lab},
+};
+
+const LAN: &str = "serf/local.keyring";
+const WAN: &str = "wan/serf/local.keyring";
+
+fn keys(host: &Host<'_>, file: &str) -> Vec<String> {
+    serde_json::from_slice(&fs::read(host.dir.join("data").join(file)).unwrap()).unwrap()
+}
+
+#[test]
+fn a_key_is_replaced_step_by_step_at_any_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _agents = [s1.set_up("init"), s2.set_up(&s1.invite("-server")), c1.set_up(&s1.invite(""))];
+    s1.ok("hosts -enforce -yes");
+    let token = secret(&s1, "management");
+    for at in [&s2, &c1] {
+        let old = keys(at, LAN).remove(0);
+        let new = at.ok("keygen");
+        at.ok(&format!("keyring -token={token} -install={new}"));
+        let listed = at.ok(&format!("keyring -token={token} -list -local-only"));
+        assert!(listed.contains(&format!("{new} [3/3]")) && !listed.contains("WAN"), "{listed}");
+        at.fails(&format!("keyring -token={token} -remove={old}"), "still encrypts with this key");
+        at.ok(&format!("keyring -token={token} -use={new}"));
+        at.ok(&format!("keyring -token={token} -remove={old}"));
+        for (host, file) in [(&s1, LAN), (&s1, WAN), (&s2, LAN), (&s2, WAN), (&c1, LAN)] {
+            eventually("it has only the new key", SOON, || keys(host, file) == [new.as_str()]);
+        }
+    }
+}
+
+/// Starts a server of `dc2` on the host `far`, with a certificate from the agent CA of `near`.
+fn federate(lab: &Lab, near: &Host<'_>, far: &Host<'_>) -> Agent {
+    let settings = fs::read_to_string(near.file("cluster.hcl")).unwrap();
+    let parts = Vec::from_iter(settings.split("END_OF_PEM"));
+    let ca = Authority::read(parts[1], parts[3]).unwrap();
+    let key = new_key().unwrap();
+    let name = "server.dc2.consul";
+    let certificate = ca.sign(&key, vec![name.into()], name, 100 * SOON).unwrap();
+    let settings = json!({
+        "node_name": "far", "datacenter": "dc2", "server": true, "bootstrap_expect": 1,
+        "bind_addr": "127.0.0.21", "retry_join_wan": ["127.0.0.11"],
+        "data_dir": far.dir.join("data"), "encrypt": keys(near, LAN)[0],
+        "ca_file": near.file("cluster/ca.pem"),
+        "cert_file": lab.write("far.pem", &certificate),
+        "key_file": lab.write("far-key.pem", &key.serialize_pem()),
+        "verify_incoming_rpc": true, "verify_server_hostname": true,
+    });
+    fs::create_dir_all(far.file("")).unwrap();
+    fs::write(far.file("server.json"), settings.to_string()).unwrap();
+    far.start()
+}
+
+#[test]
+fn another_datacenter_gets_the_new_key_and_a_made_up_one_does_not() {
+    let Some(lab) = lab!() else { return };
+    let [s1, far] = [("s1", 11), ("far", 21)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _near = s1.set_up("init");
+    s1.ok("hosts -enforce -yes");
+    let mut other = federate(&lab, &s1, &far);
+    s1.ok("kv put -datacenter=dc2 a b");
+    let old = keys(&s1, LAN).remove(0);
+    let spec = lab.agent("made-up", "127.0.0.31").server().arg("-datacenter=dc9");
+    let spec = spec.arg(format!("-encrypt={old}")).arg("-retry-join-wan=127.0.0.11");
+    let _made_up = spec.start();
+    eventually("it has joined", SOON, || s1.ok("members -wan").contains("made-up.dc9"));
+
+    s1.ok("keyring -rotate");
+    let new = keys(&s1, LAN);
+    assert!(new.len() == 1 && new[0] != old);
+    for (host, file) in [(&s1, WAN), (&far, LAN), (&far, WAN)] {
+        eventually("it has only the new key", SOON, || keys(host, file) == new);
+    }
+    assert!(!fs::read_to_string(spec.data().join(WAN)).unwrap().contains(&new[0]));
+    assert_eq!(s1.ok("kv get -datacenter=dc2 a"), "b");
+
+    other.kill();
+    s1.fails("keyring -rotate", "dc2");
+    assert_eq!(keys(&s1, LAN)[0], new[0], "no datacenter is left behind");
+}
