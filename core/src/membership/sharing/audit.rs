@@ -121,7 +121,8 @@ impl Sharing {
         self.audits.completed = self.audits.completed.saturating_add(1);
         if self.audits.completed >= GRACE_AUDITS {
             // Only a server can sign a shared record, so those wait while the servers are down.
-            self.audits.overdue = if s.is_with_server { Overdue::All } else { Overdue::OfAgents };
+            let has_server = s.is_with_server || members.me().role.is_server();
+            self.audits.overdue = if has_server { Overdue::All } else { Overdue::OfAgents };
             self.audits.reviewed = None;
             self.review(cx, members);
         }
