@@ -7,7 +7,7 @@
 //! clock.
 //!
 //! In an enforcing cluster only servers write them, and sign each version with the authority's key.
-//! A server never signs what it merely hears, because it may not know yet that the cluster enforces.
+//! A server signs only what it is told to, because it may not know yet that the cluster enforces.
 
 use alloc::{collections::VecDeque, vec};
 use core::{
@@ -24,7 +24,7 @@ use super::{
     signature::Content,
     total_size,
 };
-use crate::{bounded::BoundedVec, identity::NodeId, time::Instant};
+use crate::{bounded::BoundedVec, identity::NodeId, signed::SecretKey, time::Instant};
 
 /// Number of tombstones of shared records that are kept for good. If more records are removed while
 /// an agent is partitioned away, that agent brings the oldest of them back when it returns.
@@ -102,6 +102,11 @@ impl SharedRecord {
     fn top(&self) -> Top {
         Top::of(self.number, &[(self.key.clone(), self.body.clone())])
     }
+}
+
+fn prove(authority: &SecretKey, content: Content) -> Proof {
+    let signature = content.sign(authority, &authority.public());
+    Proof::new(content, signature)
 }
 
 impl Catalog {
@@ -195,9 +200,7 @@ impl Catalog {
             self.forget(owner);
         }
         let proof = secret.map(|secret| {
-            let content = Content::new(owner, top, RecordRef::written(&entry).as_slice());
-            let signature = content.sign(secret, &secret.public());
-            Proof::new(content, signature)
+            prove(secret, Content::new(owner, top, RecordRef::written(&entry).as_slice()))
         });
         let last = self.top(owner);
         let is_stored = top == last && self.stored(owner, &entry.0) == entry.1.as_ref();
@@ -208,6 +211,19 @@ impl Catalog {
             self.attach(owner, proof);
         }
         Some(self.announcement(owner, last.number))
+    }
+
+    /// Signs the tombstone that a client has left under `owner` while that was still allowed.
+    /// Returns whether it has.
+    pub(crate) fn sign_tombstone(&mut self, settings: Settings<'_>, owner: NodeId) -> bool {
+        let Some(secret) = settings.authority_secret() else { return false };
+        let top = self.top(owner);
+        let is_tombstone = is_shared(owner) && self.sets.get(&owner).is_some_and(|s| s.len() == 0);
+        if !is_tombstone || self.is_signed(owner) || self.is_enforced() || !settings.may_sign(top) {
+            return false;
+        }
+        self.attach(owner, prove(secret, Content::new(owner, top, &[])));
+        true
     }
 
     /// Whether the catalog can take all of these shared records within its size `limit`.

@@ -91,6 +91,18 @@ impl Node {
         self.finish();
     }
 
+    /// Before enforcement, signs the tombstones of shared records among these owners. Otherwise an
+    /// earlier version with a signature would replace them once enforcement is on.
+    pub fn sign_tombstones(&mut self, now: Instant, owners: &[NodeId]) {
+        self.cx.now = now;
+        for owner in owners {
+            if self.sharing.catalog.sign_tombstone(settings(&self.cx), *owner) {
+                self.sharing.announce_top(&mut self.cx, *owner);
+            }
+        }
+        self.finish();
+    }
+
     /// Merges shared records from a server's [`Catalog::signed`], with the same checks as gossip.
     pub fn merge_signed(&mut self, now: Instant, records: Vec<Records>) {
         self.cx.now = now;

@@ -387,6 +387,22 @@ fn unsigned_shared_records_stay_while_no_server_could_sign_them() {
     assert_eq!(catalog(&w, 2).find(shared_owner(&printer.0), &printer.0), printer.1);
 }
 
+#[test]
+fn a_removal_by_a_client_outlasts_the_switch_once_a_server_has_signed_it() {
+    let mut w = cluster(false);
+    let (key, body) = entry(RecordKind::NODE, "printer", &1);
+    w.command(0, Command::SetShared { entries: vec![(key.clone(), body)] }).unwrap();
+    w.run(secs(1));
+    let written = catalog(&w, 3).signed(&key).unwrap();
+    w.command(1, Command::SetShared { entries: vec![(key.clone(), None)] }).unwrap();
+    w.run(secs(1));
+    w.hosts[0].node.sign_tombstones(w.now, &[shared_owner(&key)]);
+    w.run(secs(1));
+    verify_all(&mut w, &verifier(true));
+    gossip(&mut w, &written);
+    assert_eq!(catalog(&w, 2).shared(key.clone()), SharedRecord { key, number: 2, body: None });
+}
+
 fn restored(bytes: &[u8], i: usize, verifier: Verifier) -> Node {
     let mut decoder = CatalogDecoder::default();
     decoder.push(bytes);
