@@ -146,7 +146,7 @@ impl Catalog {
         self.own.grants.replace(grants) != self.own.grants
     }
 
-    /// Decides which credential and grants this agent publishes. Others would refuse all its records
+    /// Chooses the credential and grants to publish. Others would refuse all its records
     /// because of one grant of another authority, so such grants are left out.
     pub(crate) fn renew_permits(&mut self, settings: Settings<'_>) {
         self.own.permits = settings.signer.map(|signer| {

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Until a cluster enforces signatures, any member can drive the change number of any records to
-/// its maximum, which no later change could beat. Higher numbers than this are not signed meanwhile.
+/// its maximum, which no later change could beat. Numbers above this are not signed meanwhile.
 pub(super) const MAX_UNCHECKED_NUMBER: u64 = 1 << 63;
 
 /// The settings of the node that decide what the catalog accepts and signs.
@@ -148,7 +148,7 @@ impl Catalog {
         self.proofs.withheld.iter().flat_map(|(owner, all)| all.iter().map(|key| (*owner, key)))
     }
 
-    /// Like [`Catalog::digest`], but it also differs between agents that withhold different records.
+    /// Like [`Catalog::digest`], but it also covers which records are withheld.
     pub const fn visible_digest(&self) -> u64 {
         self.digest().wrapping_add(self.proofs.withheld_digest)
     }

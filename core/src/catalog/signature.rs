@@ -124,7 +124,7 @@ impl Content {
     }
 }
 
-/// Signs `all` records of an owner, which must be sorted by key. Returns the entry that goes last in
+/// Signs `all` records of an owner, sorted by key. Returns the entry that goes last in
 /// the [`Records`](super::Records) message. A node does that by itself, so this is for simulations.
 #[doc(hidden)]
 pub fn sign(

@@ -1,7 +1,7 @@
 //! Checks received records before they are stored, and stored ones when the verifier has changed.
 //!
 //! An enforcing catalog stores whatever is authentic, not revoked and within the quota. Of that, it
-//! withholds from lookups what the owner may not announce. So agents agree on their digests whatever
+//! withholds from lookups what the owner may not announce. So digests agree whatever
 //! a host announces, and one forbidden service does not stop the health updates of the others.
 
 use alloc::vec::Vec;

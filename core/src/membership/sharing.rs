@@ -94,7 +94,7 @@ const EXPECT_VERSION: u8 = 4;
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The part of `PATIENCE` that the new records of one owner restore.
 const PATIENCE_PER_OWNER: Duration = Duration::from_millis(100);
-/// A server that signs refuses further comparisons while it has this many catalog streams. When many
+/// A signing server refuses further comparisons while it has this many catalog streams. When many
 /// agents start at once, the rest then get the catalog from each other.
 const MAX_SERVED: usize = 16;
 
