@@ -77,14 +77,15 @@ pub use crate::state::own::HOSTS;
 #[doc(hidden)]
 pub use ca::WITH_PRIVATE_KEY;
 pub use config::check_entry;
+pub(crate) use hosts::{
+    bind::amend,
+    old_restores::remember_hosts,
+    upkeep::{forget_excess, is_removed_server, keep_revoked},
+};
 pub use hosts::{
     encoding::EnrolledHost,
     identify::HostRequest,
     invitation::{InvitationTerms, check_name},
-};
-pub(crate) use hosts::{
-    old_restores::remember_hosts,
-    upkeep::{forget_excess, is_removed_server, keep_revoked},
 };
 #[doc(hidden)]
 pub use journal::read::journal_page;

@@ -12,12 +12,14 @@
 //! - `journal` names the authors of writes, and holds the watchers of the journal of changes.
 //! - `deduplicate` has writes that an agent sends again.
 //! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
+//! - `amendments` finds the hosts whose credentials no longer match the ACLs.
 //! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
 //! - `request` has the requests and their answers.
 //! - `members` has what gossip says about the servers, and why there may be no leader.
 
 mod access;
 mod acl_changes;
+pub(crate) mod amendments;
 mod answer_size;
 mod backlog;
 mod clients;

@@ -264,7 +264,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         servers.extend(known.into_iter().filter(|addr| !configured.contains(addr)));
         cluster = if hears_server(&view) { lead::cluster(&view) } else { None };
         drop(view);
-        let candidate = Candidate { host: host.clone(), installation: None, cluster, agent };
+        let candidate =
+            Candidate { host: host.clone(), installation: None, cluster, agent, signs: true };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
         let refusal = match answer {
             Err(Rejection::Removed(_)) => Standing::Removed,

@@ -8,6 +8,7 @@ mod hosts;
 mod label;
 pub(super) mod preview;
 mod rights_cache;
+mod signed;
 
 use std::{
     collections::BTreeMap,
@@ -17,6 +18,7 @@ use std::{
 use siphasher::sip::SipHasher13;
 
 use super::{
+    bindings::{self, BoundHost},
     caller::NOBODY,
     enforcement,
     records::{ANONYMOUS, MANAGEMENT, Policy, Role, Switch, Token, hash},
@@ -55,6 +57,10 @@ pub struct AclState {
     /// into `tokens`.
     revoked: Revocations,
     enforcement: Option<enforcement::Settings>,
+    /// The bindings of hosts, by the keys of their records. Agents have only the amended ones.
+    bindings: BTreeMap<String, BoundHost>,
+    /// Counts the changes of `revoked`, `enforcement` and `bindings`.
+    trust_version: u64,
     /// The accessor ID of each token, by the hash of its secret.
     secrets: BTreeMap<String, String>,
     policies: BTreeMap<String, (Rules, Policy)>,
@@ -146,6 +152,7 @@ impl AclState {
             connects: self.connects,
             expired: self.expired.of(|id| self.has_token(id)),
             version: self.version + 1,
+            trust_version: self.trust_version + 1,
             ..Self::new(datacenter)
         };
     }
@@ -177,11 +184,17 @@ impl AclState {
     /// deletes the record.
     pub fn set(&mut self, key: &str, value: &[u8]) {
         if let Some(accessor) = key.strip_prefix(revocations::PREFIX) {
+            self.trust_version += 1;
             return self.revoked.set(accessor, from_json(value));
         }
         if key == enforcement::PREFIX {
+            self.trust_version += 1;
             self.enforcement = from_json(value);
             return;
+        }
+        if bindings::is_holder(key) && (!value.is_empty() || self.bindings.contains_key(key)) {
+            self.trust_version += 1;
+            replace(&mut self.bindings, key, from_json(value));
         }
         let Some((kind, id)) = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split_once('/'))
         else {
@@ -304,6 +317,7 @@ impl AclState {
         all.extend(self.addresses.all().iter().map(|(id, address)| entry("address", id, address)));
         all.extend(self.configs.iter().map(|(id, config)| entry("config", id, config)));
         all.extend(self.revoked.entries());
+        all.extend(self.bindings.iter().map(|(key, host)| (key.clone(), to_json(host))));
         all.extend(self.enforcement.map(|set| (enforcement::PREFIX.to_owned(), to_json(&set))));
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));

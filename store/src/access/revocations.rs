@@ -123,6 +123,12 @@ impl Revocations {
         self.by_hash.keys().filter_map(|hash| tag(hash))
     }
 
+    /// The [tags](host_tag) of the hosts that must leave the gossip pool.
+    pub(super) fn removed_tags(&self) -> impl Iterator<Item = u64> {
+        let removed = self.by_accessor.values().filter(|one| one.reason == Reason::Removed);
+        removed.filter_map(|one| tag(&one.hash))
+    }
+
     pub(super) fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> {
         self.by_accessor.iter().map(|(id, one)| (format!("{PREFIX}{id}"), to_json(one)))
     }

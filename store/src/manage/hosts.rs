@@ -10,6 +10,8 @@
 //! - `apply` turns an admitted enrollment into writes.
 //! - `admit` chooses the transition for an applicant, and checks its invitation.
 //! - `remove` revokes a host.
+//! - `bind` decides on the node ID and the services in a host's credential.
+//! - `issue` signs credentials and grants.
 //! - `alias` finds the host of a member that runs under another name.
 //! - `server_report` keeps the record of a server equal to what that server reports.
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
@@ -29,12 +31,14 @@
 mod admit;
 pub(super) mod alias;
 mod apply;
+pub(super) mod bind;
 mod credentials;
 pub(super) mod encoding;
 pub(super) mod enforcement;
 pub(super) mod guards;
 pub(super) mod identify;
 pub(super) mod invitation;
+pub(super) mod issue;
 pub(super) mod key_rotation;
 pub(super) mod old_restores;
 mod policy;

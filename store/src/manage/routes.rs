@@ -48,7 +48,9 @@ pub use super::{
     ca::Certificate,
     external::Binary,
     hosts::{
+        bind::Rivals,
         encoding::proof_of,
+        issue::{Approval, CredentialRequest, Issued, authority_of, self_issue},
         key_rotation::{Eviction, Rotation, RotationLease},
         server_report::ServerReport,
         summary::HostSummary,
@@ -283,6 +285,10 @@ routes! {
     ConfirmServer { report: ServerReport as json } -> bool, Servers =
     PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
         |cx, r| hosts::server_report::confirm(cx, r, report), "";
+    /// Binds a host to its node ID and its grants. Returns what a server may sign for it.
+    BindHost { host: (CredentialRequest, Rivals) as json } -> Approval, Servers =
+    PUT "/v1/quorate/binding" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| hosts::bind::bind(cx, &host.0, &host.1), "";
     /// Notes that the agent `member` runs with the caller's host token under another name.
     ReportAlias { member: NodeId as json } -> bool, Agents =
     PUT "/v1/quorate/alias" Token, Changes, Stays, Cluster, Here =>

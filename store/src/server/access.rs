@@ -234,6 +234,7 @@ impl<C> Server<C> {
         }
         self.learn();
         self.remove_revoked_servers();
+        self.amend_bindings();
         let mut ops = self.upkeep();
         ops.extend(self.first_entries());
         ops.extend(self.keep_revoked());
@@ -252,6 +253,14 @@ impl<C> Server<C> {
         {
             self.report(Event::Outdated(outdated));
         }
+    }
+
+    /// Makes the credentials of hosts follow the ACLs. It has a log entry of its own, because a
+    /// host's concurrent request makes the whole entry fail.
+    fn amend_bindings(&mut self) {
+        let Lifecycle::Running(replica) = &mut self.lifecycle else { return };
+        let ops = self.ledger.bindings.run(replica.state(), &self.ledger.acls, self.clock);
+        replica.write_own(ops);
     }
 
     /// Called before a snapshot restore. While a server has version 0.6 or older, a restore

@@ -8,13 +8,14 @@ use std::{
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
+use super::amendments::BindingReview;
 use crate::{
-    access::{AclState, INDEX_BITS, enforcement, records::for_agents, revocations},
+    access::{AclState, INDEX_BITS, bindings, enforcement, records::for_agents, revocations},
     encoding::encode,
     replica::LogId,
     state::{
         Answer, Changes, Entry, Key, State, floor,
-        own::{ACL_PREFIX, SWITCH, key},
+        own::{ACL_PREFIX, LAPSED_TOKENS, SWITCH, key},
     },
 };
 
@@ -24,7 +25,8 @@ const MAX_CHANGES: usize = 8192;
 const VISITS_PER_RECORD: usize = 8;
 
 /// The key prefixes of the records that agents replicate.
-pub(super) const PREFIXES: [&str; 3] = [ACL_PREFIX, revocations::PREFIX, enforcement::PREFIX];
+pub(super) const PREFIXES: [&str; 4] =
+    [ACL_PREFIX, revocations::PREFIX, enforcement::PREFIX, LAPSED_TOKENS];
 
 fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
     PREFIXES.into_iter().flat_map(|prefix| state.own().tree(prefix))
@@ -42,6 +44,7 @@ pub(super) struct AclChangeLog {
     /// The value of `index` when the leader last found that no revocation of a host token needed
     /// repair. It skips that search until `index` changes.
     pub(super) revocations_checked: u64,
+    pub(super) bindings: BindingReview,
     /// The log index of the last change to a record that agents replicate.
     pub(super) index: u64,
     /// A random number that distinguishes this Raft log from a lost one with the same [`LogId`]. 0
@@ -101,6 +104,7 @@ impl AclChangeLog {
         for key in changes.own.iter().filter(|key| PREFIXES.iter().any(|p| key.starts_with(p))) {
             let value = state.own().get(key).map(|entry| &entry.value[..]);
             self.acls.set(key, value.unwrap_or_default());
+            self.bindings.note(key);
             self.index = self.index.max(state.own().index_of(key));
             self.latest.push_back((self.index, key.clone()));
         }
@@ -149,6 +153,7 @@ fn records<'a>(
     let records = keys.into_iter().map(|key| {
         let accessor = |secret: &str| tokens().accessor(secret).map(str::to_owned);
         let value = state.own().get(key).map(|entry| match key.starts_with(ACL_PREFIX) {
+            _ if bindings::is_holder(key) => bindings::for_agents(&entry.value),
             true => for_agents(key, entry, accessor),
             false => entry.value.to_vec(),
         });

@@ -268,7 +268,7 @@ impl Contact {
         let trusted = trusted.map_err(|e| Rejection::Other(EnrollError::Refused(e.to_string())))?;
         let name = format!("server.{datacenter}.{domain}");
         let (host, installation) = (host.clone(), installation.cloned());
-        let candidate = Candidate { host, installation, cluster: None, agent: None };
+        let candidate = Candidate { host, installation, cluster: None, agent: None, signs: true };
         request_grant((&trusted, &name), &self.servers, candidate).await
     }
 }

@@ -11,7 +11,10 @@ use quorate_base::transport::Duplex;
 use quorate_certificates::succession::Endorsement;
 use quorate_core::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use store::manage::HostRequest;
+use store::manage::{
+    HostRequest,
+    ops::{Binary, CredentialRequest, Issued},
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::link::invalid;
@@ -38,6 +41,8 @@ pub(crate) enum EnrollRequest {
     Successors,
     /// Asks for the endorsements before this many latest ones. Version 0.6 closes the connection.
     EarlierSuccessors(usize),
+    /// Asks for the host's credential and grants. Version 0.6 closes the connection.
+    Credential(Box<CredentialRequest>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +57,9 @@ pub(crate) struct Candidate {
     /// The node ID of a running agent. Version 0.5.0 ignores it, too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) agent: Option<NodeId>,
+    /// Whether the host's version signs its gossip, unlike version 0.6.
+    #[serde(default)]
+    pub(crate) signs: bool,
 }
 
 /// What `join` finds on a host that is set up.
@@ -77,6 +85,7 @@ pub(crate) enum EnrollResponse {
     Granted(Admission),
     /// The endorsements of the agent CAs, oldest first.
     Successors(Vec<Endorsement>),
+    Issued(Box<Binary<Issued>>),
     /// An HTTP status, and the reason.
     Failed(u16, String),
 }

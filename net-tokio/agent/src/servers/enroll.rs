@@ -1,6 +1,7 @@
 //! The server's side of enrollment.
 
 mod evidence;
+mod issue;
 mod records;
 
 use std::{
@@ -23,7 +24,7 @@ use store::{
     access::Caller,
     manage::{
         EnrolledHost, HostRequest, Manage,
-        ops::{ConfirmServer, EnrollHost, FindHost, Refusal, ServerReport, proof_of},
+        ops::{Binary, ConfirmServer, EnrollHost, FindHost, Refusal, ServerReport, proof_of},
     },
     server::{Request, Response},
     state::{Command, Entry},
@@ -239,7 +240,7 @@ impl Store {
 
     async fn admit(
         &self,
-        Candidate { host, installation, cluster, agent }: Candidate,
+        Candidate { host, installation, cluster, agent, signs }: Candidate,
         from: SocketAddr,
     ) -> EnrollResponse {
         // The servers from before and after `init -restore` share the CA and the tokens. Only
@@ -247,6 +248,11 @@ impl Store {
         let own = lead::cluster(&self.view.load());
         if cluster.zip(own).is_some_and(|(theirs, own)| theirs != own) {
             return EnrollResponse::Failed(503, "it belongs to another Raft cluster".into());
+        }
+        if !signs && self.with_acls(|acls| acls.enforces_hosts()) {
+            let why = "this cluster enforces host policies, which needs a newer version; upgrade \
+                       this host, or run 'quorate hosts -enforce=false' on a server";
+            return EnrollResponse::Failed(403, why.into());
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
         let answer = self.enroll_from(&Caller::Anybody, &host, installation, agent).await;
@@ -300,6 +306,10 @@ impl Store {
                 None => EnrollResponse::Failed(500, "its CA is not valid; see its log".into()),
             },
             EnrollRequest::Enroll(candidate) => self.admit(*candidate, from).await,
+            EnrollRequest::Credential(request) => match self.issue(*request, from.ip()).await {
+                Ok(issued) => EnrollResponse::Issued(Box::new(Binary(issued))),
+                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
+            },
             EnrollRequest::Successors => EnrollResponse::Successors(self.endorsements(0).await),
             EnrollRequest::EarlierSuccessors(skipped) => {
                 EnrollResponse::Successors(self.endorsements(skipped).await)

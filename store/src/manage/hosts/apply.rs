@@ -14,6 +14,7 @@ use super::{
 use crate::{
     access::{
         Rules,
+        bindings::Binding,
         records::hash,
         revocations::{self, Reason},
     },
@@ -46,6 +47,7 @@ pub(super) fn apply(
         node_id: own_record.and_then(|own| own.node_id.clone()),
         cluster: own_record.and_then(|own| own.cluster.clone()),
         protocol: own_record.and_then(|own| own.protocol),
+        binding: inherited_binding(name, identity, evidence),
         ..new_record(cx, request, name, identity, evidence)?
     };
     let inherited = inherited_policy(cx, name, identity);
@@ -125,6 +127,27 @@ fn inherited_policy(
         None => source.lapsed.iter().map(|(_, note)| note.restrictions.as_str()).collect(),
     };
     FormerPolicy { node, rules: Rules::parse(&restrictions).unwrap_or_default(), is_whole: false }
+}
+
+/// The binding that the same machine has had. A host with new secrets keeps the grants of other
+/// tokens, which may be gone. An expired host that returns also still has its old credentials.
+fn inherited_binding(
+    name: &Registration<'_>,
+    identity: &Identity<'_>,
+    evidence: &Evidence,
+) -> Option<Binding> {
+    let (accessor, binding) = if let Some(token) = &identity.proven {
+        (&token.accessor, identity.abandoned().unwrap_or(name).record.binding.as_ref()?)
+    } else {
+        let own = name.lapsed.iter().filter(|(_, note)| evidence.reuses(note));
+        let bound = own.filter_map(|(accessor, note)| Some((accessor, note.binding.as_ref()?)));
+        bound.max_by_key(|(_, binding)| binding.serial)?
+    };
+    let mut binding = binding.clone();
+    binding.grants.retain(|_, grantor| grantor != accessor);
+    binding.serial = binding.serial.saturating_add(1);
+    binding.is_amended = true;
+    Some(binding)
 }
 
 /// The operations that write the policy, the tokens and the record of `host`.

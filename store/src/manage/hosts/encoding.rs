@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 pub(super) use crate::state::own::LAPSED_TOKENS as LAPSED;
 use crate::{
     access::{
+        bindings::Binding,
         records::hash,
         revocations::{self, Revocation},
     },
@@ -64,6 +65,9 @@ pub struct EnrolledHost {
     /// therefore could not revoke.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rival: Option<String>,
+    /// What the host's credential and grants say, once its agent has asked for them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) binding: Option<Binding>,
 }
 
 impl EnrolledHost {
@@ -123,6 +127,9 @@ pub(super) struct LapsedToken {
     pub(super) restrictions: String,
     /// The revocation to store if the host gets new secrets.
     pub(super) revocation: Revocation,
+    /// The binding of an expired host. Without it, its outdated credentials would count again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) binding: Option<Binding>,
 }
 
 /// The operations that store a revocation, and its copy for snapshots.

@@ -31,6 +31,7 @@ pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
                 services: host.services(acls),
                 restrictions: restrictions.unwrap_or_default(),
                 revocation: host.revocation(state, acls, id, host.reason_for_renewal()),
+                binding: None,
             };
             ops.push(set(lapsed_key(&host.node, id), to_json(&note)));
         }

@@ -1,7 +1,9 @@
 //! Reads what the cluster has stored about hosts.
 
 use super::{
-    encoding::{EnrolledHost, LAPSED, LapsedToken, lapsed_key, record_key, save_revocation},
+    encoding::{
+        EnrolledHost, LAPSED, LapsedToken, lapsed_key, proof_of, record_key, save_revocation,
+    },
     key_rotation::Rotation,
 };
 use crate::{
@@ -12,7 +14,7 @@ use crate::{
     },
     manage::request::{PlanContext, content, delete},
     state::{
-        Entry, Op, State,
+        AGENT_CAS, Entry, Op, State,
         own::{HOSTS, key},
     },
 };
@@ -103,6 +105,14 @@ pub(super) fn latest_revocation<'a>(
 /// The stored records of all enrolled hosts.
 pub(super) fn records(state: &State) -> impl Iterator<Item = &Entry> {
     state.own().tree(HOSTS).map(|(_, entry)| entry)
+}
+
+/// Whether `proof` is the [`proof_of`] an agent CA with its private key, which only servers have.
+pub(super) fn is_agent_ca(state: &State, proof: &str) -> bool {
+    state
+        .own()
+        .tree(AGENT_CAS)
+        .any(|(_, ca)| proof_of(&String::from_utf8_lossy(&ca.value)) == proof)
 }
 
 /// Whether the JSON of an entry contains `text`. A search uses this to parse only likely entries.

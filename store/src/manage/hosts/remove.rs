@@ -94,7 +94,7 @@ impl EnrolledHost {
     /// The token is not revoked, so that the host can enroll again by itself. Any invitation can
     /// take its name.
     pub fn expiry(entry: &Entry, [token, policy]: [Option<&Entry>; 2]) -> Vec<Op> {
-        let Self { node, accessor, .. } = Self::of(entry);
+        let Self { node, accessor, binding, .. } = Self::of(entry);
         let mut ops = Self::removal(entry);
         let Some(Token { secret, .. }) = token.map(content) else { return ops };
         let rules = policy.and_then(|entry| Rules::parse(&content::<Policy>(entry).rules).ok());
@@ -102,6 +102,7 @@ impl EnrolledHost {
         let note = LapsedToken {
             proof: proof_of(&secret),
             services: Vec::new(),
+            binding,
             restrictions: policy::restrictions(&node, &rules.unwrap_or_default()),
             revocation: Revocation {
                 hash: hash(&secret),

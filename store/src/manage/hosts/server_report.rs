@@ -3,10 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    credentials,
-    encoding::{EnrolledHost, proof_of},
-};
+use super::{credentials, encoding::EnrolledHost, registry::is_agent_ca};
 use crate::{
     access::{
         initial,
@@ -16,7 +13,7 @@ use crate::{
         operation::{Handled, commit},
         request::{Manage, Managed, PlanContext},
     },
-    state::{AGENT_CAS, Op},
+    state::Op,
 };
 
 /// What a running server tells the leader, with its host token.
@@ -27,7 +24,7 @@ pub struct ServerReport {
     /// The Raft cluster of the server's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// The [`proof_of`] the agent CA with its private key. A leaked host token is not enough.
+    /// The proof that the server has the agent CA's private key. A leaked host token is not enough.
     pub ca: String,
     /// The secret in the server's `acl.tokens.initial_management`.
     pub initial: Option<String>,
@@ -43,8 +40,7 @@ pub(in crate::manage) fn confirm(
     request: &Manage,
     report: ServerReport,
 ) -> Handled<bool> {
-    let mut cas = cx.state.own().tree(AGENT_CAS);
-    let has_ca = cas.any(|(_, ca)| proof_of(&String::from_utf8_lossy(&ca.value)) == report.ca);
+    let has_ca = is_agent_ca(cx.state, &report.ca);
     let before = match EnrolledHost::owner_of(cx, cx.who.accessor()) {
         Some(host) if has_ca && host.is_server() => host,
         _ => return Err(Managed::denied("this is no enrolled server")),

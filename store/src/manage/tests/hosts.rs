@@ -1,5 +1,6 @@
 //! How hosts enroll, and what the cluster keeps about removed ones.
 
+mod credentials;
 mod restores;
 mod transitions;
 

@@ -195,9 +195,9 @@ impl Row {
         scopes.dedup();
         let before = old.as_ref().map(|old| old.side.clone());
         let after = new.as_ref().map(|new| new.side.clone());
-        // The leader rewrites an intention when another one with its destination is deleted, and a
-        // rotation whenever it meets an obstacle.
-        if before == after && matches!(self.kind, Kind::Intention | Kind::Rotation) {
+        // The leader rewrites an intention when another one with its destination is deleted, a
+        // rotation whenever it meets an obstacle, and a host whenever its grants change.
+        if before == after && matches!(self.kind, Kind::Intention | Kind::Rotation | Kind::Host) {
             return None;
         }
         let Outline { kind, title, .. } = new.or(old)?;

@@ -1,0 +1,76 @@
+//! What an [`AclState`] says about the credentials with which hosts sign in gossip.
+
+use std::collections::BTreeSet;
+
+use quorate_core::signed::{PublicKey, ServiceRules, Verifier};
+
+use super::AclState;
+use crate::{
+    access::{
+        bindings::{BoundHost, service_rules},
+        rules::{Access, Kind, Rules},
+    },
+    state::own::HOSTS,
+};
+
+impl AclState {
+    /// What a gossip node needs to check the credentials of `authority`.
+    #[doc(hidden)]
+    pub fn verifier(&self, authority: PublicKey) -> Verifier {
+        let mut verifier = Verifier::new(authority, self.enforces_hosts());
+        verifier.revoked.extend(self.revoked.removed_tags());
+        for BoundHost { binding, .. } in self.bindings.values() {
+            // A host that has expired and enrolled again has several bindings.
+            let known = verifier.amendments.get(&binding.host);
+            if binding.is_amended && known.is_none_or(|known| known.serial < binding.serial) {
+                verifier.amendments.insert(binding.host, binding.amendment());
+            }
+        }
+        verifier
+    }
+
+    /// A number that changes whenever the result of [`Self::verifier`] does.
+    #[doc(hidden)]
+    pub const fn trust_version(&self) -> u64 {
+        self.trust_version
+    }
+
+    /// The enrolled hosts that have a credential, with their names. Only servers know all of them.
+    pub(crate) fn bound_hosts(&self) -> impl Iterator<Item = (&str, &BoundHost)> {
+        self.bindings.iter().filter_map(|(key, host)| Some((key.strip_prefix(HOSTS)?, host)))
+    }
+
+    /// The rules for the credential of a host. If its token was deleted, its own policy counts.
+    pub(crate) fn credential_rules(&self, id: &str) -> ServiceRules {
+        let rights = self.tokens.get(id).map(|token| self.rights(token));
+        let rules = rights.as_ref().map(|rights| &rights.rules).or_else(|| self.rules_of(id));
+        rules.map(|rules| service_rules(rules, self.allows_by_default())).unwrap_or_default()
+    }
+
+    /// What a host token has beside the host's own policy: other policies, roles and identities.
+    pub(crate) fn attached_rules(&self, id: &str) -> Rules {
+        let Some(mut token) = self.tokens.get(id).cloned() else { return Rules::default() };
+        token.grants.policies.retain(|policy| policy != id);
+        self.rights(&token).rules.clone()
+    }
+
+    /// Whether the token with this accessor exists, and may not write `service`.
+    pub(crate) fn forbids(&self, accessor: &str, service: &str) -> bool {
+        let Some(token) = self.tokens.get(accessor) else { return false };
+        let access = self.rights(token).rules.of(Kind::Service, service);
+        !access.map_or(self.allows_by_default(), |access| access == Access::Write)
+    }
+
+    /// Whether a token has one of these IDs, or links to a policy or role that has.
+    pub(crate) fn links_to_any(&self, accessor: &str, ids: &BTreeSet<&str>) -> bool {
+        let has_any = |links: &[String]| links.iter().any(|id| ids.contains(id.as_str()));
+        if ids.contains(accessor) {
+            return true;
+        }
+        let Some(token) = self.tokens.get(accessor) else { return false };
+        let mut roles = token.roles.iter().filter_map(|id| self.roles.get(id));
+        has_any(&token.grants.policies)
+            || has_any(&token.roles)
+            || roles.any(|role| has_any(&role.grants.policies))
+    }
+}

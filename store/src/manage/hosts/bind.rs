@@ -1,0 +1,219 @@
+//! Decides on the node ID and the services in a host's credential, and keeps them equal to the ACLs.
+//!
+//! Invariant: whatever a client's earlier credentials and grants allow beyond its binding has a
+//! lower serial number than the binding, and the binding is then marked as amended.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::{NodeId, catalog::MAX_GRANTS, signed::ServiceRules};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    encoding::{EnrolledHost, Rejection, conflict, record_key},
+    issue::{Approval, CredentialRequest},
+    registry::is_agent_ca,
+};
+use crate::{
+    access::{
+        Access, AclState, Kind, Who,
+        bindings::{Binding, Room},
+        revocations::host_tag,
+    },
+    limits::MAX_NAME_BYTES,
+    manage::{
+        operation::{Handled, Step},
+        request::{Managed, PlanContext},
+    },
+    names,
+    state::{Op, State},
+};
+
+/// What the server that has received a [`CredentialRequest`] sees in gossip.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rivals {
+    /// The name of the member that has the requested node ID.
+    pub id_holder: Option<String>,
+    /// The node ID of the live member with the requested name, if it has another address.
+    pub name_holder: Option<NodeId>,
+}
+
+/// Records the node ID and the grants of a host, and answers what may be signed for it.
+pub(in crate::manage) fn bind(
+    cx: &PlanContext<'_>,
+    request: &CredentialRequest,
+    rivals: &Rivals,
+) -> Handled<Approval> {
+    let mut host = authenticate(cx, request)?;
+    let binding = if host.is_server() {
+        // A server has the authority's key, so no limit would hold it.
+        first_binding(request, 0, ServiceRules::all())
+    } else {
+        check_id_is_free(cx, &host, request.member, rivals)?;
+        bind_client(cx, &host, request, rivals)?
+    };
+    let approval = Approval {
+        is_server: host.is_server(),
+        serial: binding.serial,
+        services: binding.services.clone(),
+        granted: binding.grants.keys().cloned().collect(),
+        is_enforced: cx.acls.enforces_hosts(),
+    };
+    if host.binding.as_ref() == Some(&binding) {
+        return Ok(Step::Done(Vec::new(), approval));
+    }
+    host.binding = Some(binding);
+    Ok(Step::Done(vec![host.save(cx.state)], approval))
+}
+
+/// The host with the requested name, if the request has that host's secrets.
+fn authenticate(
+    cx: &PlanContext<'_>,
+    request: &CredentialRequest,
+) -> Result<EnrolledHost, Managed> {
+    let record = cx.state.own().get(&record_key(&names::canonical(&request.node)));
+    let accessor = cx.acls.accessor(&request.token);
+    let is_revoked = cx.acls.revoked().reason(&request.token).is_some();
+    let host = match record.map(EnrolledHost::of) {
+        Some(host) if accessor == Some(&host.accessor) && !is_revoked => host,
+        _ => return Err(Rejection::UnknownToken.answer(&request.node)),
+    };
+    if host.is_server() && !request.ca.as_ref().is_some_and(|ca| is_agent_ca(cx.state, ca)) {
+        return Err(Managed::denied(format!(
+            "{} is enrolled as a server, but the leader does not know the CA in its \
+             connect.ca_config; give all servers the same one",
+            host.node
+        )));
+    }
+    Ok(host)
+}
+
+/// Refuses the node ID of another host, also of one that is too old to have a credential.
+fn check_id_is_free(
+    cx: &PlanContext<'_>,
+    host: &EnrolledHost,
+    member: NodeId,
+    rivals: &Rivals,
+) -> Result<(), Managed> {
+    if host.binding.as_ref().is_some_and(|own| own.member == member) {
+        return Ok(());
+    }
+    let is_other = |node: &String| *node != host.node && cx.entry("host", node).is_some();
+    let in_gossip = rivals.id_holder.as_deref().map(names::key).filter(is_other);
+    let bound = cx.acls.bound_hosts().find(|(_, other)| other.binding.member == member);
+    let is_voter = cx.state.servers().iter().any(|(_, server)| server.node == member);
+    let owner = match bound.map(|(node, _)| node).or(in_gossip.as_deref()) {
+        Some(node) => node,
+        None if is_voter => "a server",
+        None => return Ok(()),
+    };
+    Err(conflict(format!(
+        "the node ID {member} belongs to {owner}; give this host another one, or remove that host \
+         with 'quorate force-leave -evict'"
+    )))
+}
+
+fn first_binding(request: &CredentialRequest, serial: u64, services: ServiceRules) -> Binding {
+    Binding {
+        host: host_tag(&request.token),
+        member: request.member,
+        serial,
+        is_amended: false,
+        services,
+        grants: BTreeMap::new(),
+    }
+}
+
+fn bind_client(
+    cx: &PlanContext<'_>,
+    host: &EnrolledHost,
+    request: &CredentialRequest,
+    rivals: &Rivals,
+) -> Result<Binding, Managed> {
+    let services = cx.acls.credential_rules(&host.accessor);
+    let mut new = first_binding(request, next_serial(0, cx.now), services);
+    if let Some(old) = &host.binding {
+        new.grants = valid_grants(cx.acls, old);
+    }
+    if let Some(wanted) = &request.services {
+        update_grants(cx, request, wanted, &mut new);
+    }
+    // After `join -rotate`, the binding is still that of the former token, which is revoked.
+    let Some(old) = host.binding.as_ref().filter(|old| old.host == new.host) else {
+        return Ok(new);
+    };
+    if old.member != new.member && rivals.name_holder == Some(old.member) {
+        return Err(conflict(format!(
+            "the live member {} has the name and the token of this host, so one is a copy; run \
+             'quorate join -reset' on the copy",
+            host.node
+        )));
+    }
+    Ok(succeed(old, new, cx.now))
+}
+
+/// The grants whose tokens still allow them. A grant outlasts the deletion or expiry of its token,
+/// as the registration of a service does.
+fn valid_grants(acls: &AclState, binding: &Binding) -> BTreeMap<String, String> {
+    let mut grants = binding.grants.clone();
+    grants.retain(|service, accessor| !acls.forbids(accessor, service));
+    grants
+}
+
+/// Drops the grants that are not `wanted`, and adds those that a token in the request allows.
+fn update_grants(
+    cx: &PlanContext<'_>,
+    request: &CredentialRequest,
+    wanted: &BTreeSet<String>,
+    binding: &mut Binding,
+) {
+    let wanted = BTreeSet::from_iter(wanted.iter().map(|name| names::key(name)));
+    let mut room = Room::FOR_GRANTS;
+    binding.grants.retain(|name, _| wanted.contains(name) && room.take(name));
+    let resolve = |secret: &String| cx.acls.who(secret, cx.now).map(Who::unobserved);
+    let others = request.tokens.iter().filter(|secret| **secret != request.token);
+    let others = Vec::from_iter(others.take(MAX_GRANTS).filter_map(resolve));
+    let own = resolve(&request.token);
+    for name in wanted.into_iter().filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len())) {
+        let may_write = |who: &&Who| who.may(Kind::Service, &name, Access::Write);
+        let mut grantor = others.iter().find(may_write);
+        if grantor.is_none() && !binding.allows(&name) {
+            // The host's policy may be too large for its credential.
+            grantor = own.as_ref().filter(may_write);
+        }
+        let Some(grantor) = grantor else { continue };
+        let is_known = binding.grants.contains_key(&name);
+        if is_known || binding.grants.len() < MAX_GRANTS && room.take(&name) {
+            binding.grants.insert(name, grantor.accessor().to_owned());
+        }
+    }
+}
+
+/// Serial numbers follow the clock, because `init -restore` forgets the latest ones.
+fn next_serial(last: u64, now_ms: u64) -> u64 {
+    last.saturating_add(1).max(now_ms / 1000)
+}
+
+/// Gives `new` the serial number of `old`, or a higher one if something that is signed is outdated.
+fn succeed(old: &Binding, new: Binding, now: u64) -> Binding {
+    let keeps_grants = old.grants.keys().all(|name| new.allows(name));
+    if old.member == new.member && old.services == new.services && keeps_grants {
+        return Binding { serial: old.serial, is_amended: old.is_amended, ..new };
+    }
+    Binding { serial: next_serial(old.serial, now), is_amended: true, ..new }
+}
+
+/// The operation that makes the binding of the client `node` follow the ACLs, if it differs.
+pub(crate) fn amend(state: &State, acls: &AclState, node: &str, now: u64) -> Option<Op> {
+    let mut host = EnrolledHost::of(state.own().get(&record_key(node))?);
+    if host.is_server() {
+        return None;
+    }
+    let old = host.binding.take()?;
+    let services = acls.credential_rules(&host.accessor);
+    let new = Binding { services, grants: valid_grants(acls, &old), ..old.clone() };
+    if new == old {
+        return None;
+    }
+    host.binding = Some(succeed(&old, new, now));
+    Some(host.save(state))
+}

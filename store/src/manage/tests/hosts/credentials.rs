@@ -1,0 +1,203 @@
+//! What the servers sign for a host, and what agents make of it after the ACLs have changed.
+
+use std::collections::BTreeSet;
+
+use quorate_core::{
+    catalog::MAX_GRANTS,
+    signed::{SecretKey, Verifier},
+};
+use serde_json::json;
+
+use super::*;
+use crate::{
+    access::bindings,
+    manage::ops::{BindHost, CredentialRequest, Issued, Rivals, authority_of, self_issue},
+    server::amendments::BindingReview,
+};
+
+fn authority() -> SecretKey {
+    SecretKey::from_seed([9; 32])
+}
+
+fn id(n: u8) -> NodeId {
+    NodeId::from_random([n; 16])
+}
+
+/// The request of the host whose secret and node ID have the number `n`.
+fn request(node: &str, n: u8) -> CredentialRequest {
+    CredentialRequest {
+        node: node.into(),
+        token: secret(n),
+        member: id(n),
+        key: SecretKey::from_seed([n; 32]).public(),
+        ca: None,
+        cluster: None,
+        services: None,
+        tokens: BTreeSet::new(),
+    }
+}
+
+fn issue_among(c: &mut Cluster, request: CredentialRequest, rivals: Rivals) -> Result<Issued, u16> {
+    let approval = c.run(BindHost { host: (request.clone(), rivals) }).map_err(|e| e.status())?;
+    Ok(approval.sign(&authority(), &request).unwrap())
+}
+
+fn issue(c: &mut Cluster, request: CredentialRequest) -> Result<Issued, u16> {
+    issue_among(c, request, Rivals::default())
+}
+
+/// The grants that the host `web` with the secret `n` gets for `services`, by showing `tokens`.
+fn granted(c: &mut Cluster, n: u8, services: &[&str], tokens: &[u8]) -> Vec<String> {
+    let services = Some(services.iter().map(ToString::to_string).collect());
+    let tokens = tokens.iter().copied().map(secret).collect();
+    let issued = issue(c, CredentialRequest { services, tokens, ..request("web", n) }).unwrap();
+    issued.grants.into_iter().map(|grant| grant.service).collect()
+}
+
+fn allow(c: &mut Cluster, policy: &str, service_rule: &str) {
+    let rules = format!(r#"{service_rule} {{ policy = "write" }}"#);
+    c.apply(vec![set(key("policy", policy), json!({ "id": policy, "rules": rules }).to_string())]);
+}
+
+/// The host `web` may announce `web`. The token with the secret 7 has `job-*` from a role.
+fn limited_host() -> Cluster {
+    let mut c = Cluster::new();
+    enroll(&mut c, "web", 1, false);
+    let own = accessor(&c, 1);
+    allow(&mut c, &own, r#"service "web""#);
+    allow(&mut c, "jobs", r#"service_prefix "job-""#);
+    let token = json!({ "accessor": "job", "secret": secret(7), "roles": ["worker"] });
+    c.apply(vec![
+        set(key("role", "worker"), r#"{"policies": ["jobs"]}"#),
+        set(key("token", "job"), token.to_string()),
+    ]);
+    c
+}
+
+/// The verifier of an agent that has saved its replica, and has restarted.
+fn verifier(c: &Cluster) -> Verifier {
+    let mut replica = AclState::new("dc1");
+    for (key, entry) in c.state.own().tree("") {
+        match bindings::is_holder(key) {
+            true => replica.set(key, &bindings::for_agents(&entry.value)),
+            false => replica.set(key, &entry.value),
+        }
+    }
+    let mut restarted = AclState::new("dc1");
+    replica.entries().for_each(|(key, value)| restarted.set(&key, &value));
+    restarted.verifier(authority().public())
+}
+
+/// Runs the review of a new leader.
+fn review(c: &mut Cluster) {
+    c.apply(BindingReview::default().run(&c.state, &c.acls, NOW));
+}
+
+#[test]
+fn a_host_gets_only_its_own_name_and_a_free_node_id() {
+    let mut c = limited_host();
+    enroll(&mut c, "db", 2, false);
+    let issued = issue(&mut c, request("Web", 1)).unwrap();
+    assert!(issued.credential.is_issued_by(&issued.authority) && issued.authority_seed.is_none());
+    let index = c.index;
+    assert_eq!(issue(&mut c, request("Web", 1)), Ok(issued));
+    assert_eq!(c.index, index, "a repeated request writes nothing");
+    assert!(verifier(&c).amendments.is_empty());
+    for (node, n) in [("db", 1), ("unknown", 1), ("web", 7), ("web", 8)] {
+        assert_eq!(issue(&mut c, request(node, n)), Err(403));
+    }
+    assert_eq!(issue(&mut c, CredentialRequest { member: id(1), ..request("db", 2) }), Err(409));
+    let unbound = Rivals { id_holder: Some("DB".into()), name_holder: None };
+    let with_its_id = CredentialRequest { member: id(2), ..request("web", 1) };
+    assert_eq!(issue_among(&mut c, with_its_id, unbound), Err(409));
+}
+
+#[test]
+fn a_new_node_id_voids_the_old_one_unless_that_is_alive() {
+    let mut c = limited_host();
+    let old = issue(&mut c, request("web", 1)).unwrap().credential.terms;
+    let wiped = CredentialRequest { member: id(5), ..request("web", 1) };
+    let original = Rivals { id_holder: None, name_holder: Some(id(1)) };
+    assert_eq!(issue_among(&mut c, wiped.clone(), original), Err(409));
+    let new = issue(&mut c, wiped).unwrap().credential.terms;
+    assert_eq!([&old, &new].map(|terms| verifier(&c).allows(terms, "web")), [false, true]);
+    remove(&mut c, "web");
+    assert!(verifier(&c).is_revoked(new.id, &new.identity()));
+}
+
+#[test]
+fn a_server_needs_the_ca_and_can_issue_the_same_by_itself() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "s1", 1, true);
+    // A rotation adds a CA with a later time, and a restore one with an earlier time.
+    for (time, ca) in [(5, "first"), (9, "rotated"), (1, "restored")] {
+        c.apply(vec![set(format!("{AGENT_CAS}{time}").into(), ca)]);
+    }
+    let with = |ca: Option<&str>| CredentialRequest { ca: ca.map(proof_of), ..request("s1", 1) };
+    assert_eq!([None, Some("other")].map(|ca| issue(&mut c, with(ca))), [Err(403), Err(403)]);
+    let asked = with(Some("rotated"));
+    let approval = c.run(BindHost { host: (asked.clone(), Rivals::default()) }).unwrap();
+    let cas = Vec::from_iter(c.state.own().tree(AGENT_CAS).map(|(k, ca)| (k.clone(), ca.clone())));
+    let issued = approval.sign(&authority_of(&cas).unwrap(), &asked).unwrap();
+    assert_eq!(self_issue("first", &secret(1), id(1), "s1", asked.key), Some(issued));
+}
+
+#[test]
+fn a_narrowed_policy_limits_the_old_credential_even_after_the_expiry_of_the_host() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "web", 1, false);
+    let wide = issue(&mut c, request("web", 1)).unwrap().credential.terms;
+    let allowed = |c: &Cluster| ["web", "db"].map(|name| verifier(c).allows(&wide, name));
+    assert_eq!(allowed(&c), [true, true]);
+    let own = accessor(&c, 1);
+    allow(&mut c, &own, r#"service "web""#);
+    review(&mut c);
+    assert_eq!(allowed(&c), [true, false]);
+    expire(&mut c, "web");
+    assert_eq!(allowed(&c), [true, false]);
+}
+
+#[test]
+fn a_grant_needs_its_token_once_and_ends_with_the_service() {
+    let mut c = limited_host();
+    assert_eq!(granted(&mut c, 1, &["job-a"], &[8]), [""; 0]);
+    assert_eq!(granted(&mut c, 1, &["Job-A", "job-b", "db", "web"], &[7]), ["job-a", "job-b"]);
+    c.apply(vec![delete(key("token", "job"))]);
+    review(&mut c);
+    renew(&mut c, "web", (1, 2), false);
+    let own = accessor(&c, 2);
+    allow(&mut c, &own, r#"service "web""#);
+    let old = issue(&mut c, request("web", 2)).unwrap().grants;
+    assert_eq!(granted(&mut c, 2, &["job-a", "job-c"], &[7]), ["job-a"]);
+    let rules = verifier(&c).amendment(old[1].host, old[1].serial).unwrap().services.clone();
+    assert_eq!(["web", "job-a", "job-b"].map(|name| rules.allows(name)), [true, true, false]);
+}
+
+#[test]
+fn the_leader_withdraws_a_grant_when_a_role_of_its_token_is_narrowed() {
+    let mut c = limited_host();
+    granted(&mut c, 1, &["job-a", "job-b"], &[7]);
+    let mut review = BindingReview::default();
+    assert_eq!(review.run(&c.state, &c.acls, NOW), []);
+    allow(&mut c, "jobs", r#"service "job-a""#);
+    review.note(&key("policy", "jobs"));
+    let lost = review.run(&c.state, &c.acls, NOW);
+    assert_eq!(review.run(&c.state, &c.acls, NOW), lost);
+    c.apply(lost);
+    let (_, amendment) = verifier(&c).amendments.pop_first().unwrap();
+    assert_eq!(["job-a", "job-b"].map(|name| amendment.services.allows(name)), [true, false]);
+}
+
+#[test]
+fn grants_complete_a_large_policy_up_to_their_limit() {
+    let mut c = limited_host();
+    let names = Vec::from_iter((0..1000).map(|n| format!("service-{n:04}")));
+    let rules = Vec::from_iter(names.iter().map(|name| format!("service {name:?}")));
+    let own = accessor(&c, 1);
+    allow(&mut c, &own, &rules.join(" { policy = \"write\" }\n"));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    assert_eq!(granted(&mut c, 1, &[names[0], names[999]], &[]), [names[999]]);
+    assert_eq!(granted(&mut c, 1, &names, &[]).len(), MAX_GRANTS);
+    let issued = issue(&mut c, request("web", 1)).unwrap();
+    assert!(json!(ops::Binary(issued)).to_string().len() < usize::from(u16::MAX));
+}
