@@ -226,6 +226,7 @@ impl Agent {
         tasks.extend(migration::tasks(&handle, &config).into_iter().flatten());
         tasks.extend(server::start_tasks(&handle, &config));
         if is_enrolled && let Some(dir) = dir.clone() {
+            tasks.push(enrollment::enforce_from_start(&handle, dir.clone()));
             tasks.push(enrollment::remember_servers(&handle, dir).await);
         }
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));

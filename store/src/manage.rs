@@ -79,6 +79,7 @@ pub use ca::WITH_PRIVATE_KEY;
 pub use config::check_entry;
 pub(crate) use hosts::{
     bind::amend,
+    enforcement::mark_enforcement,
     old_restores::remember_hosts,
     upkeep::{forget_excess, is_removed_server, keep_revoked},
 };

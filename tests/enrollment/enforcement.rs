@@ -14,9 +14,11 @@ use crate::{
 fn the_switch_names_the_refused_hosts_first_and_outlasts_a_restore() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
+    let _server = s1.set_up("init -enforce=false");
     let client = c1.set_up(&s1.invite(""));
-    assert!(s1.run("hosts -enforce").stdout.contains("All members are ready"));
+    eventually("both have credentials", SOON, || {
+        s1.run("hosts -enforce").stdout.contains("All members are ready")
+    });
     c1.fails("hosts -enforce=false", "403");
     let blind = token(&lab, &s1, "blind", r#"operator = "read" acl = "write""#);
     s1.fails(&format!("hosts -enforce -yes -token={blind}"), "may read all nodes");
@@ -25,7 +27,7 @@ fn the_switch_names_the_refused_hosts_first_and_outlasts_a_restore() {
     let snapshot = lab.path("backup.snap").display().to_string();
     s1.ok(&format!("snapshot save {snapshot}"));
     let asked = s1.run("hosts -enforce");
-    assert!(asked.stdout.contains("c1    its host token is deleted"), "{asked:?}");
+    assert!(asked.stdout.contains("c1    *        its host token is deleted"), "{asked:?}");
     assert!(asked.stderr.contains("add -yes"), "{asked:?}");
 
     let management = secret(&s1, "management");
@@ -34,7 +36,7 @@ fn the_switch_names_the_refused_hosts_first_and_outlasts_a_restore() {
         http::request_with(client.http(), "GET", &path, b"")
     };
     let has_leaf = |name| leaf(name).is_ok_and(|reply| reply.status == 200);
-    assert!(s1.ok("hosts -enforce -yes").contains("Servers enforce"));
+    assert!(s1.ok("hosts -enforce -yes").contains("policies are enforced"));
     let refused = leaf("a").unwrap();
     assert!(refused.body.contains("no valid host token"), "{refused:?}");
     s1.ok(&format!("snapshot restore {snapshot}"));

@@ -207,7 +207,7 @@ fn an_invitation_outlasts_a_rotation_of_the_agent_ca() {
 }
 
 /// Restarts the only server with a new agent CA.
-fn rotate_agent_ca(host: &Host<'_>, server: &mut Agent, lifetime: Duration) {
+pub(super) fn rotate_agent_ca(host: &Host<'_>, server: &mut Agent, lifetime: Duration) {
     let ca = Authority::create("dc1.consul", lifetime).unwrap();
     let both = ca.to_pem();
     let (key, root) = both.split_at(both.find("-----BEGIN CERTIFICATE").unwrap());

@@ -3,6 +3,7 @@
 mod dead_ends;
 mod enforcement;
 mod gossip_keys;
+mod host_policies;
 pub(crate) mod hosts;
 pub(crate) mod joining;
 mod rejoining;

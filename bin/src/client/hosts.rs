@@ -1,5 +1,6 @@
 //! `hosts` and `force-leave -evict`: list and remove the hosts of a cluster from `init`.
 
+mod limit;
 mod policies;
 
 use std::{
@@ -31,10 +32,14 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(p: &Parsed, client: &Client) -> CommandResult {
-    match (p.switch("enforce"), p.one("format")) {
-        (None, _) => list(p, client).await,
-        (Some(is_on), None) => policies::enforce(p, client, is_on).await,
-        (Some(_), Some(_)) => p.wrong_usage("Use only one of -format and -enforce."),
+    let nodes = p.many("limit");
+    match (p.switch("enforce"), &nodes[..], p.is_on("limit-all"), p.one("format")) {
+        (None, [], false, _) => list(p, client).await,
+        (Some(is_on), [], false, None) => policies::enforce(p, client, is_on).await,
+        (None, [], true, None) | (None, [_, ..], false, None) => {
+            limit::run(p, client, &nodes).await
+        }
+        _ => p.wrong_usage("Use only one of -format, -enforce, -limit and -limit-all."),
     }
 }
 

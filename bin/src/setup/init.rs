@@ -7,12 +7,15 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use net_tokio::certificates::{
-    issuer::now,
-    tls::{Authority, read_authority},
+use net_tokio::{
+    certificates::{
+        issuer::now,
+        tls::{Authority, read_authority},
+    },
+    enrollment::ENFORCE_HOSTS,
 };
 use quorate_host::{clock, fs, random};
-use store::consul;
+use store::{consul, state::State};
 
 use super::{
     error::{Result, SetupError},
@@ -45,16 +48,22 @@ pub(super) async fn run(p: &Parsed) -> Result {
     if let LocalState::Enrolled { origin, .. } = site.state() {
         check_repetition(&site, origin, snapshot.is_some())?;
         print("This host has created its cluster already.\n");
+        if p.switch("enforce").is_some() {
+            print("Its enforcement of host policies changes only with 'quorate hosts -enforce'.\n");
+        }
     } else {
         site.check_unused(true)?;
         check_agent_stopped(&site.dir).await?;
-        create(&mut site, snapshot).await?;
+        let is_enforced = create(&mut site, snapshot, p.switch("enforce")).await?;
         print(&format!(
             "Created a cluster with gossip encryption, TLS, ACLs and hourly snapshots.\n  \
              Settings:          {}\n  Management token:  {}\n",
             site.dir.join(SETTINGS).display(),
             site.dir.join(MANAGEMENT_TOKEN).display()
         ));
+        if !is_enforced {
+            print("Host policies are not enforced until you run 'sudo quorate hosts -enforce'.\n");
+        }
     }
     site.share()?;
     let Some(service) = Service::start(p, (&site.dir, false), false).await? else {
@@ -91,13 +100,26 @@ fn check_repetition(site: &Site, origin: Origin, restores: bool) -> Result {
     }))
 }
 
-async fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
+/// What a cluster takes over from the one that it continues.
+struct Heritage {
+    /// The agent CAs, the newest one last.
+    cas: Vec<Authority>,
+    /// If that cluster has not enforced host policies, its clients may be too old for that.
+    is_enforced: bool,
+}
+
+/// Writes the files of the first server. Returns whether its cluster will enforce host policies.
+async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>) -> Result<bool> {
     if site.state() == LocalState::Admitted {
         let path = site.dir.join(SERVERS);
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());
         return Err(SetupError::Invalid(why));
     }
-    let mut cas = snapshot.map_or(Ok(Vec::new()), |path| restored_cas(site, path))?;
+    let Heritage { mut cas, is_enforced } = match snapshot {
+        Some(path) => read_snapshot(site, path)?,
+        None => Heritage { cas: Vec::new(), is_enforced: false },
+    };
+    let is_enforced = enforce.unwrap_or(is_enforced);
     let agent = site.plan()?.agent;
     site.set("node_name", agent.name.as_str())?;
     site.set("datacenter", agent.label.as_str())?;
@@ -117,6 +139,12 @@ async fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
             let _ = fs::remove_guarded(&site.dir.join(name));
         }
     }
+    let marker = data.join(ENFORCE_HOSTS);
+    if is_enforced {
+        layout::write_own(data, ENFORCE_HOSTS, "A new cluster enforces host policies.\n", true)?;
+    } else if fs::exists(&marker) {
+        fs::remove_guarded(&marker).map_err(file_error(&marker))?;
+    }
     layout::write_own(data, FOUNDER, "'quorate init' has created a cluster here.\n", true)?;
     let host_token = site.secret(HOST_TOKEN)?;
     let management = site.secret(MANAGEMENT_TOKEN)?;
@@ -134,18 +162,25 @@ async fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
         management: Some(&management),
     });
     stop_former_proxy(&site.dir).await;
-    site.write(SETTINGS, &settings)
+    site.write(SETTINGS, &settings)?;
+    Ok(is_enforced)
 }
 
-/// The agent CAs of a snapshot, the newest one last. Sets the datacenter and domain that it names.
-fn restored_cas(site: &mut Site, path: &Path) -> Result<Vec<Authority>> {
+/// Reads a snapshot, and sets the datacenter and domain that it names.
+fn read_snapshot(site: &mut Site, path: &Path) -> Result<Heritage> {
     let unusable = |why: &str| SetupError::Invalid(format!("{}: {why}", path.display()));
     let file = fs::File::open(path).map_err(file_error(path))?;
     let mut saved = None;
     if !fs::is_file(path) {
         return Err(unusable("it is read twice, so it must be a regular file"));
     }
-    consul::unpack(BufReader::new(file), |_, _| true, |origin| saved = Some(origin))
+    // The parts take less memory than the server will need for the same data.
+    let mut parts = Vec::new();
+    let keep = |part, _| {
+        parts.push(part);
+        true
+    };
+    consul::unpack(BufReader::new(file), keep, |origin| saved = Some(origin))
         .map_err(|e| unusable(&e.to_string()))?;
     let saved = match saved {
         Some(consul::Origin::Consul(_)) => {
@@ -169,5 +204,5 @@ fn restored_cas(site: &mut Site, path: &Path) -> Result<Vec<Authority>> {
             site.set("domain", domain)?;
         }
     }
-    Ok(cas)
+    Ok(Heritage { cas, is_enforced: State::has_enforced_hosts(parts.into_iter()) })
 }

@@ -2,6 +2,7 @@
 //!
 //! - `services` decides which services a host announces.
 //! - `saved_servers` keeps the addresses of the servers on disk.
+//! - `founding` turns enforcement on in a new cluster.
 //! - `members` prunes the members of removed and expired hosts.
 //! - `client` talks to the servers.
 //! - `token` is the invitation as people copy it.
@@ -9,6 +10,7 @@
 //! This file keeps a running agent enrolled.
 
 mod client;
+mod founding;
 mod members;
 mod saved_servers;
 mod services;
@@ -54,6 +56,8 @@ pub use crate::{
     servers::enroll::Standing,
 };
 pub use client::{Contact, EnrollError, Rejection};
+#[doc(hidden)]
+pub use founding::{ENFORCE_HOSTS, enforce_from_start};
 #[doc(hidden)]
 pub use saved_servers::remember_servers;
 #[doc(hidden)]

@@ -470,6 +470,8 @@ routes! {
         shared!(enforcement::show), "whether host policies are enforced, and whom that refuses";
     PUT "/v1/quorate/enforcement" Whole(Acl, Write), Changes, Stays, Dc =>
         shared!(enforcement::set), "turn the enforcement of host policies on or off: `Enforced`";
+    GET "/v1/quorate/host-limits" Whole(Acl, Read), Shows, Stays, Dc =>
+        shared!(enforcement::limits), "what limiting clients to their services would do; `?node=`";
     GET "/v1/status/leader" Public, Shows, Stays, Dc [NoNamespaces] =>
         Handler::Status(agent::leader), "the leader's address, or empty";
     GET "/v1/status/peers" Public, Shows, Stays, Dc [NoNamespaces] => Handler::Status(agent::peers),

@@ -17,6 +17,7 @@
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
 //! - `old_restores` has what only the restores of versions 0.5 and 0.6 need.
 //! - `identify` decides who has sent an enrollment request.
+//! - `limit` narrows the policy of a host to the services that it announces.
 //! - `enforcement` sets whether servers hold hosts to their policies.
 //! - `summary` lists the hosts.
 //! - `guards` refuses ACL changes that would break a host.
@@ -40,6 +41,7 @@ pub(super) mod identify;
 pub(super) mod invitation;
 pub(super) mod issue;
 pub(super) mod key_rotation;
+pub(super) mod limit;
 pub(super) mod old_restores;
 mod policy;
 pub(super) mod registry;

@@ -1,6 +1,8 @@
 //! The table of requests that only the leader can answer: the operations of agents, and the routes
 //! that agents offer over HTTP and pass on as [`Manage`].
 
+use std::collections::BTreeSet;
+
 use quorate_core::{
     NodeId,
     catalog::{RecordKey, SharedRecord},
@@ -50,8 +52,10 @@ pub use super::{
     hosts::{
         bind::Rivals,
         encoding::proof_of,
+        enforcement::Announcer,
         issue::{Approval, CredentialRequest, Issued, authority_of, self_issue},
         key_rotation::{Eviction, Rotation, RotationLease},
+        limit::HostLimit,
         server_report::ServerReport,
         summary::HostSummary,
     },
@@ -301,6 +305,18 @@ routes! {
     SetEnforcement { is_on: bool as json } -> bool, Agents =
     PUT "/v1/quorate/enforcement" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, _| hosts::enforcement::set(cx, is_on), "";
+    /// Turns enforcement on in a new cluster.
+    StartEnforcement {} -> bool, Servers =
+    POST "/v1/quorate/enforcement" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| hosts::enforcement::start(cx), "";
+    /// Returns the services of each host that enforcement refuses, or `None` for the whole host.
+    PreviewEnforcement { hosts: Vec<Announcer> as json } -> Vec<Option<BTreeSet<String>>>, Agents =
+    GET "/v1/quorate/enforcement" Operator(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| hosts::enforcement::preview(cx, hosts), "";
+    /// Says what limiting each host to the services that it announces would do.
+    PreviewLimits { hosts: Vec<Announcer> as json } -> Vec<HostLimit>, Agents =
+    GET "/v1/quorate/host-limits" Acl(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| hosts::limit::preview(cx, hosts), "";
     /// Lists the enrolled hosts.
     ListHosts { node: Option<String> as parameter } -> Vec<HostSummary>, Agents =
     GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>
@@ -512,6 +528,8 @@ routes! {
         journal::settings::write, "change `KeepValues`, `ExcludedPrefixes` or `KVBytes`";
     DELETE "/v1/quorate/journal/values" Operator(Write), Changes, Stays, Cluster, Here =>
         journal::settings::purge, "purge old values; `?key=`, `?prefix=` or `?id=`";
+    PUT "/v1/quorate/host-limit/{node}" Acl(Write), Updates, Stays, Cluster, Here =>
+        hosts::limit::write, "narrow the policy of an enrolled client to `Services`";
     GET "/v1/quorate/invitations" Acl(Read), Shows, Stays, Cluster, Here =>
         |cx, _| invitation::list(cx), "all invitations";
     DELETE "/v1/quorate/invitation/{id}" Acl(Write), Deletes, Stays, Cluster, Here =>

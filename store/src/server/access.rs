@@ -382,6 +382,7 @@ impl<C> Server<C> {
             ops.push(Op { key: SWITCH.into(), verb: Verb::Set(to_json(&switch).into(), origin) });
         }
         ops.extend(self.ended_queries(&[]));
+        ops.extend(self.state().and_then(|state| manage::mark_enforcement(state, acls)));
         ops.extend(self.state().and_then(|state| control.autopilot.first(state)));
         if !acls.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
             return ops;

@@ -31,6 +31,8 @@ pub(crate) const LAPSED_TOKENS: &str = "enrolled/";
 /// The key of the record that says whether ACLs are enabled. Its flags hold a random number that
 /// identifies the Raft log.
 pub(crate) const SWITCH: &str = "acl/switch/";
+/// This key exists while host policies are enforced, so that snapshots tell `init -restore`.
+pub(crate) const ENFORCED: &str = "acl/enforced/";
 /// This key exists once the ACL bootstrap is done.
 pub(crate) const FIRST: &str = "acl-first";
 /// The key prefix of the anchors that tie sessions to hosts. The session ID follows.

@@ -13,7 +13,7 @@ use super::{
     journal::Journal,
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
-    own::{ACL_PREFIX, FIRST, Key},
+    own::{ACL_PREFIX, ENFORCED, FIRST, Key},
     servers::Servers,
     sessions::{SessionId, Sessions},
     source::Source,
@@ -82,6 +82,12 @@ impl State {
         let has_tokens = own.iter().filter(|key| key.starts_with("acl/token/")).count() > 1;
         let has_acls = own.contains(&FIRST.into()) || (is_secondary && has_tokens);
         !own.is_empty() && !has_acls
+    }
+
+    /// Whether the cluster of a snapshot has enforced the policies of hosts.
+    #[doc(hidden)]
+    pub fn has_enforced_hosts(parts: impl Iterator<Item = Bytes>) -> bool {
+        Self::outline(parts).is_some_and(|outline| outline.own.contains(&ENFORCED.into()))
     }
 
     /// The index of a snapshot, and the servers of its log. `None` if it is damaged or has a newer

@@ -22,10 +22,17 @@ pub(crate) const HOST: &[Flag] = &[
 const INIT_FLAGS: &[Flag] = &[
     one("datacenter", "name", "Name of the datacenter. Default dc1."),
     one("restore", "file", "Continue the cluster of this snapshot, after the loss of all servers."),
+    switch(
+        "enforce",
+        "Hold each host to its policy, so that version 0.6 cannot join. Default true.",
+    ),
 ];
 
-const HOSTS_FLAGS: &[Flag] =
-    &[switch("enforce", "Make servers hold each host to its policy. With =false, stop that.")];
+const HOSTS_FLAGS: &[Flag] = &[
+    switch("enforce", "Hold each host to its policy. With =false, stop that."),
+    many("limit", "node", "Allow this client only the services that it has now. May be repeated."),
+    switch("limit-all", "Allow each live client only the services that it has now."),
+];
 
 const INVITE_FLAGS: &[Flag] = &[
     switch("server", "Invite servers. A server gets all secrets of the cluster."),

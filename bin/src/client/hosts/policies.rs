@@ -19,31 +19,41 @@ const ENFORCEMENT: &str = "/v1/quorate/enforcement";
 #[serde(rename_all = "PascalCase")]
 struct Preview {
     enforced: bool,
-    refused: Vec<RefusedHost>,
+    refused: Vec<Refused>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct RefusedHost {
+struct Refused {
     node: String,
+    /// `None` stands for the whole host.
+    service: Option<String>,
     reason: String,
 }
 
-fn describe(refused: Vec<RefusedHost>) -> String {
+fn describe(refused: Vec<Refused>) -> String {
     if refused.is_empty() {
         return "All members are ready for enforcement.\n".into();
     }
-    let mut rows = vec![["Node", "Reason"].map(String::from).to_vec()];
-    rows.extend(refused.into_iter().map(|host| vec![host.node, host.reason]));
-    format!("Under enforcement, these members get no certificates for services:\n{}", table(&rows))
+    let mut rows = vec![["Node", "Service", "Reason"].map(String::from).to_vec()];
+    for Refused { node, service, reason } in refused {
+        rows.push(vec![node, service.unwrap_or_else(|| "*".into()), reason]);
+    }
+    format!("Enforcement refuses these hosts and services:\n{}", table(&rows))
+}
+
+/// Fails if the token has hidden a part of a preview.
+pub(super) fn check_unfiltered(client: &Client) -> CommandResult<()> {
+    if client.is_filtered() {
+        return refuse("Error: this needs a token that may read all nodes and services");
+    }
+    Ok(())
 }
 
 pub(super) async fn enforce(p: &Parsed, client: &Client, is_on: bool) -> CommandResult {
     if is_on {
         let preview: Preview = client.get(ENFORCEMENT).await.context("Error")?;
-        if client.is_filtered() {
-            return refuse("Error: this needs a token that may read all nodes");
-        }
+        check_unfiltered(client)?;
         print(&describe(preview.refused));
         if preview.enforced {
             return Ok(print("Host policies are enforced already.\n"));
@@ -53,7 +63,7 @@ pub(super) async fn enforce(p: &Parsed, client: &Client, is_on: bool) -> Command
     }
     client.put(ENFORCEMENT, json!({ "Enforced": is_on }).to_string()).await.context("Error")?;
     Ok(print(match is_on {
-        true => "Servers enforce host policies. Gossip is still trusted.\n",
+        true => "Host policies are enforced.\n",
         false => "Host policies are not enforced.\n",
     }))
 }

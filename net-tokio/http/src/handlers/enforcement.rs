@@ -1,21 +1,30 @@
-//! `/v1/quorate/enforcement`: whether servers hold each host to its policy.
+//! Compares what hosts announce with their policies, for `hosts -enforce` and `hosts -limit`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_agent::handle::AgentHandle;
-use quorate_catalog::view::{Member, Status, View};
+use quorate_catalog::{
+    record::ServiceRecord,
+    view::{Member, Status, View},
+};
 use serde_json::json;
 use store::{
-    manage::ops::{HostSummary, ListHosts, SetEnforcement},
+    access::Kind,
+    manage::ops::{
+        Announcer, HostLimit, HostSummary, ListHosts, PreviewEnforcement, PreviewLimits,
+        SetEnforcement,
+    },
     versions::SENDERS,
 };
 
 use crate::{body, call::Call, error::ApiError, reply::Reply};
 
-/// Fails unless this agent can tell whom enforcement would refuse.
+const NOT_ALLOWED: &str = "the host's policy does not allow it; register it again with a token";
+
+/// Fails unless this agent knows what all enrolled hosts announce.
 fn check_cluster(handle: &AgentHandle) -> Result<(), ApiError> {
     if !handle.store().is_enrolled() {
-        let why = "only a cluster from 'quorate init' can enforce host policies";
+        let why = "only a cluster from 'quorate init' has host policies";
         return Err(ApiError::Parameter(why.into()));
     }
     if !handle.is_complete(&handle.view()) {
@@ -24,16 +33,41 @@ fn check_cluster(handle: &AgentHandle) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Why servers cannot tell which host a member is, and what to do about it.
-fn obstacle(member: &Member, host: Option<&HostSummary>) -> Option<&'static str> {
-    match host {
-        _ if member.record.protocol.1 < SENDERS => Some("its version is too old; upgrade it"),
-        _ if member.record.role.is_server() => None,
-        None => Some("no host is enrolled under this name; run 'quorate join' there"),
-        Some(host) if host.lacks.iter().any(|part| part == "token") => {
-            Some("its host token is deleted; run 'quorate join' there")
+/// The member with the name `node`, and those of its services that the caller may see.
+fn announcer(view: &View, call: &Call<'_>, node: &str) -> Announcer {
+    let member = view.member_by_name(node).map(|m| m.record.id);
+    let mut services = BTreeSet::new();
+    if let Some(id) = member {
+        let records = view.services.records_on(id);
+        for instance in records.outline().instances {
+            let record = ServiceRecord::decode(instance.body).unwrap_or_default();
+            services.extend(record.needed_names(instance.id));
         }
-        Some(_) => None,
+    }
+    services.retain(|name| call.sees(Kind::Service, name));
+    Announcer { node: node.to_owned(), member, services }
+}
+
+/// Why enforcement refuses a host, and what to do about it.
+fn obstacle(
+    member: Option<&Member>,
+    host: Option<&HostSummary>,
+    has_credential: bool,
+) -> Option<&'static str> {
+    if member.is_some_and(|m| m.record.protocol.1 < SENDERS) {
+        return Some("its version is too old; upgrade it");
+    }
+    let Some(host) = host else {
+        return Some("no host is enrolled under this name; run 'quorate join' there");
+    };
+    if host.lacks.iter().any(|part| part == "token") {
+        Some("its host token is deleted; run 'quorate join' there")
+    } else if has_credential {
+        None
+    } else if member.is_some_and(|m| m.status == Status::Alive) {
+        Some("it has no credential yet; upgrade all servers, or see its log")
+    } else {
+        Some("it is down and has no credential; upgrade it before it starts")
     }
 }
 
@@ -55,18 +89,32 @@ pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         Err(refusal) => return Ok(refusal.into()),
     };
     handle.access().catch_up().await;
-    let view = handle.view();
-    let mut refused = BTreeMap::new();
-    for member in view.members().filter(|m| m.status != Status::Left) {
-        let name = member.record.name.as_str();
-        if call.sees_node(name)
-            && let Some(reason) = obstacle(member, hosts.get(&name.to_ascii_lowercase()))
-        {
-            refused.insert(name, json!({ "Node": name, "Reason": reason }));
+    // An ephemeral host that is no member will not come back.
+    let mut nodes =
+        BTreeSet::from_iter(hosts.values().filter(|h| !h.ephemeral).map(|h| h.node.clone()));
+    for member in handle.view().members().filter(|m| m.status != Status::Left) {
+        nodes.insert(member.record.name.as_str().to_ascii_lowercase());
+    }
+    let nodes = Vec::from_iter(nodes.into_iter().filter(|node| call.sees_node(node)));
+    let mut refused = Vec::new();
+    for some in nodes.chunks(Announcer::MAX_BATCH) {
+        let announcers = some.iter().map(|node| announcer(&handle.view(), call, node)).collect();
+        let request = PreviewEnforcement { hosts: announcers };
+        let verdicts = match handle.store().run(call.caller, request).await? {
+            Ok(verdicts) => verdicts,
+            Err(refusal) => return Ok(refusal.into()),
+        };
+        let view = handle.view();
+        for (node, services) in some.iter().zip(verdicts) {
+            let reason = obstacle(view.member_by_name(node), hosts.get(node), services.is_some());
+            refused.extend(reason.map(|reason| json!({ "Node": node, "Reason": reason })));
+            for service in services.unwrap_or_default() {
+                refused.push(json!({ "Node": node, "Service": service, "Reason": NOT_ALLOWED }));
+            }
         }
     }
     let is_on = handle.access().with_book(|acls| acls.enforces_hosts());
-    Ok(call.reply(&json!({ "Enforced": is_on, "Refused": Vec::from_iter(refused.values()) })))
+    Ok(call.reply(&json!({ "Enforced": is_on, "Refused": refused })))
 }
 
 /// `PUT /v1/quorate/enforcement`.
@@ -92,4 +140,37 @@ pub(crate) async fn set(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
     }
     handle.access().catch_up().await;
     Ok(call.reply(&true))
+}
+
+/// `GET /v1/quorate/host-limits`.
+pub(crate) async fn limits(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    check_cluster(handle)?;
+    let mut nodes = BTreeSet::from_iter(call.query.all("node").map(str::to_ascii_lowercase));
+    if nodes.is_empty() {
+        match handle.store().run(call.caller, ListHosts { node: None }).await? {
+            Ok(all) => nodes.extend(all.into_iter().filter(|h| !h.server).map(|h| h.node)),
+            Err(refusal) => return Ok(refusal.into()),
+        }
+    }
+    let nodes = Vec::from_iter(nodes.into_iter().filter(|node| call.sees_node(node)));
+    let mut limits = Vec::new();
+    for some in nodes.chunks(Announcer::MAX_BATCH) {
+        let view = handle.view();
+        let hosts = Vec::from_iter(some.iter().map(|node| announcer(&view, call, node)));
+        let status = |node: &String| view.member_by_name(node).map(|m| m.status);
+        let statuses = Vec::from_iter(some.iter().map(status));
+        drop(view);
+        let planned = match handle.store().run(call.caller, PreviewLimits { hosts }).await? {
+            Ok(planned) => planned,
+            Err(refusal) => return Ok(refusal.into()),
+        };
+        for (mut limit, status) in planned.into_iter().zip(statuses) {
+            if limit.obstacle.is_none() && status != Some(Status::Alive) {
+                let obstacle = Some("it is not alive, so its services are unknown".into());
+                limit = HostLimit { node: limit.node, obstacle, ..HostLimit::default() };
+            }
+            limits.push(limit);
+        }
+    }
+    Ok(call.reply(&limits))
 }

@@ -33,9 +33,15 @@ impl AclState {
             })
     }
 
-    /// Whether servers hold each host to its policy. False until an operator turns it on.
+    /// Whether servers and agents hold each host to its policy.
     pub fn enforces_hosts(&self) -> bool {
-        self.enforcement.is_some_and(|settings| settings.is_enforced)
+        self.enforcement() == Some(true)
+    }
+
+    /// Like [`Self::enforces_hosts`], but `None` until `init` or an operator has set the switch.
+    #[doc(hidden)]
+    pub fn enforcement(&self) -> Option<bool> {
+        self.enforcement.map(|settings| settings.is_enforced)
     }
 
     /// Whether `sender` is limited to what its host may do: it is a client, and the cluster

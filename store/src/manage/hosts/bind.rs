@@ -5,7 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{NodeId, catalog::MAX_GRANTS, signed::ServiceRules};
+use quorate_core::{
+    NodeId,
+    catalog::{MAX_GRANTS, is_shared},
+    signed::ServiceRules,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -96,6 +100,9 @@ fn check_id_is_free(
 ) -> Result<(), Managed> {
     if host.binding.as_ref().is_some_and(|own| own.member == member) {
         return Ok(());
+    }
+    if is_shared(member) {
+        return Err(conflict(format!("the node ID {member} is reserved; choose another one")));
     }
     let is_other = |node: &String| *node != host.node && cx.entry("host", node).is_some();
     let in_gossip = rivals.id_holder.as_deref().map(names::key).filter(is_other);

@@ -100,7 +100,7 @@ fn writes_service(rule: &NamedRule) -> bool {
     (rule.kind, rule.access) == (Kind::Service, Access::Write)
 }
 
-fn unnamed_line(what: &str, access: Access) -> String {
+pub(super) fn unnamed_line(what: &str, access: Access) -> String {
     format!("{what} = {:?}\n", access.name())
 }
 

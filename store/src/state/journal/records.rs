@@ -33,6 +33,7 @@ const MAX_LISTED_RECORDS: usize = 2048;
 const BOOKKEEPING: &[&str] = &[
     "acl-",
     "acl/address/Guard-",
+    "acl/enforced/",
     "acl/initial",
     "acl/pair/",
     "acl/revoked/",

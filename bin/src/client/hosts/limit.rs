@@ -1,0 +1,62 @@
+//! `hosts -limit` and `hosts -limit-all`: limit hosts to the services that they announce.
+
+use std::process::ExitCode;
+
+use serde_json::json;
+use store::manage::ops::HostLimit;
+
+use super::policies::check_unfiltered;
+use crate::{
+    cli::{confirm, parse::Parsed},
+    client::{
+        error::{CommandResult, Context as _, refuse},
+        http::Client,
+    },
+    output::print,
+    text::{escape, table},
+};
+
+fn describe(limits: &[HostLimit]) -> String {
+    let list = |names: &[String]| if names.is_empty() { "-".into() } else { names.join(",") };
+    let mut rows = vec![["Node", "Allowed now", "Allowed afterwards"].map(String::from).to_vec()];
+    rows.extend(limits.iter().map(|l| vec![l.node.clone(), list(&l.before), list(&l.after)]));
+    table(&rows)
+}
+
+/// Limits the hosts with the names `nodes`, or else all clients. It sends back the services that it
+/// has shown, so that a host gains nothing by announcing another one in between.
+pub(super) async fn run(p: &Parsed, client: &Client, nodes: &[&str]) -> CommandResult {
+    if nodes.iter().any(|node| node.is_empty() || node.starts_with('-')) {
+        return p.wrong_usage("-limit needs a node name. For all clients, use -limit-all.");
+    }
+    let query = Vec::from_iter(nodes.iter().map(|node| format!("node={}", escape(node))));
+    let path = format!("/v1/quorate/host-limits?{}", query.join("&"));
+    let mut limits: Vec<HostLimit> = client.get(&path).await.context("Error")?;
+    check_unfiltered(client)?;
+    for HostLimit { node, obstacle, after, .. } in &limits {
+        if let Some(why) = obstacle {
+            if !nodes.is_empty() {
+                return refuse(format!("Error: cannot limit {node}: {why}"));
+            }
+            print(&format!("Skipping {node}: {why}.\n"));
+        } else if after.iter().any(|rule| rule.ends_with('*')) {
+            print(&format!(
+                "Warning: another policy or role of the host token of {node} allows further \
+                 services, and stays as it is.\n"
+            ));
+        }
+    }
+    limits.retain(|limit| limit.changes);
+    if limits.is_empty() {
+        return Ok(print("No policy needs a change.\n"));
+    }
+    print(&describe(&limits));
+    confirm::loss(p, "Limit these hosts?")?;
+    for HostLimit { node, services, .. } in &limits {
+        let path = format!("/v1/quorate/host-limit/{}", escape(node));
+        let written = client.put(&path, json!({ "Services": services }).to_string()).await;
+        written.context(format!("Error limiting {node}"))?;
+        print(&format!("Limited {node}.\n"));
+    }
+    Ok(ExitCode::SUCCESS)
+}

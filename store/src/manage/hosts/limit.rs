@@ -1,0 +1,214 @@
+//! Narrows the policy of a host to some of the services that it may write, for `hosts -limit`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    encoding::{EnrolledHost, record_key},
+    enforcement::{Announcer, check_batch},
+    guards::check_policy,
+    policy::unnamed_line,
+};
+use crate::{
+    access::{Access, Kind, NamedRule, Rules, records::Policy},
+    limits::{MAX_NAME_BYTES, check_length},
+    manage::{
+        operation::{Handled, Step},
+        request::{Manage, Managed, PlanContext, Planned, answer, decoding, done},
+    },
+    names,
+    text::reader,
+};
+
+const SIDECAR: &str = "-sidecar-proxy";
+/// Maximum number of services to which a host can be limited.
+const MAX_LIMITED_SERVICES: usize = 4096;
+
+/// What limiting a host would do.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct HostLimit {
+    /// The node name, in lower case.
+    pub node: String,
+    /// The services that the host announces, to which it would be limited.
+    pub services: BTreeSet<String>,
+    /// What the host token may write now, as in `web`, `db-*` and `!db-main`.
+    pub before: Vec<String>,
+    /// What the host token may write afterwards, also through further policies and roles.
+    pub after: Vec<String>,
+    /// Whether the host's policy would change.
+    pub changes: bool,
+    /// Why the host cannot be limited.
+    pub obstacle: Option<String>,
+}
+
+/// The text of the host's `own` rules, if they write only `services` and their sidecars. The host
+/// keeps reading what it could write, and gains nothing that its `effective` rules do not allow.
+fn narrow(own: &Rules, effective: &Rules, services: &BTreeSet<String>) -> String {
+    let writes = |rules: &Rules, name: &str| rules.of(Kind::Service, name) == Some(Access::Write);
+    let mut kept = BTreeSet::from_iter(services.iter().map(|name| names::key(name)));
+    let plain = Vec::from_iter(kept.iter().filter(|name| !name.ends_with(SIDECAR)).cloned());
+    kept.extend(plain.into_iter().map(|name| name + SIDECAR));
+    kept.retain(|name| writes(own, name) && writes(effective, name));
+
+    let is_prefix = |rule: &NamedRule| rule.kind == Kind::Service && rule.is_prefix;
+    let prefixes = Vec::from_iter(effective.named().filter(is_prefix));
+    let is_readable_anyway = |rule: &NamedRule| {
+        let covering = prefixes.iter().filter(|prefix| rule.name.starts_with(&prefix.name));
+        let longest = covering.max_by_key(|prefix| prefix.name.len());
+        longest.is_some_and(|p| p.access != Access::Deny && p.intentions == rule.intentions)
+    };
+    let mut text = String::new();
+    for mut rule in own.named() {
+        if (rule.kind, rule.access) == (Kind::Service, Access::Write) {
+            if !rule.is_prefix && (kept.contains(&rule.name) || is_readable_anyway(&rule)) {
+                continue;
+            }
+            rule.access = Access::Read;
+        }
+        text += &rule.line();
+    }
+    for name in kept {
+        // This rule overrides those for prefixes, so it repeats what they say about intentions.
+        let intentions = match [own, effective].map(|rules| rules.of(Kind::Intention, &name)) {
+            [Some(Access::Write), Some(Access::Write)] => Some(Access::Write),
+            [_, Some(Access::Deny)] => Some(Access::Deny),
+            _ => None,
+        };
+        let access = Access::Write;
+        text +=
+            &NamedRule { kind: Kind::Service, is_prefix: false, name, access, intentions }.line();
+    }
+    text.extend(own.unnamed().map(|(what, access)| unnamed_line(what, access)));
+    text
+}
+
+/// The new policy of the host `node`, and its effect.
+fn plan(
+    cx: &PlanContext<'_>,
+    node: &str,
+    services: BTreeSet<String>,
+) -> Result<(Policy, HostLimit), Managed> {
+    let record = cx.state.own().get(&record_key(&names::canonical(node)));
+    let host =
+        record.map(EnrolledHost::of).ok_or_else(|| Managed::wrong("no host has this name"))?;
+    if host.is_server() {
+        return Err(Managed::wrong("a server has all secrets of the cluster"));
+    }
+    if cx.acls.allows_by_default() {
+        return Err(Managed::wrong("acl.default_policy allows every service; set it to deny"));
+    }
+    if services.len() > MAX_LIMITED_SERVICES {
+        return Err(Managed::wrong(format!("it has more than {MAX_LIMITED_SERVICES} services")));
+    }
+    for name in &services {
+        check_length("a service name", name, MAX_NAME_BYTES).map_err(Managed::wrong)?;
+    }
+    let id = &host.accessor;
+    let Some((mut policy, own)) = cx.record::<Policy>("policy", id).zip(cx.acls.rules_of(id))
+    else {
+        return Err(Managed::wrong("its policy is deleted; run 'quorate join' there"));
+    };
+    let with_attached = |own: &Rules| {
+        let mut all = cx.acls.attached_rules(id);
+        all.add(own);
+        all
+    };
+    let shown = |rules: &Rules| {
+        let mut all = rules.writable(Kind::Service);
+        all.retain(|name| !name.ends_with(SIDECAR));
+        all
+    };
+    let effective = with_attached(own);
+    policy.rules = narrow(own, &effective, &services);
+    policy.written = None;
+    let new = Rules::parse(&policy.rules).map_err(|e| Managed::wrong(e.what))?;
+    let limit = HostLimit {
+        node: host.node.clone(),
+        services,
+        before: shown(&effective),
+        after: shown(&with_attached(&new)),
+        changes: new != *own,
+        obstacle: None,
+    };
+    Ok((policy, limit))
+}
+
+/// Says what limiting each host to the services that it announces would do.
+pub(in crate::manage) fn preview(
+    cx: &PlanContext<'_>,
+    hosts: Vec<Announcer>,
+) -> Handled<Vec<HostLimit>> {
+    check_batch(&hosts)?;
+    let preview = |Announcer { node, services, .. }| match plan(cx, &node, services) {
+        Ok((_, limit)) => limit,
+        Err(refusal) => HostLimit { node, obstacle: Some(refusal.body), ..HostLimit::default() },
+    };
+    Ok(Step::Done(Vec::new(), hosts.into_iter().map(preview).collect()))
+}
+
+/// `PUT /v1/quorate/host-limit/NODE`.
+pub(in crate::manage) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let mut services = None;
+    let body = reader::object(&request.body).map_err(decoding("Limit"))?;
+    let read = reader::each(body, |name, field| {
+        if name == "services" {
+            services = Some(field.texts()?);
+        }
+        Ok(name == "services")
+    });
+    read.map_err(decoding("Limit"))?;
+    let services = services.ok_or_else(|| Managed::wrong("Services must be a list of names"))?;
+    let (policy, limit) = plan(cx, &request.item, services.into_iter().collect())?;
+    if !limit.changes {
+        return answer(&true.into());
+    }
+    check_policy(cx, &policy.id, Some(&policy))?;
+    done(vec![cx.put("policy", &policy.id, &policy)])
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection, prelude::*, sample::select};
+
+    use super::*;
+
+    fn rules() -> impl Strategy<Value = Rules> {
+        let access = || select(&[Access::Read, Access::Write, Access::Deny]);
+        let rule = (any::<bool>(), "[ab]{0,2}", access(), proptest::option::of(access()));
+        let line = rule.prop_map(|(is_prefix, name, access, intentions)| {
+            NamedRule { kind: Kind::Service, is_prefix, name, access, intentions }.line()
+        });
+        collection::vec(line, 0..6).prop_map(|lines| Rules::parse(&lines.concat()).unwrap())
+    }
+
+    proptest! {
+        #[test]
+        fn a_limit_takes_only_the_writes_of_other_services_and_gives_nothing(
+            own in rules(),
+            attached in rules(),
+            services in collection::btree_set("[ab]{1,2}", 0..3),
+        ) {
+            let with_attached = |own: &Rules| {
+                let mut all = attached.clone();
+                all.add(own);
+                all
+            };
+            let before = with_attached(&own);
+            let new = Rules::parse(&narrow(&own, &before, &services)).unwrap();
+            let after = with_attached(&new);
+            for name in ["a", "b", "aa", "ab", "ba", "bb", "abc"] {
+                let may = |all: &Rules, kind, to| all.of(kind, name).is_some_and(|a| a.allows(to));
+                let writes = |all| may(all, Kind::Service, Access::Write);
+                let reads = |all| may(all, Kind::Service, Access::Read);
+                prop_assert_eq!(reads(&after), reads(&before));
+                if services.contains(name) {
+                    prop_assert_eq!(writes(&after), writes(&before));
+                } else {
+                    prop_assert!(!writes(&new) && writes(&after) <= writes(&before));
+                }
+            }
+        }
+    }
+}

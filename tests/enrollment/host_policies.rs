@@ -1,0 +1,134 @@
+//! `hosts -limit`, the services that `hosts -enforce` names, and whether `init` enforces.
+
+use std::fs;
+
+use hickory_proto::rr::RecordType;
+
+use crate::{
+    enrollment::{
+        hosts::{SOON, token},
+        joining::{Host, rotate_agent_ca},
+    },
+    support::{Agent, eventually, lab, until},
+};
+
+const JOBS: &str = r#"service_prefix "job-" { policy = "write" }"#;
+
+fn resolves(agent: &Agent, service: &str) -> bool {
+    !agent.dig(&format!("{service}.service.consul"), RecordType::A).answers().is_empty()
+}
+
+/// Repeats a command until it prints `wanted`, with single spaces. Returns the whole output.
+fn shows(at: &Host<'_>, line: &str, wanted: &str) -> String {
+    let mut text = String::new();
+    until(wanted, SOON, || {
+        let output = at.run(line);
+        text = Vec::from_iter(output.stdout.split(' ').filter(|word| !word.is_empty())).join(" ");
+        if text.contains(wanted) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+    text
+}
+
+#[test]
+fn a_limited_host_keeps_its_services_and_gets_others_only_with_a_token() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let server = s1.set_up("init -enforce");
+    let _client = c1.set_up(&s1.invite(""));
+    let mut idle = c2.set_up(&s1.invite(""));
+    c1.ok("services register -name=Web");
+    shows(&s1, "hosts -limit-all", "afterwards\nc1 * web\nc2 * -\n");
+    s1.fails("hosts -limit-all", "add -yes");
+    s1.fails("hosts -limit=c1 -limit=typo -yes", "cannot limit typo: no host");
+    s1.fails("hosts -limit=s1 -yes", "a server has all secrets");
+    s1.fails("hosts -limit -yes", "needs a node name");
+    s1.fails("hosts -limit=c1 -limit-all", "only one of");
+    c1.fails("hosts -limit=c2 -yes", "403");
+    let blind = token(&lab, &s1, "blind", r#"acl = "write" node_prefix "" { policy = "read" }"#);
+    s1.fails(&format!("hosts -limit=c1 -yes -token={blind}"), "all nodes and services");
+
+    idle.kill();
+    s1.sees("c2", "failed");
+    let done = s1.ok("hosts -limit-all -yes");
+    assert!(done.starts_with("Skipping c2: it is not alive"), "{done}");
+    assert!(done.ends_with("Limited c1."), "{done}");
+    eventually("its agent knows the limit", SOON, || {
+        assert!(resolves(&server, "web"), "an allowed service never leaves DNS");
+        c1.run("services register -name=db").stderr.contains("403")
+    });
+    c1.ok(&format!("services register -name=job-1 -token={}", token(&lab, &s1, "jobs", JOBS)));
+    eventually("a token still works", SOON, || {
+        assert!(resolves(&server, "web"), "an allowed service never leaves DNS");
+        resolves(&server, "job-1") && !resolves(&server, "db")
+    });
+    assert_eq!(s1.ok("hosts -limit=C1"), "No policy needs a change.");
+}
+
+#[test]
+fn enforcement_names_the_service_that_it_then_refuses() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init -enforce=false");
+    let _client = c1.set_up(&s1.invite("-service=web"));
+    let jobs = token(&lab, &s1, "jobs", JOBS);
+    c1.ok("services register -name=web");
+    for name in ["job-1", "job-2"] {
+        c1.ok(&format!("services register -name={name} -token={jobs}"));
+    }
+    let resolved = || ["web", "job-1", "job-2"].map(|name| resolves(&server, name));
+    eventually("all are announced", SOON, || resolved() == [true; 3]);
+    shows(&s1, "hosts -enforce", "All members are ready");
+
+    let rules = lab.write("narrow", r#"service "job-1" { policy = "write" }"#);
+    s1.ok(&format!("acl policy update -name=jobs -rules=@{}", rules.display()));
+    let preview = shows(&s1, "hosts -enforce", "c1 job-2 the host's policy does not allow it");
+    assert_eq!(preview.matches("\nc1 ").count(), 1, "{preview}");
+    assert_eq!(resolved(), [true; 3]);
+    s1.ok("hosts -enforce -yes");
+    eventually("only that one is refused", SOON, || {
+        let [web, kept, refused] = resolved();
+        assert!(web && kept);
+        !refused
+    });
+    s1.ok("hosts -enforce=false");
+    eventually("it is back", SOON, || resolved() == [true; 3]);
+}
+
+#[test]
+fn init_enforces_unless_its_flag_or_its_snapshot_says_otherwise() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let [on, off] = ["on.snap", "off.snap"].map(|name| lab.path(name).display().to_string());
+    let mut server = s1.set_up("init -enforce");
+    shows(&s1, "hosts -enforce", "enforced already");
+    s1.ok(&format!("snapshot save {on}"));
+    s1.ok("hosts -enforce=false");
+    s1.ok(&format!("snapshot save {off}"));
+    for (snapshot, flag, wanted) in [
+        (&on, "", "enforced already"),
+        (&on, "-enforce=false", "HMAC keys"),
+        (&off, "", "HMAC keys"),
+        (&off, "-enforce", "enforced already"),
+    ] {
+        server.kill();
+        fs::remove_dir_all(&s1.dir).unwrap();
+        server = s1.set_up(&format!("init -restore={snapshot} {flag}"));
+        s1.ok(&format!("snapshot restore {snapshot}"));
+        shows(&s1, "hosts -enforce", wanted);
+    }
+}
+
+#[test]
+fn a_server_that_joins_after_a_rotation_of_the_agent_ca_signs_for_the_same_cluster() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let mut first = s1.set_up("init -enforce");
+    let client = c1.set_up(&s1.invite(""));
+    c1.ok("services register -name=web");
+    rotate_agent_ca(&s1, &mut first, 10_000 * SOON);
+    let second = s2.set_up(&s1.invite("-server"));
+    s2.ok("services register -name=db");
+    eventually("each accepts the other", SOON, || {
+        resolves(&client, "db") && resolves(&second, "web")
+    });
+}
