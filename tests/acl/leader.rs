@@ -151,7 +151,7 @@ fn with_certificates_set_up_by_hand_a_client_cannot_pose_as_a_server() {
 fn a_host_token_configures_only_the_services_that_its_policy_names() {
     let Some(lab) = lab!() else { return };
     let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
-    let _server = s1.set_up("init");
+    let _server = s1.set_up("init -enforce=false");
     let _any = c1.set_up(&s1.invite(""));
     let _named = c2.set_up(&s1.invite("-service=db"));
     let entry = lab.write("db.json", r#"{"Kind": "service-defaults", "Name": "db"}"#);

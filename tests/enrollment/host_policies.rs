@@ -33,7 +33,7 @@ fn shows(at: &Host<'_>, line: &str, wanted: &str) -> String {
 fn a_limited_host_keeps_its_services_and_gets_others_only_with_a_token() {
     let Some(lab) = lab!() else { return };
     let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
-    let server = s1.set_up("init -enforce");
+    let server = s1.set_up("init");
     let _client = c1.set_up(&s1.invite(""));
     let mut idle = c2.set_up(&s1.invite(""));
     c1.ok("services register -name=Web");
@@ -99,7 +99,7 @@ fn init_enforces_unless_its_flag_or_its_snapshot_says_otherwise() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let [on, off] = ["on.snap", "off.snap"].map(|name| lab.path(name).display().to_string());
-    let mut server = s1.set_up("init -enforce");
+    let mut server = s1.set_up("init");
     shows(&s1, "hosts -enforce", "enforced already");
     s1.ok(&format!("snapshot save {on}"));
     s1.ok("hosts -enforce=false");
@@ -122,7 +122,7 @@ fn init_enforces_unless_its_flag_or_its_snapshot_says_otherwise() {
 fn a_server_that_joins_after_a_rotation_of_the_agent_ca_signs_for_the_same_cluster() {
     let Some(lab) = lab!() else { return };
     let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
-    let mut first = s1.set_up("init -enforce");
+    let mut first = s1.set_up("init");
     let client = c1.set_up(&s1.invite(""));
     c1.ok("services register -name=web");
     rotate_agent_ca(&s1, &mut first, 10_000 * SOON);

@@ -117,7 +117,7 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
     }
     let Heritage { mut cas, is_enforced } = match snapshot {
         Some(path) => read_snapshot(site, path)?,
-        None => Heritage { cas: Vec::new(), is_enforced: false },
+        None => Heritage { cas: Vec::new(), is_enforced: true },
     };
     let is_enforced = enforce.unwrap_or(is_enforced);
     let agent = site.plan()?.agent;
