@@ -40,7 +40,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_agent::{
     doctor::{Doctor, DoctorConfig, report_left},
-    enrollment,
+    enrollment::{self, HostKeys},
     handle::{AgentHandle, HandleConfig},
     metrics::{snapshot::Sources, statsd},
     pool::{
@@ -53,7 +53,10 @@ use quorate_agent::{
     servers::StoreServer,
     services::{self, LocalError, LocalParts, LocalTasks, Scripts},
 };
-use quorate_base::task::{BoxFuture, Task};
+use quorate_base::{
+    clock::Clock as _,
+    task::{BoxFuture, Task},
+};
 use quorate_catalog::doctor::report::Report;
 use quorate_core::{Config, Durable, Knowledge, catalog::Body};
 use quorate_host::net::DatagramSocket;
@@ -186,9 +189,17 @@ impl Agent {
         if let Some(token) = &config.enrollment.host_token {
             keys.set_host_token(token);
         }
-        let pool =
-            Pool::new(&config.pool, own.clone(), info.clone(), stored, sockets.pool, keys.clone())
-                .await?;
+        let mut host = HostKeys::open(&config.enrollment, &info, &keys, dir.clone()).await;
+        let mut pool = Pool::new(
+            &config.pool,
+            own.clone(),
+            info.clone(),
+            stored,
+            sockets.pool,
+            keys.clone(),
+            host.as_ref(),
+        )
+        .await?;
         let wan = Wan::new(&config, own, info, sockets.wan, &keys).await?;
         let (handle, local, store) = AgentHandle::with(
             pool.joiner.node.clone(),
@@ -202,6 +213,10 @@ impl Agent {
                 datacenters: wan.as_ref().map(|wan| Arc::clone(&wan.all)),
             },
         );
+        if let Some(host) = &mut host {
+            host.complete(&handle, has_run).await;
+            host.apply(&mut pool.driver.node, pool.driver.clock.now());
+        }
 
         // Start the background tasks, the local services and Raft.
         let expectation = expect_cluster(&handle, must_join(&pool, &config, has_left));
@@ -240,6 +255,7 @@ impl Agent {
         let pool = pool.start(move |why| reason.send_modify(|first| _ = first.get_or_insert(why)));
         hooks.add(Some(pool), |pool| async { report_abort(pool.finish().await) });
         hooks.add(wan.map(|wan| wan.start(&handle)), |wan| async { _ = wan.finish().await });
+        tasks.extend(host.into_iter().flat_map(|host| host.start(&handle)));
 
         // Serve clients last. Until then, their requests wait in the bound sockets.
         until_started(&handle).await;

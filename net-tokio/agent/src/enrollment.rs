@@ -1,5 +1,8 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
+//! - `credential` has the keys with which a host signs and checks gossip.
+//! - `renewal` asks the servers for them, and `grants` says for which services.
+//! - `refusals` reports the gossip that this agent refuses.
 //! - `services` decides which services a host announces.
 //! - `saved_servers` keeps the addresses of the servers on disk.
 //! - `founding` turns enforcement on in a new cluster.
@@ -10,8 +13,12 @@
 //! This file keeps a running agent enrolled.
 
 mod client;
+mod credential;
 mod founding;
+mod grants;
 mod members;
+mod refusals;
+mod renewal;
 mod saved_servers;
 mod services;
 #[cfg(test)]
@@ -31,7 +38,7 @@ use quorate_catalog::{
 };
 use quorate_certificates::tls::Certificates;
 use quorate_core::{
-    Counter, Durable, Role,
+    Counter, Durable, Node, Role,
     wire::{Key, KeyOp},
 };
 use quorate_host::{clock::now_ms, random};
@@ -44,7 +51,7 @@ use tokio::{sync::watch, time::sleep};
 #[doc(hidden)]
 pub use crate::keyring::gossip_key_ids;
 use crate::{
-    eviction,
+    eviction, external,
     handle::AgentHandle,
     keyring::{self, key_id},
     pool::node::NodeHandle,
@@ -57,7 +64,11 @@ pub use crate::{
 };
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]
+pub use credential::HostKeys;
+#[doc(hidden)]
 pub use founding::{ENFORCE_HOSTS, enforce_from_start};
+#[doc(hidden)]
+pub use grants::request_grants;
 #[doc(hidden)]
 pub use saved_servers::remember_servers;
 #[doc(hidden)]
@@ -87,6 +98,12 @@ impl EnrollmentConfig {
     /// Whether the host is enrolled.
     pub const fn is_on(&self) -> bool {
         self.host_token.is_some()
+    }
+
+    /// The configured server addresses, and those in the invitation.
+    fn all_servers(&self) -> Vec<String> {
+        let invited = self.invitation.iter().flat_map(|invitation| &invitation.servers);
+        self.servers.iter().chain(invited).cloned().collect()
     }
 
     /// Adds the servers among the peers of an earlier run.
@@ -122,9 +139,8 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
         let report = report_server(handle.clone(), host.token.clone(), access.management.clone());
         tasks.push(Task::start(report));
     }
-    let invited = config.invitation.iter().flat_map(|invitation| &invitation.servers);
-    let servers = config.servers.iter().chain(invited).cloned().collect();
-    tasks.push(Task::start(stay_enrolled(handle.clone(), host, servers)));
+    tasks.push(Task::start(external::withdraw_requests(handle.clone(), Caller::new(&host.token))));
+    tasks.push(Task::start(stay_enrolled(handle.clone(), host, config.all_servers())));
     tasks
 }
 
@@ -132,6 +148,16 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
 #[doc(hidden)]
 pub fn standing(handle: &AgentHandle) -> watch::Receiver<Standing> {
     handle.store().host.standing.subscribe()
+}
+
+/// Gives the gossip node the current credential, grants and verifier, and waits until it has them.
+async fn install(handle: &AgentHandle) {
+    let store = Arc::clone(handle.store());
+    let apply = move |node: &mut Node, now| {
+        let trust = store.host.signing.trust.borrow().clone();
+        trust.apply(node, now);
+    };
+    handle.changes().jobs().run(apply).await;
 }
 
 fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
@@ -219,6 +245,13 @@ fn note_servers(known: &mut Vec<SocketAddr>, view: &View) -> bool {
     *known != before
 }
 
+/// The `configured` server addresses, and then those that this agent has learned.
+fn servers_to_ask(handle: &AgentHandle, configured: &[String]) -> Vec<String> {
+    let known = handle.store().host.servers.borrow();
+    let others = known.iter().map(ToString::to_string).filter(|addr| !configured.contains(addr));
+    configured.iter().cloned().chain(others).collect()
+}
+
 /// Asks the servers whenever the agent lacks a leader or its token, or gets packets that it cannot
 /// decrypt. It may have missed a rotation of the gossip key. Only a client without a leader
 /// listens to the servers of another Raft cluster.
@@ -263,9 +296,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         }
         polls_left = RETRY_POLLS + random::u32().unwrap_or(0) % RETRY_POLLS;
         explained = dropped;
-        let known = Vec::from_iter(known_servers.borrow().iter().map(ToString::to_string));
-        let mut servers = configured.clone();
-        servers.extend(known.into_iter().filter(|addr| !configured.contains(addr)));
+        let servers = servers_to_ask(&handle, &configured);
         cluster = if hears_server(&view) { lead::cluster(&view) } else { None };
         drop(view);
         let candidate =
@@ -279,6 +310,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         match answer.map_err(EnrollError::from) {
             Ok(Admission { grant, .. }) => {
                 set_standing(Standing::Enrolled);
+                renewal::renew_now(&handle).await;
                 if !adopt_keys(&handle, &grant).await && !has_leader(&handle.view()) {
                     rejoin(&handle, &grant).await;
                 }

@@ -9,6 +9,7 @@
 //! The leader also keeps the checks of the type `session` in step with their sessions.
 
 mod confirm;
+mod signed;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,6 +45,9 @@ use crate::{
 };
 #[doc(hidden)]
 pub use confirm::confirm_copies;
+#[doc(hidden)]
+pub use signed::announce;
+pub(crate) use signed::withdraw_requests;
 
 /// The kinds of external records that the Raft log stores, each depending on those before it.
 /// Network coordinates are not among them, because they are only gossiped.
@@ -176,7 +180,11 @@ async fn merge(handle: &AgentHandle, mut records: Vec<SharedRecord>) -> Result<(
     }
     let size = if records.len() > RECORDS_PER_JOB { RECORDS_PER_PART } else { RECORDS_PER_JOB };
     for some in records.chunks(size) {
-        merge_at_once(handle, some.to_vec()).await?;
+        if handle.is_confined() {
+            signed::fetch(handle, some.iter().map(|record| record.key.clone()).collect()).await?;
+        } else {
+            merge_at_once(handle, some.to_vec()).await?;
+        }
     }
     Ok(())
 }
@@ -234,6 +242,12 @@ pub async fn write<T>(
     ops: &[Op],
     decide: impl Fn(&View) -> (Draft, T),
 ) -> Result<(T, KeyResults), WriteError> {
+    let decide = move |view: &View| {
+        let (mut draft, decision) = decide(view);
+        // Only what the leader has checked and signed reaches other agents.
+        draft.needs_order |= !draft.writes.is_empty() && handle.is_confined();
+        (draft, decision)
+    };
     let mut keys = BTreeSet::new();
     let mut turn = None;
     let mut has_old_leader = false;
@@ -626,7 +640,11 @@ pub async fn follow(handle: AgentHandle) {
                 Err(e) => tracing::debug!(error = %e, "checks of sessions not updated: {e}"),
             }
         }
-        if reconciled == Some((index, revision)) {
+        let signing = handle.store().authority().map(|key| (key, handle.store().enforces_hosts()));
+        if reconciled == Some((index, revision, signing)) {
+            continue;
+        }
+        if signing.is_some() && signed::sign_all(&handle).await.is_err() {
             continue;
         }
         let is_unused = index == 0 && copied_keys(&handle).await.is_ok_and(|all| all.is_empty());
@@ -634,7 +652,7 @@ pub async fn follow(handle: AgentHandle) {
         let result = if is_unused { Ok(0) } else { reconcile_and_list(&handle, &mut found).await };
         match result {
             Ok(count) => {
-                reconciled = Some((index, revision));
+                reconciled = Some((index, revision, signing));
                 session_checks = found;
                 sleep(PAUSE_PER_RECORD * u32::try_from(count).unwrap_or(u32::MAX)).await;
             }

@@ -35,9 +35,10 @@ use arc_swap::ArcSwap;
 use quorate_base::{persist::set_aside, task::Task};
 use quorate_catalog::{record::CheckStatus, services::output::shorten, view::View};
 use quorate_certificates::tls::Certificates;
+use quorate_core::catalog::RecordKey;
 use quorate_host::sync::Lock as _;
 use tokio::{
-    sync::watch,
+    sync::{mpsc, oneshot, watch},
     time::{Instant, timeout},
 };
 
@@ -94,6 +95,10 @@ pub struct CheckTls {
 /// it has handled, and the error if that failed.
 type Progress = (u64, Option<String>);
 
+/// The key of a request from the catalog API that this agent has carried out, and the channel that
+/// confirms its removal.
+pub(crate) type FinishedRequest = (RecordKey, oneshot::Sender<()>);
+
 /// The channels through which the publishing and saving tasks report their progress to [`Local`].
 #[derive(Debug)]
 pub struct LocalParts {
@@ -124,6 +129,8 @@ pub struct Local {
     view_changes: Arc<Changes>,
     /// The agent's TLS certificates, if health checks are configured to use them.
     tls: Mutex<Option<CheckTls>>,
+    /// Takes the shared records that this agent wants to remove, but only a server can.
+    finished: Mutex<Option<mpsc::Sender<FinishedRequest>>>,
 }
 
 impl Local {
@@ -153,6 +160,7 @@ impl Local {
             view,
             view_changes,
             tls: Mutex::new(tls),
+            finished: Mutex::default(),
         };
         (Arc::new(local), LocalParts { published: published_tx, saved: saved_tx })
     }
@@ -161,6 +169,13 @@ impl Local {
     pub fn registry(&self) -> MutexGuard<'_, Registry> {
         // A poisoned lock is safe to use: each change is complete before code runs that may panic.
         self.registry.locked()
+    }
+
+    /// Subscribes to the finished requests that this agent may not remove by gossip.
+    pub(crate) fn finished_requests(&self) -> mpsc::Receiver<FinishedRequest> {
+        let (sender, receiver) = mpsc::channel(1);
+        *self.finished.locked() = Some(sender);
+        receiver
     }
 
     /// Subscribes to changes of the local services and checks. The value is a sequence number.

@@ -16,6 +16,7 @@
 //! - `settings` has the rules for changes that have not taken effect.
 //! - `domains` compares the DNS domains of the agents.
 //! - `records` compares the records of enrolled hosts with the members and voters.
+//! - `refused` has the finding about gossip that enforcement refuses.
 //! - `obstacles` has the causes that lie in the routes and limits of a connecting host.
 //! - `finding` has the result of the rules.
 //! - `observation` has what agents have observed on the path.
@@ -39,6 +40,7 @@ pub mod path;
 mod reader;
 mod rebuild;
 mod records;
+mod refused;
 mod repairs;
 pub mod report;
 mod servers;
@@ -60,6 +62,7 @@ pub use network::is_closed_to_all;
 use obstacles::{HOST_EXHAUSTED, Obstacles};
 pub use reader::Reader;
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
+pub use refused::Refused;
 use repairs::{AGENT_TOKEN, Audience};
 use report::{Survey, is_expected};
 

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use ipnet::IpNet;
 use quorate_agent::{
+    enrollment::HostKeys,
     pool::{
         driver::{Disk, Driver, Parts, Publisher, meta_entry},
         gossip::{Allowed, Gossip, GossipStreams},
@@ -196,6 +197,7 @@ impl Pool {
         stored: StoredState,
         sockets: PoolSockets,
         keys: Keys,
+        host: Option<&HostKeys>,
     ) -> Result<Self, StartError> {
         let PoolSockets { gossip, addrs, event_loop } = sockets;
         let targets = |setting, texts: &[String]| {
@@ -223,6 +225,9 @@ impl Pool {
         let mut node = Node::new(own, seed, clock.now())?;
         node.read_records_with(quorate_catalog::record::needs);
         node.restore_cluster(stored.cluster);
+        if let Some(host) = host {
+            host.apply(&mut node, clock.now());
+        }
         let disk = first_save(&mut node, stored.dir, &clock).await?;
         if let Some(copy) = stored.catalog {
             node.restore_catalog(copy);

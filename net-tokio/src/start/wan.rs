@@ -117,7 +117,7 @@ impl Wan {
             ..own
         };
         let keys = keys.with_own_ring();
-        let mut pool = Pool::new(wan, own, info, stored, sockets, keys.clone()).await?;
+        let mut pool = Pool::new(wan, own, info, stored, sockets, keys.clone(), None).await?;
         if keys.tls().is_some_and(|tls| tls.is_enrolled) {
             // The agent opens the keyring once it knows that its cluster does not enforce.
             pool.driver.node.set_key_sharing(KeySharing::Fixed);

@@ -2,7 +2,7 @@
 //! has checked the ACLs for a client's write, because the store cannot decode catalog records.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quorate_core::catalog::{RecordKey, SharedRecord};
+use quorate_core::catalog::{RecordKey, Records, SharedRecord};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::{
@@ -41,6 +41,11 @@ pub(super) fn list(
     after: Option<&RecordKey>,
 ) -> Handled<Binary<Vec<SharedRecord>>> {
     Ok(Step::Done(Vec::new(), Binary(external::page(cx.state.own(), after))))
+}
+
+/// The store has no key, so it returns no record as signed.
+pub(super) fn unsigned(_: &[RecordKey]) -> Handled<Binary<Vec<Records>>> {
+    Ok(Step::Done(Vec::new(), Binary(Vec::new())))
 }
 
 pub(super) fn read(cx: &PlanContext<'_>, keys: &[RecordKey]) -> Handled<Binary<Vec<SharedRecord>>> {

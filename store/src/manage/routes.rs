@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::{
     NodeId,
-    catalog::{RecordKey, SharedRecord},
+    catalog::{RecordKey, Records, SharedRecord},
 };
 use serde_json::{Value, json};
 
@@ -234,6 +234,11 @@ routes! {
     ReadExternal { keys: Vec<RecordKey> as binary } -> Binary<Vec<SharedRecord>>, Servers =
     GET "/v1/quorate/external/records" Token, Shows, Stays, Cluster, Here =>
         |cx, _| external::read(cx, &keys), "";
+    /// Lets the leader gossip the stored records with these keys, and returns them as signed.
+    // The leader's agent answers in place of the store, because its gossip node signs.
+    AnnounceExternal { keys: Vec<RecordKey> as binary } -> Binary<Vec<Records>>, Vetted =
+    GET "/v1/quorate/external/signed" Token, Shows, Stays, Cluster, Here =>
+        |_, _| external::unsigned(&keys), "";
     /// Begins a leadership transfer.
     TransferLeadership { id: Option<String> as parameter } -> Value, Agents =
     POST "/v1/operator/raft/transfer-leader" Operator(Write), Changes, Stays, Servers, Here =>

@@ -22,7 +22,7 @@ use store::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-use crate::metrics::snapshot::GaugeFamily;
+use crate::{handle::AgentHandle, metrics::snapshot::GaugeFamily};
 
 /// Maximum number of services whose health is a metric. The least healthy ones are reported.
 const MAX_MEASURED_SERVICES: usize = 1000;
@@ -66,6 +66,23 @@ impl Gauges {
         }
         all
     }
+}
+
+/// The gossip that a server has refused lately. All agents refuse the same, so clients omit it.
+pub(super) fn refusals(handle: &AgentHandle, who: &Who) -> Option<GaugeFamily> {
+    if !handle.info.role.is_server() || !handle.store().enforces_hosts() {
+        return None;
+    }
+    let recent = handle.store().host.signing.refused.locked().recent.clone();
+    let mut series = Vec::new();
+    for ((host, subject, reason), count) in recent {
+        if who.may(Kind::Node, &host, Access::Read) {
+            let labels =
+                vec![("host", host), ("subject", subject.into()), ("reason", reason.into())];
+            series.push((labels, usize::try_from(count).unwrap_or(usize::MAX)));
+        }
+    }
+    Some(GaugeFamily { name: "gossip_refusals", help: "refused statements of a host", series })
 }
 
 fn services(view: &View, who: &Who) -> [GaugeFamily; 2] {

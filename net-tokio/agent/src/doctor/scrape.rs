@@ -81,6 +81,7 @@ impl Scraper {
         let view = self.dialer.handle.view();
         if self.dialer.handle.is_complete(&view) {
             metrics.families = self.gauges.read(&view, who);
+            metrics.families.extend(super::gauges::refusals(&self.dialer.handle, who));
         }
     }
 

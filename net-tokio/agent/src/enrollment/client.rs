@@ -9,7 +9,10 @@ use quorate_certificates::{
     succession::successors,
     tls::{Certificates, TlsSettings, pem, words},
 };
-use store::manage::HostRequest;
+use store::manage::{
+    HostRequest,
+    ops::{CredentialRequest, Issued},
+};
 use tokio::time::timeout;
 
 use super::token::Invitation;
@@ -145,6 +148,28 @@ pub(super) async fn request_grant(
     Err(Rejection::Other(worst.unwrap_or_else(no_server)))
 }
 
+/// Asks the servers in turn, until one issues this host's credential.
+pub(super) async fn request_credential(
+    trusted: (&Certificates, &str),
+    servers: &[String],
+    request: CredentialRequest,
+) -> Result<Issued, EnrollError> {
+    let request = EnrollRequest::Credential(Box::new(request));
+    let mut worst = None;
+    for server in servers {
+        let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
+        let e = match call(trusted, server, &request).await.map(|(response, _)| response) {
+            Ok(EnrollResponse::Issued(issued)) => return Ok(issued.0),
+            Ok(EnrollResponse::Failed(400..500, why)) => return Err(EnrollError::Refused(why)),
+            Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
+            Ok(_) => unfinished("it has sent no credential".into()),
+            Err(e) => e,
+        };
+        worst = worst.max(Some(e));
+    }
+    Err(worst.unwrap_or_else(no_server))
+}
+
 fn anybody() -> Result<Arc<Certificates>, EnrollError> {
     let anybody = Certificates::new(TlsSettings { skip_verify: true, ..Default::default() });
     anybody.map_err(|e| EnrollError::Refused(e.to_string()))
@@ -205,7 +230,7 @@ async fn verified(invitation: &Invitation, info: ClusterInfo, server: &str) -> O
     Some(ClusterInfo { cas: pem::bundle(&cas), ..info })
 }
 
-fn no_server() -> EnrollError {
+pub(super) fn no_server() -> EnrollError {
     EnrollError::Unreachable("no address is known".into())
 }
 

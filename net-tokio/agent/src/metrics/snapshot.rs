@@ -9,7 +9,7 @@ use quorate_catalog::{
 };
 use quorate_certificates::tls::Certificates;
 use quorate_core::Stats;
-use quorate_host::process;
+use quorate_host::{process, sync::Lock as _};
 use quorate_proxy::plan::Count;
 
 use crate::{
@@ -91,6 +91,9 @@ impl Snapshot {
         let (pairs, dropped) = handle.access().counts();
         if dropped > 0 {
             counters.push(("proxy_counts_dropped", dropped));
+        }
+        if handle.store().is_enrolled() {
+            counters.push(("gossip_refused", handle.store().host.signing.refused.locked().total));
         }
         let mut gauges = vec![
             ("awareness", u64::from(stats.awareness)),

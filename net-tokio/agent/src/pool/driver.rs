@@ -61,6 +61,8 @@ const BATCH: usize = 64;
 const BATCHES: usize = 8;
 /// A round that takes this long has worked on a large change, see `Driver::let_probes_pass`.
 const SLOW_ROUND: Duration = Duration::from_micros(500);
+/// Time after which an enforcing agent interrupts a batch of stream data.
+const VERIFICATION_TIME: Duration = Duration::from_millis(5);
 /// The turns of the event loop that a probe over TCP needs, from its accept to its answer.
 const PROBE_TURNS: usize = 5;
 /// While a long member list arrives, the new members are published to DNS and HTTP after each part
@@ -302,9 +304,22 @@ impl<N: Net, C: Clock> Driver<N, C> {
         // The datagrams may have made the gossip node close streams. Carry that out first, so that
         // it gets no input from a closed stream.
         self.drain_streams(self.clock.now());
-        let streams =
-            self.batch(|own| own.streams.try_next(), |own, (id, input)| own.on_stream(id, input));
+        let streams = self.read_streams();
         datagrams || streams
+    }
+
+    /// Reads a batch of stream data. Returns `true` if it was full. If signatures make the batch
+    /// slow, the rest waits for the next round.
+    fn read_streams(&mut self) -> bool {
+        let end = self.node.is_enforcing().then(|| self.clock.now() + VERIFICATION_TIME);
+        for _ in 0..BATCH {
+            let Some((id, input)) = self.streams.try_next() else { return false };
+            self.on_stream(id, input);
+            if end.is_some_and(|end| self.clock.now() >= end) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Handles up to [`BATCH`] inputs from one source. Returns `true` if the batch was full.

@@ -3,6 +3,7 @@
 mod evidence;
 mod issue;
 mod records;
+pub(crate) mod trust;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -94,6 +95,7 @@ pub(crate) struct OwnHost {
     pub(crate) standing: watch::Sender<Standing>,
     /// The ACL tokens in this host's service definitions.
     pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
+    pub(crate) signing: trust::Signing,
 }
 
 impl OwnHost {

@@ -66,12 +66,6 @@ impl Peer {
 }
 
 impl Store {
-    /// Whether this agent checks what other hosts say against their policies.
-    #[doc(hidden)]
-    pub fn enforces_hosts(&self) -> bool {
-        self.with_acls(AclState::enforces_hosts)
-    }
-
     /// Reads this agent's replica of the ACLs.
     pub(super) fn with_acls<T>(&self, read: impl FnOnce(&AclState) -> T) -> T {
         match self.resolver.get().and_then(std::sync::Weak::upgrade) {

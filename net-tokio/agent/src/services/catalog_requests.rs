@@ -1,7 +1,11 @@
 //! Applies the catalog API writes that concern this agent's node, such as deregistrations. They
 //! arrive by gossip as requests, see `catalog/view/shared.rs`.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use quorate_catalog::{
     topics::Topic,
@@ -17,7 +21,8 @@ use quorate_core::{
     NodeId, TooLong,
     catalog::{RecordKey, RecordKind, shared_owner},
 };
-use tokio::time::Instant;
+use quorate_host::sync::Lock as _;
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{Local, Service, Source};
 use crate::pool::node::NodeHandle;
@@ -45,8 +50,11 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
     let mut cleans = false;
     let mut obeyed = BTreeMap::new();
     let mut known = BTreeMap::new();
+    // The removals that were carried out, but whose requests wait for a leader to delete them.
+    let mut lingering = BTreeSet::new();
     loop {
         let view = node.view();
+        let carried_out = std::mem::take(&mut lingering);
         let is_gone = |owner: NodeId| {
             cleans && view.is_synced && view.by_id(owner).is_none_or(|m| m.status == Status::Left)
         };
@@ -55,6 +63,7 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
             let (owner, key) = target;
             if *owner == me {
                 let done = match key.kind {
+                    _ if carried_out.contains(target) => Ok(()),
                     _ if !counts(&local, &view, key, *generation) => Ok(()),
                     RecordKind::SERVICE => local.deregister(key.id()).await,
                     _ => local.deregister_check(key.id()).await,
@@ -69,25 +78,28 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
             } else if !is_gone(*owner) {
                 continue;
             }
-            forget(&node, removal_key(target)).await;
+            if !forget(&local, &node, *owner, removal_key(target)).await && *owner == me {
+                lingering.insert(target.clone());
+            }
         }
         for (target, tags) in of_agent(&view.tags, agent) {
             let is_settled = match target.0 == me {
                 true => change_tags(&local, &view, target, tags, &mut obeyed).await,
                 false => is_gone(target.0),
             };
-            if is_settled {
-                forget(&node, tags_key(target)).await;
+            if is_settled && forget(&local, &node, target.0, tags_key(target)).await {
+                obeyed.remove(target);
             }
         }
         let has = |key: &RecordKey| local.registry().has(key);
         for target in ended(&view.temporary, &mut known, Instant::now(), me, agent, has, is_gone) {
-            forget(&node, temporary_key(&target)).await;
+            forget(&local, &node, target.0, temporary_key(&target)).await;
         }
         obeyed.retain(|target, _| view.tags.contains_key(target));
-        let pause = if obeyed.is_empty() { CLEANUP_INTERVAL } else { TAG_REQUEST_TTL };
+        let is_idle = obeyed.is_empty() && lingering.is_empty();
+        let pause = if is_idle { CLEANUP_INTERVAL } else { TAG_REQUEST_TTL };
         if cleans {
-            replace_node(&node, &view).await;
+            replace_node(&local, &node, &view).await;
         }
         let index = view.index;
         drop(view);
@@ -132,11 +144,7 @@ async fn change_tags(
     obeyed: &mut BTreeMap<RecordOnNode, (NewTags, Instant)>,
 ) -> bool {
     if let Some((_, at)) = obeyed.get(target).filter(|(old, _)| old == tags) {
-        let is_settled = at.elapsed() >= TAG_REQUEST_TTL;
-        if is_settled {
-            obeyed.remove(target);
-        }
-        return is_settled;
+        return at.elapsed() >= TAG_REQUEST_TTL;
     }
     let id = target.1.id();
     // A tag change requested before this agent restarted still applies to a service from a
@@ -156,22 +164,32 @@ async fn change_tags(
 }
 
 /// Removes the external node that has this agent's name, with its services, checks and coordinate.
-async fn replace_node(node: &NodeHandle, view: &View) {
+async fn replace_node(local: &Local, node: &NodeHandle, view: &View) {
     let name = node.info.name.as_str();
     let Ok(external) = node_key(name) else { return };
     for key in keys_of(view, shared_owner(&external)) {
-        forget(node, key_on(name, &key)).await;
+        forget(local, node, node.info.id, key_on(name, &key)).await;
     }
     // Remove the external node itself. This does nothing if no external node has that name.
-    forget(node, Ok(external)).await;
-    forget(node, coordinate_key(name)).await;
+    forget(local, node, node.info.id, Ok(external)).await;
+    forget(local, node, node.info.id, coordinate_key(name)).await;
 }
 
-/// Deletes a record from the part of the gossiped catalog that any agent may write. Errors are
-/// ignored, because they occur only while this agent leaves.
-async fn forget(node: &NodeHandle, key: Result<RecordKey, TooLong>) {
-    let Ok(key) = key else { return };
-    let _ = node.set_shared(key, None).await;
+/// Deletes a shared record about the agent `owner`, and returns whether it is gone. Under
+/// enforcement, a client asks the leader for its own records, and leaves others to the servers.
+async fn forget(
+    local: &Local,
+    node: &NodeHandle,
+    owner: NodeId,
+    key: Result<RecordKey, TooLong>,
+) -> bool {
+    let Ok(key) = key else { return true };
+    if node.set_shared(key.clone(), None).await.is_ok() {
+        return true;
+    }
+    let Some(finished) = local.finished.locked().clone() else { return false };
+    let (done, confirmation) = oneshot::channel();
+    owner == node.info.id && finished.send((key, done)).await.is_ok() && confirmation.await.is_ok()
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use super::{
     network::{is_closed_from, is_closed_to_all},
     observation::{self, Denial, Observation, Way},
     records::{HOST_TOKEN, SERVICE_WITHHELD},
+    refused::GOSSIP_REFUSED,
     repairs::{self, argument, describe, no_proxy},
     report::{Response, Survey, is_networked},
 };
@@ -200,7 +201,10 @@ fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
     if !route.instances.is_empty() {
         return route.instances.iter().flat_map(|(m, i)| unhealthy(known, service, m, i)).collect();
     }
-    let causes = known.found.iter().filter(|f| f.id == SERVICE_WITHHELD || f.id == HOST_LEFT);
+    let causes = known
+        .found
+        .iter()
+        .filter(|f| [SERVICE_WITHHELD, GOSSIP_REFUSED, HOST_LEFT].contains(&f.id.as_str()));
     let mut found: Vec<_> = causes.filter(|f| f.is_about(service)).cloned().collect();
     if found.is_empty() {
         let cause = format!("no instance of {service} is registered");

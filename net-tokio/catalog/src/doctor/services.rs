@@ -4,6 +4,7 @@ use super::{
     finding::{CHECK_FAILING, DNS_DENIED, Finding, SET_DNS_TOKEN},
     observation::{NAMES_SCRIPTS, Observation, is_observation},
     records::{HOST_TOKEN, SERVICE_WITHHELD, lacks, withheld},
+    refused::{GOSSIP_REFUSED, Refused},
     report::{Notice, NoticeKind, Survey},
 };
 use crate::{
@@ -33,6 +34,10 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                 )
                 .about(subject),
                 NoticeKind::Unknown if subject == SERVICE_WITHHELD => withheld(detail),
+                NoticeKind::Unknown if subject == GOSSIP_REFUSED => {
+                    let Some(finding) = Refused::finding(detail) else { continue };
+                    finding
+                }
                 NoticeKind::ProxyToken if subject == HOST_TOKEN => lacks("token"),
                 NoticeKind::ProxyToken => Finding::fault(
                     "proxy-token",

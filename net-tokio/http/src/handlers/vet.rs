@@ -5,13 +5,16 @@ mod external;
 
 use std::time::Duration;
 
-use quorate_agent::handle::AgentHandle;
+use quorate_agent::{external::announce, handle::AgentHandle};
 use quorate_catalog::view::View;
 use store::{
     access::{Caller, Kind, PERMISSION_DENIED, Sender, Who},
     manage::{
         Manage, Managed,
-        ops::{AssignAddress, CheckAcmeBinding, Operation as _, ReportPairs, WriteExternal},
+        ops::{
+            AnnounceExternal, AssignAddress, Binary, CheckAcmeBinding, Operation as _, ReportPairs,
+            WriteExternal,
+        },
     },
     names,
     pairs::Sighting,
@@ -78,6 +81,13 @@ async fn check_operation(
         return Ok(());
     }
     let answer = |managed| Response::Managed(0, managed);
+    // Any agent may ask for this, because all of them get the same records by gossip.
+    if AnnounceExternal::ROUTE.is_for(request) {
+        let AnnounceExternal { keys } = AnnounceExternal::decode(request).ok_or_else(damaged)?;
+        let signed = announce(handle, keys).await.map_err(|_| Response::NotLeader)?;
+        let body = serde_json::json!(Binary(signed)).to_string();
+        return Err(answer(Managed { status: 200, body }));
+    }
     if CheckAcmeBinding::ROUTE.is_for(request) {
         let is_valid = acme::vet(handle, orders, request).await.is_ok();
         return Err(answer(Managed { status: 200, body: is_valid.to_string() }));

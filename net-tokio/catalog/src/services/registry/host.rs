@@ -114,6 +114,13 @@ impl<R: Runtime> Registry<R> {
         self.services.values().flat_map(Service::guarded_names).collect()
     }
 
+    /// The service names, in lower case, for which other agents ask this host for a permission.
+    #[doc(hidden)]
+    pub fn announced_names(&self) -> BTreeSet<String> {
+        let announced = self.services.iter().filter(|(id, _)| !self.is_withheld(id));
+        announced.flat_map(|(id, service)| service.record.needed_names(id)).collect()
+    }
+
     /// Sets which of the [`Self::guarded_names`] this host may publish. Returns whether that
     /// changes the catalog.
     #[doc(hidden)]

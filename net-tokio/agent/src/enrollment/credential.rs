@@ -1,0 +1,188 @@
+//! Keeps this host's [`Trust`] in the data directory, in the gossip node, and equal to the ACLs.
+
+use std::{path::PathBuf, time::Duration};
+
+use quorate_base::{
+    persist::{read_sealed, write_sealed, write_until_saved},
+    task::Task,
+};
+use quorate_catalog::{topics::Topic, view::AgentInfo};
+use quorate_core::{Instant, Node, signed::SecretKey};
+use quorate_host::thread::spawn_blocking;
+use sha2::{Digest as _, Sha256};
+use store::{
+    access::AclState,
+    manage::ops::{Issued, proof_of, self_issue},
+};
+use tokio::time::timeout;
+
+use super::{EnrollmentConfig, grants, install, refusals, renewal::Applicant};
+use crate::{handle::AgentHandle, rpc::keys::Keys, servers::enroll::trust::Trust};
+
+const FILE: &str = "gossip-credential";
+const VERSION: u32 = 1;
+/// How long a new agent waits for its credential before it starts gossip without one.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest time for which the gossip node misses a change of the wall clock.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The keys of an enrolled agent that is starting.
+pub struct HostKeys {
+    applicant: Applicant,
+    dir: Option<PathBuf>,
+    saved: Trust,
+    trust: Trust,
+}
+
+store::shows!(HostKeys { dir });
+
+/// A host's key follows from its secrets, so it survives the loss of the data directory. A server's
+/// key also needs the CA, because a leaked host token must not be enough to sign as a server.
+fn host_key(token: &str, ca: Option<&str>) -> SecretKey {
+    let hash = Sha256::new_with_prefix("quorate gossip host").chain_update(token);
+    SecretKey::from_seed(hash.chain_update(ca.unwrap_or_default()).finalize().into())
+}
+
+fn fits(issued: &Issued, info: &AgentInfo) -> bool {
+    let terms = &issued.credential.terms;
+    terms.id == info.id && terms.name == info.name && (terms.is_server || !info.role.is_server())
+}
+
+async fn load(dir: Option<&PathBuf>) -> Option<Trust> {
+    let path = dir?.join(FILE);
+    let read = spawn_blocking(move || read_sealed(&path, VERSION)).await.ok()?;
+    read.unwrap_or_else(|e| {
+        tracing::warn!(error = %e, "saved gossip credential not used: {e} (asking a server)");
+        None
+    })
+}
+
+impl HostKeys {
+    /// Reads what the last run has saved in `dir`. A server without a credential issues its own,
+    /// because there may be no leader without it. `None` if the host is not enrolled.
+    pub async fn open(
+        config: &EnrollmentConfig,
+        info: &AgentInfo,
+        keys: &Keys,
+        dir: Option<PathBuf>,
+    ) -> Option<Self> {
+        let token = config.host_token.clone()?;
+        let ca =
+            keys.issuer().and_then(|issuer| Some(issuer.settings.authority.as_ref()?.to_pem()));
+        let key = host_key(&token, ca.as_deref());
+        let saved = load(dir.as_ref()).await.unwrap_or_default();
+        let mut trust = saved.clone();
+        trust.issued.take_if(|issued| !fits(issued, info));
+        if trust.issued.is_none()
+            && let Some(ca) = &ca
+        {
+            trust.issued = self_issue(ca, &token, info.id, info.name.as_str(), key.public());
+            trust.seed = key.seed();
+        }
+        let ca = ca.as_deref().map(proof_of);
+        let applicant = Applicant { token, key, ca, servers: config.all_servers() };
+        Some(Self { applicant, dir, saved, trust })
+    }
+
+    /// Gives the keys to a gossip node that does not run yet.
+    pub fn apply(&self, node: &mut Node, now: Instant) {
+        self.trust.apply(node, now);
+    }
+
+    /// Shares the keys with the rest of the agent. A new agent, or one with new secrets, then asks
+    /// for its credential, so that it signs and checks from its first packet on. An upgraded agent
+    /// (`has_run`) does not, because its servers may be too old.
+    pub async fn complete(&mut self, handle: &AgentHandle, has_run: bool) {
+        let shared = &handle.store().host.signing.trust;
+        shared.send_replace(self.trust.clone());
+        let must_ask = match self.trust.verifier {
+            Some(_) => self.trust.issued.is_none() || self.trust.seed != self.applicant.key.seed(),
+            None => !has_run,
+        };
+        if must_ask {
+            // After a failure, the task for renewals tries again and reports it.
+            let _ = timeout(FIRST_TIMEOUT, self.applicant.ask_others(handle)).await;
+            self.trust = shared.borrow().clone();
+        }
+    }
+
+    /// Starts the tasks that keep the keys current. Gossip and the local services must be running.
+    pub fn start(self, handle: &AgentHandle) -> Vec<Task> {
+        grants::restore(handle, &self.trust);
+        let mut tasks = vec![
+            Task::start(feed_node(handle.clone())),
+            Task::start(follow_acls(handle.clone())),
+            Task::start(self.applicant.renew(handle.clone())),
+            Task::start(refusals::report(handle.clone())),
+        ];
+        tasks.extend(self.dir.map(|dir| Task::start(save(handle.clone(), dir, self.saved))));
+        tasks
+    }
+}
+
+async fn feed_node(handle: AgentHandle) {
+    let mut trust = handle.store().host.signing.trust.subscribe();
+    loop {
+        install(&handle).await;
+        while timeout(CLOCK_INTERVAL, trust.changed()).await.is_err() {
+            let set = |node: &mut Node, now| {
+                node.set_wall_clock(now, quorate_host::clock::since_epoch());
+            };
+            handle.changes().jobs().run(set).await;
+        }
+    }
+}
+
+/// Takes the switch, the revocations and the amendments from the replica of the ACLs. A saved
+/// replica may be older than the saved verifier, so only a confirmed one counts.
+async fn follow_acls(handle: AgentHandle) {
+    let signing = &handle.store().host.signing;
+    let mut changes = signing.trust.subscribe();
+    let source = || {
+        if !handle.access().is_confirmed() {
+            return None;
+        }
+        Some((handle.store().authority()?, handle.access().with_book(AclState::trust_version)))
+    };
+    let topic = Topic::acls();
+    let mut followed = None;
+    loop {
+        let current = source();
+        if current != followed
+            && let Some((authority, _)) = current
+        {
+            let new = Some(handle.access().with_book(|acls| acls.verifier(authority)));
+            signing.trust.send_if_modified(|trust| {
+                std::mem::replace(&mut trust.verifier, new) != trust.verifier
+            });
+            signing.wake.notify_one();
+        }
+        followed = current;
+        // The confirmation of an unchanged replica changes no topic.
+        let limit = if current.is_some() { CLOCK_INTERVAL } else { super::POLL_INTERVAL };
+        tokio::select! {
+            biased;
+            _ = changes.changed() => {}
+            () = handle.changes().wait_until(&topic, limit, || source() != current) => {}
+        }
+    }
+}
+
+async fn save(handle: AgentHandle, dir: PathBuf, mut saved: Trust) {
+    let mut trust = handle.store().host.signing.trust.subscribe();
+    loop {
+        let current = trust.borrow_and_update().clone();
+        // A credential that a server has issued to itself may have the wrong authority.
+        if current != saved && current.verifier.is_some() {
+            saved = current.clone();
+            let dir = dir.clone();
+            let write = move || write_sealed(&dir, FILE, VERSION, &current).map(drop);
+            let report =
+                |e| tracing::warn!(error = %e, "gossip credential not saved: {e} (trying again)");
+            write_until_saved(write, report).await;
+        }
+        if trust.changed().await.is_err() {
+            return;
+        }
+    }
+}

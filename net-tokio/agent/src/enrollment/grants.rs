@@ -1,0 +1,171 @@
+//! Decides for which services this host asks for grants.
+//!
+//! A service with a token of its own gets a grant even if the host's policy allows it too. The
+//! agent can then forget the token, and the service still outlasts a narrower policy.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use quorate_core::catalog::MAX_GRANTS;
+use quorate_host::sync::Lock as _;
+use store::access::{Access, Caller, Kind, Who};
+use tokio::time::{Instant, timeout};
+
+use super::{has_leader, install};
+use crate::{
+    handle::AgentHandle,
+    servers::enroll::trust::{Claim, Trust},
+    services::ServiceDefinition,
+};
+
+/// How long a grant outlasts its service, so that a redeployment needs no server.
+const LINGER_TIME: Duration = Duration::from_secs(600);
+/// How long a registration waits for its grant. Afterwards, the grant follows in the background.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of the names and tokens in a request, which is limited to 64 KiB.
+const MAX_WISH_BYTES: usize = 32 << 10;
+/// Maximum number of services that wait for their turn beside those in a request.
+const MAX_CLAIMS: usize = 16 * MAX_GRANTS;
+
+/// The grants that this host asks for.
+#[derive(Default)]
+pub(super) struct Wishes {
+    pub(super) services: BTreeSet<String>,
+    /// Those of `services` that are registered now.
+    pub(super) present: BTreeSet<String>,
+    /// Those of `services` that come with a token which the leader has not seen.
+    pub(super) offers: BTreeMap<String, String>,
+    /// The tokens of `offers`, and the configured ones that may write one of the services.
+    pub(super) tokens: BTreeSet<String>,
+}
+
+/// Offers the token of a registration to the leader. If other agents would refuse the service,
+/// waits briefly for its grant. The caller's permissions must have been checked.
+pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &ServiceDefinition) {
+    let host = &handle.store().host;
+    if handle.info.role.is_server() || host.token.get().is_none_or(|own| own == caller.secret()) {
+        return;
+    }
+    let all = [service].into_iter().chain(service.sidecar.as_deref());
+    let names = Vec::from_iter(all.flat_map(|one| one.record.needed_names(&one.id)));
+    for name in &names {
+        let mut claims = host.signing.claims.locked();
+        if claims.len() < MAX_CLAIMS || claims.contains_key(name) {
+            let token = Some(caller.secret().to_owned());
+            claims.insert(name.clone(), Claim { token, used: Instant::now() });
+        }
+    }
+    host.signing.wake.notify_one();
+    let is_allowed = |trust: &Trust| names.iter().all(|name| trust.allows(name));
+    let mut trust = host.signing.trust.subscribe();
+    let was_allowed = is_allowed(&trust.borrow());
+    if !was_allowed && handle.is_confined() && has_leader(&handle.view()) {
+        let arrival = async {
+            drop(trust.wait_for(is_allowed).await);
+            install(handle).await;
+        };
+        let _ = timeout(GRANT_TIMEOUT, arrival).await;
+    }
+}
+
+/// Claims what the last run had, or was waiting for.
+pub(super) fn restore(handle: &AgentHandle, trust: &Trust) {
+    let mut claims = handle.store().host.signing.claims.locked();
+    for name in trust.grants().map(|grant| &grant.service).chain(trust.pending.keys()) {
+        let token = trust.pending.get(name).cloned();
+        claims.insert(name.clone(), Claim { token, used: Instant::now() });
+    }
+}
+
+/// The default token and those in service definitions, as far as the ACLs have them.
+fn configured_tokens(handle: &AgentHandle) -> Vec<(String, Who)> {
+    let host = &handle.store().host;
+    let mut secrets = host.service_tokens.borrow().clone();
+    secrets.insert(handle.access().caller(&Caller::Anybody).secret().to_owned());
+    secrets.retain(|secret| Some(secret) != host.token.get());
+    let resolve = |secret: String| {
+        let who = handle.access().somebody(&Caller::new(&secret))?;
+        Some((secret, who.unobserved()))
+    };
+    secrets.into_iter().filter_map(resolve).collect()
+}
+
+/// Updates the claims for the `announced` services, and chooses those that fit into a request.
+pub(super) fn review(handle: &AgentHandle, announced: &BTreeSet<String>) -> Wishes {
+    let mut wishes = Wishes::default();
+    if handle.info.role.is_server() {
+        return wishes;
+    }
+    let configured = configured_tokens(handle);
+    let grantor = |name: &str| {
+        let found = configured.iter().find(|(_, who)| who.may(Kind::Service, name, Access::Write));
+        found.map(|(secret, _)| secret)
+    };
+    let signing = &handle.store().host.signing;
+    let mut claims = signing.claims.locked();
+    let trust = signing.trust.borrow();
+    let used = Instant::now();
+    for name in announced {
+        let has_token = claims.get(name).is_some_and(|claim| claim.token.is_some());
+        if has_token || !trust.covers(name) || trust.has_grant(name) || grantor(name).is_some() {
+            claims.entry(name.clone()).or_insert(Claim { token: None, used }).used = used;
+        } else {
+            claims.remove(name);
+        }
+    }
+    claims.retain(|_, claim| claim.used.elapsed() < LINGER_TIME);
+    let mut ranked = Vec::from_iter(claims.iter());
+    ranked.sort_by_cached_key(|(name, claim)| {
+        let is_gone = claim.token.is_none() && !announced.contains(*name);
+        (is_gone, trust.covers(name), !trust.has_grant(name))
+    });
+    let mut bytes = 0;
+    for (name, claim) in ranked.into_iter().take(MAX_GRANTS) {
+        let token = claim.token.as_ref().or_else(|| grantor(name));
+        bytes += name.len() + token.map_or(0, String::len);
+        if bytes > MAX_WISH_BYTES {
+            break;
+        }
+        wishes.services.insert(name.clone());
+        wishes.present.extend(announced.get(name).cloned());
+        wishes.offers.extend(claim.token.clone().map(|token| (name.clone(), token)));
+        wishes.tokens.extend(token.cloned());
+    }
+    wishes
+}
+
+/// Forgets the tokens that the leader has seen. Warns of the services that have got no grant,
+/// unless that was `known`.
+pub(super) fn settle(handle: &AgentHandle, wishes: &Wishes, known: &BTreeSet<String>) {
+    let signing = &handle.store().host.signing;
+    for (name, claim) in signing.claims.locked().iter_mut() {
+        claim.token.take_if(|token| wishes.offers.get(name) == Some(&*token));
+    }
+    if !handle.is_confined() {
+        return;
+    }
+    let trust = signing.trust.borrow();
+    for name in wishes.present.difference(known).filter(|name| !trust.allows(name)) {
+        tracing::warn!(
+            service = %name,
+            "other agents refuse the service {name}: allow it in the host's ACL policy, or \
+             register it again with a token that may write it"
+        );
+    }
+}
+
+/// Saves the tokens of the services that other agents refuse until a server is back, so that a
+/// restart in between does not lose these services.
+pub(super) fn keep_pending(handle: &AgentHandle) {
+    let signing = &handle.store().host.signing;
+    let claims = signing.claims.locked();
+    signing.trust.send_if_modified(|trust| {
+        let waiting = claims.iter().filter(|(name, _)| !trust.allows(name));
+        let pending =
+            waiting.filter_map(|(name, claim)| Some((name.clone(), claim.token.clone()?)));
+        let pending = pending.take(MAX_GRANTS).collect();
+        std::mem::replace(&mut trust.pending, pending) != trust.pending
+    });
+}

@@ -1,0 +1,130 @@
+//! How this host signs its gossip, and whom it believes. The module `enrollment` keeps it current.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, atomic::AtomicBool},
+};
+
+use quorate_core::{
+    Node,
+    catalog::Grant,
+    signed::{PublicKey, SecretKey, Verifier},
+};
+use quorate_host::clock;
+use serde::{Deserialize, Serialize};
+use store::{access::AclState, manage::ops::Issued};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
+
+use crate::servers::Store;
+
+/// What an agent needs to take part in signed gossip without any server.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Trust {
+    /// The credential and the grants of this host.
+    pub(crate) issued: Option<Issued>,
+    /// The seed of the key that the credential names.
+    pub(crate) seed: [u8; 32],
+    /// `None` until a server has named the authority.
+    pub(crate) verifier: Option<Verifier>,
+    /// The tokens of the services that still need a grant, while no server issues one.
+    pub(crate) pending: BTreeMap<String, String>,
+}
+
+impl Trust {
+    /// Whether the credential alone lets this host announce a service.
+    pub(crate) fn covers(&self, service: &str) -> bool {
+        let Some(issued) = &self.issued else { return false };
+        let terms = &issued.credential.terms;
+        terms.services.allows(service)
+            && self.verifier.as_ref().is_none_or(|verifier| verifier.allows(terms, service))
+    }
+
+    pub(crate) fn grants(&self) -> impl Iterator<Item = &Grant> {
+        self.issued.iter().flat_map(|issued| &issued.grants)
+    }
+
+    pub(crate) fn has_grant(&self, service: &str) -> bool {
+        self.grants().any(|grant| grant.service == service)
+    }
+
+    /// Whether other agents accept a service from this host.
+    pub(crate) fn allows(&self, service: &str) -> bool {
+        self.covers(service) || self.has_grant(service)
+    }
+
+    /// Hands everything to the gossip node, which ignores what it has already.
+    pub(crate) fn apply(&self, node: &mut Node, now: quorate_core::Instant) {
+        node.set_wall_clock(now, clock::since_epoch());
+        node.set_verifier(now, self.verifier.clone());
+        // Only the grants that the credential lacks are published. While it is replaced, those that
+        // either credential lacks are, so that no service vanishes in between.
+        let needed = self.grants().filter(|grant| !self.covers(&grant.service));
+        let needed = Vec::from_iter(needed.cloned());
+        let was_covered = |grant: &&Grant| {
+            node.signer().is_none_or(|old| old.credential.terms.services.allows(&grant.service))
+        };
+        let both = self.grants().filter(|grant| !was_covered(grant) || needed.contains(grant));
+        let both = both.cloned().collect();
+        node.set_grants(now, both);
+        let signer = self.issued.as_ref().map(|own| own.signer(SecretKey::from_seed(self.seed)));
+        if let Err(e) = node.set_signer(now, signer) {
+            tracing::warn!(error = %e, "gossip credential not used: {e}");
+        }
+        node.set_grants(now, needed);
+    }
+}
+
+/// A service for which this host wants a grant.
+#[derive(Clone)]
+pub(crate) struct Claim {
+    /// The token of the service's registration, until the leader has seen it.
+    pub(crate) token: Option<String>,
+    /// When this host last had such a service.
+    pub(crate) used: Instant,
+}
+
+/// What this agent refuses of other hosts' gossip.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Refused {
+    /// The number of statements since the start.
+    pub(crate) total: u64,
+    /// The number of recent statements by node name, subject and reason.
+    pub(crate) recent: BTreeMap<(String, &'static str, &'static str), u64>,
+}
+
+/// The state that the tasks for signed gossip share with the rest of the agent.
+#[derive(Default)]
+pub(crate) struct Signing {
+    /// Each answer of a server is sent here, even if it changes nothing.
+    pub(crate) trust: watch::Sender<Trust>,
+    pub(crate) claims: Mutex<BTreeMap<String, Claim>>,
+    /// Whether to ask for the credential even if gossip shows no leader.
+    pub(crate) is_urgent: AtomicBool,
+    /// Wakes the task that asks.
+    pub(crate) wake: Notify,
+    pub(crate) refused: Mutex<Refused>,
+}
+
+impl Store {
+    /// Whether the cluster checks what hosts say against their policies.
+    #[doc(hidden)]
+    pub fn enforces_hosts(&self) -> bool {
+        let saved = self.host.signing.trust.borrow().verifier.as_ref().map(|v| v.is_enforced);
+        saved.unwrap_or_else(|| self.with_acls(AclState::enforces_hosts))
+    }
+
+    /// The key that verifies what the servers sign. `None` until a server has named it.
+    #[doc(hidden)]
+    pub fn authority(&self) -> Option<PublicKey> {
+        Some(self.host.signing.trust.borrow().verifier.as_ref()?.authority)
+    }
+
+    /// The key with which the servers sign. `None` on a client.
+    #[doc(hidden)]
+    pub fn authority_secret(&self) -> Option<SecretKey> {
+        self.host.signing.trust.borrow().issued.as_ref()?.authority_seed.map(SecretKey::from_seed)
+    }
+}
