@@ -225,12 +225,12 @@ impl Pool {
         let mut node = Node::new(own, seed, clock.now())?;
         node.read_records_with(quorate_catalog::record::needs);
         node.restore_cluster(stored.cluster);
-        if let Some(host) = host {
-            host.apply(&mut node, clock.now());
-        }
         let disk = first_save(&mut node, stored.dir, &clock).await?;
         if let Some(copy) = stored.catalog {
             node.restore_catalog(copy);
+        }
+        if let Some(host) = host {
+            host.apply(&mut node, clock.now());
         }
         // Metadata that does not fit in the node's member record goes into a catalog record.
         let changes = meta_entry(&meta).into_iter().collect();

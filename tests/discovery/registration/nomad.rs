@@ -1,11 +1,14 @@
 //! Tests of registering the services of Nomad allocations, with a mock of a Nomad client.
 
-use std::net::TcpListener;
+use std::{fs, net::TcpListener};
 
 use serde_json::{Value, json};
 
-use super::{SOON, agent, has, mock::Mock, ports, saves};
-use crate::support::{Lab, Spec, eventually, lab};
+use super::{SOON, agent, docker, has, mock::Mock, ports, saves};
+use crate::{
+    enrollment::{hosts::token, joining::Host},
+    support::{Lab, Spec, eventually, lab},
+};
 
 const ALLOCATIONS: &str = "/v1/node/n1/allocations";
 
@@ -175,4 +178,28 @@ fn tokens_and_namespaces() {
     one.line("nomad connected", SOON);
     has(&one, "web", &[8002]);
     assert!(mock.state().asked.contains(&"/v1/allocation/b/services?namespace=prod".to_owned()));
+}
+
+#[test]
+fn a_limited_host_announces_allocations_and_containers_with_its_default_token() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    s1.ok("hosts -enforce -yes");
+    c1.ok(&format!("{} {}", s1.invite("-service=shop"), c1.flags()));
+    let (nomad, _) = client(&lab, "");
+    nomad.set(ALLOCATIONS, &json!([allocation(&nomad, "a", "qa", 8001)]));
+    let (engine, _) = docker::engine(&lab, "");
+    docker::run(&engine, &[&docker::container("b", 8002, &[])]);
+    let default = token(&lab, &s1, "web", r#"service_prefix "web" { policy = "write" }"#);
+    let settings = format!(
+        "{}nomad {{ address = {:?} }}\nacl {{ tokens {{ default = {default:?} }} }}",
+        docker::settings(&lab, ""),
+        lab.path("nomad.sock")
+    );
+    fs::write(c1.file("workloads.hcl"), settings).unwrap();
+    let _client = c1.start();
+    c1.ok("acl token read -self");
+    has(&server, "web-qa", &[8001]);
+    has(&server, "web", &[8002]);
 }
