@@ -116,6 +116,12 @@ fn a_client_gets_from_a_server_what_only_servers_may_say() {
     assert!(!resolves(&first, "sql"));
     eventually("and its removal", SOON, || !resolves(&second, "sql"));
 
+    let checks = Vec::from_iter((0..257).map(|n| format!(r#"{{"CheckID":"{n}","Name":"a"}}"#)));
+    let many = format!(r#"{{"Node":"c1","SkipNodeUpdate":true,"Checks":[{}]}}"#, checks.join(","));
+    let path = format!("/v1/catalog/register?token={}", secret(&c1, "host"));
+    let refused = http::request_with(server.http(), "PUT", &path, many.as_bytes()).unwrap();
+    assert!(refused.body.contains("a host token can have 256"), "{refused:?}");
+
     // The second round shows that the request of the first one is gone.
     for _ in 0..2 {
         c2.ok("services register -name=shop");

@@ -15,7 +15,10 @@ use quorate_agent::{
 };
 use quorate_catalog::{
     record::{HOST_PROXY, ServiceRecord},
-    view::{Member, OfNode, SERVER_SERVICE, Status, View},
+    view::{
+        Member, OfNode, SERVER_SERVICE, Status, View,
+        shared::{host_id, keys_of, of_agent},
+    },
 };
 use quorate_host::process;
 use quorate_proxy::PortOwner;
@@ -28,6 +31,8 @@ use store::{
 
 /// The beginning of the names of the auth methods with which Nomad logs in.
 const NOMAD_METHOD: &str = "nomad";
+/// Maximum number of records that a host token can have on a node through the catalog API.
+const MAX_HOST_RECORDS: usize = 256;
 
 /// The Unix user and the systemd unit that identify a service's processes. See [`programs`].
 type Programs = (Option<String>, Option<String>);
@@ -85,6 +90,29 @@ impl Ownership<'_> {
     /// services only on its own node.
     pub(super) fn check_host(&self) -> Result<(), Denied> {
         if self.who.is_host() { self.change_node() } else { Ok(()) }
+    }
+
+    /// Fails if `added` more records would take a host token beyond its share of the catalog. The
+    /// servers sign what the catalog API writes, so the quota for a host's gossip misses that.
+    pub(super) fn check_share(&self, added: usize) -> Result<(), String> {
+        if !self.who.is_host() {
+            return Ok(());
+        }
+        let view = self.view;
+        let mut count = added + host_id(self.node).map_or(0, |id| keys_of(view, id).len());
+        if let Some(member) = view.member_by_name(self.node) {
+            let agent = Some(member.record.id);
+            count += of_agent(&view.temporary, agent).count()
+                + of_agent(&view.removals, agent).count()
+                + of_agent(&view.tags, agent).count();
+        }
+        if count <= MAX_HOST_RECORDS {
+            return Ok(());
+        }
+        Err(format!(
+            "a host token can have {MAX_HOST_RECORDS} services and checks through the catalog API; \
+             use /v1/agent/service/register"
+        ))
     }
 
     /// Fails if the caller may not change the instance with this ID. Succeeds if there is none.

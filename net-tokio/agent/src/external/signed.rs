@@ -54,6 +54,7 @@ pub(super) async fn sign_all(handle: &AgentHandle) -> Result<(), RequestError> {
             let records = unsigned.flat_map(|id| catalog.records(*id));
             let records = records.map(|(key, _)| catalog.shared(key.clone())).collect();
             node.merge_shared(now, records);
+            node.sign_tombstones(now, &owners);
             owners.get(RECORDS_PER_PART - 1).copied()
         };
         after = on_node(handle, sign).await?;

@@ -1,11 +1,7 @@
 //! Applies the catalog API writes that concern this agent's node, such as deregistrations. They
 //! arrive by gossip as requests, see `catalog/view/shared.rs`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use quorate_catalog::{
     topics::Topic,
@@ -18,7 +14,7 @@ use quorate_catalog::{
     },
 };
 use quorate_core::{
-    NodeId, TooLong,
+    Node, NodeId, TooLong,
     catalog::{RecordKey, RecordKind, shared_owner},
 };
 use quorate_host::sync::Lock as _;
@@ -34,6 +30,34 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A request for new tags stays in the catalog for this long after this agent has applied it, so
 /// that gossip has spread the new tags before the request disappears.
 const TAG_REQUEST_TTL: Duration = Duration::from_secs(2);
+/// Maximum number of requests whose versions this agent remembers.
+const MAX_SEEN_REQUESTS: usize = 4096;
+
+/// The versions of the requests that this agent has seen under enforcement. There, a request stays
+/// until a leader deletes it, and a member can replay it once gossip has forgotten its tombstone.
+/// Neither may remove a service that was registered again.
+#[derive(Default)]
+struct SeenRequests(BTreeMap<RecordKey, u64>);
+
+impl SeenRequests {
+    /// Notes the current version of a request, and returns whether it is new.
+    async fn note(&mut self, node: &NodeHandle, key: Result<RecordKey, TooLong>) -> bool {
+        let Ok(key) = key else { return true };
+        let asked = key.clone();
+        let read =
+            |node: &mut Node, _| node.is_enforcing().then(|| node.catalog().shared(asked).number);
+        let Some(Some(number)) = node.changes().jobs().run(read).await else { return true };
+        if self.0.get(&key).is_some_and(|last| number <= *last) {
+            return false;
+        }
+        if self.0.len() >= MAX_SEEN_REQUESTS {
+            let oldest = self.0.values().min().copied();
+            self.0.retain(|_, number| Some(*number) != oldest);
+        }
+        self.0.insert(key, number);
+        true
+    }
+}
 
 /// Whether a catalog API write (a deregistration or new tags) still applies to the local service or
 /// check `key`. `generation` identifies the run of this agent to which it was addressed. A write
@@ -50,11 +74,10 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
     let mut cleans = false;
     let mut obeyed = BTreeMap::new();
     let mut known = BTreeMap::new();
-    // The removals that were carried out, but whose requests wait for a leader to delete them.
-    let mut lingering = BTreeSet::new();
+    let mut seen = SeenRequests::default();
     loop {
         let view = node.view();
-        let carried_out = std::mem::take(&mut lingering);
+        let mut awaits_leader = false;
         let is_gone = |owner: NodeId| {
             cleans && view.is_synced && view.by_id(owner).is_none_or(|m| m.status == Status::Left)
         };
@@ -62,9 +85,9 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
         for (target, generation) in of_agent(&view.removals, agent) {
             let (owner, key) = target;
             if *owner == me {
+                let is_new = seen.note(&node, removal_key(target)).await;
                 let done = match key.kind {
-                    _ if carried_out.contains(target) => Ok(()),
-                    _ if !counts(&local, &view, key, *generation) => Ok(()),
+                    _ if !is_new || !counts(&local, &view, key, *generation) => Ok(()),
                     RecordKind::SERVICE => local.deregister(key.id()).await,
                     _ => local.deregister_check(key.id()).await,
                 };
@@ -79,13 +102,16 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
                 continue;
             }
             if !forget(&local, &node, *owner, removal_key(target)).await && *owner == me {
-                lingering.insert(target.clone());
+                awaits_leader = true;
             }
         }
         for (target, tags) in of_agent(&view.tags, agent) {
-            let is_settled = match target.0 == me {
-                true => change_tags(&local, &view, target, tags, &mut obeyed).await,
-                false => is_gone(target.0),
+            let is_settled = if target.0 != me {
+                is_gone(target.0)
+            } else if seen.note(&node, tags_key(target)).await || obeyed.contains_key(target) {
+                change_tags(&local, &view, target, tags, &mut obeyed).await
+            } else {
+                true
             };
             if is_settled && forget(&local, &node, target.0, tags_key(target)).await {
                 obeyed.remove(target);
@@ -96,7 +122,7 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
             forget(&local, &node, target.0, temporary_key(&target)).await;
         }
         obeyed.retain(|target, _| view.tags.contains_key(target));
-        let is_idle = obeyed.is_empty() && lingering.is_empty();
+        let is_idle = obeyed.is_empty() && !awaits_leader;
         let pause = if is_idle { CLEANUP_INTERVAL } else { TAG_REQUEST_TTL };
         if cleans {
             replace_node(&local, &node, &view).await;

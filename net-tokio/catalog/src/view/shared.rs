@@ -96,6 +96,12 @@ pub struct NewTags {
 }
 
 impl NewTags {
+    /// Reads the body of a request for new tags.
+    #[doc(hidden)]
+    pub fn decode(body: &Body) -> Option<Self> {
+        postcard::from_bytes(body).ok()
+    }
+
     /// The service's record with the new tags. `None` if the request does not apply to it.
     fn apply(&self, body: &Body) -> Option<Body> {
         let record = ServiceRecord::decode(body)?;
@@ -268,7 +274,7 @@ impl Shared {
                     replaced.insert(target);
                 }
                 Some(About::Tags(target)) => {
-                    let tags = body.and_then(|b| postcard::from_bytes(&b).ok());
+                    let tags = body.as_ref().and_then(NewTags::decode);
                     set(&mut self.tags, &target, tags);
                     asked.insert(target);
                 }
@@ -329,7 +335,7 @@ fn anticipate_one(
             (target, body)
         }
         Some(About::Tags(target)) => {
-            let tags = body.and_then(|b| postcard::from_bytes::<NewTags>(&b).ok());
+            let tags = body.as_ref().and_then(NewTags::decode);
             let old = view.services.of_node(target.0).and_then(|n| n.instance(target.1.id()));
             let new = tags.as_ref()?.apply(&old?.body)?;
             set(&mut view.tags, &target, tags);

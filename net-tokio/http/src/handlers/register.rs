@@ -322,6 +322,8 @@ pub(crate) fn additions(
             r.replaced = Some(old.record());
         }
     }
+    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    own.check_share(usize::from(r.service.is_some()) + r.checks.len()).map_err(invalid)?;
     let mut writes = Vec::new();
     let records = match known.filter(|m| m.external.is_none()) {
         Some(m) => records_for_agent(view, m, r, exists)?,

@@ -1,11 +1,13 @@
 //! Checks the caller's token for each record in a client's write of the catalog.
 
+use std::collections::BTreeMap;
+
 use quorate_agent::{external::confirm_copies, handle::AgentHandle, servers::access::AccessError};
 use quorate_catalog::{
     record::{CheckRecord, NodeRecord, ServiceRecord},
     view::{
         Status, View,
-        shared::{About, anticipate},
+        shared::{About, NewTags, anticipate},
     },
 };
 use quorate_core::catalog::{Body, RecordKey, RecordKind};
@@ -67,6 +69,14 @@ async fn check_token(
 /// The leader's `view` can be behind the log, so the client's copies are laid over it. A client
 /// gains nothing by false copies, because the log takes the change only if they are current.
 fn check_writes(mut view: View, who: &Who, change: &Change) -> Result<(), Response> {
+    let added = change.writes.iter().filter(|(_, body)| body.is_some());
+    let nodes = added.filter_map(|(key, _)| node_of(&view, key, &About::new(key)?));
+    let mut counts = BTreeMap::<&str, usize>::new();
+    nodes.for_each(|node| *counts.entry(node).or_default() += 1);
+    for (node, added) in counts {
+        let own = Ownership { who, view: &view, node, registry: None };
+        own.check_share(added).map_err(Response::Denied)?;
+    }
     let kinds = [RecordKind::NODE, RecordKind::SERVICE, RecordKind::CHECK];
     let copies = change.seen.iter().filter(|copy| kinds.contains(&copy.key.kind));
     anticipate(
@@ -84,6 +94,17 @@ fn check_writes(mut view: View, who: &Who, change: &Change) -> Result<(), Respon
     Ok(())
 }
 
+/// The name of the node that a record is about.
+fn node_of<'a>(view: &'a View, key: &'a RecordKey, about: &About) -> Option<&'a str> {
+    Some(match about {
+        About::Node | About::Coordinate(_) => key.id(),
+        About::On(_) => key.id().split_once('\0')?.0,
+        About::Removal((agent, _)) | About::Temporary((agent, _)) | About::Tags((agent, _)) => {
+            view.by_id(*agent)?.record.name.as_str()
+        }
+    })
+}
+
 /// Checks one write. `None` if no agent would write such a record.
 fn check_write(
     view: &View,
@@ -92,13 +113,7 @@ fn check_write(
     body: Option<&Body>,
 ) -> Option<Result<(), Denied>> {
     let about = About::new(key)?;
-    let node = match &about {
-        About::Node | About::Coordinate(_) => key.id(),
-        About::On(_) => key.id().split_once('\0')?.0,
-        About::Removal((agent, _)) | About::Temporary((agent, _)) | About::Tags((agent, _)) => {
-            view.by_id(*agent)?.record.name.as_str()
-        }
-    };
+    let node = node_of(view, key, &about)?;
     let own = Ownership { who, view, node, registry: None };
     if let Err(denied) = own.check_host() {
         return Some(Err(denied));
@@ -131,7 +146,10 @@ fn check_write(
             };
             own.change_node().or_else(|_| own.change_instance_or_node(&service))
         }
-        (About::Tags((_, key)), Some(_)) => own.change_instance_or_node(key.id()),
+        (About::Tags((_, key)), Some(body)) => {
+            NewTags::decode(body)?;
+            own.change_instance_or_node(key.id())
+        }
         (About::Node | About::Removal(_) | About::Tags(_), None) | (About::Coordinate(_), _) => {
             own.change_node()
         }
