@@ -225,6 +225,8 @@ impl Pool {
         let mut node = Node::new(own, seed, clock.now())?;
         node.read_records_with(quorate_catalog::record::needs);
         node.restore_cluster(stored.cluster);
+        // The first save starts the node, which prefers servers as its contacts if it enforces.
+        node.set_verifier(clock.now(), host.and_then(HostKeys::verifier));
         let disk = first_save(&mut node, stored.dir, &clock).await?;
         if let Some(copy) = stored.catalog {
             node.restore_catalog(copy);

@@ -7,7 +7,10 @@ use quorate_base::{
     task::Task,
 };
 use quorate_catalog::{topics::Topic, view::AgentInfo};
-use quorate_core::{Instant, Node, signed::SecretKey};
+use quorate_core::{
+    Instant, Node,
+    signed::{SecretKey, Verifier},
+};
 use quorate_host::thread::spawn_blocking;
 use sha2::{Digest as _, Sha256};
 use store::{
@@ -82,6 +85,11 @@ impl HostKeys {
         let ca = ca.as_deref().map(proof_of);
         let applicant = Applicant { token, key, ca, servers: config.all_servers() };
         Some(Self { applicant, dir, saved, trust })
+    }
+
+    /// Whom the last run has believed.
+    pub fn verifier(&self) -> Option<Verifier> {
+        self.trust.verifier.clone()
     }
 
     /// Gives the keys to a gossip node that does not run yet.

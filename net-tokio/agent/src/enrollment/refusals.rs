@@ -48,8 +48,13 @@ fn host(view: &View, refusal: &Refusal) -> String {
         Some(member) => member.record.name.to_string(),
         None => ip.to_string(),
     });
-    let is_forged = matches!(refusal.reason, Reason::Forged | Reason::NotServer)
-        || refusal.subject == Subject::Leave;
+    let is_forged = match refusal.reason {
+        Reason::Forged => true,
+        Reason::NotServer => refusal.subject != Subject::Records,
+        // A listed member has a credential, and signs what it says.
+        Reason::Unsigned => listed.is_some(),
+        _ => false,
+    };
     let host = if is_forged { sender.or(named) } else { named.or(sender) };
     host.unwrap_or_else(|| "unknown".into())
 }

@@ -255,10 +255,11 @@ impl Schedule {
     fn admits(&mut self, handle: &AgentHandle, is_urgent: bool, can_wait: bool) -> bool {
         let view = handle.view();
         let waited = self.last_request.elapsed();
-        if handle.store().authority().is_none() && waited >= BLIND_INTERVAL {
+        if is_urgent || handle.store().authority().is_none() && waited >= BLIND_INTERVAL {
             return true;
         }
-        if has_old_server(&view) {
+        // Enforcement needs new servers, so an old one in its member list is a forgery.
+        if has_old_server(&view) && !handle.store().enforces_hosts() {
             return false;
         }
         if can_wait {
@@ -267,6 +268,6 @@ impl Schedule {
                 return false;
             }
         }
-        is_urgent || has_leader(&view) && waited >= self.pause
+        has_leader(&view) && waited >= self.pause
     }
 }
