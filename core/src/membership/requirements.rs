@@ -30,7 +30,7 @@ enum Requirement {
     EventSeal,
     /// The records need their owner's signature. The catalog checks that.
     OwnerSignature,
-    /// A seal, unless the members have been gone for long. `on_forgotten` checks that.
+    /// A seal, unless the members are long gone or replaced. `on_forgotten` checks that.
     SealOrAbsence,
     /// A seal, if the member with this ID is a server.
     SealOfServer(NodeId),

@@ -121,12 +121,6 @@ impl Node {
     pub fn check_member(&self, id: NodeId) -> Option<Result<Identity, Reason>> {
         Some(self.members.check(self.verifier()?, self.members.claim(id)?))
     }
-
-    /// Who has signed the record of a member or of this node, according to that record. This
-    /// verifies nothing.
-    pub fn signed_member(&self, id: NodeId) -> Option<Identity> {
-        Some(self.members.claim(id)?.proof()?.identity())
-    }
 }
 
 #[cfg(test)]

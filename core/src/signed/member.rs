@@ -8,8 +8,7 @@ use alloc::{sync::Arc, vec::Vec};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Credential, Identity, PublicKey, Purpose, Reason, Signature, Signer, ascii,
-    credential::ShortCredential,
+    Identity, PublicKey, Purpose, Reason, Signature, Signer, ascii, credential::ShortCredential,
 };
 use crate::{
     record::{Claim, Pairs, Record, Statement},
@@ -75,16 +74,6 @@ fn with_leave(claim: Claim, leave: Option<Signature>) -> Claim {
 pub(crate) fn carry_leave(left: &Packed, later: &Packed) -> Arc<Packed> {
     let claim = Claim { statement: left.statement, ..later.on_wire() };
     Packed::new(with_leave(claim, left.proof().and_then(|proof| proof.leave)))
-}
-
-impl Packed {
-    /// Whether the record was signed with this credential. If the claim is authentic, so is the
-    /// credential.
-    pub fn has_credential(&self, credential: &Credential) -> bool {
-        credential.terms.id == self.id()
-            && credential.terms.name == self.record.name
-            && self.proof().is_some_and(|proof| proof.credential == credential.shorten())
-    }
 }
 
 impl Signer {

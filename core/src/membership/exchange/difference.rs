@@ -20,7 +20,7 @@ use crate::{
     membership::context::{Action, Context, Reason},
     membership::members::Members,
     merge::{Order, compare, stays_removed},
-    record::State,
+    record::{Record, State},
     wire::{ClaimList, Forgotten, Message, Mismatch, Packed, Summaries, Summary, Want},
 };
 
@@ -84,7 +84,7 @@ pub(crate) fn answer_want(members: &Members, w: &Want) -> Vec<Message> {
 /// probed, because the members that have removed it will not report its failure again.
 ///
 /// A failed member may only be cut off, and its services may still be in DNS. An enforcing node
-/// therefore removes it early only if a server has sealed the message.
+/// therefore removes it early only if a server has sealed the message, or if it was replaced.
 pub(crate) fn on_forgotten(
     cx: &Context,
     members: &Members,
@@ -95,12 +95,20 @@ pub(crate) fn on_forgotten(
     let action = |s: &Summary| {
         let m =
             members.get(s.id).filter(|m| stays_removed((s.version, s.state), m.claim.rank()))?;
-        if !is_believed && m.state() == State::Failed && cx.now.since(m.since) < MIN_ABSENCE {
+        let may_return = m.state() == State::Failed && cx.now.since(m.since) < MIN_ABSENCE;
+        if !is_believed && may_return && !is_replaced(members, &m.claim.record) {
             return None;
         }
         Some(if m.is_live() { Action::Probe(s.id, Reason::Doubt) } else { Action::Remove(s.id) })
     };
     f.items.iter().filter_map(action).collect()
+}
+
+/// Whether this node or another member, which needs a credential for that, has taken a member's
+/// name.
+fn is_replaced(members: &Members, old: &Record) -> bool {
+    members.me().name.eq_ignore_case(&old.name)
+        || members.named(&old.name).any(|m| m.claim.id() != old.id)
 }
 
 impl Difference {

@@ -13,11 +13,11 @@ use crate::{
         members::Members,
         timers::Timer,
     },
-    record::Record,
+    record::{Claim, Record, Statement},
     signed::PROOF_TAG,
     stats::Counter,
     stream::StreamId,
-    wire::{Hello, Message, Reject},
+    wire::{Hello, Message, Packed, Reject},
 };
 
 /// How long a join waits to see whether the member that has its name or ID is gone. That is long
@@ -56,6 +56,11 @@ impl Exchange {
         holder: NodeId,
         addr: SocketAddr,
     ) {
+        // A record without a valid proof may be made up, so it is worth no probe and no report.
+        let claim = Claim { record: Arc::new(h.record.clone()), statement: Statement::Alive };
+        if members.objection(cx, &Packed::new(claim)).is_some() {
+            return cx.say_last(id, Message::Reject(Reject::NameTaken { holder, addr }));
+        }
         let held = |s: &&Session| matches!(s.kind, Kind::Held { .. });
         if holder == members.my_id() || self.sessions.values().filter(held).count() >= MAX_HELD {
             return refuse(cx, id, h.record, holder, addr);

@@ -269,6 +269,8 @@ impl Exchange {
     ) -> Result<bool, JoinError> {
         let Some(s) = self.sessions.get_mut(&id) else { return Err(JoinError::NotQuorate) };
         let is_sealed = cx.valid_seal(&m).is_some();
+        let is_entering = !id.is_accepted()
+            && (s.join.is_some() || matches!(s.kind, Kind::Full | Kind::Referred));
         match (&mut s.kind, m) {
             (_, Message::Welcome(Welcome { record })) if !id.is_accepted() => {
                 if record.id == members.my_id() {
@@ -281,6 +283,12 @@ impl Exchange {
                 }
                 let Some(remote) = cx.streams.get(&id).map(|s| s.remote) else { return Ok(false) };
                 introduce(cx, members, record, remote, s.spread);
+            }
+            // An honest member checks names only in a join, so this would be a false alarm.
+            (_, Message::Reject(Reject::NameTaken { .. }))
+                if cx.enforced().is_some() && !is_entering =>
+            {
+                return Err(cx.malformed());
             }
             (_, Message::Reject(r)) => return Err(rejected(members, r)),
             (_, Message::Claims(all)) => {

@@ -118,7 +118,9 @@ impl Members {
             Order::Newer => {
                 // Accept any jump in version if the claim comes from this node or from the member
                 // itself: refuting forged claims may have pushed its real version far ahead.
-                let first_hand = matches!(origin, Origin::Own | Origin::Introduction { .. });
+                // Under enforcement, the member itself has signed every version.
+                let first_hand = cx.enforced().is_some()
+                    || matches!(origin, Origin::Own | Origin::Introduction { .. });
                 if !first_hand && !is_plausible(known.version(), claim.version()) {
                     cx.count(Counter::ImplausibleClaim);
                     return Verdict::Ignored;
@@ -206,7 +208,7 @@ impl Members {
             }
             return Verdict::Ignored;
         }
-        if !is_refutable(Version::default(), claim.version()) {
+        if cx.enforced().is_none() && !is_refutable(Version::default(), claim.version()) {
             cx.count(Counter::ImplausibleClaim);
             return Verdict::Ignored;
         }

@@ -431,3 +431,24 @@ fn a_join_fails_if_all_members_have_another_authority() {
     enforce(&mut w, 4, true);
     assert_eq!(w.join(4, 0), Ok(4));
 }
+
+#[test]
+fn all_members_agree_on_any_version_that_its_owner_has_signed() {
+    let mut w = enforcing();
+    for i in [3, 4] {
+        let far = version(1 << 50, 0);
+        w.send(1, addr(3), &[Message::Claim(alive(signer(i).sign_record(&record(i, far))))]);
+        assert_eq!(w.member(1, i).unwrap().record.version, far);
+    }
+}
+
+#[test]
+fn a_client_cannot_invent_a_name_conflict() {
+    let mut w = enforcing();
+    let taken = wire::Reject::NameTaken { holder: id(1), addr: addr(9) };
+    exchange(&mut w, 1, &signer(3).key, &Message::Reject(taken));
+    w.start(Config { name: name(2), ..config(4) });
+    assert!(matches!(w.join(4, 1), Err(JoinError::NameTaken { .. })));
+    assert_eq!(w.events(1, |e| matches!(e, Event::Refused { .. })), 0);
+    assert_eq!(w.hosts[1].node.cx.id_holder, None);
+}
