@@ -44,7 +44,7 @@ impl RecordKind {
     /// version 0.7.
     pub const CREDENTIAL: Self = Self(12);
     /// The newest kind that this version knows.
-    const LAST: Self = Self::CREDENTIAL;
+    pub(super) const LAST: Self = Self::CREDENTIAL;
     /// Never stored: the entry that carries the signature in a message. Since version 0.7.
     pub const SIGNATURE: Self = Self(255);
 

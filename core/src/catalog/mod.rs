@@ -312,6 +312,11 @@ impl Catalog {
         self.bytes
     }
 
+    /// The part of [`Catalog::bytes`] that counts against the [`quota`] of one owner.
+    pub fn bytes_of(&self, owner: NodeId) -> usize {
+        self.sets.get(&owner).map_or(0, Replica::bytes)
+    }
+
     /// Estimated memory in bytes that registrations may still take. A sixteenth of `limit` is held
     /// back, because several agents may accept registrations at the same moment.
     pub(crate) const fn room(&self, limit: usize) -> usize {

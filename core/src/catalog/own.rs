@@ -133,11 +133,7 @@ impl Catalog {
         if !self.proofs.is_enforced {
             return self.room(limit);
         }
-        self.room(limit).min((quota(limit) / 4 * 3).saturating_sub(self.own_bytes()))
-    }
-
-    fn own_bytes(&self) -> usize {
-        self.sets.get(&self.me).map_or(0, Replica::bytes)
+        self.room(limit).min((quota(limit) / 4 * 3).saturating_sub(self.bytes_of(self.me)))
     }
 
     /// Replaces this agent's grants, and returns whether they have changed.
@@ -199,7 +195,7 @@ impl Catalog {
             return false;
         }
         // Others would fetch these records again and again, only to refuse them.
-        if self.own_bytes() > quota(settings.limit) {
+        if self.bytes_of(self.me) > quota(settings.limit) {
             if settings.enforced().is_some() {
                 self.refuse(self.me, Reason::Quota);
             }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Catalog, Entry, RecordKey, Top, fingerprint,
+    Catalog, Entry, RecordKey, RecordKind, Top, fingerprint,
     permission::Withheld,
     signature::{self, Chunks, Content, Hash},
 };
@@ -62,12 +62,18 @@ impl<'a> Settings<'a> {
 pub(super) struct Checked {
     host: u64,
     amendment_hash: Option<u64>,
+    /// The newest kind of record that the check knew. The result is saved, and outlives upgrades.
+    last_kind: RecordKind,
 }
 
 impl Checked {
     pub(super) fn new(verifier: &Verifier, host: u64) -> Self {
         let amendment = verifier.amendments.get(&host);
-        Self { host, amendment_hash: amendment.map(|a| xxh3_64(&strict::to_vec(a))) }
+        Self {
+            host,
+            amendment_hash: amendment.map(|a| xxh3_64(&strict::to_vec(a))),
+            last_kind: RecordKind::LAST,
+        }
     }
 
     fn holds(self, verifier: &Verifier) -> bool {

@@ -94,7 +94,7 @@ const EXPECT_VERSION: u8 = 4;
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The part of `PATIENCE` that the new records of one owner restore.
 const PATIENCE_PER_OWNER: Duration = Duration::from_millis(100);
-/// A signing server refuses further comparisons while it has this many catalog streams. When many
+/// A signing server refuses further comparisons while it serves this many hosts. When many
 /// agents start at once, the rest then get the catalog from each other.
 const MAX_SERVED: usize = 16;
 
@@ -307,7 +307,9 @@ impl Sharing {
             Learned::New => {
                 let message = encode(&message);
                 // The signature covers the result of the changes, so a relay can pad the message.
-                if cx.enforced().is_some() && message.len() > cx.datagram_room() {
+                if cx.enforced().is_some()
+                    && cx.envelope.header() + message.len() > cx.datagram_room()
+                {
                     self.announce_top(cx, owner);
                 } else {
                     cx.act(Action::SpreadRecords(owner, message));
@@ -612,6 +614,13 @@ impl Sharing {
         }
     }
 
+    /// Whether this server should refuse a comparison. It counts hosts, so that one host cannot
+    /// keep all others away with idle streams.
+    fn is_crowded(&self, cx: &Context) -> bool {
+        let hosts = self.sessions.values().map(|s| s.remote.ip());
+        cx.authority_secret().is_some() && BTreeSet::from_iter(hosts).len() > MAX_SERVED
+    }
+
     /// A message arrived. Returns whether the exchange is complete.
     pub(crate) fn on_message(
         &mut self,
@@ -620,7 +629,7 @@ impl Sharing {
         id: StreamId,
         m: Message,
     ) -> Result<bool, JoinError> {
-        let is_crowded = cx.authority_secret().is_some() && self.sessions.len() > MAX_SERVED;
+        let is_crowded = matches!(m, Message::Buckets(_)) && self.is_crowded(cx);
         let Some(s) = self.sessions.get_mut(&id) else { return Err(JoinError::NotQuorate) };
         if s.deadline.is_some_and(|deadline| cx.now > deadline) {
             self.audits.wants_server = true;
