@@ -13,7 +13,7 @@ pub struct Verifier {
     pub authority: PublicKey,
     /// Whether the node refuses what lacks a valid signature.
     pub is_enforced: bool,
-    /// The hosts that were removed. All their credentials are void.
+    /// The hosts that were removed. The credentials of such clients are void.
     pub revoked: BTreeSet<u64>,
     /// The hosts whose node ID or policy has changed since their first credential.
     pub amendments: BTreeMap<u64, Amendment>,
@@ -43,7 +43,13 @@ impl Verifier {
     }
 
     /// Whether a member's credential is void.
+    ///
+    /// A server's never is. A server has the authority's key, so that would protect nothing, and
+    /// Raft may need its vote to commit its removal.
     pub fn is_revoked(&self, member: NodeId, identity: &Identity) -> bool {
+        if identity.is_server {
+            return false;
+        }
         let amendment = self.amendment(identity.host, identity.serial);
         self.revoked.contains(&identity.host) || amendment.is_some_and(|a| a.member != member)
     }

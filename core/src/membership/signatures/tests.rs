@@ -228,9 +228,9 @@ fn enforcement_drops_earlier_forgeries_and_nothing_else() {
 }
 
 #[test]
-fn a_revoked_host_is_dropped_and_stays_out() {
+fn a_revoked_client_is_dropped_and_a_revoked_server_is_not() {
     let mut w = enforcing();
-    let verifier = Verifier { revoked: [3].into(), ..Verifier::new(authority().public(), true) };
+    let verifier = Verifier { revoked: [0, 3].into(), ..Verifier::new(authority().public(), true) };
     for i in 0..3 {
         w.hosts[i].node.set_verifier(w.now, Some(verifier.clone()));
     }
