@@ -236,7 +236,12 @@ impl Catalog {
         own.published = now;
         let disputed = own.disputed.take();
         let known = disputed.unwrap_or_default().max(last);
-        let number = known.saturating_add(1).max(generation.saturating_mul(GENERATION));
+        let mut first = generation.saturating_mul(GENERATION);
+        if settings.signer.is_some() {
+            // Refuting forged claims before enforcement may have driven the generation very high.
+            first = first.min(MAX_UNCHECKED_NUMBER / 2);
+        }
+        let number = known.saturating_add(1).max(first);
         let changes = Vec::from_iter(core::mem::take(&mut own.waiting));
         if disputed.is_some() {
             own.before = number;

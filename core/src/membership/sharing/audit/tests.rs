@@ -403,6 +403,20 @@ fn a_removal_by_a_client_outlasts_the_switch_once_a_server_has_signed_it() {
     assert_eq!(catalog(&w, 2).shared(key.clone()), SharedRecord { key, number: 2, body: None });
 }
 
+#[test]
+fn a_huge_generation_does_not_use_up_the_change_numbers() {
+    let mut w = World::of([Config {
+        durable: Durable { generation: 1 << 40, ..Durable::new(id(0)) },
+        ..config(0)
+    }]);
+    w.hosts[0].node.set_signer(w.now, Some(signer(0))).unwrap();
+    let [first, second] = ["web1", "web2"].map(|name| {
+        write(&mut w, 0, vec![service(name)]);
+        catalog(&w, 0).top(id(0)).number
+    });
+    assert!(first < second && catalog(&w, 0).is_signed(id(0)));
+}
+
 fn restored(bytes: &[u8], i: usize, verifier: Verifier) -> Node {
     let mut decoder = CatalogDecoder::default();
     decoder.push(bytes);
