@@ -25,7 +25,6 @@ fn a_key_is_replaced_step_by_step_at_any_host() {
     let Some(lab) = lab!() else { return };
     let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
     let _agents = [s1.set_up("init"), s2.set_up(&s1.invite("-server")), c1.set_up(&s1.invite(""))];
-    s1.ok("hosts -enforce -yes");
     let token = secret(&s1, "management");
     for at in [&s2, &c1] {
         let old = keys(at, LAN).remove(0);
@@ -69,7 +68,6 @@ fn another_datacenter_gets_the_new_key_and_a_made_up_one_does_not() {
     let Some(lab) = lab!() else { return };
     let [s1, far] = [("s1", 11), ("far", 21)].map(|(name, ip)| Host::new(&lab, name, ip));
     let _near = s1.set_up("init");
-    s1.ok("hosts -enforce -yes");
     let mut other = federate(&lab, &s1, &far);
     s1.ok("kv put -datacenter=dc2 a b");
     let old = keys(&s1, LAN).remove(0);

@@ -268,6 +268,7 @@ fn a_host_that_the_cluster_has_forgotten_keeps_its_services_and_its_limit() {
     client.kill();
     fs::remove_file(c1.dir.join("data/allowed-services")).unwrap();
     define("upgraded");
+    s1.ok("hosts -enforce=false");
     let _client = c1.start();
     eventually("the upgrade drops nothing", SOON, || listed() == "consul db shop upgraded");
 }
@@ -469,7 +470,7 @@ pub(crate) fn gossip_keys(at: &Host<'_>) -> Vec<String> {
 fn an_evicted_host_that_does_not_leave_gets_no_new_key_and_is_named() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
+    let _server = s1.set_up("init -enforce=false");
     c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
     // Give c1 an unknown token, so that its agent ignores the eviction as version 0.5.0 does.
     let unknown = r#"enrollment { host_token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903" }"#;

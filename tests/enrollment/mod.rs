@@ -1,5 +1,6 @@
 //! Clusters from `init`, and the life of their hosts.
 
+mod compromised;
 mod confined;
 mod dead_ends;
 mod enforcement;

@@ -9,10 +9,26 @@ use crate::{
 };
 
 #[test]
-fn pruning_a_host_that_was_renamed_without_join_revokes_its_token() {
+fn under_enforcement_a_new_name_counts_only_after_join() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
     let _server = s1.set_up("init");
+    c1.set_up(&s1.invite("")).kill();
+    let old = secret(&c1, "host");
+    fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
+    let client = c1.start();
+    client.line("no gossip credential", SOON);
+    assert!(!s1.ok("members").contains("\nc2 "));
+    assert!(c1.ok(&s1.invite("")).contains("This host was enrolled as c1."));
+    s1.sees("c2", "alive");
+    is_revoked(&s1, &old);
+}
+
+#[test]
+fn pruning_a_host_that_was_renamed_without_join_revokes_its_token() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init -enforce=false");
     c1.set_up(&s1.invite("")).kill();
     fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
     let _client = c1.start();
@@ -28,7 +44,7 @@ fn pruning_a_host_that_was_renamed_without_join_revokes_its_token() {
 fn the_eviction_of_a_renamed_copy_says_that_it_revokes_nothing() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
+    let _server = s1.set_up("init -enforce=false");
     c1.set_up(&s1.invite("")).kill();
     s1.sees("c1", "failed");
     // Without its data directory, the agent gets another node ID, as a copy of the settings would.
@@ -51,7 +67,7 @@ fn the_eviction_of_a_renamed_copy_says_that_it_revokes_nothing() {
 fn an_evicted_host_that_runs_under_another_name_gets_no_new_gossip_key() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
+    let _server = s1.set_up("init -enforce=false");
     c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
     fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
     let _client = c1.start();
@@ -66,7 +82,7 @@ fn an_evicted_host_that_runs_under_another_name_gets_no_new_gossip_key() {
 fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
+    let _server = s1.set_up("init -enforce=false");
     c1.set_up(&s1.invite("")).kill();
     let id = |host: &Host<'_>| {
         host.ok("acl token read -self").split_whitespace().nth(1).map(String::from).unwrap()

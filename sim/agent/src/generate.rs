@@ -85,7 +85,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     let features = FEATURES.into_iter().filter(|feature| match *feature {
         _ if needed_feature(first) == Some(feature) => true,
         "doctor" | "consul" | "operator" | "drills" | "outages" => false,
-        "enforced" => Random::new(seed, feature).percent(50),
+        "trusting" | "enforced" => Random::new(seed, feature).percent(50),
         "packed" => Random::new(seed, feature).percent(40),
         "invite" => Random::new(seed, feature).percent(25),
         _ => random.percent(50),

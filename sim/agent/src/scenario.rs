@@ -10,7 +10,7 @@ const MAX_HOSTS: usize = 18;
 const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
-pub(crate) const DRILL_COUNT: usize = 42;
+pub(crate) const DRILL_COUNT: usize = 43;
 /// The faults that the step `aim` can inject at the leader, each with its numeric argument.
 pub(crate) const LEADER_FAULTS: [(Kind, i64); 14] = [
     (Kind::Crash, 0),
@@ -179,7 +179,7 @@ impl Step {
 
 /// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
 /// each.
-pub(crate) const FEATURES: [&str; 16] = [
+pub(crate) const FEATURES: [&str; 17] = [
     "acl",
     "tls",
     "mesh",
@@ -195,6 +195,7 @@ pub(crate) const FEATURES: [&str; 16] = [
     "operator",
     "drills",
     "outages",
+    "trusting",
     "enforced",
 ];
 
@@ -304,6 +305,16 @@ impl Scenario {
             "wan" | "nat" if self.has("operator") => false,
             _ => self.features.contains(&feature),
         }
+    }
+
+    /// Whether a cluster from `init` enforces host policies once it is set up.
+    pub(crate) fn enforces(&self) -> bool {
+        !self.has("trusting") || self.has("enforced")
+    }
+
+    /// The flags of the first `init`.
+    pub(crate) fn init_flags(&self) -> &'static str {
+        if self.has("trusting") { " -enforce=false" } else { "" }
     }
 
     /// Whether a step has this kind, or aims such a fault at the leader.

@@ -46,7 +46,7 @@ fn long_simulation_of_whole_agents_beside_a_blocked_link() {
 #[test]
 #[ignore = "needs much CPU time"]
 fn long_simulation_of_whole_agents_in_each_drill() {
-    for seed in 0..41 {
+    for seed in 0..43 {
         let scenario = sim_agent::generate_drills(seed);
         assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
     }
@@ -60,8 +60,8 @@ fn long_simulation_of_a_dishonest_client_with_and_without_enforcement() {
         let text = format!("servers 3 clients 1 seed 1 {features}\nat 3s drill n1 40\n");
         sim_agent::run(&sim_agent::Scenario::parse(&text).unwrap(), false).failure
     };
-    assert_eq!(failure("invite drills enforced"), None);
-    let gains = failure("invite drills").unwrap().message;
+    assert_eq!(failure("invite drills"), None);
+    let gains = failure("invite drills trusting").unwrap().message;
     for gain in [
         "an agent certificate for n1",
         "a certificate that outlasts its eviction",
@@ -73,5 +73,19 @@ fn long_simulation_of_a_dishonest_client_with_and_without_enforcement() {
         "a change of catalog/nodes",
     ] {
         assert!(gains.contains(gain), "{gain} is not in: {gains}");
+    }
+}
+
+#[cfg(feature = "turmoil")]
+#[test]
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_forged_gossip_without_enforcement() {
+    let text = "servers 1 clients 3 seed 1 invite drills trusting\nat 3s drill n1 42\n";
+    let outcome = sim_agent::run(&sim_agent::Scenario::parse(text).unwrap(), false);
+    let changes = outcome.failure.unwrap().message;
+    for change in
+        ["DNS", "members", "nodes", "servers", "leader", "events", "LAN keyring", "WAN keyring"]
+    {
+        assert!(changes.contains(&format!("{change}\":")), "{change} is not in: {changes}");
     }
 }

@@ -18,7 +18,7 @@ fn enforcement_keeps_accounts_and_retires_the_key_that_every_agent_can_compute()
     let Some(lab) = lab!() else { return };
     require(&["openssl"]);
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let server = s1.set_up("init");
+    let server = s1.set_up("init -enforce=false");
     let agent = c1.set_up(&s1.invite("-service=db"));
     let secret = token(&lab, &s1, "web", r#"service "web" { policy = "write" }"#);
     let binding = || agent.get(&format!("/v1/acme/key?token={secret}")).json();

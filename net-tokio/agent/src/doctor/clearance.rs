@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_catalog::doctor::report::{Report, Response, Survey};
 use quorate_core::{
-    Node, NodeId,
-    signed::{PublicKey, Purpose, Signature},
+    NodeId,
+    signed::{Purpose, Signature},
 };
 use store::access::Caller;
 use tokio::time::timeout;
@@ -27,22 +27,15 @@ fn statement(challenger: NodeId, challenge: u64) -> Vec<u8> {
 }
 
 /// Answers a challenge, if this agent has the key of the cluster's authority.
-pub(super) async fn sign(
-    handle: &AgentHandle,
-    challenger: NodeId,
-    challenge: u64,
-) -> Option<Signature> {
-    let read = |node: &mut Node, _| node.signer()?.authority_secret.clone();
-    let key = handle.changes().jobs().run(read).await??;
+pub(super) fn sign(handle: &AgentHandle, challenger: NodeId, challenge: u64) -> Option<Signature> {
+    let key = handle.store().authority_secret()?;
     Some(key.sign(Purpose::Report, &key.public(), &statement(challenger, challenge)))
 }
 
 /// Whether a server has answered this agent's challenge.
-pub(super) async fn verify(handle: &AgentHandle, challenge: u64, answer: &Signature) -> bool {
-    let read = |node: &mut Node, _| node.verifier().map(|verifier| verifier.authority);
-    let signed = statement(handle.info.id, challenge);
-    let is_signer = |key: PublicKey| key.verifies(Purpose::Report, &key, &signed, answer);
-    handle.changes().jobs().run(read).await.flatten().is_some_and(is_signer)
+pub(super) fn verify(handle: &AgentHandle, challenge: u64, answer: &Signature) -> bool {
+    let Some(key) = handle.store().authority() else { return false };
+    key.verifies(Purpose::Report, &key, &statement(handle.info.id, challenge), answer)
 }
 
 /// The whole reports that a server has collected for a client.

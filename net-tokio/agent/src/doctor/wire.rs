@@ -238,7 +238,7 @@ impl Dialer {
                 let ahead = |own: u64| theirs.wrapping_sub(own).cast_signed();
                 let bounds = (ahead(now_ms()), ahead(sent));
                 if let Some(challenge) = challenge {
-                    session.send(&clearance::sign(&own.handle, to, challenge).await).await?;
+                    session.send(&clearance::sign(&own.handle, to, challenge)).await?;
                 }
                 Ok((session, bounds))
             })
@@ -284,7 +284,7 @@ impl Dialer {
         if let Some(challenge) = challenge
             && let Some(answer) = session.receive::<Option<Signature>>(MAX_MESSAGE_BYTES).await?
         {
-            session.is_cleared = clearance::verify(&self.handle, challenge, &answer).await;
+            session.is_cleared = clearance::verify(&self.handle, challenge, &answer);
         }
         Ok((session, counter))
     }

@@ -24,12 +24,11 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
         19 => (1, &["wan"]),
         20 => (1, &["wan", "acl"]),
         21 => (1, &["tls"]),
-        22 | 29 | 30 => (1, &["invite"]),
+        22 | 29 | 30 | 41 | 42 => (1, &["invite"]),
         31 => (1, &["mesh", "acl"]),
         36 => (1, &["mesh", "invite"]),
         39 => (3, &["wan", "tls"]),
-        40 => (3, &["invite", "enforced"]),
-        41 | 42 => (1, &["invite", "enforced"]),
+        40 => (3, &["invite"]),
         _ => (1, &[]),
     }
 }
@@ -65,8 +64,7 @@ pub fn generate_drills(seed: u64) -> Scenario {
     let fits = |word: &str| word != "invite" || !NEED_OWN_SETTINGS.contains(&drills[0]);
     let chosen =
         optional.into_iter().filter(|(w, p)| (random.percent(*p) || is_needed(w)) && fits(w));
-    let enforced = Some("enforced").filter(is_needed);
-    let features = chosen.map(|(word, _)| word).chain(["drills"]).chain(enforced).collect();
+    let features = chosen.map(|(word, _)| word).chain(["drills"]).collect();
     let step = |(at_ms, drill): (u64, usize)| {
         Step::new(at_ms, Kind::Drill, random.between(0, servers as u64) as usize, drill as i64)
     };

@@ -80,7 +80,10 @@ struct Generator {
 pub(super) fn generate(seed: u64, length: u64) -> Scenario {
     let mut random = Random::new(seed, "operator");
     let (servers, clients) = random.pick(&[(1, 2), (1, 2), (3, 1), (3, 1), (3, 2)]);
-    let features = if random.percent(60) { vec!["mesh", "operator"] } else { vec!["operator"] };
+    let mut features = if random.percent(60) { vec!["mesh", "operator"] } else { vec!["operator"] };
+    if Random::new(seed, "trusting").percent(30) {
+        features.push("trusting");
+    }
     let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
     let mut machines = [vec![Need::Server; servers], vec![Need::Client; clients]].concat();
     machines.resize(scenario.members(), Need::Free);

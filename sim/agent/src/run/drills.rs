@@ -101,6 +101,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("wan-change", datacenters::change),
     ("dishonest-client", dishonest::overreach),
     ("month-without-servers", serverless::last_a_month),
+    ("dishonest-gossip", dishonest::forge),
 ];
 
 impl World {

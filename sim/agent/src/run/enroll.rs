@@ -22,6 +22,8 @@ impl World {
         if let Some(snapshot) = snapshot {
             lock(&self.machines[0].disk).install(Path::new(SNAPSHOT_FILE), snapshot);
             command += &format!(" -restore={SNAPSHOT_FILE}");
+        } else {
+            command += self.scenario.init_flags();
         }
         self.boot(0, Some(command));
     }

@@ -182,7 +182,7 @@ impl Operator {
         // Until NTP corrects it, the clock of the first host may be wrong.
         let hours = self.wrong_hours();
         self.world.machines[0].clock_offset_ms.store(hours * 3_600_000, Relaxed);
-        self.init(0, "")?;
+        self.init(0, self.world.scenario.init_flags())?;
         self.insist(
             0,
             &format!("acl token create -policy-name=global-management -secret={MANAGEMENT}"),

@@ -1,13 +1,16 @@
-//! A dishonest client, which has all secrets of one enrolled host, and speaks to the servers
-//! without an agent. It must get nothing beyond that host's policy, and honest hosts must see no
+//! A dishonest client, which has all secrets of one enrolled host, and speaks to the servers and
+//! members as it likes. It must get nothing beyond that host's policy, and honest hosts must see no
 //! change.
 //!
+//! - `gossip` watches the honest hosts while `impostor` takes part in gossip.
 //! - `client` sends the requests, and judges the responses.
 //! - `requests` generates them, with values from `arbitrary`.
 //! - `targets` has what belongs to others.
 
 mod arbitrary;
 mod client;
+mod gossip;
+mod impostor;
 mod requests;
 mod targets;
 
@@ -19,6 +22,7 @@ use tokio::sync::oneshot;
 
 use super::{Checked, World, enrolled::limit};
 use crate::{cluster::MANAGEMENT, lock, process::Process};
+pub(super) use gossip::forge;
 use targets::{EXTERNAL_NODE, Knowledge, SECRET_VALUE};
 
 const KEYRING_FILE: &str = "serf/local.keyring";
@@ -65,7 +69,7 @@ pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
         return Ok(());
     }
     let host = w.scenario.primary() - 1;
-    if w.scenario.has("enforced") {
+    if w.scenario.enforces() {
         overhear_rotation(w, host)?;
     }
     limit(w, host, true)?;
@@ -87,8 +91,13 @@ pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
     ensure!(gains.has_own_leaf && gains.has_own_name, "the host lacks its own certificates");
     set_default_token(w, "")?;
     w.put(host, "catalog/deregister", json!({"Node": EXTERNAL_NODE}))?;
-    w.put(0, &format!("session/destroy/{}", known.session), Value::Null)?;
     evict(w, host, &known)?;
+    replace(w, host, &known)
+}
+
+/// Ends the drill's session, and sets the evicted host up anew.
+fn replace(w: &mut World, host: usize, known: &Knowledge) -> Checked {
+    w.put(0, &format!("session/destroy/{}", known.session), Value::Null)?;
     w.power_off(host);
     w.heal();
     w.replace_disk(host);
@@ -108,12 +117,13 @@ fn overhear_rotation(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
+fn rotations(w: &World) -> usize {
+    (0..w.scenario.servers).map(|at| w.logged(at, "gossip key rotated")).sum()
+}
+
 /// Evicts the host while it stays connected to the leader.
 fn evict(w: &mut World, host: usize, known: &Knowledge) -> Checked {
     let running = start(w, host, client::outstay_eviction(known.clone()));
-    let rotations = |w: &mut World| -> usize {
-        (0..w.scenario.servers).map(|at| w.logged(at, "gossip key rotated")).sum()
-    };
     let before = rotations(w);
     w.pass(1000)?;
     w.put(0, &format!("agent/force-leave/{}?evict", known.name), Value::Null)?;

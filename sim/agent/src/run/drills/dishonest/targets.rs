@@ -43,6 +43,10 @@ fn id(value: &Value) -> Checked<NodeId> {
     text(value)?.parse().map_err(|_| format!("{value} is no ID"))
 }
 
+pub(super) fn node_id(w: &mut World, host: usize) -> Checked<NodeId> {
+    id(&w.get(host, "agent/self")?["Config"]["NodeID"])
+}
+
 pub(super) fn host_token(w: &mut World, host: usize) -> Checked<String> {
     let path = format!("acl/token/{}", id_of(w, host)?);
     text(&w.get(0, &path)?["SecretID"])
@@ -77,7 +81,7 @@ pub(super) fn prepare(w: &mut World, host: usize) -> Checked<Knowledge> {
     let released = w.get(0, &format!("kv/{DELAYED_KEY}"))?[0]["ModifyIndex"].as_u64();
     let mut servers = Vec::new();
     for server in 0..w.scenario.servers {
-        let node = id(&w.get(server, "agent/self")?["Config"]["NodeID"])?;
+        let node = node_id(w, server)?;
         servers.push((node, SocketAddr::new(w.leases[server], 8300)));
     }
     Ok(Knowledge {
