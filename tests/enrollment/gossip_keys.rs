@@ -75,6 +75,10 @@ fn another_datacenter_gets_the_new_key_and_a_made_up_one_does_not() {
     let spec = spec.arg(format!("-encrypt={old}")).arg("-retry-join-wan=127.0.0.11");
     let _made_up = spec.start();
     eventually("it has joined", SOON, || s1.ok("members -wan").contains("made-up.dc9"));
+    // This one claims to be a server of the real datacenter.
+    let posing = lab.agent("posing", "127.0.0.32").server().arg("-datacenter=dc2");
+    let _posing = posing.arg(format!("-encrypt={old}")).arg("-retry-join-wan=127.0.0.11").start();
+    eventually("it has joined", SOON, || s1.ok("members -wan").contains("posing.dc2"));
 
     s1.ok("keyring -rotate");
     let new = keys(&s1, LAN);

@@ -70,7 +70,6 @@ use crate::{
     handle::AgentHandle,
     keyring::answer_prompt,
     pool::gossip::{DivertedStream, TestSockets},
-    servers::enroll::Pool,
 };
 pub use apart::report_left;
 pub use clearance::WholeReports;
@@ -162,16 +161,11 @@ impl Doctor {
     /// Lets a rotation of the gossip key reach other agents over these connections.
     fn offer_key_prompt(self: &Arc<Self>) {
         let doctor = Arc::downgrade(self);
-        let prompt = move |pool, to, addr, key| -> BoxFuture<'static, bool> {
+        let prompt = move |to, addr, key| -> BoxFuture<'static, bool> {
             let doctor = doctor.upgrade();
             Box::pin(async move {
                 let Some(doctor) = doctor else { return false };
-                let dialer = match (pool, &doctor.wan) {
-                    (Pool::Lan, _) => &doctor.dialer,
-                    (Pool::Wan, Some(wan)) => wan,
-                    (Pool::Wan, None) => return false,
-                };
-                dialer.prompt_for_key(to, addr, key).await
+                doctor.dialer.prompt_for_key(to, addr, key).await
             })
         };
         *self.dialer.handle.store().host.key_prompt.locked() = Some(Arc::new(prompt));
@@ -393,14 +387,14 @@ impl Doctor {
         drop(new.gossip_slot);
         if let Some(counter) = counter {
             return ports::count_datagrams(session, counter).await;
-        } else if let Some(id) = session.key {
-            let has_key = answer_prompt(&dialer.handle, id).await;
-            return session.send(&has_key).await;
         } else if dialer.label != self.dialer.label {
             // Refuse WAN connections, because reports must stay in their datacenter.
             return Err(io::ErrorKind::PermissionDenied.into());
         } else if session.is_scrape {
             return self.scraper.answer(session).await;
+        } else if let Some(id) = session.key {
+            let has_key = answer_prompt(&dialer.handle, id).await;
+            return session.send(&has_key).await;
         }
         let reuse = self.reuse_time().max(MIN_REPORT_REUSE);
         let report = self.own_report(reuse).await.ok_or(io::ErrorKind::Interrupted)?;

@@ -21,6 +21,7 @@ use crate::{
     rpc::message::{Asked, Replied},
     servers::StoreError,
 };
+pub use delivery::update_own_wan;
 pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement};
 
 /// The pools that an operation covers.
@@ -138,10 +139,10 @@ pub async fn run(
         KeyOp::List => return run_in(handle, caller, op, None, others).await,
         KeyOp::Install(key) => delivery::install(handle, key).await?,
         // A server that has missed the previous step would be cut off from the WAN pool.
-        KeyOp::Use(_) | KeyOp::Remove(_) => delivery::update_wan(handle, &others).await?,
+        KeyOp::Use(_) | KeyOp::Remove(_) => delivery::update_wan(handle, caller, &others).await?,
     }
     let pools = run_in(handle, caller, op, None, others.clone()).await?;
-    delivery::update_wan(handle, &others).await?;
+    delivery::update_wan(handle, caller, &others).await?;
     Ok(pools)
 }
 

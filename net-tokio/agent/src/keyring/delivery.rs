@@ -9,6 +9,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use quorate_base::text::key_bytes;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{
@@ -19,8 +20,8 @@ use quorate_host::sync::Lock as _;
 use store::{access::Caller, manage::ops::FetchGossipKeys};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{KeyringError, key_id};
-use crate::{handle::AgentHandle, servers::enroll::Pool};
+use super::{KeyringError, key_id, pools_in};
+use crate::{handle::AgentHandle, rpc::message::Asked};
 
 /// Maximum number of members that fetch a key at the same time.
 const MAX_FETCHING: usize = 64;
@@ -46,7 +47,7 @@ pub(super) async fn set_sharing(handle: &AgentHandle, is_enforced: bool) {
 pub(super) async fn install(handle: &AgentHandle, key: &Key) -> Result<(), KeyringError> {
     handle.node().change_own_keyring(KeyOp::Install(key.clone())).await?;
     let members = others(&handle.view(), |_| true);
-    prompt(handle, Pool::Lan, members, key).await.map_err(|names| {
+    prompt(handle, members, key).await.map_err(|names| {
         KeyringError::Incomplete(format!(
             "these members have not fetched the new gossip key from the leader: {names}; see \
              'quorate doctor', or remove them with 'force-leave -evict'"
@@ -54,27 +55,42 @@ pub(super) async fn install(handle: &AgentHandle, key: &Key) -> Result<(), Keyri
     })
 }
 
-/// Lets the servers of this datacenter and of the `remote` ones copy their LAN keys to the WAN pool.
-pub(super) async fn update_wan(
-    handle: &AgentHandle,
-    remote: &[String],
-) -> Result<(), KeyringError> {
+/// Lets all live servers of this datacenter copy their LAN keys to the WAN pool.
+///
+/// # Errors
+/// Fails if one of them does not confirm that.
+pub async fn update_own_wan(handle: &AgentHandle) -> Result<(), KeyringError> {
     let primary = handle.store().keys().get().and_then(|ring| ring.keys().next().cloned());
     let Some(primary) = primary else { return Ok(()) };
     copy_to_wan(handle).await;
-    let near = others(&handle.view(), |m| m.record.role.is_server());
+    let servers = others(&handle.view(), |m| m.record.role.is_server());
+    let prompted = prompt(handle, servers, &primary).await;
+    prompted.map_err(|names| KeyringError::Incomplete(format!("no confirmation from {names}")))
+}
+
+/// Runs [`update_own_wan`] here and in the `remote` datacenters. Each datacenter answers for its
+/// own servers, because an evicted host could add a server to the WAN pool that never confirms.
+pub(super) async fn update_wan(
+    handle: &AgentHandle,
+    caller: &Caller,
+    remote: &[String],
+) -> Result<(), KeyringError> {
     // A server of this datacenter that misses the prompt follows by itself.
-    let _ = prompt(handle, Pool::Lan, near, &primary).await;
-    let Some(wan) = handle.datacenters() else { return Ok(()) };
-    let view = wan.node().view();
-    let far = others(&view, |m| remote.iter().any(|name| name == view.datacenter(m)));
-    drop(view);
-    prompt(handle, Pool::Wan, far, &primary).await.map_err(|names| {
-        KeyringError::Incomplete(format!(
-            "these servers have not updated their keys in the WAN pool: {names}; upgrade them if \
-             they have version 0.6 or older, and see 'quorate doctor'"
-        ))
-    })
+    let _ = update_own_wan(handle).await;
+    for name in remote {
+        let caller = handle.access().elsewhere(caller).await;
+        // Version 0.6 ignores the parameter, and refuses the empty body.
+        let target = format!("/v1/operator/keyring?dc={name}&copy-to-wan");
+        let asked = Asked::http_as(&caller, "POST".into(), target, Bytes::new());
+        let reply = handle.store().pass(&caller, name, asked).await;
+        if let Err(e) = reply.map_err(KeyringError::from).and_then(pools_in) {
+            return Err(KeyringError::Incomplete(format!(
+                "{name} has not updated its keys in the WAN pool: {e} (its servers need version \
+                 0.7; if they are gone for good, remove them with 'force-leave')"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// The chosen live members, except this agent.
@@ -84,12 +100,7 @@ fn others(view: &View, is_chosen: impl Fn(&Member) -> bool) -> Vec<Arc<Record>> 
 }
 
 /// Makes the `members` run [`answer_prompt`]. The error names some that lack `key` afterwards.
-async fn prompt(
-    handle: &AgentHandle,
-    pool: Pool,
-    members: Vec<Arc<Record>>,
-    key: &Key,
-) -> Result<(), String> {
+async fn prompt(handle: &AgentHandle, members: Vec<Arc<Record>>, key: &Key) -> Result<(), String> {
     let ask = handle.store().host.key_prompt.locked().clone();
     let mut lacking = BTreeSet::from_iter(members.iter().map(|record| record.name.to_string()));
     let mut waiting = members.into_iter();
@@ -98,7 +109,7 @@ async fn prompt(
         while asked.len() < MAX_FETCHING
             && let Some((ask, record)) = ask.as_ref().zip(waiting.next())
         {
-            let has_key = ask(pool, record.id, record.addr, key_id(key));
+            let has_key = ask(record.id, record.addr, key_id(key));
             asked.spawn(async move { (has_key.await, record) });
         }
         let Some(answer) = asked.join_next().await else { break };

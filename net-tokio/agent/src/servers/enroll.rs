@@ -69,17 +69,10 @@ pub enum Standing {
     Replaced,
 }
 
-/// One of a server's two gossip pools.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pool {
-    Lan,
-    Wan,
-}
-
 /// Asks the member with an ID and a gossip address to fetch the gossip key with an ID. Returns
 /// whether the member has that key now.
 pub(crate) type KeyPrompt =
-    dyn Fn(Pool, NodeId, SocketAddr, u32) -> BoxFuture<'static, bool> + Send + Sync;
+    dyn Fn(NodeId, SocketAddr, u32) -> BoxFuture<'static, bool> + Send + Sync;
 
 /// The enrollment of this host.
 #[derive(Default)]

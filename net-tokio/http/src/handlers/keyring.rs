@@ -92,6 +92,11 @@ pub(crate) async fn run(
     call: &Call<'_>,
     verb: Verb,
 ) -> Result<Reply, ApiError> {
+    // A datacenter that enforces host policies asks for this, and sends no keys to the WAN pool.
+    if verb == Verb::Install && call.query.has("copy-to-wan") {
+        keyring::update_own_wan(handle).await?;
+        return Ok(Reply::empty(StatusCode::OK));
+    }
     let op = match verb {
         Verb::List => KeyOp::List,
         Verb::Install => KeyOp::Install(key(call.body)?),
