@@ -23,7 +23,7 @@ use super::{EnrollmentConfig, grants, install, refusals, renewal::Applicant};
 use crate::{handle::AgentHandle, rpc::keys::Keys, servers::enroll::trust::Trust};
 
 const FILE: &str = "gossip-credential";
-const VERSION: u32 = 1;
+const VERSION: u32 = 3;
 /// How long a new agent waits for its credential before it starts gossip without one.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for which the gossip node misses a change of the wall clock.
