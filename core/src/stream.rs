@@ -15,7 +15,8 @@ impl StreamId {
     }
 
     /// The `n`-th stream that the node opened.
-    pub(crate) const fn opened(n: u64) -> Self {
+    #[doc(hidden)]
+    pub const fn opened(n: u64) -> Self {
         Self(n << 1)
     }
 

@@ -57,6 +57,10 @@ pub enum Purpose {
     Access,
     /// The decisions in a drill: a run in which a healthy cluster meets one fault at a time.
     Drill,
+    /// Keys for signatures, and when hosts begin to use them.
+    Signing,
+    /// What a dishonest client sends.
+    Lie,
 }
 
 /// The source of all random decisions of one run.

@@ -15,6 +15,7 @@ pub mod clock;
 pub mod compare;
 pub mod constants;
 pub mod corpus;
+mod dishonest;
 pub mod disk;
 pub mod drill;
 mod extras;

@@ -18,6 +18,20 @@ pub enum DueFirst {
     Deadlines,
 }
 
+/// How the nodes use signatures, apart from the steps of the scenario.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Signatures {
+    /// Not at all, as in a cluster without `init`.
+    #[default]
+    Off,
+    /// They sign, but accept everything.
+    Sign,
+    /// They sign and enforce from the start.
+    Enforce,
+    /// They begin to sign one by one. Then enforcement is turned on, off and on again.
+    Switch,
+}
+
 /// The configuration that all nodes of a run share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Program {
@@ -27,6 +41,8 @@ pub struct Program {
     pub due_first: DueFirst,
     /// All packets and streams are encrypted.
     pub encrypted: bool,
+    /// Whether nodes sign, and check signatures.
+    pub signatures: Signatures,
     /// Whether to skip checking deadlines, such as for detecting a failure. They hold only for
     /// quorate's default constants.
     pub unbounded: bool,

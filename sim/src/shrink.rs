@@ -401,6 +401,8 @@ fn action_sets(action: &mut Action) -> Vec<&mut NodeSet> {
         | Action::Event { on: nodes, .. }
         | Action::Service { on: nodes, .. }
         | Action::Retag { nodes }
+        | Action::Hosts { nodes, .. }
+        | Action::Lie { nodes, .. }
         | Action::Disk { nodes, .. } => vec![nodes],
     }
 }
@@ -458,6 +460,7 @@ fn whole_seconds(line: &mut Line, word: usize) -> bool {
             1,
             Action::Pause { lasts, .. }
             | Action::Suspend { lasts, .. }
+            | Action::Lie { lasts, .. }
             | Action::Starve { lasts, .. }
             | Action::Saturate { lasts, .. }
             | Action::Flap { lasts, .. }

@@ -338,8 +338,8 @@ pub struct Tops {
 
 macro_rules! messages {
     ($($tag:literal $variant:ident($ty:ty) $doc:literal,)+) => {
-        /// All messages.
-        #[derive(Clone, Debug, PartialEq, Eq)]
+        /// All messages. `Deserialize` lets a simulator generate them, and is not the wire format.
+        #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
         pub enum Message { $(#[doc = $doc] $variant($ty),)+ }
 
         /// Tag, name and meaning of every message.

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod clusters;
 mod datacenters;
+mod dishonest;
 mod keys;
 mod large;
 
@@ -24,6 +25,8 @@ pub enum Aim {
     Large,
     /// Two clusters whose hosts take each other's addresses.
     Clusters,
+    /// A cluster that enforces signatures, in which one client forges messages.
+    Dishonest,
 }
 
 /// Coverage goals of the default scenarios: each of these situations must occur in at least one of
@@ -56,6 +59,7 @@ impl Aim {
             Self::Datacenters => datacenters::datacenters(seed),
             Self::Large => large::large(seed),
             Self::Clusters => clusters::clusters(seed),
+            Self::Dishonest => dishonest::dishonest(seed),
         }
     }
 
@@ -68,6 +72,7 @@ impl Aim {
             Self::Datacenters => " --aim datacenters",
             Self::Large => " --aim large",
             Self::Clusters => " --aim clusters",
+            Self::Dishonest => " --aim dishonest",
         }
     }
 
@@ -75,7 +80,12 @@ impl Aim {
     /// needs more, because one in ten of its batches of 100 seeds misses a goal.
     pub const fn meets_all_within(self) -> u64 {
         match self {
-            Self::Everything | Self::Keys | Self::Datacenters | Self::Large | Self::Clusters => 100,
+            Self::Everything
+            | Self::Keys
+            | Self::Datacenters
+            | Self::Large
+            | Self::Clusters
+            | Self::Dishonest => 100,
             Self::Bootstrap => 300,
         }
     }
@@ -90,6 +100,7 @@ impl Aim {
             Self::Datacenters => datacenters::REQUIRED,
             Self::Large => large::REQUIRED,
             Self::Clusters => clusters::REQUIRED,
+            Self::Dishonest => dishonest::REQUIRED,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The flags that change a run, and the commands that reproduce a failure with the same flags.
 
 use clap::{Args, ValueEnum};
-use sim::{Program, constants};
+use sim::{Program, constants, program::Signatures};
 
 use super::Error;
 
@@ -56,6 +56,9 @@ pub(super) struct ProgramFlags {
     /// Encrypt all packets and streams.
     #[arg(long = "encrypt")]
     encrypted: bool,
+    /// Whether nodes sign, and check signatures.
+    #[arg(long, value_enum, default_value_t)]
+    signatures: Signatures,
 }
 
 /// Flags about a single run. All commands that run a scenario take them, so that a failure of one
@@ -80,7 +83,11 @@ impl RunFlags {
 impl ProgramFlags {
     /// Builds the configuration of the simulated nodes: protocol constants and encryption.
     pub(super) fn program(&self) -> Result<Program, Error> {
-        let mut program = Program { encrypted: self.encrypted, ..self.profile.program() };
+        let mut program = Program {
+            encrypted: self.encrypted,
+            signatures: self.signatures,
+            ..self.profile.program()
+        };
         constants::change(&mut program.tuning, &self.set)?;
         Ok(program)
     }
@@ -94,7 +101,13 @@ impl ProgramFlags {
         };
         let set: String = self.set.iter().map(|s| format!(" --set {}", quoted(s))).collect();
         let encrypted = if self.encrypted { " --encrypt" } else { "" };
-        format!("{profile}{set}{encrypted}")
+        let signatures = match self.signatures {
+            Signatures::Off => "",
+            Signatures::Sign => " --signatures sign",
+            Signatures::Enforce => " --signatures enforce",
+            Signatures::Switch => " --signatures switch",
+        };
+        format!("{profile}{set}{encrypted}{signatures}")
     }
 
     /// The shell command that runs the subcommand `what` with these flags.

@@ -57,6 +57,12 @@ pub enum Invariant {
     S13,
     /// No node lists a member of another cluster.
     S14,
+    /// A node that enforces signatures believes no client what only servers may say.
+    S15,
+    /// A node that enforces signatures believes a host only about itself, and within its policy.
+    S16,
+    /// With signatures, a service disappears or gets an older content only through its owner.
+    S17,
     /// All members see a join in time.
     L1,
     /// All members notice a failure in time.
@@ -91,6 +97,9 @@ impl Invariant {
             Self::S12 => "S12-events-told",
             Self::S13 => "S13-foreign-service",
             Self::S14 => "S14-foreign-member",
+            Self::S15 => "S15-servers-only",
+            Self::S16 => "S16-beyond-policy",
+            Self::S17 => "S17-service-lost",
             Self::L1 => "L1-join",
             Self::L2 => "L2-detection",
             Self::L3 => "L3-merge",
@@ -243,6 +252,10 @@ struct Subject {
     /// The highest version that a forged packet has claimed for this member. Other nodes may hold
     /// this version, although the member never published it.
     forged: Option<Version>,
+    /// Whether a backup was ever restored to the member's disk.
+    was_restored: bool,
+    /// Whether a dishonest program has the member's key, and signs records beside its agent.
+    is_dishonest: bool,
 }
 
 impl Subject {
@@ -344,6 +357,7 @@ impl Checker {
     /// repeat versions of its record.
     pub fn restored(&mut self, subject: u32, id: NodeId) {
         self.subject(subject).restored = true;
+        self.subject(subject).was_restored = true;
         self.quorums.restored(id);
     }
 
@@ -352,6 +366,25 @@ impl Checker {
     pub fn forged(&mut self, subject: u32, version: Version) {
         let known = &mut self.subject(subject).forged;
         *known = (*known).max(Some(version));
+    }
+
+    /// Whether the disk of member `subject` was ever restored from a backup.
+    pub fn was_restored(&self, subject: u32) -> bool {
+        self.subjects.get(subject as usize).is_some_and(|subject| subject.was_restored)
+    }
+
+    /// Notes that a dishonest program signs records of member `subject`, which the checker does not
+    /// learn of. S3 and S4 then hold only for the other members.
+    pub fn distrusts(&mut self, subject: u32) {
+        self.subject(subject).is_dishonest = true;
+    }
+
+    /// Notes that the process on host `observer` has dropped a member for lack of a signature. The
+    /// member has not left, so it may return in the same generation.
+    pub fn expels(&mut self, observer: u32, subject: u32) {
+        if let Some(o) = self.observers.get_mut(observer as usize) {
+            o.gone.remove(&subject);
+        }
     }
 
     fn subject(&mut self, i: u32) -> &mut Subject {
@@ -366,6 +399,9 @@ impl Checker {
     /// itself, and has the content that was published under that version.
     fn checks_origin(&mut self, seen: Seen) -> Result<(), Violation> {
         let subject = self.subject(seen.subject);
+        if subject.is_dishonest {
+            return Ok(());
+        }
         match subject.highest().max(subject.forged) {
             Some(v) if seen.version <= v => {}
             highest => {

@@ -39,6 +39,7 @@ pub const GOALS: &[(&str, &str, GoalSource)] = &[
     ("bootstrap-released", "a promise was released", GoalSource::Events),
     ("keyring-done", "a keyring operation succeeded on all members", GoalSource::Events),
     ("keyring-refused", "a keyring operation failed or was refused", GoalSource::Events),
+    ("refusal", "a node refused something as unsigned or not allowed", GoalSource::Events),
     ("merge", "a failed member came back in the same generation", GoalSource::Events),
     ("rejoin", "a failed or left member came back in a later generation", GoalSource::Events),
     (

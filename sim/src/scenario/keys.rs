@@ -1,4 +1,4 @@
-//! The words of scenarios about encryption keys and forged packets.
+//! The words of scenarios about encryption keys, signatures and forged packets.
 
 use std::fmt;
 
@@ -42,6 +42,35 @@ impl KeyVerb {
 }
 
 impl fmt::Display for KeyVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(word_of(Self::WORDS, *self))
+    }
+}
+
+/// What an operator changes about hosts in a cluster with signatures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostVerb {
+    /// The hosts sign what they say, but accept everything.
+    Sign,
+    /// The hosts sign, and refuse what is not signed or not allowed.
+    Enforce,
+    /// Narrows the policy of the hosts to the services whose names begin with `web`.
+    Limit,
+    /// Revokes the credentials of the hosts. Their processes keep running.
+    Evict,
+}
+
+impl HostVerb {
+    /// The keyword of each verb, for both the parser and the printer.
+    pub(super) const WORDS: &[(&str, Self)] = &[
+        ("sign", Self::Sign),
+        ("enforce", Self::Enforce),
+        ("limit", Self::Limit),
+        ("evict", Self::Evict),
+    ];
+}
+
+impl fmt::Display for HostVerb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(word_of(Self::WORDS, *self))
     }

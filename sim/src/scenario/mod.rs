@@ -16,7 +16,7 @@ mod values;
 mod vocabulary;
 
 pub use goals::{GOALS, Goal, GoalSource};
-pub use keys::{Forgery, KeyNo, KeyVerb};
+pub use keys::{Forgery, HostVerb, KeyNo, KeyVerb};
 pub use parse::ParseError;
 pub use values::{Drift, Factor, NodeNo, NodeSet, Offset, Rate, Span, Time, Topic};
 pub use vocabulary::VOCABULARY;
@@ -266,6 +266,10 @@ pub enum Action {
     Key { verb: KeyVerb, key: KeyNo, on: Option<NodeSet> },
     /// `forge n2 accuse n3 highest`: one unencrypted packet with the source address of n2.
     Forge { nodes: NodeSet, forgery: Forgery, about: NodeSet, highest: bool },
+    /// `enforce all`: changes how these hosts use signatures, or what they may announce.
+    Hosts { verb: HostVerb, nodes: NodeSet },
+    /// `lie n5 for 10s`: a program with all secrets of the client n5 forges messages.
+    Lie { nodes: NodeSet, lasts: Time },
 }
 
 /// State of a member as others list it.

@@ -239,6 +239,8 @@ impl fmt::Display for Action {
             Self::Garbage { nodes, count } => write!(f, "garbage {nodes} {count}"),
             Self::Event { name, on } => write!(f, "event {name} on {on}"),
             Self::Service { verb, name, on } => write!(f, "{verb} {name} on {on}"),
+            Self::Hosts { verb, nodes } => write!(f, "{verb} {nodes}"),
+            Self::Lie { nodes, lasts } => write!(f, "lie {nodes} for {lasts}"),
             Self::Retag { nodes } => write!(f, "retag {nodes}"),
             Self::Disk { nodes, fault } => write!(f, "disk {nodes} {fault}"),
             Self::Key { verb, key, on: None } => write!(f, "key {verb} {key}"),

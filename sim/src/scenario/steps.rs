@@ -1,7 +1,7 @@
 //! Parses what follows `at TIME`.
 
 use super::{
-    Action, DiskFault, MAX_GROUPS, ServiceVerb, StartOptions, keys,
+    Action, DiskFault, HostVerb, MAX_GROUPS, ServiceVerb, StartOptions, keys,
     lex::{self, Words},
     parse::{self, ParseError, nodes, small},
     values::{NodeNo, NodeSet, Time},
@@ -11,7 +11,7 @@ use super::{
 const STEPS: &str = "`join`, `partition`, `isolate`, `cut`, `mend`, `flap`, `heal`, `crash`, \
     `poweroff`, `pause`, `suspend`, `starve`, `saturate`, `clock`, `net`, `link`, `restart`, \
     `start`, `leave`, `force-leave`, `replay`, `garbage`, `retag`, `event`, `register`, \
-    `change`, `deregister`, `disk`, `key` or `forge`";
+    `change`, `deregister`, `disk`, `key`, `sign`, `enforce`, `limit`, `evict`, `lie` or `forge`";
 
 /// Parses a step.
 pub(super) fn action(w: &mut Words<'_>) -> Result<Action, ParseError> {
@@ -30,6 +30,11 @@ pub(super) fn action(w: &mut Words<'_>) -> Result<Action, ParseError> {
         "partition" => partition(w),
         "key" => keys::key_step(w),
         "forge" => keys::forge(w),
+        "sign" | "enforce" | "limit" | "evict" => {
+            let verb = HostVerb::WORDS.iter().find(|x| x.0 == word).ok_or(error)?.1;
+            Ok(Action::Hosts { verb, nodes: nodes(w)? })
+        }
+        "lie" => Ok(Action::Lie { nodes: nodes(w)?, lasts: lasts(w)? }),
         "cut" => {
             let (from, direction, to) = parse::ends(w)?;
             Ok(Action::Cut { from, direction, to })
@@ -173,6 +178,8 @@ impl Action {
             | Self::Event { on: nodes, .. }
             | Self::Service { on: nodes, .. }
             | Self::Retag { nodes }
+            | Self::Hosts { nodes, .. }
+            | Self::Lie { nodes, .. }
             | Self::Disk { nodes, .. } => vec![nodes],
         }
     }

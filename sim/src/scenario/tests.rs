@@ -151,6 +151,9 @@ fn action() -> impl Strategy<Value = Action> {
         (set(), time()).prop_map(|(nodes, window)| Action::Replay { nodes, window }),
         (set(), 1u32..=100_000).prop_map(|(nodes, count)| Action::Garbage { nodes, count }),
         set().prop_map(|nodes| Action::Retag { nodes }),
+        (proptest::sample::select(HostVerb::WORDS), set())
+            .prop_map(|((_, verb), nodes)| Action::Hosts { verb, nodes }),
+        (set(), time()).prop_map(|(nodes, lasts)| Action::Lie { nodes, lasts }),
         (set(), fault()).prop_map(|(nodes, fault)| Action::Disk { nodes, fault }),
         (topic(), set()).prop_map(|(name, on)| Action::Event { name, on }),
         (0usize..3, topic(), set()).prop_map(|(v, name, on)| {

@@ -55,6 +55,12 @@ pub const VOCABULARY: &[(&str, &str)] = &[
     ("at 39s key install k2 on n1", "or use, remove: a keyring operation by an operator at n1"),
     ("at 40s forge n2 accuse n3", "one forged packet from n2's address; or leave, prune, move"),
     ("at 41s forge n2 accuse n3 highest", "the same with the highest possible version of n3"),
+    ("at 42s sign all", "the hosts get credentials and sign; also turns enforcement off"),
+    ("at 43s enforce all", "the hosts sign, and refuse what is unsigned or not allowed"),
+    ("at 44s register guarded on n4", "guarded*: no policy allows it, so the host gets a grant"),
+    ("at 45s limit n5", "n5 may announce only services named web*"),
+    ("at 46s lie n5 for 10s", "the client n5 forges messages with its secrets, and is then killed"),
+    ("at 47s evict n5", "the credentials of n5 are revoked, but its process keeps running"),
     ("within 20s converged", "all running nodes that can reach each other agree"),
     (
         "within 30s n3 alive everywhere",

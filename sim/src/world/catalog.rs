@@ -6,12 +6,12 @@ use std::{
 };
 
 use quorate_core::{
-    Command, Instant, Node,
+    Command, Instant, Node, NodeId,
     catalog::{Body, CatalogCopy, Entry, RecordKey, is_shared, shared_owner},
 };
 use siphasher::sip::SipHasher13;
 
-use super::{World, host::Order};
+use super::{World, host::Order, signing::needs};
 use crate::{
     invariants::{
         Invariant, Violation,
@@ -27,6 +27,8 @@ pub(super) struct Services {
     registered: BTreeMap<RecordKey, Body>,
     copy: CatalogCopy,
     backup: CatalogCopy,
+    /// The records that the process has reported, each with the time of its registration.
+    pub(super) shown: BTreeMap<(NodeId, RecordKey), u64>,
 }
 
 /// The record of service `name`. Each `n` gives a different body.
@@ -47,6 +49,10 @@ fn hash(key: &RecordKey, body: &Body) -> u64 {
 }
 
 impl Services {
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.registered.keys().map(RecordKey::id)
+    }
+
     /// Builds the command that registers all of the host's services with its agent.
     pub(super) fn command(&self) -> Command {
         let all = self.registered.iter();
@@ -61,6 +67,7 @@ impl Services {
         if node.record().id.as_bytes()[15].is_multiple_of(2) {
             node.pack_records_from(0);
         }
+        node.read_records_with(needs);
         node.restore_catalog(self.copy.clone());
         // The result can be ignored, because a node refuses commands only while it leaves.
         node.command(now, self.command()).ok();
@@ -83,6 +90,11 @@ impl World {
             self.shared.insert(key.clone());
             self.has_changed();
             return self.order(h, Order::Shared(key, body));
+        }
+        if verb == ServiceVerb::Deregister
+            && let Some((owner, _)) = self.identities.get(self.hosts[h].identity as usize)
+        {
+            self.allows_removal(*owner, &key);
         }
         let all = &mut self.hosts[h].services.registered;
         match verb {
@@ -140,7 +152,11 @@ impl World {
             if !self.is_small {
                 continue;
             }
+            self.checks_change(h, node, &c);
             let Some(body) = c.body else { continue };
+            if self.is_liar(c.owner) {
+                continue;
+            }
             let owner = if is_shared(c.owner) { Some(ANYONE) } else { self.identity_of(c.owner) };
             if !owner.is_some_and(|o| self.written.contains(&(o, hash(&c.key, &body)))) {
                 let message = format!("{:?} of {} was never registered there", c.key, c.owner);
@@ -165,8 +181,10 @@ impl World {
         let id = other.record().id;
         let count = node.catalog().records(id).count();
         let there = |(key, body)| node.catalog().get(id, key) == Some(body);
-        let registered = &self.hosts[owner].services.registered;
-        if !with_catalog || count == registered.len() && registered.iter().all(there) {
+        let registered = self.hosts[owner].services.registered.iter();
+        let registered =
+            Vec::from_iter(registered.filter(|(key, _)| self.may_announce(node, id, key.id())));
+        if !with_catalog || count == registered.len() && registered.iter().copied().all(there) {
             return Ok(());
         }
         let has = registered.len();

@@ -110,6 +110,7 @@ impl World {
         self.cause = seq;
         self.checker.starts(h as u32, identity);
         self.services_written(h);
+        self.apply_signatures(h);
         self.drain(h);
         Ok(())
     }
@@ -229,6 +230,9 @@ impl World {
         self.cause = self.note(h, Kind::Receive, sender, (bytes.len(), 0), Default::default);
         let shown = self.hosts[h].clock_shows(self.now);
         self.recorded(|r| r.datagram(h, self.now, shown, (from, bytes)));
+        if let Some(liar) = &mut self.hosts[h].liar {
+            liar.hear_datagram(bytes);
+        }
         if self.ring.is_some() && self.is_small {
             return self.takes_encrypted(h, from, bytes);
         }
@@ -258,6 +262,9 @@ impl World {
 
     /// Passes a stream event to the node. `opener` is the host that connected.
     pub(super) fn stream_input(&mut self, h: usize, id: StreamId, opener: u32, what: &OnStream) {
+        if self.liar_takes(h, id, what) {
+            return;
+        }
         let from = self.hosts[opener as usize].addr;
         let port = 40_000 + (id.number() >> 1) % 20_000;
         let from = SocketAddr::new(from.ip(), u16::try_from(port).unwrap_or(u16::MAX));
@@ -386,6 +393,7 @@ impl World {
         }
         while let Some(event) = node.poll_event() {
             self.told(h, &event);
+            self.checks_policy(h, node, &event);
         }
         if is_full {
             self.checker.drops_tombstones(h as u32);
@@ -411,6 +419,7 @@ impl World {
             (String::new(), format!("generation {generation}"))
         });
         if let Some(keys) = p.keys {
+            self.checks_keyring(h, &keys);
             self.hosts[h].keys_asked.push((p.token, keys));
         }
         if self.hosts[h].disk.submit(p.token, p.state) {
@@ -470,7 +479,12 @@ impl World {
     }
 
     fn obeys(&mut self, h: usize, what: &Order) {
+        self.allows_order(h, what);
         let command = match what {
+            Order::Signatures => {
+                self.apply_signatures(h);
+                return self.drain(h);
+            }
             Order::Leave => Command::Leave,
             Order::Retag(n) => match Pairs::new([("retag", n.to_string())]) {
                 Ok(meta) => Command::SetMeta(meta),
@@ -508,6 +522,7 @@ impl World {
                 self.join_command(h, n)
             }
         };
+        self.authorize(h, &command);
         let now = self.hosts[h].clock_shows(self.now);
         self.recorded(|r| r.command(h, self.now, now, &command));
         let host = &mut self.hosts[h];

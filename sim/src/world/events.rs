@@ -329,6 +329,9 @@ impl World {
                 self.goals.insert(Goal::Named(i));
             }
         }
+        if node.refusal_count() > 0 {
+            self.meets("refusal");
+        }
     }
 }
 

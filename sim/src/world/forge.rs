@@ -57,7 +57,9 @@ impl World {
             Forgery::Prune => Statement::Left { by, prune: true },
             Forgery::Move => Statement::Alive,
         };
-        self.checker.forged(self.hosts[about].identity, record.version);
+        if !self.hosts[receiver].node.as_ref().is_some_and(|node| node.is_enforcing()) {
+            self.checker.forged(self.hosts[about].identity, record.version);
+        }
         let claim = Claim { record: Arc::new(record), statement };
         let mut bytes = self.packets.buffer();
         let mut envelope = wire::Envelope::new(label(), None);

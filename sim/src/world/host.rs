@@ -11,8 +11,11 @@ use quorate_core::{
     wire::{KeyOp, Keyring},
 };
 
-use super::{catalog::Services, processor::Share, queue::Side, stream::playback::RecordedStream};
-use crate::{clock::Clock, disk::Disk, scenario::Topic};
+use super::{
+    catalog::Services, processor::Share, queue::Side, signing::Mode,
+    stream::playback::RecordedStream,
+};
+use crate::{clock::Clock, dishonest::Liar, disk::Disk, scenario::Topic};
 
 /// The gossip port of every node.
 const PORT: u16 = 8301;
@@ -62,6 +65,8 @@ pub(super) enum Order {
     Services,
     /// Write a service that belongs to no agent, or remove it.
     Shared(RecordKey, Option<Body>),
+    /// Apply what the servers have decided about signatures.
+    Signatures,
 }
 
 /// A stream event from the kernel.
@@ -175,6 +180,11 @@ pub(super) struct GossipHost {
     /// Whether the host belongs to the second cluster of the scenario.
     pub is_foreign: bool,
     pub services: Services,
+    pub mode: Mode,
+    /// Whether the process was lent the authority's key, to carry out an operator's command.
+    pub acts_for_server: bool,
+    /// The dishonest program, while it runs.
+    pub liar: Option<Box<Liar>>,
     pub joining: Joining,
     pub flapping: Option<Flapping>,
     /// Protocol versions of its program, if the scenario sets them.
@@ -230,6 +240,9 @@ impl GossipHost {
             clusters_asked: Vec::new(),
             is_foreign: false,
             services: Services::default(),
+            mode: Mode::Off,
+            acts_for_server: false,
+            liar: None,
             joining: Joining::default(),
             flapping: None,
             is_server: false,
@@ -288,6 +301,9 @@ impl GossipHost {
     /// Deletes the state of the process.
     pub(super) fn forget_process(&mut self) {
         self.node = None;
+        self.liar = None;
+        self.acts_for_server = false;
+        self.services.shown.clear();
         self.life += 1;
         self.inbox.clear();
         self.inbox_datagrams = 0;

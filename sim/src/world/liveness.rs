@@ -123,6 +123,7 @@ impl World {
             | Action::Pause { lasts, .. }
             | Action::Suspend { lasts, .. }
             | Action::Starve { lasts, .. }
+            | Action::Lie { lasts, .. }
             | Action::Saturate { lasts, .. } => lasts.as_nanos(),
             Action::ForceLeave { .. }
             | Action::Replay { .. }

@@ -21,9 +21,12 @@ mod forge;
 pub(crate) mod host;
 mod keys;
 mod liveness;
+mod lying;
+mod policy;
 mod processor;
 mod queue;
 mod shared;
+mod signing;
 mod steps;
 mod stream;
 #[cfg(test)]
@@ -260,6 +263,8 @@ pub struct World {
     written: BTreeSet<(u32, u64)>,
     /// Services that belong to no agent, removed ones included.
     shared: BTreeSet<RecordKey>,
+    withdrawn: signing::Withdrawn,
+    allowed: policy::Allowed,
     recorder: Option<Arc<Mutex<Recorder>>>,
 }
 
@@ -323,6 +328,8 @@ impl World {
             said: user::Said::default(),
             written: BTreeSet::new(),
             shared: BTreeSet::new(),
+            withdrawn: signing::Withdrawn::default(),
+            allowed: policy::Allowed::default(),
             recorder: options.recorder,
             tuning: Arc::new(options.program.tuning.clone()),
             program: options.program,
@@ -368,6 +375,7 @@ impl World {
         self.scenario.lines = lines;
         self.network_changed();
         self.plan_watches();
+        self.plan_signatures();
         for (n, later) in later.into_iter().enumerate().skip(1) {
             if !later && n <= self.scenario.cluster.nodes as usize {
                 self.start_process(n, &crate::scenario::StartOptions::default())?;
@@ -419,6 +427,8 @@ impl World {
             Plan::Flap(h) => self.flaps(h as usize),
             Plan::Join(h, life) => self.joins_again(h as usize, life),
             Plan::Exit(h, life) => self.exits(h as usize, life),
+            Plan::Lie(h, life) => self.lies(h as usize, life),
+            Plan::Switch(turn) => self.switches(turn),
             Plan::Poll => self.poll_watches(),
             Plan::Deadline(i) => self.watch_ends(i as usize),
         }
@@ -433,6 +443,7 @@ impl World {
         if self.failures.is_empty() {
             self.check_sometimes();
             self.check_observers();
+            self.check_withdrawals();
         }
         let hash = self.trace.hash();
         let events = self.trace.count();
@@ -530,12 +541,16 @@ impl World {
     }
 }
 
-/// Returns `limits`, with the queue lengths replaced if the scenario has a `queues` line.
+/// Returns `limits`, with the queue lengths replaced if the scenario has a `queues` line. With a
+/// dishonest client the catalog is small, so that the client could fill it.
 fn limits(scenario: &Scenario, mut limits: Limits) -> Limits {
     for line in &scenario.lines {
         if let Line::Queues(n) = line {
             limits.transmits = *n as usize;
             limits.events = *n as usize;
+        }
+        if let Line::At(_, Action::Lie { .. }) = line {
+            limits.catalog_bytes = 256 << 10;
         }
     }
     limits

@@ -57,8 +57,13 @@ pub(super) enum Plan {
     Flap(u32),
     /// A join is tried again. The fields are the host and which of its processes joins.
     Join(u32, u32),
-    /// A process exits after its leave. The fields are the host and which of its processes exits.
+    /// A process exits after its leave or its lies. The fields are the host and which of its
+    /// processes exits.
     Exit(u32, u32),
+    /// The dishonest program on a host has its turn. The fields are as in `Exit`.
+    Lie(u32, u32),
+    /// The next host changes how it uses signatures. The field counts these changes.
+    Switch(u32),
     /// The scenario's active `within` lines are checked.
     Poll,
     /// The `within` or `for` expectation with this index in `World::watches` runs out of time.

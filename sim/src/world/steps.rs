@@ -49,6 +49,10 @@ impl World {
             Action::Clock(c) => self.set_clocks(c),
             Action::Saturate { processes, lasts } => self.saturate(*processes, lasts.as_nanos()),
             Action::Key { verb, key, on } => self.key_step(*verb, *key, on.as_ref()),
+            Action::Hosts { verb, nodes } => self.hosts_step(*verb, nodes),
+            Action::Lie { nodes, lasts } => {
+                self.each(nodes, |w, h| w.begin_lying(h, lasts.as_nanos()))
+            }
             Action::Forge { nodes, forgery, about, highest } => self.each(nodes, |w, h| {
                 w.each(about, |w, subject| w.forge(h, subject, *forgery, *highest));
             }),
@@ -305,10 +309,11 @@ impl World {
         }
     }
 
-    /// Is the node at `h` running, and is its process not stopped?
+    /// Is the node at `h` running and not evicted, and is its process not stopped?
     pub(super) fn takes_part(&self, h: usize) -> bool {
         let host = &self.hosts[h];
         host.is_up()
+            && !self.withdrawn.evicted.contains(&host.identity)
             && !host.is_stopped(self.now)
             && host.node.as_ref().is_some_and(|n| n.local().state == LocalState::Running)
     }
