@@ -11,18 +11,25 @@ use std::{
 
 use quorate_core::{
     BoundedVec, Claim, Config, Durable, Evidence, Instant, Label, Limits, Node, NodeId, Place,
-    Statement, StreamAction, StreamEvent, StreamId, Tuning,
-    catalog::{Records, Top},
+    Record, Role, Statement, StreamAction, StreamEvent, StreamId, Tuning,
+    catalog::{Entry, Records, Top},
+    signed::Signer,
     wire::{self, Encryptor, Envelope, Key, Keyring, Message, Purpose},
 };
 use quorate_host::net::DatagramSocket;
 use tokio::{task::spawn_local, time::sleep};
 
-use crate::{Result, host};
+use crate::{
+    Result,
+    authority::{Authority, credential_entry, signature_entry},
+    host,
+};
 
 /// Hosts with a number below this never leave or crash. Host 0 is the one real gossip node, which
 /// keeps the state for all simulated members.
 pub(crate) const STABLE_HOSTS: u32 = 101;
+/// A host without a credential, whose number no member ever gets.
+const UNSIGNED_HOST: u32 = 10_000_000;
 /// The longest random delay, in milliseconds, before an update is gossiped to the real agent.
 const SPREAD_MS: u32 = 50;
 /// One in this many updates is not gossiped to the agent, which must get it by anti-entropy.
@@ -40,6 +47,8 @@ pub(crate) struct Cluster {
     pub(crate) label: Label,
     pub(crate) key: Key,
     pub(crate) is_churning: bool,
+    /// Present if the cluster enforces signatures.
+    authority: Option<Authority>,
     node: Node,
     started: tokio::time::Instant,
     socket: Rc<DatagramSocket>,
@@ -66,7 +75,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(socket: Rc<DatagramSocket>, members: u32, instances: u32) -> Result<Self> {
+    pub(crate) fn new(
+        socket: Rc<DatagramSocket>,
+        members: u32,
+        instances: u32,
+        authority: Option<Authority>,
+    ) -> Result<Self> {
         let own = host::record(0)?;
         let label = Label::new("dc1")?;
         // This program never runs the timers of the gossip node that it creates here. So the node
@@ -74,12 +88,13 @@ impl Cluster {
         let lateness = Duration::from_secs(1 << 20);
         let tuning = Tuning { lateness, refused_grace: Duration::ZERO, ..Tuning::default() };
         let limits = Limits { members: usize::MAX, catalog_bytes: usize::MAX, ..Limits::default() };
+        let server = Role::Server { port: 8300, expect: 0, bootstrap: false };
         let config = Config {
             name: own.name,
             addr: own.addr,
             label: label.clone(),
             keys: None,
-            role: own.role,
+            role: if authority.is_some() { server } else { own.role },
             tags: own.tags,
             meta: own.meta,
             durable: Durable::new(own.id),
@@ -91,6 +106,7 @@ impl Cluster {
             label,
             key: Key::new(&[0; 32])?,
             is_churning: false,
+            authority,
             node: Node::new(config, [0; 32], Instant::ZERO)?,
             started: tokio::time::Instant::now(),
             socket,
@@ -107,11 +123,12 @@ impl Cluster {
             agent_id: None,
             pause: (tokio::time::Instant::now(), Duration::ZERO),
         };
+        cluster.node.set_signer(Instant::ZERO, cluster.signer(0)?)?;
         cluster.drain(None);
         // Introduce host 1 over a stream first, because a node that knows nobody ignores gossip.
         let id = StreamId::accepted(0);
         let mut bytes = wire::stream_head(&cluster.label);
-        let hello = wire::Hello { purpose: Purpose::Sync, record: host::record(1)? };
+        let hello = wire::Hello { purpose: Purpose::Sync, record: cluster.record(1)? };
         wire::append_frame(&Message::Hello(hello), &mut bytes);
         let from = host::addr(1);
         for event in
@@ -119,9 +136,34 @@ impl Cluster {
         {
             cluster.on_stream(id, event);
         }
-        (0..members).try_for_each(|_| cluster.add_host())?;
+        // An equal digest tells the node that its catalog is complete, unless it enforces.
         cluster.learn(&cluster.catalog_digest(1));
+        cluster
+            .node
+            .set_verifier(cluster.now(), cluster.authority.as_ref().map(Authority::verifier));
+        (0..members).try_for_each(|_| cluster.add_host())?;
         Ok(cluster)
+    }
+
+    fn signer(&self, host: u32) -> Result<Option<Signer>> {
+        self.authority.as_ref().map(|authority| authority.signer(host)).transpose()
+    }
+
+    /// The record of a simulated member, as it goes on the wire.
+    pub(crate) fn record(&self, host: u32) -> Result<Record> {
+        let record = host::record(host)?;
+        Ok(self.signer(host)?.map(|signer| signer.sign_record(&record)).unwrap_or(record))
+    }
+
+    /// All catalog records of a host, sorted by key.
+    fn entries(&self, host: u32, signer: Option<&Signer>) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        for slot in 0..self.instances {
+            entries.extend(host::instance(host, slot, !self.failing.contains(&(host, slot)))?);
+        }
+        entries.extend(signer.map(credential_entry).transpose()?);
+        entries.sort();
+        Ok(entries)
     }
 
     pub(crate) fn below(&mut self, n: u32) -> u32 {
@@ -246,7 +288,9 @@ impl Cluster {
         for message in wire::messages(&body).flatten().flatten() {
             match message {
                 Message::Ping(ping) => {
-                    self.agent = Some(agent);
+                    if self.agent.replace(agent).is_none() {
+                        self.send_unsigned_member();
+                    }
                     self.member_digest = ping.root;
                     self.agent_id = Some(ping.from.id);
                     let ack = self.ack(to, ping.cookie);
@@ -285,6 +329,17 @@ impl Cluster {
         }
     }
 
+    /// Makes sure that no agent is measured that should enforce and does not: it would list this
+    /// member, and so never agree with the others.
+    fn send_unsigned_member(&mut self) {
+        if self.authority.is_some()
+            && let Ok(record) = host::record(UNSIGNED_HOST)
+        {
+            let claim = Claim { record: Arc::new(record), statement: Statement::Alive };
+            self.gossip(0, &[Message::Claim(claim)]);
+        }
+    }
+
     /// Pings the real agent. The gaps between its acks show how long its gossip stalls.
     pub(crate) fn ping(&mut self) {
         let Some(target) = self.agent_id.map(|id| wire::Mark::new(PAUSE_COOKIE, id)) else {
@@ -311,7 +366,8 @@ impl Cluster {
             let sizes =
                 all.entries.iter().filter_map(|(k, b)| Some(k.id().len() + b.as_ref()?.len()));
             if sizes.sum::<usize>() > ANNOUNCED_BYTES {
-                all.entries = BoundedVec::default();
+                let signature = all.entries.iter().filter(|(_, body)| body.is_none());
+                all.entries = BoundedVec::truncated(signature.cloned().collect());
             }
         }
         if self.below(MISSED_ONE_IN) > 0 {
@@ -320,24 +376,23 @@ impl Cluster {
     }
 
     fn claim(&mut self, delay_ms: u32, host: u32, statement: Statement) -> Result {
-        let record = Arc::new(host::record(host)?);
-        self.publish(delay_ms, Message::Claim(Claim { record, statement }));
+        let claim = Claim { record: Arc::new(host::record(host)?), statement };
+        let claim = self.signer(host)?.map(|signer| signer.sign_claim(&claim)).unwrap_or(claim);
+        self.publish(delay_ms, Message::Claim(claim));
         Ok(())
     }
 
     fn add_host(&mut self) -> Result {
         let host = self.tops.len() as u32;
-        let mut entries = Vec::new();
         self.claim(0, host, Statement::Alive)?;
-        for slot in 0..self.instances {
-            entries.extend(host::instance(host, slot, true)?);
-        }
-        entries.sort();
+        let signer = if self.instances > 0 { self.signer(host)? } else { None };
+        let mut entries = self.entries(host, signer.as_ref())?;
         let owner = host::sender(host).id;
         let top = Top::of(1 << 28, &entries);
         self.live.push(host);
         self.tops.push(top);
         if !entries.is_empty() {
+            entries.extend(signer.map(|signer| signature_entry(&signer, top, &entries)));
             let entries = BoundedVec::new(entries)?;
             let records = Records { owner, top, whole: false, more: false, entries };
             self.publish(SPREAD_MS, Message::Records(records));
@@ -385,8 +440,13 @@ impl Cluster {
         let hash = top.hash.wrapping_sub(Top::of(0, &old).hash).wrapping_add(Top::of(0, &new).hash);
         *top = Top { number: top.number + 1, hash };
         let owner = host::sender(host).id;
-        let entries = BoundedVec::new(new[1..].to_vec())?;
-        let records = Records { owner, top: *top, whole: false, more: false, entries };
+        let top = *top;
+        let mut entries = new[1..].to_vec();
+        if let Some(signer) = self.signer(host)? {
+            entries.push(signature_entry(&signer, top, &self.entries(host, Some(&signer))?));
+        }
+        let entries = BoundedVec::new(entries)?;
+        let records = Records { owner, top, whole: false, more: false, entries };
         self.publish(0, Message::Records(records));
         Ok(())
     }

@@ -7,6 +7,9 @@
 //! receives on average as much as it sends. So for each ping, heartbeat, gossip datagram and
 //! anti-entropy request of the agent, a simulated member sends one back.
 //!
+//! Given the real agent's data directory, the cluster enforces signatures: the program puts a
+//! credential there, the members sign, and the shared node is a server.
+//!
 //! The program prints a line with node names and one with service names. Then it answers each line
 //! of its input. `hosts` keeps replacing hosts, `checks` keeps flipping checks, and `rest` stops
 //! either. `agrees` prints whether the agent has the same members and catalog. After `pause`, a
@@ -14,11 +17,12 @@
 //! since the one before, in milliseconds.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "measures real processes")]
 
+mod authority;
 mod cluster;
 mod host;
 mod streams;
 
-use std::{cell::RefCell, rc::Rc, time::Duration};
+use std::{cell::RefCell, path::Path, rc::Rc, time::Duration};
 
 use quorate_host::net::DatagramSocket;
 use tokio::{
@@ -27,6 +31,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
+use authority::Authority;
 use cluster::{Cluster, STABLE_HOSTS};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -39,10 +44,12 @@ const TURNOVER: Duration = Duration::from_secs(6000);
 const PING_INTERVAL: Duration = Duration::from_millis(5);
 
 fn main() -> Result {
-    let numbers: Vec<u32> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();
+    let numbers: Vec<u32> =
+        std::env::args().skip(1).take(2).filter_map(|a| a.parse().ok()).collect();
     let [members @ 200..=1_000_000, instances @ 0..=150] = numbers[..] else {
         return Err(
-            "usage: light-members MEMBERS (200 to 1000000) INSTANCES_EACH (0 to 150)".into()
+            "usage: light-members MEMBERS (200 to 1000000) INSTANCES_EACH (0 to 150) [DATA_DIR]"
+                .into(),
         );
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -53,7 +60,12 @@ async fn run(members: u32, instances: u32) -> Result {
     let any = ([0; 4], host::PORT).into();
     let socket = Rc::new(DatagramSocket::bind(any)?);
     let listener = TcpListener::bind(any).await?;
-    let cluster = Rc::new(RefCell::new(Cluster::new(Rc::clone(&socket), members, instances)?));
+    let mut authority = None;
+    if let Some(data_dir) = std::env::args().nth(3) {
+        authority.insert(Authority::new(instances)).enroll_agent(Path::new(&data_dir))?;
+    }
+    let cluster = Cluster::new(Rc::clone(&socket), members, instances, authority)?;
+    let cluster = Rc::new(RefCell::new(cluster));
     spawn_local(receive(Rc::clone(&cluster), socket));
     spawn_local(streams::accept(Rc::clone(&cluster), listener));
     let names = (1..STABLE_HOSTS).map(host::name);

@@ -154,6 +154,6 @@ async fn ask_back(
     request: Message,
 ) -> Result {
     let connection = Connection::new(cluster, TcpStream::connect(agent).await?, true).await?;
-    let hello = Message::Hello(Hello { purpose, record: host::record(1)? });
+    let hello = Message::Hello(Hello { purpose, record: cluster.borrow().record(1)? });
     connection.say_last(&[hello, request, Message::Done(())]).await
 }
