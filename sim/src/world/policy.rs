@@ -112,6 +112,10 @@ impl World {
     /// Checks an event of `node`, after the other invariants have seen it.
     pub(super) fn checks_policy(&mut self, h: usize, node: &Node, event: &Event) {
         let own = node.record().id;
+        if let Event::Left { record } | Event::Reaped { record } = event {
+            // The services go with the member, even if the same input brings the member back.
+            self.hosts[h].services.shown.retain(|(owner, _), _| *owner != record.id);
+        }
         match event {
             Event::Alive { record } | Event::Updated { record } => {
                 self.checks_terms(h, node, record)

@@ -17,6 +17,7 @@ mod encryption;
 mod limits;
 mod reproduce;
 mod scenarios;
+mod signatures;
 mod store;
 
 /// A scenario that fails: it expects n3 to be declared failed, but all members stay alive.
