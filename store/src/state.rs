@@ -2,8 +2,8 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `cost` estimates the work of a command or a query.
 //! - `query` answers clients.
-//! - `cost` estimates the work of a command.
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
 //! - `journal` records who has changed what.
