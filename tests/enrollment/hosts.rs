@@ -103,6 +103,20 @@ fn the_disk_of_a_pruned_server_gets_neither_data_nor_a_vote() {
 }
 
 #[test]
+fn a_client_that_was_pruned_while_it_was_off_learns_that_when_it_starts() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    eventually("it has saved the ACLs", SOON, || c1.dir.join("data/access.json").exists());
+    client.kill();
+    s1.sees("c1", "failed");
+    s1.ok("force-leave -prune c1");
+    c1.start().line("c1 was removed or replaced, so its agent waits", SOON);
+    assert!(!s1.ok("members").contains("\nc1 "));
+}
+
+#[test]
 fn join_restarts_an_agent_without_a_data_directory_unless_it_has_the_last_copy() {
     let Some(lab) = lab!() else { return };
     let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
@@ -346,6 +360,8 @@ fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
     // With its own token, a host may narrow its services.
     let said = c1.ok(&format!("{} -rotate", s1.invite("-service=db")));
     assert!(!said.contains("replaced") && !server.tail().contains("host replaced"), "{said}");
+    client.line("the agent restarts with its new secrets", SOON);
+    c1.ok("acl token read -self");
     client.kill();
     s1.sees("c1", "failed");
     twin.is_refused(&s1.invite("-service=shop"), "or 'quorate force-leave -evict c1'");

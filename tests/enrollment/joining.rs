@@ -277,7 +277,8 @@ fn a_host_that_may_read_no_other_node_learns_that_its_gossip_port_is_closed() {
 fn a_client_cannot_become_a_server() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let server = s1.set_up("init");
+    // With enforcement, the false servers would not even become members.
+    let server = s1.set_up("init -enforce=false");
     let join = s1.invite("");
     let mut edited: Invitation = join["join ".len()..].parse().unwrap();
     edited.is_server = true;
@@ -443,7 +444,7 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
 
     agent.kill();
     let agent = c1.spawn("", &line.replace("-node=c1", "-node=c2"));
-    s1.sees("c2", "alive");
+    agent.line("no gossip credential", SOON);
     let join = format!("{} {}", s1.invite("-uses=2"), flags.replace("-node=c1", ""));
     c1.fails(&join, "or add -node=c2");
     c1.fails(&format!("{join} -rotate"), "or add -node=c2");

@@ -281,7 +281,10 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
         known_servers.send_if_modified(|known| note_servers(known, &view));
-        let is_served = has_leader(&view) && !handle.store().meets_unknown_ca();
+        // An agent with a void credential still hears gossip, but is no member. So the servers close
+        // its connections, and its replica of the ACLs never gets the revocation.
+        let is_shut_out = handle.store().enforces_hosts() && handle.store().is_distrusted();
+        let is_served = has_leader(&view) && !handle.store().meets_unknown_ca() && !is_shut_out;
         let has_token = is_token(&handle, &host.token);
         if is_served && has_token && dropped == explained {
             polls_left = FIRST_REQUEST_POLLS;

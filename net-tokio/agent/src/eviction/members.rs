@@ -97,10 +97,22 @@ pub(super) async fn await_aliases(handle: &AgentHandle, caller: &Caller) -> Resu
 /// If a previously removed host had this name, the gossip member may be that old host, which keeps
 /// its replacement from joining. Frees the name and gives the replacement time to join, so that the
 /// caller does not revoke the tokens of a running host.
-pub(super) async fn await_successor(handle: &AgentHandle, name: &Name) {
+pub(super) async fn await_successor(handle: &AgentHandle, caller: &Caller, name: &Name) {
     let is_it = |node: &str| node.eq_ignore_ascii_case(name.as_str());
     let is_reused = handle.access().with_book(|acls| acls.revoked().removed_nodes().any(is_it));
-    if !is_reused || handle.force_leave(name.clone(), false).await != Ok(true) {
+    if !is_reused {
+        return;
+    }
+    let may_arrive = match handle.force_leave(name.clone(), false).await {
+        Ok(is_free) => is_free,
+        // Enforcement has dropped the old member together with its credential.
+        Err(_) if handle.store().enforces_hosts() => {
+            let enrolled = enrolled_names(handle, caller, Some(name.as_str())).await;
+            enrolled.is_ok_and(|names| names.iter().any(|node| is_it(node)))
+        }
+        Err(_) => false,
+    };
+    if !may_arrive {
         return;
     }
     // The member list may still show the old host as alive but suspect, so ignore suspects.

@@ -82,7 +82,7 @@ pub async fn force_leave(
     let mut is_revoked = false;
     match removal {
         Removal::Leave => {}
-        Removal::Prune => await_successor(handle, &name).await,
+        Removal::Prune => await_successor(handle, caller, &name).await,
         Removal::Evict => {
             check_eviction(handle, id)?;
             is_revoked = revoke_hosts(handle, caller, &hosts, removal).await?;
