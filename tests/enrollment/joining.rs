@@ -445,6 +445,8 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
     agent.kill();
     let agent = c1.spawn("", &line.replace("-node=c1", "-node=c2"));
     agent.line("no gossip credential", SOON);
+    s1.ok("hosts -enforce=false");
+    s1.sees("c2", "alive");
     let join = format!("{} {}", s1.invite("-uses=2"), flags.replace("-node=c1", ""));
     c1.fails(&join, "or add -node=c2");
     c1.fails(&format!("{join} -rotate"), "or add -node=c2");
