@@ -5,8 +5,8 @@ use super::{Replica, Ticket};
 use crate::{
     journal::Settings,
     state::{
-        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, delete, journal::records::SETTINGS,
-        own::HOSTS, put, raise_floor,
+        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, delete,
+        journal::records::SETTINGS, own::HOSTS, put, raise_floor,
     },
     versions::WHOLE_RESTORES,
 };
@@ -97,6 +97,12 @@ impl Replica {
         if !ops.is_empty() {
             self.propose(Ticket::NONE, &Command::Own(ops));
         }
+    }
+
+    /// The state for a backup. Copying it takes long, so the server does that in a job instead.
+    #[doc(hidden)]
+    pub fn copy(&self) -> State {
+        self.state.public().with_servers(self.servers_with_disks())
     }
 
     /// The Raft servers, each with the ID of the Raft file with which it last started. The
