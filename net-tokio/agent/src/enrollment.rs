@@ -5,6 +5,7 @@
 //! - `refusals` reports the gossip that this agent refuses.
 //! - `services` decides which services a host announces.
 //! - `saved_servers` keeps the addresses of the servers on disk.
+//! - `flaws` finds the members whose gossip enforcement would refuse.
 //! - `founding` turns enforcement on in a new cluster.
 //! - `members` prunes the members of removed and expired hosts.
 //! - `client` talks to the servers.
@@ -14,6 +15,7 @@
 
 mod client;
 mod credential;
+mod flaws;
 mod founding;
 mod grants;
 mod members;
@@ -65,6 +67,8 @@ pub use crate::{
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]
 pub use credential::HostKeys;
+#[doc(hidden)]
+pub use flaws::{Flaw, find_flaws};
 #[doc(hidden)]
 pub use founding::{ENFORCE_HOSTS, enforce_from_start};
 #[doc(hidden)]

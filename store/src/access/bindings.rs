@@ -65,13 +65,19 @@ impl Binding {
     }
 
     pub(super) fn amendment(&self) -> Amendment {
+        Amendment { serial: self.serial, member: self.member, services: self.with_grants() }
+    }
+
+    fn with_grants(&self) -> ServiceRules {
+        if self.grants.is_empty() {
+            return self.services.clone();
+        }
         let stays = |rule: &&ServiceRule| rule.is_prefix || !self.grants.contains_key(&rule.name);
         let granted =
             |name: &String| ServiceRule { name: name.clone(), is_prefix: false, is_allowed: true };
         let all =
             self.services.iter().filter(stays).cloned().chain(self.grants.keys().map(granted));
-        let services = ServiceRules::new(all).unwrap_or_default();
-        Amendment { serial: self.serial, member: self.member, services }
+        ServiceRules::new(all).unwrap_or_default()
     }
 }
 

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_agent::handle::AgentHandle;
+use quorate_agent::{
+    enrollment::{Flaw, find_flaws},
+    handle::AgentHandle,
+};
 use quorate_catalog::{
     record::ServiceRecord,
     view::{Member, Status, View},
@@ -53,16 +56,24 @@ fn obstacle(
     member: Option<&Member>,
     host: Option<&HostSummary>,
     has_credential: bool,
+    flaw: Option<Flaw>,
 ) -> Option<&'static str> {
     if member.is_some_and(|m| m.record.protocol.1 < SENDERS) {
         return Some("its version is too old; upgrade it");
+    }
+    if flaw == Some(Flaw::OverQuota) {
+        return Some("its services exceed the quota of a host; raise limits.catalog_max_size");
+    }
+    // A server signs its own credential, and needs neither a record nor a token for that.
+    if flaw.is_none() && member.is_some_and(|m| m.record.role.is_server()) {
+        return None;
     }
     let Some(host) = host else {
         return Some("no host is enrolled under this name; run 'quorate join' there");
     };
     if host.lacks.iter().any(|part| part == "token") {
         Some("its host token is deleted; run 'quorate join' there")
-    } else if has_credential {
+    } else if has_credential && flaw.is_none() {
         None
     } else if member.is_some_and(|m| m.status == Status::Alive) {
         Some("it has no credential yet; upgrade all servers, or see its log")
@@ -98,7 +109,10 @@ pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let nodes = Vec::from_iter(nodes.into_iter().filter(|node| call.sees_node(node)));
     let mut refused = Vec::new();
     for some in nodes.chunks(Announcer::MAX_BATCH) {
-        let announcers = some.iter().map(|node| announcer(&handle.view(), call, node)).collect();
+        let announcers =
+            Vec::from_iter(some.iter().map(|node| announcer(&handle.view(), call, node)));
+        let members = Vec::from_iter(announcers.iter().filter_map(|host| host.member));
+        let flaws = BTreeMap::from_iter(find_flaws(handle, &members).await);
         let request = PreviewEnforcement { hosts: announcers };
         let verdicts = match handle.store().run(call.caller, request).await? {
             Ok(verdicts) => verdicts,
@@ -106,7 +120,10 @@ pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         };
         let view = handle.view();
         for (node, services) in some.iter().zip(verdicts) {
-            let reason = obstacle(view.member_by_name(node), hosts.get(node), services.is_some());
+            let member = view.member_by_name(node);
+            let present = member.filter(|m| m.status != Status::Left);
+            let flaw = present.and_then(|m| flaws.get(&m.record.id).copied());
+            let reason = obstacle(member, hosts.get(node), services.is_some(), flaw);
             refused.extend(reason.map(|reason| json!({ "Node": node, "Reason": reason })));
             for service in services.unwrap_or_default() {
                 refused.push(json!({ "Node": node, "Service": service, "Reason": NOT_ALLOWED }));
@@ -133,6 +150,11 @@ pub(crate) async fn set(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
             return Err(ApiError::Parameter(format!(
                 "the server {server} would enforce nothing; upgrade and start it, or remove it"
             )));
+        }
+        let servers = Vec::from_iter(handle.view().live_servers().map(|m| m.record.id));
+        if !find_flaws(handle, &servers).await.is_empty() {
+            let why = "agents would refuse a server; repair what 'quorate hosts -enforce' lists";
+            return Err(ApiError::Parameter(why.into()));
         }
     }
     if let Err(refusal) = handle.store().run(call.caller, SetEnforcement { is_on }).await? {

@@ -1,0 +1,37 @@
+//! Asks the gossip node which members it would refuse under enforcement.
+
+use quorate_core::{Node, NodeId, catalog::quota};
+
+use crate::handle::AgentHandle;
+
+/// Number of members that the gossip task checks at a time, with two signatures each.
+const MEMBERS_PER_JOB: usize = 8;
+
+/// What is wrong with a member's gossip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// The member's record has no valid signature.
+    Unsigned,
+    /// The member's services and checks exceed the quota of a host.
+    OverQuota,
+}
+
+fn flaw(node: &Node, id: NodeId) -> Option<Flaw> {
+    if node.check_member(id)?.is_err() {
+        return Some(Flaw::Unsigned);
+    }
+    (node.catalog().bytes_of(id) > quota(node.limits().catalog_bytes)).then_some(Flaw::OverQuota)
+}
+
+/// Those of `members` that have a flaw. An agent finds none until it knows the authority's key.
+pub async fn find_flaws(handle: &AgentHandle, members: &[NodeId]) -> Vec<(NodeId, Flaw)> {
+    let mut found = Vec::new();
+    for some in members.chunks(MEMBERS_PER_JOB) {
+        let ids = some.to_vec();
+        let check = move |node: &mut Node, _| {
+            Vec::from_iter(ids.into_iter().filter_map(|id| Some((id, flaw(node, id)?))))
+        };
+        found.extend(handle.changes().jobs().run(check).await.unwrap_or_default());
+    }
+    found
+}
