@@ -64,6 +64,18 @@ impl Binding {
         self.grants.contains_key(service) || self.services.allows(service)
     }
 
+    /// The binding of a host that has expired. It allows no service, because the host has no policy
+    /// any more that an operator could narrow.
+    pub(crate) fn expired(self) -> Self {
+        Self {
+            serial: self.serial.saturating_add(1),
+            is_amended: true,
+            services: ServiceRules::default(),
+            grants: BTreeMap::new(),
+            ..self
+        }
+    }
+
     pub(super) fn amendment(&self) -> Amendment {
         Amendment { serial: self.serial, member: self.member, services: self.with_grants() }
     }

@@ -10,6 +10,7 @@ use super::{
 use crate::{
     access::{
         Access, Rules, Whole,
+        bindings::Binding,
         records::{Policy, Token, hash},
         revocations::{Reason, Revocation},
     },
@@ -102,7 +103,7 @@ impl EnrolledHost {
         let note = LapsedToken {
             proof: proof_of(&secret),
             services: Vec::new(),
-            binding,
+            binding: binding.map(Binding::expired),
             restrictions: policy::restrictions(&node, &rules.unwrap_or_default()),
             revocation: Revocation {
                 hash: hash(&secret),

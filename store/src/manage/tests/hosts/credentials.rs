@@ -143,7 +143,7 @@ fn a_server_needs_the_ca_and_can_issue_the_same_by_itself() {
 }
 
 #[test]
-fn a_narrowed_policy_limits_the_old_credential_even_after_the_expiry_of_the_host() {
+fn an_old_credential_follows_the_policy_and_allows_nothing_while_its_host_is_expired() {
     let mut c = Cluster::new();
     enroll(&mut c, "web", 1, false);
     let wide = issue(&mut c, request("web", 1)).unwrap().credential.terms;
@@ -154,7 +154,13 @@ fn a_narrowed_policy_limits_the_old_credential_even_after_the_expiry_of_the_host
     review(&mut c);
     assert_eq!(allowed(&c), [true, false]);
     expire(&mut c, "web");
-    assert_eq!(allowed(&c), [true, false]);
+    assert_eq!(allowed(&c), [false, false]);
+    let mut returning = invite(&mut c, "web", 2, false);
+    returning.host.0.token = secret(1);
+    returning.host.0.is_returning = true;
+    assert_eq!(c.run(returning), Ok(true));
+    review(&mut c);
+    assert_eq!(allowed(&c), [true, true]);
 }
 
 #[test]
