@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::signed::{PublicKey, ServiceRules, Verifier};
+use quorate_core::{
+    NodeId,
+    signed::{PublicKey, ServiceRules, Verifier},
+};
 
 use super::AclState;
 use crate::{
@@ -10,7 +13,7 @@ use crate::{
         bindings::{BoundHost, service_rules},
         rules::{Access, Kind, Rules},
     },
-    state::own::HOSTS,
+    state::own::{HOSTS, LAPSED_TOKENS},
 };
 
 impl AclState {
@@ -38,6 +41,16 @@ impl AclState {
     /// The enrolled hosts that have a credential, with their names. Only servers know all of them.
     pub(crate) fn bound_hosts(&self) -> impl Iterator<Item = (&str, &BoundHost)> {
         self.bindings.iter().filter_map(|(key, host)| Some((key.strip_prefix(HOSTS)?, host)))
+    }
+
+    /// The names of the enrolled or expired hosts that may have a valid credential for a node ID.
+    pub(crate) fn holders_of(&self, member: NodeId) -> impl Iterator<Item = &str> {
+        let bound = self.bindings.iter().filter(move |(_, host)| host.binding.member == member);
+        bound.filter_map(|(key, host)| match key.strip_prefix(LAPSED_TOKENS) {
+            Some(_) if self.revoked.removed_tags().any(|tag| tag == host.binding.host) => None,
+            Some(note) => note.split('/').next(),
+            None => key.strip_prefix(HOSTS),
+        })
     }
 
     /// The rules for the credential of a host. If its token was deleted, its own policy counts.

@@ -106,9 +106,9 @@ fn check_id_is_free(
     }
     let is_other = |node: &String| *node != host.node && cx.entry("host", node).is_some();
     let in_gossip = rivals.id_holder.as_deref().map(names::key).filter(is_other);
-    let bound = cx.acls.bound_hosts().find(|(_, other)| other.binding.member == member);
+    let bound = cx.acls.holders_of(member).find(|node| *node != host.node);
     let is_voter = cx.state.servers().iter().any(|(_, server)| server.node == member);
-    let owner = match bound.map(|(node, _)| node).or(in_gossip.as_deref()) {
+    let owner = match bound.or(in_gossip.as_deref()) {
         Some(node) => node,
         None if is_voter => "a server",
         None => return Ok(()),

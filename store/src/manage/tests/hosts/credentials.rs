@@ -110,6 +110,11 @@ fn a_host_gets_only_its_own_name_and_a_free_node_id() {
     let unbound = Rivals { id_holder: Some("DB".into()), name_holder: None };
     let with_its_id = CredentialRequest { member: id(2), ..request("web", 1) };
     assert_eq!(issue_among(&mut c, with_its_id, unbound), Err(409));
+    expire(&mut c, "web");
+    let heir = CredentialRequest { member: id(1), ..request("db", 2) };
+    assert_eq!(issue(&mut c, heir.clone()), Err(409));
+    remove(&mut c, "web");
+    assert!(issue(&mut c, heir).is_ok());
 }
 
 #[test]
