@@ -1,4 +1,4 @@
-//! Decides on the node ID and the services in a host's credential, and keeps them equal to the ACLs.
+//! Decides on the node ID and the services in a host's credential, which follow the ACLs.
 //!
 //! Invariant: whatever a client's earlier credentials and grants allow beyond its binding has a
 //! lower serial number than the binding, and the binding is then marked as amended.
