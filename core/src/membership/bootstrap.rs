@@ -324,6 +324,11 @@ impl Bootstrap {
         BootstrapReport { from: members.sender(), cookie: self.cookies[0], echo, ask, memory }
     }
 
+    /// Whether a report answers a recent one of this node.
+    pub(crate) fn is_fresh(&self, r: &BootstrapReport) -> bool {
+        r.echo != 0 && self.cookies.contains(&r.echo)
+    }
+
     pub(crate) fn on_report(&mut self, cx: &mut Context, members: &Members, r: BootstrapReport) {
         if !cx.is_running() {
             return;
@@ -342,7 +347,7 @@ impl Bootstrap {
             return;
         };
         if record.role.is_server() {
-            let answers = r.echo != 0 && self.cookies.contains(&r.echo);
+            let answers = self.is_fresh(&r);
             if let Some(peer) = self.peers.get_mut(&id) {
                 peer.cookie = r.cookie;
                 if answers {

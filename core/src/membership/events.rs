@@ -62,6 +62,8 @@ pub(crate) struct Events {
     enforced: Option<(PublicKey, Instant)>,
     /// The events that were dropped then. They are not delivered again if they return with a seal.
     dropped: BTreeSet<EventKey>,
+    /// The earliest time of day that a server has reported in this run, and when that arrived.
+    server_time: Option<(Duration, Instant)>,
     /// The time from the Unix epoch to [`Instant::ZERO`].
     pub(super) wall_origin: Duration,
 }
@@ -71,6 +73,11 @@ pub(crate) fn encode(m: &Message) -> Arc<[u8]> {
     let mut bytes = Vec::new();
     wire::append_message(m, &mut bytes);
     bytes.into()
+}
+
+/// Reads the result of [`Events::time_note`].
+fn time_of(seal: &Seal) -> Duration {
+    Duration::from_secs(seal.note.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)))
 }
 
 impl Events {
@@ -125,7 +132,7 @@ impl Events {
         let id = EventId::from_bytes(cx.rng.salt());
         let payload = BoundedVec::truncated(payload);
         let event = UserEvent { time, id, origin, name, payload };
-        let note = self.wall_time(cx.now).as_secs().to_le_bytes().to_vec();
+        let note = self.time_note(cx.now);
         let seal = cx.make_seal(&Message::UserEvent(event.clone()), note);
         self.store(cx, event, seal, true);
         Ok(CommandOutcome::Fired { id, time })
@@ -156,6 +163,9 @@ impl Events {
             return cx.count(Counter::ImplausibleEvents);
         }
         let is_replay = was_dropped || seal.as_ref().is_some_and(|seal| self.is_stale(seal));
+        if report && is_replay {
+            cx.count(Counter::OldEvents);
+        }
         self.store(cx, e, seal, report && !is_replay);
     }
 
@@ -182,12 +192,29 @@ impl Events {
         self.wall_origin.saturating_add(at.since(Instant::ZERO))
     }
 
+    /// The note that gives a seal the time of day.
+    pub(crate) fn time_note(&self, now: Instant) -> Vec<u8> {
+        self.wall_time(now).as_secs().to_le_bytes().to_vec()
+    }
+
+    /// Takes the time from a seal that a server has made since this node's start. If this node's
+    /// clock is ahead, it would otherwise take new events for old ones.
+    pub(crate) fn on_fresh_seal(&mut self, now: Instant, seal: &Seal) {
+        let time = time_of(seal);
+        if self.server_time.is_none_or(|(earliest, _)| time < earliest) {
+            self.server_time = Some((time, now));
+        }
+    }
+
     /// Whether an event was sealed before this node began to enforce, so that the node may have
     /// delivered and forgotten it.
     fn is_stale(&self, seal: &Seal) -> bool {
         let Some((_, since)) = self.enforced else { return false };
-        let sealed = seal.note.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-        Duration::from_secs(sealed) < self.wall_time(since).saturating_sub(MAX_CLOCK_SKEW)
+        let mut began = self.wall_time(since);
+        if let Some((time, at)) = self.server_time {
+            began = began.min(time.saturating_add(since.since(at)));
+        }
+        time_of(seal) < began.saturating_sub(MAX_CLOCK_SKEW)
     }
 
     /// Drops the events without a valid seal when enforcement begins. New members would refuse

@@ -112,6 +112,12 @@ impl Node {
         if !self.admits_message(None, &m) {
             return true;
         }
+        if let Message::BootstrapReport(report) = &m
+            && self.bootstrap.is_fresh(report)
+            && let Some(seal) = self.cx.valid_seal(&m)
+        {
+            self.events.on_fresh_seal(self.cx.now, seal);
+        }
         let cx = &mut self.cx;
         let members = &mut self.members;
         match m {

@@ -156,6 +156,6 @@ impl Node {
         if receiver.record.protocol.1 < SIGNATURES && receiver.proof().is_none() {
             return None;
         }
-        self.cx.make_seal(report, Vec::new())
+        self.cx.make_seal(report, self.events.time_note(self.cx.now))
     }
 }

@@ -331,19 +331,22 @@ fn only_servers_fire_events_and_clients_pass_them_on() {
 }
 
 #[test]
-fn an_event_from_before_the_start_is_not_delivered() {
-    for (age, expected) in [(200, 1), (400, 0)] {
+fn an_event_from_before_the_start_is_not_delivered_whatever_the_clock_says() {
+    for (age, ahead, expected) in [(200, 0, 1), (400, 0, 0), (0, 7200, 1), (400, 7200, 0)] {
         let mut w = enforcing();
         w.start(config(4));
-        w.hosts[4].node.set_wall_clock(w.now, secs(1000 + age));
+        w.hosts[4].node.set_wall_clock(w.now, secs(1000 + ahead));
         w.hosts[0].node.set_wall_clock(w.now, secs(1000));
         sign(&mut w, 4);
         enforce(&mut w, 4, true);
         w.join(4, 0).unwrap();
+        w.run(secs(2));
+        // This gives the event the seal that a replayed one would have.
+        w.hosts[0].node.set_wall_clock(w.now, secs(1000 - age));
         w.command(0, fire()).unwrap();
         w.run(secs(2));
         assert_eq!(w.hosts[4].node.recent_events().len(), 1);
-        assert_eq!(delivered(&w, 4), expected);
+        assert_eq!(delivered(&w, 4), expected, "{age} {ahead}");
     }
 }
 
