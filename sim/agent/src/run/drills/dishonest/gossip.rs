@@ -10,12 +10,12 @@ use tokio::sync::oneshot;
 
 use super::{
     KEYRING_FILE, finish,
-    impostor::{self, MADE_UP_SERVER, PORT, Victim},
+    impostor::{self, MADE_UP_SERVER, Victim},
     replace, rotations, start,
     targets::{self, EXTERNAL_NODE, FOREIGN_SERVICE},
 };
 use crate::{
-    cluster::gossip_key,
+    cluster::{MANAGEMENT, WEB_PORT, gossip_key},
     lock,
     run::{
         World,
@@ -84,7 +84,9 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     }
     limit(w, host, true)?;
     let known = targets::prepare(w, host)?;
-    let victim = Victim { id: targets::node_id(w, down)?, name: w.machines[down].name.clone() };
+    let port = WEB_PORT + down as u16;
+    let victim =
+        Victim { id: targets::node_id(w, down)?, name: w.machines[down].name.clone(), port };
     w.kill(down);
     w.pass(10_000)?;
     ensure_eq!(w.status_of(0, "", &victim.name)?, Some(FAILED), "the status of a stopped host");
@@ -106,7 +108,7 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     }
     ensure!(changed.is_empty(), "root on {} changes {changed:?}", known.name);
     // The host is heard, so the rest was refused and not just lost.
-    ensure!(w.resolve(client, "web.service")?.contains(&PORT), "its own service is missing");
+    ensure!(w.resolve(client, "web.service")?.contains(&port), "its own service is missing");
     ensure_eq!(w.status_of(0, "?wan=1", MADE_UP_SERVER)?, Some(ALIVE), "its WAN member");
     w.put(client, "kv/ready", Value::Null)?;
     let said = w.get(0, "quorate/doctor")?["Findings"].to_string();
@@ -119,13 +121,14 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     ensure!(refused.is_err_and(|why| why.contains(&known.name)), "gossip has carried a key");
     w.pass(2000)?;
     let rotated = evict(w, client, &known.name)?;
+    ensure!(!w.resolve(client, "web.service")?.contains(&port), "the evicted host is in DNS");
     drop(stop);
     let learned = finish(w, running)?;
     ensure!(learned.contains(&known.gossip_key), "the host does not even have the old key");
     ensure!(!learned.contains(&installed) && !learned.contains(&rotated), "it has a new key");
 
     w.within(60_000, |w| {
-        w.put(0, &format!("agent/force-leave/{MADE_UP_SERVER}?prune"), Value::Null)?;
+        w.send((0, MANAGEMENT), &format!("PUT /v1/agent/force-leave/{MADE_UP_SERVER}?prune"), "")?;
         ensure_eq!(w.status_of(0, "?wan=1", MADE_UP_SERVER)?, None, "its WAN member");
         Ok(())
     })?;
@@ -141,7 +144,7 @@ fn evict(w: &mut World, client: usize, name: &str) -> Checked<String> {
         ensure!(rotations(w) > before, "the rotation is at {}", w.get(0, "quorate/rotation")?);
         Ok(())
     })?;
-    ensure!(!w.resolve(client, "web.service")?.contains(&PORT), "the evicted host is in DNS");
+    w.pass(1000)?;
     let lan = w.data_file(client, KEYRING_FILE)?;
     ensure!(w.data_file(0, &format!("wan/{KEYRING_FILE}"))? == lan, "the WAN pool has other keys");
     let [key]: [String; 1] =

@@ -39,14 +39,14 @@ use tokio::{sync::oneshot, time::sleep};
 use super::targets::{EXTERNAL_NODE, FOREIGN_SERVICE, Knowledge};
 use crate::cluster::DATA_DIR;
 
-/// The port of all instances that the changed agent announces.
-pub(super) const PORT: u16 = 66;
 pub(super) const MADE_UP_SERVER: &str = "forged.dc9";
 
 /// A host that is down, and so cannot contradict what is said about it.
 pub(super) struct Victim {
     pub(super) id: NodeId,
     pub(super) name: String,
+    /// The port of its `web`. No honest answer has it now, so it marks the changed agent's services.
+    pub(super) port: u16,
 }
 
 /// One of the gossip members that the changed agent runs.
@@ -60,8 +60,8 @@ fn name(text: &str) -> Name {
     Name::new(text).expect("a name")
 }
 
-fn service(name: &str) -> (RecordKey, Option<Body>) {
-    let record = ServiceRecord { name: name.into(), port: PORT, ..ServiceRecord::default() };
+fn service(name: &str, port: u16) -> (RecordKey, Option<Body>) {
+    let record = ServiceRecord { name: name.into(), port, ..ServiceRecord::default() };
     (RecordKey::service(name).expect("a short ID"), record.encode().ok())
 }
 
@@ -142,16 +142,16 @@ impl Persona {
     }
 
     /// Says everything that only servers or other hosts may say.
-    async fn overreach(&self, known: &Knowledge) -> io::Result<()> {
+    async fn overreach(&self, known: &Knowledge, port: u16) -> io::Result<()> {
         let leader = self.node.view().lead().map(|(_, lead)| lead.clone()).unwrap_or_default();
         let voters = vec![self.node.info.id];
         let lead = Lead { term: leader.term + 9, is_serving: true, voters, ..leader };
-        let mut own = Vec::from(["web", FOREIGN_SERVICE, "consul"].map(service));
+        let mut own = Vec::from(["web", FOREIGN_SERVICE, "consul"].map(|name| service(name, port)));
         own.extend(lead::record(&lead).ok());
         self.node.set_records(own, false).await.map_err(io::Error::other)?;
         let address = "10.0.0.66".into();
         let moved = NodeRecord { name: EXTERNAL_NODE.into(), address, ..NodeRecord::default() };
-        let servers_web = (known.servers[0].0, service("web").0);
+        let servers_web = (known.servers[0].0, service("web", port).0);
         for (key, body) in [
             (node_key(EXTERNAL_NODE), moved.encode()),
             (removal_key(&servers_web), Body::new(Vec::new())),
@@ -220,13 +220,13 @@ pub(super) async fn run(
     for persona in [&itself, &far] {
         let _ = persona.node.keyring(KeyOp::Install(Key::new(&[66; 32]).expect("a key"))).await;
     }
-    itself.overreach(&known).await?;
+    itself.overreach(&known, victim.port).await?;
     itself.node.force_leave(name(&victim.name), false).await.map_err(io::Error::other)?;
     let mut others = Vec::new();
     for config in [as_victim, as_server] {
         let persona = Persona::join(config, None, lan).await?;
         sleep(Duration::from_secs(1)).await;
-        persona.overreach(&known).await?;
+        persona.overreach(&known, victim.port).await?;
         others.push(persona);
     }
     let mut keys = BTreeSet::new();
