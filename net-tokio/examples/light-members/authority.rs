@@ -71,7 +71,7 @@ impl Authority {
             Issued { authority, authority_seed: None, credential, grants, is_enforced: true };
         let pending_grants = BTreeMap::<String, String>::new();
         let trust = (Some(issued), key.seed(), Some(self.verifier()), pending_grants);
-        write_sealed(data_dir, "gossip-credential", 1, &trust)?;
+        write_sealed(data_dir, "gossip-credential", 3, &trust)?;
         Ok(())
     }
 }
