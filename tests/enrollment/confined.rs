@@ -75,7 +75,10 @@ fn a_service_that_has_lost_its_permission_is_reported_with_its_host() {
     let rules = lab.write("less", r#"service "db" { policy = "read" }"#);
     s1.ok(&format!("acl policy update -name=db -rules=@{}", rules.display()));
     eventually("it is refused", SOON, || !resolves(&second, "db"));
-    let is_found = |command| s1.run(command).stdout.contains("c1 announces db without permission");
+    let is_found = |command| {
+        let output = s1.run(command);
+        (output.stdout + &output.stderr).contains("c1 announces db without permission")
+    };
     eventually("it is explained", SOON, || is_found("doctor") && is_found("why db"));
     let path = format!("/v1/agent/metrics?format=prometheus&token={}", secret(&s1, "management"));
     let series = r#"quorate_gossip_refusals{host="c1",subject="service",reason="not_allowed"}"#;

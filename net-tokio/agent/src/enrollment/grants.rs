@@ -136,24 +136,30 @@ pub(super) fn review(handle: &AgentHandle, announced: &BTreeSet<String>) -> Wish
     wishes
 }
 
-/// Forgets the tokens that the leader has seen. Warns of the services that have got no grant,
-/// unless that was `known`.
-pub(super) fn settle(handle: &AgentHandle, wishes: &Wishes, known: &BTreeSet<String>) {
+/// Forgets the tokens that the leader has seen. Returns the services that other agents refuse, and
+/// warns of those that are not `known`.
+pub(super) fn settle(
+    handle: &AgentHandle,
+    wishes: &Wishes,
+    known: &BTreeSet<String>,
+) -> BTreeSet<String> {
     let signing = &handle.store().host.signing;
     for (name, claim) in signing.claims.locked().iter_mut() {
         claim.token.take_if(|token| wishes.offers.get(name) == Some(&*token));
     }
     if !handle.is_confined() {
-        return;
+        return BTreeSet::new();
     }
-    let trust = signing.trust.borrow();
-    for name in wishes.present.difference(known).filter(|name| !trust.allows(name)) {
+    let mut refused = wishes.present.clone();
+    refused.retain(|name| !signing.trust.borrow().allows(name));
+    for name in refused.difference(known) {
         tracing::warn!(
             service = %name,
             "other agents refuse the service {name}: allow it in the host's ACL policy, or \
              register it again with a token that may write it"
         );
     }
+    refused
 }
 
 /// Saves the tokens of the services that other agents refuse until a server is back, so that a

@@ -32,8 +32,14 @@ fn read(node: &mut Node, now: Instant) -> (u64, Vec<Refusal>) {
     if node.refusals().next().is_some() {
         hidden.extend(node.catalog().withheld().map(|(owner, _)| owner));
     }
+    // The node reports all hidden services of an owner anew at each change, so it accepts by now
+    // those that it has last reported earlier.
+    let services = node.refusals().filter(|refusal| matches!(refusal.subject, Subject::Service(_)));
+    let latest = BTreeMap::from_iter(services.filter_map(|one| Some((one.node?, one.at))));
     let is_current = |refusal: &&Refusal| match refusal.subject {
-        Subject::Service(_) => refusal.node.is_some_and(|id| hidden.contains(&id)),
+        Subject::Service(_) => refusal
+            .node
+            .is_some_and(|id| hidden.contains(&id) && latest.get(&id) == Some(&refusal.at)),
         _ => now.since(refusal.at) < REPORT_TIME,
     };
     (node.refusal_count(), node.refusals().filter(is_current).cloned().collect())

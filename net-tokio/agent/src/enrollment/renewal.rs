@@ -179,6 +179,7 @@ impl Applicant {
         // `None` as long as a request is due without any difference.
         let mut answered = None;
         let mut reported = None;
+        let mut refused = BTreeSet::new();
         loop {
             let wishes = grants::review(&handle, &announced);
             let difference = Difference::new(&handle, &wishes);
@@ -193,8 +194,7 @@ impl Applicant {
             if is_due && schedule.admits(&handle, is_urgent, can_wait) {
                 match self.ask(&handle, &wishes).await {
                     Ok(()) => {
-                        let known = answered.map(|old| old.missing).unwrap_or_default();
-                        grants::settle(&handle, &wishes, &known);
+                        refused = grants::settle(&handle, &wishes, &refused);
                         answered = Some(difference);
                         schedule = Schedule::new();
                         reported = None;
