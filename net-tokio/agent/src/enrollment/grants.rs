@@ -52,9 +52,14 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
     let names = Vec::from_iter(all.flat_map(|one| one.record.needed_names(&one.id)));
     for name in &names {
         let mut claims = host.signing.claims.locked();
-        if claims.len() < MAX_CLAIMS || claims.contains_key(name) {
-            let token = Some(caller.secret().to_owned());
-            claims.insert(name.clone(), Claim { token, used: Instant::now() });
+        let new = Claim::new(Some(caller.secret().to_owned()));
+        // Some programs repeat their registration every few seconds, which needs no leader.
+        let is_news = match claims.get(name) {
+            Some(old) => old.tag != new.tag || !host.signing.trust.borrow().has_grant(name),
+            None => claims.len() < MAX_CLAIMS,
+        };
+        if is_news {
+            claims.insert(name.clone(), new);
         }
     }
     host.signing.wake.notify_one();
@@ -75,7 +80,7 @@ pub(super) fn restore(handle: &AgentHandle, trust: &Trust) {
     let mut claims = handle.store().host.signing.claims.locked();
     for name in trust.grants().map(|grant| &grant.service).chain(trust.pending.keys()) {
         let token = trust.pending.get(name).cloned();
-        claims.insert(name.clone(), Claim { token, used: Instant::now() });
+        claims.insert(name.clone(), Claim::new(token));
     }
 }
 
@@ -110,7 +115,7 @@ pub(super) fn review(handle: &AgentHandle, announced: &BTreeSet<String>) -> Wish
     for name in announced {
         let has_token = claims.get(name).is_some_and(|claim| claim.token.is_some());
         if has_token || !trust.covers(name) || trust.has_grant(name) || grantor(name).is_some() {
-            claims.entry(name.clone()).or_insert(Claim { token: None, used }).used = used;
+            claims.entry(name.clone()).or_insert_with(|| Claim::new(None)).used = used;
         } else {
             claims.remove(name);
         }

@@ -12,7 +12,10 @@ use quorate_core::{
 };
 use quorate_host::clock;
 use serde::{Deserialize, Serialize};
-use store::{access::AclState, manage::ops::Issued};
+use store::{
+    access::{AclState, revocations::host_tag},
+    manage::ops::Issued,
+};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -82,8 +85,16 @@ impl Trust {
 pub(crate) struct Claim {
     /// The token of the service's registration, until the leader has seen it.
     pub(crate) token: Option<String>,
+    /// Recognizes that token afterwards.
+    pub(crate) tag: Option<u64>,
     /// When this host last had such a service.
     pub(crate) used: Instant,
+}
+
+impl Claim {
+    pub(crate) fn new(token: Option<String>) -> Self {
+        Self { tag: token.as_deref().map(host_tag), token, used: Instant::now() }
+    }
 }
 
 /// What this agent refuses of other hosts' gossip.
