@@ -511,7 +511,7 @@ async fn renew(
         invitation: Some(invitation.secret()),
         ..old.clone()
     };
-    let Admission { grant, replaces, former } =
+    let Admission { grant, replaces, former, .. } =
         contact.request(&contact.info.cas, &new, Some(installation)).await.map_err(|e| {
             match e {
                 Rejection::Other(EnrollError::Unfinished(..)) => {}

@@ -285,8 +285,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
         known_servers.send_if_modified(|known| note_servers(known, &view));
-        // An agent with a void credential still hears gossip, but is no member. So the servers close
-        // its connections, and its replica of the ACLs never gets the revocation.
+        // An agent with a void credential still hears gossip, but is no member. So the servers
+        // close its connections, and its replica of the ACLs never gets the revocation.
         let is_shut_out = handle.store().enforces_hosts() && handle.store().is_distrusted();
         let is_served = has_leader(&view) && !handle.store().meets_unknown_ca() && !is_shut_out;
         let has_token = is_token(&handle, &host.token);
@@ -315,9 +315,13 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
             _ => Standing::Unknown,
         };
         match answer.map_err(EnrollError::from) {
-            Ok(Admission { grant, .. }) => {
+            Ok(Admission { grant, issues, .. }) => {
                 set_standing(Standing::Enrolled);
-                renewal::renew_now(&handle).await;
+                if issues {
+                    renewal::renew_now(&handle).await;
+                } else {
+                    renewal::stop_enforcing(&handle);
+                }
                 if !adopt_keys(&handle, &grant).await && !has_leader(&handle.view()) {
                     rejoin(&handle, &grant).await;
                 }

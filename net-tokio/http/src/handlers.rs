@@ -11,8 +11,7 @@
 //! - `enforcement` sets whether servers hold hosts to their policies.
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
 //! - `migration` compares this agent with Consul, and records that its host has moved.
-//! - `leave` removes members.
-//! - `join`, `keyring`, `event` and `datacenters` are about the gossip pools.
+//! - `keyring`, `event` and `datacenters` are about the gossip pools.
 //! - `agent` describes this agent, and `local` has its services and health checks.
 //! - `revert` takes back a change.
 //! - `journal` says who has changed what.
@@ -22,6 +21,7 @@
 //! - `browse` has the lists of the web UI.
 //! - `consul` converts Consul's registrations, and `overview` sums up the catalog.
 //! - `catalog`, `prepared` and `prometheus` read the catalog, and `register` writes it.
+//! - `leave` removes members, and `join` adds this agent to a gossip pool.
 //! - `service` lists instances.
 //! - `health` lists health checks.
 //! - `doubt` handles lookups while members do not respond, so that local data may be stale.

@@ -9,17 +9,18 @@ use quorate_base::{
 use quorate_catalog::{topics::Topic, view::AgentInfo};
 use quorate_core::{
     Instant, Node,
-    signed::{SecretKey, Verifier},
+    signed::{Credential, SecretKey, Terms, Verifier},
 };
 use quorate_host::thread::spawn_blocking;
 use sha2::{Digest as _, Sha256};
 use store::{
     access::AclState,
-    manage::ops::{Issued, proof_of, self_issue},
+    manage::ops::{Issued, authority_of, proof_of, self_issue},
+    state::AGENT_CAS,
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::{EnrollmentConfig, grants, install, refusals, renewal::Applicant};
+use super::{EnrollmentConfig, POLL_INTERVAL, grants, install, refusals, renewal::Applicant};
 use crate::{handle::AgentHandle, rpc::keys::Keys, servers::enroll::trust::Trust};
 
 const FILE: &str = "gossip-credential";
@@ -51,6 +52,34 @@ fn fits(issued: &Issued, info: &AgentInfo) -> bool {
     terms.id == info.id && terms.name == info.name && (terms.is_server || !info.role.is_server())
 }
 
+/// Signs a server's credential anew, for its present node ID and name.
+fn reissue(issued: &mut Issued, authority: &SecretKey, info: &AgentInfo) {
+    let terms = Terms { id: info.id, name: info.name.clone(), ..issued.credential.terms.clone() };
+    issued.credential = Credential::issue(authority, terms);
+    issued.authority = authority.public();
+    issued.authority_seed = Some(authority.seed());
+}
+
+/// Until a leader has answered, a server takes the authority from its own Raft data. After a
+/// rotation of the CA, its settings lead to another one, and the quorum may need this server.
+async fn recover_authority(handle: AgentHandle) {
+    let store = handle.store();
+    while handle.info.role.is_server() && store.authority().is_none() {
+        sleep(POLL_INTERVAL).await;
+        let cas = store.own_entries(AGENT_CAS, true, POLL_INTERVAL).await.unwrap_or_default();
+        let Some(authority) = authority_of(&cas) else { continue };
+        let verifier = handle.access().with_book(|acls| acls.verifier(authority.public()));
+        store.host.signing.trust.send_modify(|trust| {
+            if trust.verifier.is_none()
+                && let Some(issued) = &mut trust.issued
+            {
+                reissue(issued, &authority, &handle.info);
+                trust.verifier = Some(verifier);
+            }
+        });
+    }
+}
+
 async fn load(dir: Option<&PathBuf>) -> Option<Trust> {
     let path = dir?.join(FILE);
     let read = spawn_blocking(move || read_sealed(&path, VERSION)).await.ok()?;
@@ -75,6 +104,11 @@ impl HostKeys {
         let key = host_key(&token, ca.as_deref());
         let saved = load(dir.as_ref()).await.unwrap_or_default();
         let mut trust = saved.clone();
+        if let Some(issued) = &mut trust.issued
+            && let Some(seed) = issued.authority_seed
+        {
+            reissue(issued, &SecretKey::from_seed(seed), info);
+        }
         trust.issued.take_if(|issued| !fits(issued, info));
         if trust.issued.is_none()
             && let Some(ca) = &ca
@@ -119,6 +153,7 @@ impl HostKeys {
         grants::restore(handle, &self.trust);
         let mut tasks = vec![
             Task::start(feed_node(handle.clone())),
+            Task::start(recover_authority(handle.clone())),
             Task::start(follow_acls(handle.clone())),
             Task::start(self.applicant.renew(handle.clone())),
             Task::start(refusals::report(handle.clone())),
@@ -167,7 +202,7 @@ async fn follow_acls(handle: AgentHandle) {
         }
         followed = current;
         // The confirmation of an unchanged replica changes no topic.
-        let limit = if current.is_some() { CLOCK_INTERVAL } else { super::POLL_INTERVAL };
+        let limit = if current.is_some() { CLOCK_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
             biased;
             _ = changes.changed() => {}

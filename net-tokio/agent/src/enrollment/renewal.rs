@@ -97,6 +97,14 @@ pub(super) async fn renew_now(handle: &AgentHandle) {
     }
 }
 
+/// Follows servers that were downgraded while this host was off. It would refuse their unsigned
+/// gossip, and so never get the replica in which enforcement is off.
+pub(super) fn stop_enforcing(handle: &AgentHandle) {
+    handle.store().host.signing.trust.send_if_modified(|trust| {
+        trust.verifier.as_mut().is_some_and(|verifier| std::mem::take(&mut verifier.is_enforced))
+    });
+}
+
 impl Applicant {
     fn request(&self, handle: &AgentHandle) -> CredentialRequest {
         let view = handle.view();
@@ -201,7 +209,7 @@ impl Applicant {
                     }
                     Err(e) => {
                         schedule.back_off();
-                        report(&handle, e, &mut reported);
+                        report(e, &mut reported);
                     }
                 }
             }
@@ -219,13 +227,12 @@ impl Applicant {
     }
 }
 
-/// Logs a failed request. A refusal is a warning, once, if it keeps this host out of the cluster.
-fn report(handle: &AgentHandle, e: EnrollError, reported: &mut Option<EnrollError>) {
-    let has_none = handle.store().host.signing.trust.borrow().issued.is_none();
-    if has_none && !e.is_temporary() && reported.as_ref() != Some(&e) {
+/// Logs a failed request. A refusal is a warning, once, because it can keep this host out.
+fn report(e: EnrollError, reported: &mut Option<EnrollError>) {
+    if !e.is_temporary() && reported.as_ref() != Some(&e) {
         tracing::warn!(
             error = %e,
-            "no gossip credential: {e} (agents that enforce host policies refuse this one)"
+            "gossip credential refused: {e} (enforcing agents may refuse this one)"
         );
         *reported = Some(e);
     } else {

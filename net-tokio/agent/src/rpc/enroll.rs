@@ -110,6 +110,9 @@ pub struct Admission {
     pub replaces: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<FormerName>,
+    /// Whether the server's version issues gossip credentials, unlike version 0.6.
+    #[serde(default)]
+    pub issues: bool,
 }
 
 /// The other name under which the former token of a host was enrolled.

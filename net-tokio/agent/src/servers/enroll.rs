@@ -279,7 +279,12 @@ impl Store {
                 "host enrolled: {node} from={from} server={server}"
             );
         }
-        EnrollResponse::Granted(Admission { grant: self.grant(server), replaces, former })
+        EnrollResponse::Granted(Admission {
+            grant: self.grant(server),
+            replaces,
+            former,
+            issues: true,
+        })
     }
 
     fn grant(&self, is_server: bool) -> Grant {

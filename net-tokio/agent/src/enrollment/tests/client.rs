@@ -37,6 +37,7 @@ fn grant(ring: &[u8]) -> EnrollResponse {
     let servers = [1, 2, 3].map(|last| (gossip(last), gossip(last))).into();
     EnrollResponse::Granted(Admission {
         grant: Grant { keys, servers, ca: None },
+        issues: true,
         replaces: false,
         former: None,
     })
