@@ -24,9 +24,10 @@ fn a_limited_host_announces_no_other_service_by_editing_its_configuration() {
     eventually("its own service is in DNS", SOON, || lists("shop"));
 
     client.kill();
-    let settings = fs::read_to_string(c1.file("cluster.hcl")).unwrap();
-    fs::write(c1.file("cluster.hcl"), settings.replace("\nenrollment {", "\n#enrollment {"))
-        .unwrap();
+    for file in ["cluster.hcl", "cluster-servers.hcl"].map(|name| c1.file(name)) {
+        let settings = fs::read_to_string(&file).unwrap();
+        fs::write(file, settings.replace("\nenrollment {", "\n#enrollment {")).unwrap();
+    }
     let _unrestrained = c1.start();
     eventually("it believes itself", SOON, || c1.ok("catalog services").contains("db"));
     eventually("doctor names the host", SOON, || {
