@@ -132,3 +132,27 @@ fn a_server_that_joins_after_a_rotation_of_the_agent_ca_signs_for_the_same_clust
         resolves(&client, "db") && resolves(&second, "web")
     });
 }
+
+#[test]
+fn a_service_whose_token_is_newer_than_the_snapshot_outlasts_the_loss_of_all_servers() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let mut server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite("-service=web"));
+    s1.sees("c1", "alive");
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let register = |name: &str| {
+        c1.ok(&format!("services register -name={name} -token={}", token(&lab, &s1, name, JOBS)))
+    };
+    register("job-1");
+    eventually("it has its grant", SOON, || resolves(&server, "job-1"));
+    server.kill();
+    fs::remove_dir_all(&s1.dir).unwrap();
+    let server = Host::new(&lab, "new", 11).set_up(&format!("init -restore={snapshot}"));
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    s1.sees("c1", "alive");
+    register("job-2");
+    eventually("the new leader has answered", SOON, || resolves(&server, "job-2"));
+    assert!(resolves(&server, "job-1"));
+}

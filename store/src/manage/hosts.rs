@@ -11,6 +11,7 @@
 //! - `admit` chooses the transition for an applicant, and checks its invitation.
 //! - `remove` revokes a host.
 //! - `bind` decides on the node ID and the services in a host's credential.
+//! - `granting` decides which services a host may announce beyond its policy.
 //! - `issue` signs credentials and grants.
 //! - `alias` finds the host of a member that runs under another name.
 //! - `server_report` keeps the record of a server equal to what that server reports.
@@ -36,6 +37,7 @@ pub(super) mod bind;
 mod credentials;
 pub(super) mod encoding;
 pub(super) mod enforcement;
+mod granting;
 pub(super) mod guards;
 pub(super) mod identify;
 pub(super) mod invitation;

@@ -53,7 +53,7 @@ pub use super::{
         bind::Rivals,
         encoding::proof_of,
         enforcement::Announcer,
-        issue::{Approval, CredentialRequest, Issued, authority_of, self_issue},
+        issue::{Approval, CredentialRequest, HeldGrants, Issued, authority_of, self_issue},
         key_rotation::{Eviction, Rotation, RotationLease},
         limit::HostLimit,
         server_report::ServerReport,

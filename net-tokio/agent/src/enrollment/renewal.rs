@@ -117,6 +117,7 @@ impl Applicant {
             cluster: if hears_server(&view) { lead::cluster(&view) } else { None },
             services: None,
             tokens: BTreeSet::new(),
+            held: handle.store().host.signing.trust.borrow().grants().collect(),
         }
     }
 

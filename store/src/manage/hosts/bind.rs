@@ -3,27 +3,19 @@
 //! Invariant: whatever a client's earlier credentials and grants allow beyond its binding has a
 //! lower serial number than the binding, and the binding is then marked as amended.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use quorate_core::{
-    NodeId,
-    catalog::{MAX_GRANTS, is_shared},
-    signed::ServiceRules,
-};
+use quorate_core::{NodeId, catalog::is_shared, signed::ServiceRules};
 use serde::{Deserialize, Serialize};
 
 use super::{
     encoding::{EnrolledHost, Rejection, conflict, record_key},
+    granting,
     issue::{Approval, CredentialRequest},
     registry::is_agent_ca,
 };
 use crate::{
-    access::{
-        Access, AclState, Kind, Who,
-        bindings::{Binding, Room},
-        revocations::host_tag,
-    },
-    limits::MAX_NAME_BYTES,
+    access::{AclState, bindings::Binding, revocations::host_tag},
     manage::{
         operation::{Handled, Step},
         request::{Managed, PlanContext},
@@ -127,6 +119,7 @@ fn first_binding(request: &CredentialRequest, serial: u64, services: ServiceRule
         is_amended: false,
         services,
         grants: BTreeMap::new(),
+        withdrawn: BTreeMap::new(),
     }
 }
 
@@ -138,14 +131,18 @@ fn bind_client(
 ) -> Result<Binding, Managed> {
     let services = cx.acls.credential_rules(&host.accessor);
     let mut new = first_binding(request, next_serial(0, cx.now), services);
-    if let Some(old) = &host.binding {
-        new.grants = valid_grants(cx.acls, old);
+    let mut old = host.binding.clone();
+    if let Some(old) = &mut old {
+        granting::recover(cx, request, old);
+        new.grants.clone_from(&old.grants);
+        new.withdrawn.clone_from(&old.withdrawn);
+        granting::withdraw(cx.acls, &mut new);
     }
     if let Some(wanted) = &request.services {
-        update_grants(cx, request, wanted, &mut new);
+        granting::update(cx, request, wanted, &mut new);
     }
     // After `join -rotate`, the binding is still that of the former token, which is revoked.
-    let Some(old) = host.binding.as_ref().filter(|old| old.host == new.host) else {
+    let Some(old) = old.filter(|old| old.host == new.host) else {
         return Ok(new);
     };
     if old.member != new.member && rivals.name_holder == Some(old.member) {
@@ -155,44 +152,7 @@ fn bind_client(
             host.node
         )));
     }
-    Ok(succeed(old, new, cx.now))
-}
-
-/// The grants whose tokens still allow them. A grant outlasts the deletion or expiry of its token,
-/// as the registration of a service does.
-fn valid_grants(acls: &AclState, binding: &Binding) -> BTreeMap<String, String> {
-    let mut grants = binding.grants.clone();
-    grants.retain(|service, accessor| !acls.forbids(accessor, service));
-    grants
-}
-
-/// Drops the grants that are not `wanted`, and adds those that a token in the request allows.
-fn update_grants(
-    cx: &PlanContext<'_>,
-    request: &CredentialRequest,
-    wanted: &BTreeSet<String>,
-    binding: &mut Binding,
-) {
-    let wanted = BTreeSet::from_iter(wanted.iter().map(|name| names::key(name)));
-    let mut room = Room::FOR_GRANTS;
-    binding.grants.retain(|name, _| wanted.contains(name) && room.take(name));
-    let resolve = |secret: &String| cx.acls.who(secret, cx.now).map(Who::unobserved);
-    let others = request.tokens.iter().filter(|secret| **secret != request.token);
-    let others = Vec::from_iter(others.take(MAX_GRANTS).filter_map(resolve));
-    let own = resolve(&request.token);
-    for name in wanted.into_iter().filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len())) {
-        let may_write = |who: &&Who| who.may(Kind::Service, &name, Access::Write);
-        let mut grantor = others.iter().find(may_write);
-        if grantor.is_none() && !binding.allows(&name) {
-            // The host's policy may be too large for its credential.
-            grantor = own.as_ref().filter(may_write);
-        }
-        let Some(grantor) = grantor else { continue };
-        let is_known = binding.grants.contains_key(&name);
-        if is_known || binding.grants.len() < MAX_GRANTS && room.take(&name) {
-            binding.grants.insert(name, grantor.accessor().to_owned());
-        }
-    }
+    Ok(succeed(&old, new, cx.now))
 }
 
 /// Serial numbers follow the clock, because `init -restore` forgets the latest ones.
@@ -202,7 +162,7 @@ fn next_serial(last: u64, now_ms: u64) -> u64 {
 
 /// Gives `new` the serial number of `old`, or a higher one if something that is signed is outdated.
 fn succeed(old: &Binding, new: Binding, now: u64) -> Binding {
-    let keeps_grants = old.grants.keys().all(|name| new.allows(name));
+    let keeps_grants = old.grants.keys().all(|name| new.grants.contains_key(name));
     if old.member == new.member && old.services == new.services && keeps_grants {
         return Binding { serial: old.serial, is_amended: old.is_amended, ..new };
     }
@@ -217,7 +177,8 @@ pub(crate) fn amend(state: &State, acls: &AclState, node: &str, now: u64) -> Opt
     }
     let old = host.binding.take()?;
     let services = acls.credential_rules(&host.accessor);
-    let new = Binding { services, grants: valid_grants(acls, &old), ..old.clone() };
+    let mut new = Binding { services, ..old.clone() };
+    granting::withdraw(acls, &mut new);
     if new == old {
         return None;
     }

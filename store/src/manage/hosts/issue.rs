@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::{
     ClusterId, Name, NodeId,
-    catalog::Grant,
+    catalog::{Grant, MAX_GRANTS},
     signed::{Credential, PublicKey, SecretKey, ServiceRules, Signer, Terms},
 };
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,36 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     access::revocations::host_tag,
     debug::shows,
+    encoding::{decode_all, encode},
     state::{Entry, Key},
 };
+
+/// Maximum size of [`HeldGrants`], because a whole request is limited to 64 KiB.
+const MAX_HELD_BYTES: usize = 27 << 10;
+
+/// The grants that a host has, each in Base64. After `init -restore`, they are all that is left of
+/// the grants and the tokens that are newer than the snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldGrants(Vec<String>);
+
+impl<'a> FromIterator<&'a Grant> for HeldGrants {
+    fn from_iter<I: IntoIterator<Item = &'a Grant>>(grants: I) -> Self {
+        let mut bytes = 0;
+        let fits = |text: &String| {
+            bytes += text.len();
+            bytes <= MAX_HELD_BYTES
+        };
+        let all = grants.into_iter().map(|grant| STANDARD.encode(encode(grant)));
+        Self(all.take_while(fits).collect())
+    }
+}
+
+impl HeldGrants {
+    /// The readable grants, whose signatures are not checked.
+    pub(super) fn decode(&self) -> impl Iterator<Item = Grant> {
+        self.0.iter().take(MAX_GRANTS).filter_map(|text| decode_all(&STANDARD.decode(text).ok()?))
+    }
+}
 
 /// A host's request for its credential and its grants. Repeating it changes nothing.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +68,9 @@ pub struct CredentialRequest {
     pub services: Option<BTreeSet<String>>,
     /// The secrets of tokens that may write these services. A service needs one only once.
     pub tokens: BTreeSet<String>,
+    /// The grants from the last answer.
+    #[serde(default)]
+    pub held: HeldGrants,
 }
 
 shows!(CredentialRequest { node });
@@ -135,6 +167,7 @@ pub fn self_issue(
         cluster: None,
         services: None,
         tokens: BTreeSet::new(),
+        held: HeldGrants::default(),
     };
     let approval = Approval {
         is_server: true,

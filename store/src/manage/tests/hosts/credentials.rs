@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::{
-    catalog::MAX_GRANTS,
+    catalog::{Grant, MAX_GRANTS},
     signed::{SecretKey, Verifier},
 };
 use serde_json::json;
@@ -34,6 +34,7 @@ fn request(node: &str, n: u8) -> CredentialRequest {
         cluster: None,
         services: None,
         tokens: BTreeSet::new(),
+        held: ops::HeldGrants::default(),
     }
 }
 
@@ -197,6 +198,29 @@ fn the_leader_withdraws_a_grant_when_a_role_of_its_token_is_narrowed() {
     c.apply(lost);
     let (_, amendment) = verifier(&c).amendments.pop_first().unwrap();
     assert_eq!(["job-a", "job-b"].map(|name| amendment.services.allows(name)), [true, false]);
+    assert_eq!(granted(&mut c, 1, &["job-a", "job-b"], &[]), ["job-a"]);
+    allow(&mut c, "jobs", r#"service_prefix "job-""#);
+    assert_eq!(granted(&mut c, 1, &["job-a", "job-b", "job-c"], &[]), ["job-a", "job-b"]);
+}
+
+#[test]
+fn the_leader_takes_back_only_the_current_grants_of_the_same_host() {
+    let mut c = limited_host();
+    c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
+    let terms = issue(&mut c, request("web", 1)).unwrap().credential.terms;
+    let server = self_issue("CA", &secret(9), id(9), "s1", terms.key).unwrap();
+    let real = SecretKey::from_seed(server.authority_seed.unwrap());
+    let held = [
+        Grant::issue(&real, terms.host, terms.id, "lost", terms.serial),
+        Grant::issue(&real, terms.host, terms.id, "ended", terms.serial - 1),
+        Grant::issue(&real, terms.host ^ 1, terms.id, "foreign", terms.serial),
+        Grant::issue(&authority(), terms.host, terms.id, "forged", terms.serial),
+    ];
+    let asked = CredentialRequest { held: held.iter().collect(), ..request("web", 1) };
+    let grants = issue(&mut c, asked.clone()).unwrap().grants;
+    assert_eq!(Vec::from_iter(grants.into_iter().map(|grant| grant.service)), ["lost"]);
+    granted(&mut c, 1, &[], &[]);
+    assert!(issue(&mut c, asked).unwrap().grants.is_empty());
 }
 
 #[test]
