@@ -16,7 +16,7 @@ use quorate_core::{
     State, Statement, StreamEvent, StreamId,
     catalog::{self, Body, Entry, Grant, Needs, RecordKey, RecordKind, Records, Top},
     signed::{Credential, SecretKey, ServiceRule, ServiceRules, Signer, Terms, Verifier},
-    wire::{self, Hello, Message, Purpose, Seal},
+    wire::{self, Brief, Hello, Message, Purpose, Seal},
 };
 use quorate_fuzz::{frames, label};
 
@@ -25,8 +25,8 @@ const HOST: NodeId = NodeId::from_bytes([2; 16]);
 /// The services of the host: one by its credential, and one by a grant.
 const SERVICES: [&str; 2] = ["web", "db"];
 /// Each checks an edited value, and returns whether that was accepted.
-const FORMATS: [fn(&Edit<'_>) -> bool; 8] =
-    [credential, grant, seal, member, leave, own_member, records, own_records];
+const FORMATS: [fn(&Edit<'_>) -> bool; 9] =
+    [credential, grant, seal, brief, member, leave, own_member, records, own_records];
 
 static AUTHORITY: LazyLock<SecretKey> = LazyLock::new(|| SecretKey::from_seed([1; 32]));
 static GRANT: LazyLock<Grant> = LazyLock::new(|| Grant::issue(&AUTHORITY, 2, HOST, SERVICES[1], 1));
@@ -142,6 +142,18 @@ fn seal(edit: &Edit<'_>) -> bool {
     let is_accepted = seal.is_valid(&SIGNER.authority, &message);
     assert_eq!(is_accepted, bytes == valid, "{seal:?} for {message:?}");
     is_accepted
+}
+
+fn brief(edit: &Edit<'_>) -> bool {
+    let known = record(2, 0);
+    let mut valid = Vec::new();
+    Brief { id: HOST, version: known.version, statement: Statement::Failed { by: HOST } }
+        .append(&mut valid);
+    let mut node = node_after(None);
+    node.handle_datagram(NOW, known.addr, &frames::datagram(&edit.bytes(&valid)));
+    let [member] = &Vec::from_iter(node.members())[..] else { panic!("a member came or went") };
+    assert!(*member.record == known && member.state != State::Left, "{member:?} was not signed");
+    member.state == State::Suspect
 }
 
 fn claim(edit: &Edit<'_>, statement: Statement) -> bool {

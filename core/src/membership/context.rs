@@ -27,7 +27,7 @@ use crate::{
     stats::{Counter, Stats},
     stream::{StreamAction, StreamId},
     time::Instant,
-    wire::{Cookie, Envelope, Keyring, Message, NotMe, Packed, Seal},
+    wire::{Brief, Cookie, Envelope, Keyring, Message, NotMe, Packed, Seal},
 };
 
 /// The stages of a node's life.
@@ -119,6 +119,8 @@ pub(crate) enum Outgoing {
     Message { message: Message, piggyback: Option<NodeId> },
     /// What this node's member list says about the member `about`: its record and its state.
     Claim { about: NodeId },
+    /// What this node knows about a member, to get the newer claim that the receiver has.
+    Brief(Brief),
     /// This server's state in the bootstrap agreement.
     BootstrapReport { id: NodeId, echo: Cookie },
     /// A datagram that contains nothing but queued updates.
@@ -136,7 +138,7 @@ impl Outgoing {
             | Self::BootstrapReport { id, .. }
             | Self::Gossip { id, .. } => Some(*id),
             Self::Message { piggyback, .. } => *piggyback,
-            Self::Claim { .. } | Self::Refusal { .. } => None,
+            Self::Claim { .. } | Self::Brief(_) | Self::Refusal { .. } => None,
         }
     }
 }

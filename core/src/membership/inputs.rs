@@ -20,7 +20,7 @@ use crate::{
     stats::Counter,
     stream::{StreamError, StreamEvent, StreamId},
     time::Instant,
-    wire::{self, Ack, HeadError, Hello, Message, Purpose, Reject, Seal, Welcome},
+    wire::{self, Ack, Brief, HeadError, Hello, Message, Purpose, Reject, Seal, Welcome},
 };
 
 impl Node {
@@ -102,6 +102,11 @@ impl Node {
             } else {
                 self.learn(&claim, Origin::Datagram(from));
             }
+            return true;
+        }
+        if tag == Brief::TAG && self.cx.verifier.is_some() {
+            let Ok(brief) = Brief::decode(body) else { return false };
+            self.on_brief(from, brief);
             return true;
         }
         let Ok(decoded) = Message::decode(tag, body) else { return false };

@@ -23,6 +23,7 @@
 
 mod admission;
 mod bootstrap;
+mod briefs;
 mod budget;
 mod connection;
 mod context;

@@ -81,6 +81,7 @@ impl Node {
                 }
             }
             Outgoing::Refusal { not_me } => wire::append_message(&Message::NotMe(not_me), buf),
+            Outgoing::Brief(brief) => brief.append(buf),
             Outgoing::Claim { about } => {
                 let claim = members.claim(about).or_else(|| members.last_claim(about));
                 if let Some(claim) = claim {

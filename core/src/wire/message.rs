@@ -378,7 +378,7 @@ macro_rules! messages {
 }
 
 // Tags 11, 12, 13, 15 and 34 were used by messages that no longer exist. Do not use them again.
-// Tag 43 is that of `Seal`.
+// Tag 43 is that of `Seal`, and 44 that of `Brief`.
 messages! {
     1 Ping(Ping) "probes a member",
     2 Ack(Ack) "answers a probe",

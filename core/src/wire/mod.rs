@@ -16,6 +16,7 @@
 
 use alloc::vec::Vec;
 
+mod brief;
 mod claims;
 mod encryption;
 mod frame;
@@ -25,6 +26,7 @@ mod seal;
 pub(crate) mod strict;
 
 pub use crate::cluster::{ClusterHello, ClusterStamp, Intent};
+pub use brief::Brief;
 pub use claims::{CLAIM, ClaimList, Packed, SharedClaims};
 pub use encryption::{
     DecryptError, Encryptor, Key, KeyError, KeyId, Keyring, SALT_BYTES, Salt, StreamCipher,

@@ -14,7 +14,7 @@ use quorate_core::{
     Record, Role, Statement, StreamAction, StreamEvent, StreamId, Tuning,
     catalog::{Entry, Records, Top},
     signed::Signer,
-    wire::{self, Encryptor, Envelope, Key, Keyring, Message, Purpose},
+    wire::{self, Brief, Encryptor, Envelope, Key, Keyring, Message, Purpose},
 };
 use quorate_host::net::DatagramSocket;
 use tokio::{task::spawn_local, time::sleep};
@@ -67,6 +67,8 @@ pub(crate) struct Cluster {
     /// The failing instances, oldest first: the host's number, and the instance's number on it.
     failing: VecDeque<(u32, u32)>,
     counter: u64,
+    /// Brief claims of the agent, which the next datagram sends back to it.
+    briefs: Vec<Brief>,
     /// The agent's node ID.
     agent_id: Option<NodeId>,
     /// When the real agent last answered one of the pings that measure its stalls, and the longest
@@ -120,6 +122,7 @@ impl Cluster {
             instances,
             failing: VecDeque::new(),
             counter: 0,
+            briefs: Vec::new(),
             agent_id: None,
             pause: (tokio::time::Instant::now(), Duration::ZERO),
         };
@@ -257,6 +260,7 @@ impl Cluster {
             .filter(is_sent)
             .chain(&stamp)
             .for_each(|m| wire::append_message(m, &mut bytes));
+        self.briefs.drain(..).for_each(|brief| brief.append(&mut bytes));
         envelope.finish(&mut bytes);
         spawn_local(async move {
             sleep(Duration::from_millis(delay_ms.into())).await;
@@ -324,7 +328,9 @@ impl Cluster {
                 _ => {}
             }
         }
-        if !updates.is_empty() {
+        let briefs = wire::bodies(&body).flatten().filter(|(tag, _)| *tag == Brief::TAG);
+        self.briefs = briefs.flat_map(|(_, body)| Brief::decode(body)).collect();
+        if !updates.is_empty() || !self.briefs.is_empty() {
             self.gossip(0, &updates);
         }
     }

@@ -15,8 +15,8 @@ use quorate_core::{
     Claim, Label, Record, StreamId,
     signed::Signer,
     wire::{
-        self, Encryptor, Envelope, Hello, Keyring, Message, Packed, Purpose, Seal, Sender, Summary,
-        Welcome,
+        self, Brief, Encryptor, Envelope, Hello, Keyring, Message, Packed, Purpose, Seal, Sender,
+        Summary, Welcome,
     },
 };
 
@@ -201,6 +201,9 @@ impl Liar {
         let mut envelope = Envelope::new(self.label.clone(), encryptor);
         let mut bytes = Vec::new();
         envelope.begin(&mut bytes);
+        if self.draws.percent(20) {
+            Brief::of(&self.false_claim()?).append(&mut bytes);
+        }
         if let Some(seal) = seal {
             seal.append(&mut bytes);
         }

@@ -5,7 +5,9 @@ use crate::{
     signed::{
         Credential, PROOF_TAG, Reason, SecretKey, ServiceRules, Signer, Subject, Terms, Verifier,
     },
-    wire::{ClaimList, ClusterHello, Forgotten, Hello, Intent, KeyOp, Purpose, Seal, Summary},
+    wire::{
+        Brief, ClaimList, ClusterHello, Forgotten, Hello, Intent, KeyOp, Purpose, Seal, Summary,
+    },
 };
 
 const SERVER: Role = Role::Server { port: 8300, expect: 1, bootstrap: false };
@@ -148,6 +150,40 @@ fn a_client_speaks_only_for_itself() {
             assert_eq!(w.hosts[to].node.digest(), digest, "{lie:?}");
         }
     }
+}
+
+#[test]
+fn a_brief_claim_needs_the_signed_record_and_fetches_it() {
+    let mut w = enforcing();
+    let send = |w: &mut World, claim: &Claim| {
+        let head = wire::stream_head(&config(0).label);
+        let mut bytes = Vec::new();
+        wire::begin_datagram(&head, &mut bytes);
+        Brief::of(claim).append(&mut bytes);
+        wire::finish_datagram(&head, &mut bytes);
+        w.hosts[1].node.handle_datagram(w.now, addr(0), &bytes);
+    };
+    let later = alive(signer(2).sign_record(&record(2, version(9, 0))));
+    let left = about(&w, 2, Statement::Left { by: id(2), prune: true });
+    let failed = about(&w, 2, Statement::Failed { by: id(3) });
+    let digest = w.hosts[1].node.digest();
+    for lie in [&later, &left] {
+        send(&mut w, lie);
+        w.drain();
+        assert_eq!(w.hosts[1].node.digest(), digest, "{lie:?}");
+    }
+    send(&mut w, &failed);
+    assert_eq!(w.state(1, 2), Some(State::Suspect));
+    w.run(secs(5));
+
+    // Host 0 learns of a new member, but does not gossip that.
+    let new = alive(signer(9).sign_record(&record(9, version(1, 0))));
+    let origin = crate::membership::context::Origin::Stream { spread: false };
+    w.act(0, Action::Learn(wire::Packed::new(new.clone()), origin));
+    assert!(w.hosts[1].node.member(id(9)).is_none());
+    send(&mut w, &new);
+    w.drain();
+    assert!(w.hosts[1].node.member(id(9)).is_some());
 }
 
 #[test]

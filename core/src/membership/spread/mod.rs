@@ -18,7 +18,7 @@ use super::{
     timers::Timer,
     window::EventKey,
 };
-use crate::{identity::NodeId, stats::Counter, user::EVENT_QUEUE};
+use crate::{identity::NodeId, stats::Counter, user::EVENT_QUEUE, wire::Brief};
 
 /// The first repeats of a new update follow after the gossip interval divided by this number,
 /// because one round leaves some members without the update.
@@ -140,7 +140,19 @@ impl Spread {
     ) {
         let limit = self.limit(cx, members);
         let room = cx.datagram_room().saturating_sub(datagram.len());
-        self.members.fill(Some(to), room, limit, datagram);
+        // After two rounds nearly every member has the record, so its signatures are not repeated.
+        let may_shorten = self.topic == Topic::Membership && cx.enforced().is_some();
+        self.members.fill_with(Some(to), room, limit, datagram, |id, sent, message, out| {
+            if may_shorten
+                && sent >= two_rounds(cx)
+                && let Some(claim) = members.claim(id)
+                && **claim.message() == *message
+            {
+                Brief::of(claim).append(out);
+            } else {
+                out.extend_from_slice(message);
+            }
+        });
         let room = cx.datagram_room().saturating_sub(datagram.len());
         self.events.fill(None, room, limit, datagram);
     }

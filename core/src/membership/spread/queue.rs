@@ -90,14 +90,27 @@ impl<K: Copy + Ord> Queue<K> {
     /// Appends the updates that fit into `room` bytes, except the one with the key `skip`. Each is
     /// sent at most `limit` times.
     pub(crate) fn fill(&mut self, skip: Option<K>, room: usize, limit: u32, out: &mut Vec<u8>) {
+        self.fill_with(skip, room, limit, out, |_, _, message, out| out.extend_from_slice(message));
+    }
+
+    /// Like [`Self::fill`], but `write` appends each update, and may shorten it. It gets the key,
+    /// how often the update was sent, and the message.
+    pub(crate) fn fill_with(
+        &mut self,
+        skip: Option<K>,
+        room: usize,
+        limit: u32,
+        out: &mut Vec<u8>,
+        write: impl Fn(K, u32, &[u8], &mut Vec<u8>),
+    ) {
         let end = out.len() + room;
         let mut taken = Vec::with_capacity(self.len().min(room / MIN_UPDATE_BYTES));
-        for (key, message) in self.order.values().take(MAX_SCANNED) {
+        for ((sent, _), (key, message)) in self.order.iter().take(MAX_SCANNED) {
             if out.len() + MIN_UPDATE_BYTES > end {
                 break;
             }
             if Some(*key) != skip && out.len() + message.len() <= end {
-                out.extend_from_slice(message);
+                write(*key, *sent, message, out);
                 taken.push(*key);
             }
         }
