@@ -202,6 +202,7 @@ impl Cluster {
     /// in reply, and whether it has closed the stream.
     pub(crate) fn on_stream(&mut self, id: StreamId, event: StreamEvent<'_>) -> (Vec<u8>, bool) {
         self.node.handle_stream(self.now(), id, event);
+        self.node.finish_listing(id);
         self.drain(Some(id))
     }
 

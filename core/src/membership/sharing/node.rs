@@ -12,6 +12,7 @@ use crate::{
     error::CommandError,
     identity::{Name, NodeId},
     membership::{Node, timers::Timer},
+    stream::StreamId,
     time::Instant,
 };
 
@@ -19,6 +20,15 @@ impl Node {
     /// The services and checks of all agents.
     pub const fn catalog(&self) -> &Catalog {
         &self.sharing.catalog
+    }
+
+    /// Sends the rest of a long list of owners on a stream at once, instead of in steps. This is
+    /// for benchmarks that never run the node's timers.
+    #[doc(hidden)]
+    pub fn finish_listing(&mut self, id: StreamId) {
+        while self.sharing.sessions.get(&id).is_some_and(|s| s.listing.is_some()) {
+            self.sharing.on_list_timer(&mut self.cx, id);
+        }
     }
 
     /// Estimated memory in bytes that new services and checks may take in the catalog.
