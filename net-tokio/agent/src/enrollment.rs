@@ -39,10 +39,7 @@ use quorate_catalog::{
     view::View,
 };
 use quorate_certificates::tls::Certificates;
-use quorate_core::{
-    Counter, Durable, Node, Role,
-    wire::{Key, KeyOp},
-};
+use quorate_core::{Counter, Durable, Node, Role, wire::Key};
 use quorate_host::{clock::now_ms, random};
 use store::{
     access::{Caller, revocations::Reason},
@@ -56,8 +53,7 @@ use crate::{
     eviction, external,
     handle::AgentHandle,
     keyring::{self, key_id},
-    pool::node::NodeHandle,
-    rpc::{enroll::Candidate, keys::Keys},
+    rpc::enroll::Candidate,
     servers::{access::AccessConfig, enroll::MAX_SERVERS},
 };
 pub use crate::{
@@ -391,7 +387,7 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
         return false;
     }
     tracing::info!("this agent has missed a rotation of the gossip key; a server has sent it");
-    replace_keys((handle.node(), handle.store().keys()), &keys).await;
+    keyring::replace_keys(handle.node(), handle.store().keys(), &keys).await;
     keyring::copy_to_wan(handle).await;
     rejoin(handle, grant).await;
     true
@@ -417,20 +413,5 @@ async fn follow_lan_keys(handle: AgentHandle) {
         if is_outdated {
             keyring::copy_to_wan(&handle).await;
         }
-    }
-}
-
-/// Replaces the keys in this agent's keyring. The old keys go at once, because whoever still uses
-/// them may have been evicted. Other returning hosts ask a server, too.
-async fn replace_keys((node, current): (&NodeHandle, &Keys), new: &[Key]) {
-    let Some(ring) = current.get() else { return };
-    let old: Vec<Key> = ring.keys().filter(|key| !new.contains(key)).cloned().collect();
-    let removals = || old.iter().cloned().map(KeyOp::Remove);
-    let installs = new.iter().cloned().map(KeyOp::Install);
-    let switch = new.first().cloned().map(KeyOp::Use);
-    // The first removals make room in the keyring. The old primary key can be removed only after
-    // the switch.
-    for op in removals().chain(installs).chain(switch).chain(removals()) {
-        let _ = node.change_own_keyring(op).await;
     }
 }

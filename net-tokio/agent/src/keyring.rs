@@ -22,7 +22,7 @@ use crate::{
     servers::StoreError,
 };
 pub use delivery::update_own_wan;
-pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement};
+pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement, replace_keys};
 
 /// The pools that an operation covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,7 +17,10 @@ use quorate_host::{fs, sync::Lock as _};
 
 use super::*;
 use crate::{
-    rpc::enroll::{EnrollRequest, EnrollResponse, receive, send},
+    rpc::{
+        enroll::{EnrollRequest, EnrollResponse, receive, send},
+        keys::Keys,
+    },
     servers::access::tests::agent::{
         Agent, LEADER, SECRET, Setup, authority, pass, server_tls, switch, token,
     },

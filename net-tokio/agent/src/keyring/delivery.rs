@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_base::text::key_bytes;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{
-    Command, KeySharing, Node, Record,
+    KeySharing, Record,
     wire::{Key, KeyOp},
 };
 use quorate_host::sync::Lock as _;
@@ -21,7 +21,11 @@ use store::{access::Caller, manage::ops::FetchGossipKeys};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{KeyringError, key_id, pools_in};
-use crate::{handle::AgentHandle, rpc::message::Asked};
+use crate::{
+    handle::AgentHandle,
+    pool::node::NodeHandle,
+    rpc::{keys::Keys, message::Asked},
+};
 
 /// Maximum number of members that fetch a key at the same time.
 const MAX_FETCHING: usize = 64;
@@ -150,23 +154,22 @@ async fn fetch(handle: &AgentHandle, id: u32) -> Option<()> {
 /// Gives this server's WAN pool exactly the keys of its LAN pool.
 pub(crate) async fn copy_to_wan(handle: &AgentHandle) {
     let Some(wan) = handle.datacenters() else { return };
-    let lan = handle.store().keys().clone();
-    let copy = move |node: &mut Node, now| {
-        let Some(new) = lan.get() else { return };
-        let all = node.keyring().into_iter().flat_map(|ring| ring.keys());
-        let old = Vec::from_iter(all.filter(|old| new.keys().all(|key| key != *old)).cloned());
-        // The first removals make room. The old primary key can go only after the switch, so some
-        // removals fail in each round.
-        for old in &old {
-            let _ = node.discard_key(now, old);
-        }
-        let installs = new.keys().cloned().map(Command::InstallKey);
-        for command in installs.chain(new.keys().next().cloned().map(Command::UseKey)) {
-            let _ = node.command(now, command);
-        }
-        for old in &old {
-            let _ = node.discard_key(now, old);
-        }
-    };
-    wan.node().changes().jobs().run(copy).await;
+    let Some(lan) = handle.store().keys().get() else { return };
+    let keys = Vec::from_iter(lan.keys().cloned());
+    replace_keys(wan.node(), wan.keys(), &keys).await;
+}
+
+/// Replaces the keys in this agent's keyring. The old keys go at once, because whoever still uses
+/// them may have been evicted. Other returning hosts ask a server, too.
+pub(crate) async fn replace_keys(node: &NodeHandle, current: &Keys, new: &[Key]) {
+    let Some(ring) = current.get() else { return };
+    let old: Vec<Key> = ring.keys().filter(|key| !new.contains(key)).cloned().collect();
+    let removals = || old.iter().cloned().map(KeyOp::Remove);
+    let installs = new.iter().cloned().map(KeyOp::Install);
+    let switch = new.first().cloned().map(KeyOp::Use);
+    // The first removals make room in the keyring. The old primary key can be removed only after
+    // the switch.
+    for op in removals().chain(installs).chain(switch).chain(removals()) {
+        let _ = node.change_own_keyring(op).await;
+    }
 }
