@@ -136,7 +136,9 @@ async fn a_state_works_once_for_its_caller_and_provider() {
     }
     assert!(rig.send("device-token", &callback).await.contains(AGAIN));
     let (a, b) = tokio::join!(rig.send("callback", &callback), rig.send("callback", &callback));
-    assert!(a.contains("ann@a") && b.contains(AGAIN), "{a} {b}");
+    // The provider may answer either request first.
+    let (first, second) = if a.contains(AGAIN) { (b, a) } else { (a, b) };
+    assert!(first.contains("ann@a") && second.contains(AGAIN), "{first} {second}");
 
     let callback = rig.begin(&json!({})).await;
     rig.method.name.push('2');
