@@ -29,6 +29,17 @@ async fn list(client: &Client, prefix: &str) -> Option<(u64, Listing)> {
     Some((response.index, keys.collect()))
 }
 
+/// Whether the journal keeps values. After a restore into a new cluster, it does not.
+async fn keeps_values(client: &Client) -> Option<bool> {
+    let response = client.send("GET /v1/quorate/journal/settings", MANAGEMENT, "".into()).await;
+    response.ok()?.json()["KeepValues"].as_bool()
+}
+
+/// Whether an entry has this version of its key, but not the value.
+fn lacks_value(version: &Value) -> bool {
+    version.is_object() && version["Value"].is_null()
+}
+
 /// The entries that a watcher has got so far.
 struct Watch {
     prefix: &'static str,
@@ -80,14 +91,26 @@ impl User {
         created.retain(|key| key.starts_with(prefix) && !keys.contains_key(key));
         let (last, expected) = list(&self.some_agent(random), prefix).await?;
         self.resume(&mut watch, "", random).await?;
+        let has_all_values = !watch.entries.iter().any(|entry| lacks_value(&entry["After"]));
+        let keeps_values = has_all_values || keeps_values(&self.some_agent(random)).await?;
         if !self.is_in(epoch) {
             return None;
         }
         let id = |entry: &Value| entry["ID"].as_u64().unwrap_or(0);
         for entry in watch.entries.iter().filter(|entry| id(entry) <= last) {
             let name = text(&entry["Name"]);
+            let is_later = |other: &Value| id(other) > last && other["Name"] == entry["Name"];
             match &entry["After"] {
                 Value::Null => keys.remove(&name),
+                // A journal that keeps no values has only the current one, in the later entry.
+                after
+                    if !keeps_values
+                        && lacks_value(after)
+                        && watch.entries.iter().any(is_later) =>
+                {
+                    let value = expected.get(&name).map(|(_, value)| value.clone());
+                    keys.insert(name, (id(entry), value.unwrap_or_default()))
+                }
                 after => keys.insert(name, (id(entry), text(&after["Value"]))),
             };
         }
