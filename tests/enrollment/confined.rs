@@ -75,6 +75,15 @@ fn a_service_that_has_lost_its_permission_is_reported_with_its_host() {
     let rules = lab.write("less", r#"service "db" { policy = "read" }"#);
     s1.ok(&format!("acl policy update -name=db -rules=@{}", rules.display()));
     eventually("it is refused", SOON, || !resolves(&second, "db"));
+    let root = secret(&s1, "management");
+    let definition = format!(r#"service {{ name = "file", token = "{root}" }}"#);
+    fs::write(c1.file("file.hcl"), definition).unwrap();
+    c1.ok("reload");
+    c1.ok(&format!("services register -name=other -token={root}"));
+    eventually("others are accepted", SOON, || {
+        resolves(&second, "file") && resolves(&second, "other")
+    });
+    assert!(!resolves(&second, "db"), "their token does not count for it");
     let is_found = |command| {
         let output = s1.run(command);
         (output.stdout + &output.stderr).contains("c1 announces db without permission")

@@ -21,7 +21,8 @@
 //! - `browse` has the lists of the web UI.
 //! - `consul` converts Consul's registrations, and `overview` sums up the catalog.
 //! - `catalog`, `prepared` and `prometheus` read the catalog, and `register` writes it.
-//! - `leave` removes members, and `join` adds this agent to a gossip pool.
+//! - `leave` removes members.
+//! - `join` adds this agent to a gossip pool.
 //! - `service` lists instances.
 //! - `health` lists health checks.
 //! - `doubt` handles lookups while members do not respond, so that local data may be stale.

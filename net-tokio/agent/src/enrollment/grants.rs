@@ -29,6 +29,21 @@ const MAX_WISH_BYTES: usize = 32 << 10;
 /// Maximum number of services that wait for their turn beside those in a request.
 const MAX_CLAIMS: usize = 16 * MAX_GRANTS;
 
+/// The names, in lower case, for which this host's services need a permission.
+pub(super) struct Announced {
+    all: BTreeSet<String>,
+    /// The names from files and containers, which come without a token of their own request.
+    defined: BTreeSet<String>,
+}
+
+impl Announced {
+    pub(super) fn new(handle: &AgentHandle) -> Self {
+        let registry = handle.local().registry();
+        let defined = registry.guarded_names().into_iter().map(|name| name.to_ascii_lowercase());
+        Self { all: registry.announced_names(), defined: defined.collect() }
+    }
+}
+
 /// The grants that this host asks for.
 #[derive(Default)]
 pub(super) struct Wishes {
@@ -37,8 +52,8 @@ pub(super) struct Wishes {
     pub(super) present: BTreeSet<String>,
     /// Those of `services` that come with a token which the leader has not seen.
     pub(super) offers: BTreeMap<String, String>,
-    /// The tokens of `offers`, and the configured ones that may write one of the services.
-    pub(super) tokens: BTreeSet<String>,
+    /// The `offers`, and the services that a configured token may write.
+    pub(super) tokens: BTreeMap<String, String>,
 }
 
 /// Offers the token of a registration to the leader. If other agents would refuse the service,
@@ -98,19 +113,28 @@ fn configured_tokens(handle: &AgentHandle) -> Vec<(String, Who)> {
 }
 
 /// Updates the claims for the `announced` services, and chooses those that fit into a request.
-pub(super) fn review(handle: &AgentHandle, announced: &BTreeSet<String>) -> Wishes {
+pub(super) fn review(handle: &AgentHandle, announced: &Announced) -> Wishes {
+    let Announced { all: announced, defined } = announced;
     let mut wishes = Wishes::default();
     if handle.info.role.is_server() {
         return wishes;
     }
     let configured = configured_tokens(handle);
-    let grantor = |name: &str| {
-        let found = configured.iter().find(|(_, who)| who.may(Kind::Service, name, Access::Write));
-        found.map(|(secret, _)| secret)
-    };
+    let default = handle.access().caller(&Caller::Anybody);
     let signing = &handle.store().host.signing;
     let mut claims = signing.claims.locked();
     let trust = signing.trust.borrow();
+    // A service from the HTTP API stays with the token of its request. That token is unknown if an
+    // older version has registered the service, so the default token stands in until enforcement.
+    let is_enforced = trust.verifier.as_ref().is_some_and(|verifier| verifier.is_enforced);
+    let grantor = |name: &str| {
+        let takes_default = !is_enforced && !trust.has_grant(name);
+        let found = configured.iter().find(|(secret, who)| {
+            (defined.contains(name) || takes_default && secret == default.secret())
+                && who.may(Kind::Service, name, Access::Write)
+        });
+        found.map(|(secret, _)| secret)
+    };
     let used = Instant::now();
     for name in announced {
         let has_token = claims.get(name).is_some_and(|claim| claim.token.is_some());
@@ -129,14 +153,14 @@ pub(super) fn review(handle: &AgentHandle, announced: &BTreeSet<String>) -> Wish
     let mut bytes = 0;
     for (name, claim) in ranked.into_iter().take(MAX_GRANTS) {
         let token = claim.token.as_ref().or_else(|| grantor(name));
-        bytes += name.len() + token.map_or(0, String::len);
+        bytes += name.len() + token.map_or(0, |token| name.len() + token.len());
         if bytes > MAX_WISH_BYTES {
             break;
         }
         wishes.services.insert(name.clone());
         wishes.present.extend(announced.get(name).cloned());
         wishes.offers.extend(claim.token.clone().map(|token| (name.clone(), token)));
-        wishes.tokens.extend(token.cloned());
+        wishes.tokens.extend(token.map(|token| (name.clone(), token.clone())));
     }
     wishes
 }

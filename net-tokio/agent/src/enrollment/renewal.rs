@@ -1,7 +1,7 @@
 //! Asks the servers for this host's credential and grants: once after each start, and whenever they
 //! differ from what the host needs.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, sync::atomic::Ordering, time::Duration};
 
 use quorate_catalog::{
     lead,
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     EnrollError, POLL_INTERVAL, client,
-    grants::{self, Wishes},
+    grants::{self, Announced, Wishes},
     has_leader, hears_server, install, servers_to_ask,
 };
 use crate::handle::AgentHandle;
@@ -55,7 +55,7 @@ struct Difference {
     surplus: BTreeSet<String>,
     missing: BTreeSet<String>,
     /// While grants are missing, the index of the ACLs and the tokens that might allow them.
-    means: Option<(u64, BTreeSet<String>)>,
+    means: Option<(u64, BTreeMap<String, String>)>,
 }
 
 impl Difference {
@@ -116,7 +116,7 @@ impl Applicant {
             ca: self.ca.clone(),
             cluster: if hears_server(&view) { lead::cluster(&view) } else { None },
             services: None,
-            tokens: BTreeSet::new(),
+            tokens: BTreeMap::new(),
             held: handle.store().host.signing.trust.borrow().grants().collect(),
         }
     }
@@ -183,7 +183,7 @@ impl Applicant {
     pub(super) async fn renew(self, handle: AgentHandle) {
         let signing = &handle.store().host.signing;
         let mut changes = handle.local().changes();
-        let mut announced = handle.local().registry().announced_names();
+        let mut announced = Announced::new(&handle);
         let mut schedule = Schedule::new();
         // `None` as long as a request is due without any difference.
         let mut answered = None;
@@ -219,7 +219,7 @@ impl Applicant {
             tokio::select! {
                 biased;
                 Ok(()) = changes.changed() => {
-                    announced = handle.local().registry().announced_names();
+                    announced = Announced::new(&handle);
                 }
                 () = signing.wake.notified() => {}
                 () = sleep(POLL_INTERVAL) => {}

@@ -1,6 +1,6 @@
 //! Decides which services a host may announce beyond its policy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::catalog::MAX_GRANTS;
 
@@ -48,7 +48,7 @@ pub(super) fn recover(cx: &PlanContext<'_>, request: &CredentialRequest, binding
     }
 }
 
-/// Drops the grants that are not `wanted`, and adds those that a token in the request allows.
+/// Drops the grants that are not `wanted`, and adds those that their token in the request allows.
 pub(super) fn update(
     cx: &PlanContext<'_>,
     request: &CredentialRequest,
@@ -60,14 +60,15 @@ pub(super) fn update(
     binding.grants.retain(|name, _| wanted.contains(name) && room.take(name));
     binding.withdrawn.retain(|name, _| wanted.contains(name));
     let resolve = |secret: &String| cx.acls.who(secret, cx.now).map(Who::unobserved);
-    let others = request.tokens.iter().filter(|secret| **secret != request.token);
-    let others = Vec::from_iter(others.take(MAX_GRANTS).filter_map(resolve));
+    let offered = request.tokens.iter().filter(|(_, secret)| **secret != request.token);
+    let offered = BTreeMap::from_iter(offered.take(MAX_GRANTS));
     let own = resolve(&request.token);
     for name in wanted.into_iter().filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len())) {
         let may_write = |who: &&Who| who.may(Kind::Service, &name, Access::Write);
         let former = binding.withdrawn.get(&name).and_then(|id| cx.acls.owner(id, cx.now));
         let former = former.map(Who::unobserved);
-        let mut grantor = others.iter().chain(&former).find(may_write);
+        let shown = offered.get(&name).copied().and_then(resolve);
+        let mut grantor = shown.iter().chain(&former).find(may_write);
         if grantor.is_none() && !binding.allows(&name) {
             // The host's policy may be too large for its credential.
             grantor = own.as_ref().filter(may_write);

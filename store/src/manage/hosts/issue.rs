@@ -4,7 +4,7 @@
 //! authority's key is derived from an agent CA, so that there is no further secret to distribute,
 //! to back up or to lose.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::{
@@ -66,8 +66,9 @@ pub struct CredentialRequest {
     pub cluster: Option<ClusterId>,
     /// All services for which the host wants grants. `None` keeps the current grants.
     pub services: Option<BTreeSet<String>>,
-    /// The secrets of tokens that may write these services. A service needs one only once.
-    pub tokens: BTreeSet<String>,
+    /// The secret of the token with which each service was registered, by its name in lower case.
+    /// A service needs one only once, and a token counts for no other service.
+    pub tokens: BTreeMap<String, String>,
     /// The grants from the last answer.
     #[serde(default)]
     pub held: HeldGrants,
@@ -166,7 +167,7 @@ pub fn self_issue(
         ca: None,
         cluster: None,
         services: None,
-        tokens: BTreeSet::new(),
+        tokens: BTreeMap::new(),
         held: HeldGrants::default(),
     };
     let approval = Approval {

@@ -1,6 +1,6 @@
 //! What the servers sign for a host, and what agents make of it after the ACLs have changed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use quorate_core::{
     catalog::{Grant, MAX_GRANTS},
@@ -33,7 +33,7 @@ fn request(node: &str, n: u8) -> CredentialRequest {
         ca: None,
         cluster: None,
         services: None,
-        tokens: BTreeSet::new(),
+        tokens: BTreeMap::new(),
         held: ops::HeldGrants::default(),
     }
 }
@@ -47,10 +47,12 @@ fn issue(c: &mut Cluster, request: CredentialRequest) -> Result<Issued, u16> {
     issue_among(c, request, Rivals::default())
 }
 
-/// The grants that the host `web` with the secret `n` gets for `services`, by showing `tokens`.
+/// The grants that the host `web` with the secret `n` gets for `services`, by showing the first
+/// of `tokens` for each.
 fn granted(c: &mut Cluster, n: u8, services: &[&str], tokens: &[u8]) -> Vec<String> {
+    let offer = |name: &&str| Some((name.to_ascii_lowercase(), secret(*tokens.first()?)));
+    let tokens = services.iter().filter_map(offer).collect();
     let services = Some(services.iter().map(ToString::to_string).collect());
-    let tokens = tokens.iter().copied().map(secret).collect();
     let issued = issue(c, CredentialRequest { services, tokens, ..request("web", n) }).unwrap();
     issued.grants.into_iter().map(|grant| grant.service).collect()
 }
@@ -183,6 +185,16 @@ fn a_grant_needs_its_token_once_and_ends_with_the_service() {
     assert_eq!(granted(&mut c, 2, &["job-a", "job-c"], &[7]), ["job-a"]);
     let rules = verifier(&c).amendment(old[1].host, old[1].serial).unwrap().services.clone();
     assert_eq!(["web", "job-a", "job-b"].map(|name| rules.allows(name)), [true, true, false]);
+}
+
+#[test]
+fn a_token_counts_only_for_the_service_that_was_registered_with_it() {
+    let mut c = limited_host();
+    let services = Some(["job-a", "job-b"].map(String::from).into());
+    let tokens = [("job-b".to_owned(), secret(7))].into();
+    let asked = CredentialRequest { services, tokens, ..request("web", 1) };
+    let grants = issue(&mut c, asked).unwrap().grants;
+    assert_eq!(Vec::from_iter(grants.into_iter().map(|grant| grant.service)), ["job-b"]);
 }
 
 #[test]
