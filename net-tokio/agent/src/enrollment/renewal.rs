@@ -1,7 +1,11 @@
 //! Asks the servers for this host's credential and grants: once after each start, and whenever they
 //! differ from what the host needs.
 
-use std::{collections::{BTreeMap, BTreeSet}, sync::atomic::Ordering, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering,
+    time::Duration,
+};
 
 use quorate_catalog::{
     lead,

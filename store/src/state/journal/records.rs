@@ -234,6 +234,11 @@ fn describe_external(own: &Table, key: &str, entry: &Entry) -> Option<(String, V
     let Some((node, id)) = record.key.id().split_once('\0') else {
         return Some((format!("node {name}"), vec![Scope::Node(name)]));
     };
+    if ![RecordKind::SERVICE, RecordKind::CHECK].contains(&record.key.kind) {
+        // The key has an agent's node ID, and may have the kind of the target before its ID.
+        let target = id.split_once('\0').map_or(id, |(_, target)| target);
+        return Some((format!("request about {target} to agent {node}"), vec![Scope::Everything]));
+    }
     // Rules are case-sensitive, and the key has the node's name in lower case. If a name was
     // removed by the same write, it is unknown who may read the entry.
     let scope = |kind, id: &str, scope: fn(String) -> Scope| {
