@@ -444,7 +444,7 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
 
     agent.kill();
     let agent = c1.spawn("", &line.replace("-node=c1", "-node=c2"));
-    agent.line("no gossip credential", SOON);
+    agent.line("gossip credential refused", SOON);
     s1.ok("hosts -enforce=false");
     s1.sees("c2", "alive");
     let join = format!("{} {}", s1.invite("-uses=2"), flags.replace("-node=c1", ""));

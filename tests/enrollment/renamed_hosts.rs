@@ -17,7 +17,7 @@ fn under_enforcement_a_new_name_counts_only_after_join() {
     let old = secret(&c1, "host");
     fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
     let client = c1.start();
-    client.line("no gossip credential", SOON);
+    client.line("gossip credential refused", SOON);
     assert!(!s1.ok("members").contains("\nc2 "));
     assert!(c1.ok(&s1.invite("")).contains("This host was enrolled as c1."));
     s1.sees("c2", "alive");
