@@ -45,7 +45,7 @@ pub(super) const MADE_UP_SERVER: &str = "forged.dc9";
 pub(super) struct Victim {
     pub(super) id: NodeId,
     pub(super) name: String,
-    /// The port of its `web`. No honest answer has it now, so it marks the changed agent's services.
+    /// The port of its `web`. No honest answer has it now, so it marks the forged services.
     pub(super) port: u16,
 }
 
