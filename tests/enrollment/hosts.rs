@@ -362,6 +362,8 @@ fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
     assert!(!said.contains("replaced") && !server.tail().contains("host replaced"), "{said}");
     client.line("the agent restarts with its new secrets", SOON);
     c1.ok("acl token read -self");
+    // The member has gone with its old credential, and must be back before it can fail.
+    s1.sees("c1", "alive");
     client.kill();
     s1.sees("c1", "failed");
     twin.is_refused(&s1.invite("-service=shop"), "or 'quorate force-leave -evict c1'");
