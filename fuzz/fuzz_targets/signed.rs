@@ -2,7 +2,7 @@
 //! host signs itself, an enforcing node shows only what its credential and grants allow.
 //!
 //! Random bytes never have a valid signature, so the input is an edit of a valid value: one byte
-//! chooses the format, two a position, two how many bytes to remove there, and the rest is inserted.
+//! chooses the format, two a position, two how many bytes to remove there, and the rest goes in.
 #![cfg_attr(any(fuzzing, feature = "link"), no_main)]
 
 use std::{
