@@ -266,7 +266,13 @@ impl Trust {
         if !c.is_live() {
             self.returned.remove(&id);
         }
-        if !(c.was_live() && c.is_live()) {
+        // Joins and leaves are frequent in a large cluster. They matter only to an agent that has
+        // reached too few members so far.
+        let is_about_failure =
+            [c.state_before(), Some(c.after.state())].contains(&Some(State::Failed));
+        let lacks_members = self.doubt_since.is_some() || !self.has_seen_cluster;
+        let stays_live = c.was_live() && c.is_live();
+        if is_about_failure || (lacks_members && !stays_live) {
             self.request_roll_call(cx, cx.now);
         }
     }

@@ -86,6 +86,21 @@ fn members_that_fall_silent_together_get_more_time_than_one_alone() {
 }
 
 #[test]
+fn a_leave_starts_no_roll_call_while_failures_wait_for_their_time() {
+    let mut w = cluster(9, 3);
+    w.cut.extend(6..9);
+    w.run(secs(20));
+    assert!((6..9).any(|of| w.hosts[0].node.standing(id(of)) == Standing::Silent));
+    let next_roll_call = |w: &World| w.hosts[0].node.trust.as_ref().unwrap().next_roll_call;
+    let before = next_roll_call(&w);
+    w.command(5, Command::Leave).unwrap();
+    w.run(secs(2));
+    assert_eq!((w.state(0, 5), next_roll_call(&w)), (Some(State::Left), before));
+    w.run(secs(20));
+    assert!((6..9).all(|of| is_down(&w, 0, of)));
+}
+
+#[test]
 fn silence_counts_in_a_cluster_of_two() {
     let mut w = cluster(2, 1);
     w.cut.insert(0);
