@@ -7,7 +7,7 @@ use quorate_catalog::{
     record::{CheckRecord, NodeRecord, ServiceRecord},
     view::{
         Status, View,
-        shared::{About, NewTags, anticipate},
+        shared::{About, NewTags, anticipate, key_on, removal_key, tags_key, temporary_key},
     },
 };
 use quorate_core::catalog::{Body, RecordKey, RecordKind};
@@ -30,6 +30,9 @@ pub(super) async fn check(
     caller: &Caller,
     change: &mut Change,
 ) -> Result<(), Response> {
+    if !has_canonical_keys(change) {
+        return Err(damaged());
+    }
     if handle.access().with_book(|acls| acls.confines(sender)) {
         confirm_copies(handle, change).await.map_err(|_| Response::Busy)?;
     } else if caller.secret().is_empty() && is_upgrading(&handle.view()) {
@@ -41,6 +44,28 @@ pub(super) async fn check(
     // The client's replica of the ACLs may be a moment ahead of this agent's.
     handle.access().catch_up().await;
     check_token(handle, caller, change).await
+}
+
+/// Whether each key is spelled as agents write it. The log keeps two spellings apart, but a view
+/// takes them for one record. A second spelling could thus hide a record from the checks below.
+fn has_canonical_keys(change: &Change) -> bool {
+    let read = change.seen.iter().map(|copy| &copy.key);
+    let written = change.writes.iter().map(|(key, _)| key);
+    read.chain(written).all(is_canonical)
+}
+
+fn is_canonical(key: &RecordKey) -> bool {
+    let Some(about) = About::new(key) else { return false };
+    let canonical = match &about {
+        About::Node | About::Coordinate(_) => {
+            RecordKey::new(key.kind, &key.id().to_ascii_lowercase())
+        }
+        About::On((_, target)) => key_on(key.id().split('\0').next().unwrap_or_default(), target),
+        About::Removal(target) => removal_key(target),
+        About::Temporary(target) => temporary_key(target),
+        About::Tags(target) => tags_key(target),
+    };
+    canonical.is_ok_and(|canonical| canonical == *key)
 }
 
 /// Whether a member has version 0.6 or older. A snapshot restore may then write its external nodes
@@ -154,4 +179,34 @@ fn check_write(
             own.change_node()
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::catalog::SharedRecord;
+
+    use super::*;
+
+    #[test]
+    fn a_change_may_spell_each_key_in_only_one_way() {
+        const AGENT: &str = "aaaaaaaa-1111-4111-8111-111111111111";
+        for (kind, right, wrong) in [
+            (RecordKind::NODE, "ext", "Ext"),
+            (RecordKind::COORDINATE, "ext", "Ext"),
+            (RecordKind::SERVICE, "ext/DB", "EXT/DB"),
+            (RecordKind::CHECK, "ext/DB", "ext"),
+            (RecordKind::TEMPORARY, "@/1/db", "@/01/db"),
+            (RecordKind::REMOVAL, "@/1/db", "@/+1/db"),
+            (RecordKind::TAGS, "@/db", "AAAAAAAA-1111-4111-8111-111111111111/db"),
+        ] {
+            for id in [right, wrong] {
+                let key = RecordKey::new(kind, &id.replace('@', AGENT).replace('/', "\0")).unwrap();
+                let copy = SharedRecord { key: key.clone(), number: 0, body: None };
+                let reads = Change { seen: vec![copy], ..Change::default() };
+                let writes = Change { writes: vec![(key, None)], ..Change::default() };
+                assert_eq!(has_canonical_keys(&reads), id == right, "{id}");
+                assert_eq!(has_canonical_keys(&writes), id == right, "{id}");
+            }
+        }
+    }
 }
