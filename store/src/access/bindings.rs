@@ -68,13 +68,15 @@ impl Binding {
     }
 
     /// The binding of a host that has expired. It allows no service, because the host has no policy
-    /// any more that an operator could narrow.
+    /// any more that an operator could narrow. Its grants can return with it, because its agent
+    /// no longer has their tokens.
     pub(crate) fn expired(self) -> Self {
         Self {
             serial: self.serial.saturating_add(1),
             is_amended: true,
             services: ServiceRules::default(),
             grants: BTreeMap::new(),
+            withdrawn: self.grants,
             ..self
         }
     }

@@ -172,6 +172,20 @@ fn an_old_credential_follows_the_policy_and_allows_nothing_while_its_host_is_exp
 }
 
 #[test]
+fn an_expired_host_gets_its_grants_back_without_their_tokens() {
+    let mut c = limited_host();
+    assert_eq!(granted(&mut c, 1, &["job-a"], &[7]), ["job-a"]);
+    expire(&mut c, "web");
+    let mut returning = invite(&mut c, "web", 2, false);
+    returning.host.0.token = secret(1);
+    returning.host.0.is_returning = true;
+    assert_eq!(c.run(returning), Ok(true));
+    let own = accessor(&c, 1);
+    allow(&mut c, &own, r#"service "web""#);
+    assert_eq!(granted(&mut c, 1, &["job-a", "job-b"], &[]), ["job-a"]);
+}
+
+#[test]
 fn a_grant_needs_its_token_once_and_ends_with_the_service() {
     let mut c = limited_host();
     assert_eq!(granted(&mut c, 1, &["job-a"], &[8]), [""; 0]);
