@@ -78,6 +78,7 @@ const RECEIVE_ERRORS_MAX: u32 = 1000;
 
 /// Storage for the node's state.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a gossip pool has only one")]
 pub enum Disk {
     /// Nothing is persisted, and every save succeeds immediately.
     None,
