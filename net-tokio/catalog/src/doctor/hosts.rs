@@ -8,7 +8,7 @@ use super::{
     finding::{CLOCK_SKEW, Finding, blames},
     report::{
         NoticeKind, Report, Response, Survey, is_networked,
-        subject::{CERTIFICATE_EARLY, DATA_REMOVED, KEY_EXPOSED, ROTATION_WAITING},
+        subject::{CERTIFICATE_EARLY, DATA_REMOVED, HOST_COPIED, KEY_EXPOSED, ROTATION_WAITING},
     },
 };
 use crate::view::{Member, Status};
@@ -138,6 +138,14 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
             ),
         };
         found.extend(view.member_by_name(name).map(|m| finding.on(m).observable()));
+    }
+    let copies = survey.reports().flat_map(|(_, report)| report.details(HOST_COPIED));
+    for (addr, name) in BTreeSet::from_iter(copies.filter_map(|detail| detail.split_once(' '))) {
+        if !members.contains(addr) {
+            let fix = format!("stop the agent of the copy, rename its data_dir, {restart}");
+            let finding = Finding { fix, ..named(name, addr) };
+            found.extend(view.member_by_name(name).map(|m| finding.on(m).observable()));
+        }
     }
 }
 

@@ -170,6 +170,9 @@ pub mod subject {
     /// A server has refused the token of a running agent. The notice's detail is that agent's node
     /// name, in lower case. `quorate doctor` shows the problem as `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";
+    /// A server has refused a credential to the copy of a live host. The notice's detail has the
+    /// copy's address, a space, and the name. `quorate doctor` shows it as `duplicate-name`.
+    pub const HOST_COPIED: &str = "host-copied";
     /// An enrolled agent has just started, and may still lack its certificate. This is not shown as
     /// a problem. It keeps `quorate doctor` from reporting the agent's failed TLS handshakes.
     pub const STARTING: &str = "starting";

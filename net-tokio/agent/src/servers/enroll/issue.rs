@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use quorate_catalog::{
+    doctor::report::{Notice, subject::HOST_COPIED},
     lead,
     view::{Status, View},
 };
@@ -52,9 +53,16 @@ impl Store {
         let Some(authority) = authority_of(&cas) else {
             return Err(Refusal::Failed("it does not have the cluster's data yet".into()));
         };
+        let is_name_taken = rivals.name_holder.is_some_and(|holder| holder != request.member);
         let answer = self.run(&Caller::Anybody, BindHost { host: (request.clone(), rivals) }).await;
-        let approval = answer.map_err(|e| Refusal::Failed(e.to_string()))??;
-        let issued = approval.sign(&authority, &request);
+        let approval = answer.map_err(|e| Refusal::Failed(e.to_string()))?;
+        // Enforcing gossip reports no conflict with an agent that has no credential, because
+        // anybody could make one up. Here, the leader has checked the agent's token.
+        if is_name_taken && self.enforces_hosts() && matches!(approval, Err(Refusal::Conflict(_))) {
+            let copy = format!("{} {}", from.to_canonical(), request.node);
+            self.history.notices.add(Notice::about(HOST_COPIED, &copy));
+        }
+        let issued = approval?.sign(&authority, &request);
         issued.ok_or_else(|| Refusal::Invalid("the node name is invalid".into()))
     }
 }
