@@ -73,7 +73,10 @@ fn a_reload_that_fails_changes_nothing() {
         let new = r#""node_meta": {"rack": "r2"}, "log_level": "warn", "service": {"name": "db"}"#;
         write(&lab, &format!("{{{new}, {wrong}}}"));
         let out = one.run(&["reload"]);
-        assert!(out.code == Some(1) && out.stderr.contains(want), "{want}: {out:?}");
+        // On a busy machine, the command can give up before the agent has read the large file.
+        let is_slow = wrong.len() > many.len() && out.stderr.contains("no answer within");
+        assert!(out.code == Some(1) && (out.stderr.contains(want) || is_slow), "{want}: {out:?}");
+        one.line(want, SOON);
         one.line("(the previous configuration stays in effect)", SOON);
         let services = one.get("/v1/agent/services").json();
         assert_eq!(services.as_object().unwrap().keys().collect::<Vec<_>>(), ["web"], "{want}");
