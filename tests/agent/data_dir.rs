@@ -281,9 +281,9 @@ fn a_file_of_another_user_stops_the_start_and_is_kept() {
     );
     let start = Vec::from_iter(start.split(' '));
     let mut files = Vec::from_iter(fs::read_dir(&data).unwrap().map(|e| e.unwrap().path()));
-    // `init` and `join` write the files `founder` and `address` as root, so these are exempt.
+    // `init` and `join` write these files as root, so they are exempt.
     let is_exempt = |file: &Path| {
-        ["founder", "address"].iter().any(|name| file.ends_with(name))
+        ["founder", "enforce-hosts", "address"].iter().any(|name| file.ends_with(name))
             || file.extension().is_some_and(|extension| extension == "tmp")
     };
     files.retain(|file| file.is_file() && !is_exempt(file));
