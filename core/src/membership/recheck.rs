@@ -12,7 +12,7 @@ use crate::identity::NodeId;
 /// Number of members that are checked in one step. Each can take two verifications.
 const BATCH: usize = 32;
 /// Time between two steps, in which the node handles packets.
-const PAUSE: Duration = Duration::from_millis(1);
+const STEP_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Recheck {
@@ -42,7 +42,7 @@ impl Node {
             self.recheck_member(id);
         }
         if rest > 0 || self.recheck.is_due {
-            self.cx.timers.set(Timer::Recheck, self.cx.now + PAUSE);
+            self.cx.timers.set(Timer::Recheck, self.cx.now + STEP_INTERVAL);
         } else {
             self.recheck = Recheck::default();
         }
