@@ -158,7 +158,8 @@ impl Prepared {
     }
 
     pub(crate) fn pattern(&self, mut budget: Budget) -> Result<Option<Pattern>, PatternError> {
-        if self.template.regexp.is_empty() {
+        // Only the expression of a template is used, and was checked when it was written.
+        if !self.is_template() || self.template.regexp.is_empty() {
             return Ok(None);
         }
         let regex = budget.compile(&self.template.regexp)?;
@@ -399,6 +400,14 @@ mod tests {
             service: Wanted { service: "${name.full}".into(), tags, ..Wanted::default() },
             ..Prepared::default()
         }
+    }
+
+    #[test]
+    fn only_a_template_has_its_expression_compiled() {
+        let mut query = template("", "a+", &[]);
+        assert!(query.pattern(Budget::STORED).unwrap().is_some());
+        query.template.kind.clear();
+        assert!(query.pattern(Budget::STORED).unwrap().is_none());
     }
 
     /// The expected texts match what Consul returns, as recorded in tests/consul/queries.txt.

@@ -14,7 +14,7 @@
 //! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
 //! - `amendments` finds the hosts whose credentials no longer match the ACLs.
 //! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
-//! - `request` has the requests and their answers.
+//! - `request` has the requests and their answers, and `request_size` the limits of their lists.
 //! - `members` has what gossip says about the servers, and why there may be no leader.
 
 mod access;
@@ -32,6 +32,7 @@ mod queries;
 mod quota;
 mod rates;
 mod request;
+mod request_size;
 #[cfg(test)]
 mod tests;
 mod waiting;

@@ -200,7 +200,8 @@ fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option
 /// unless they match `order`, because the CA or its settings may have changed in the meantime.
 fn made<'a>(request: &'a Manage, order: &Order) -> Option<&'a Made> {
     let Some(Proof::Made(made)) = &request.proof else { return None };
-    (made.order == *order).then_some(made)
+    // The ID for a new CA is drawn anew each time that the request arrives.
+    (made.order == Order { id: made.order.id.clone(), ..order.clone() }).then_some(made)
 }
 
 /// The operations that delete former CAs whose leaf certificates have all expired. `life` is the

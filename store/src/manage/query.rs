@@ -115,7 +115,16 @@ fn check(cx: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), D
     if access == Access::Read && cx.who.clone().unobserved().may_whole(Whole::Acl, Access::Write) {
         return Ok(());
     }
-    query.ruled_name().map_or(Ok(()), |name| cx.who.check(Kind::Query, name, access))
+    if let Some(name) = query.ruled_name() {
+        return cx.who.check(Kind::Query, name, access);
+    }
+    // Every agent's replica has the ID, so it is no secret from root on a client.
+    match query.session.parse().ok().and_then(|id| cx.state.sessions().get(id)) {
+        Some(session) if access == Access::Write && cx.acls.enforces_hosts() => {
+            cx.who.check(Kind::Session, &session.node, access)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Fails if the caller may not learn the ID of a query. No ACL rule protects a query without a

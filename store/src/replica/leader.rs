@@ -10,6 +10,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -42,6 +43,8 @@ const ENROLLED_SERVER_TICKS: u64 = 72 * 60 * UNKNOWN_SERVER_TICKS;
 /// ticks. Many clients retry exactly when the delay is over by their own clocks, and would wait for
 /// seconds after a refusal.
 const LOCK_DELAY_WAIT_TICKS: u64 = 20;
+/// A longer lock delay ends after this time, because no request can end it.
+const LONGEST_LOCK_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// Ticks without a new part after which an unfinished snapshot restore is dropped, because the
 /// agent that was uploading it must be gone.
 const ABANDONED_RESTORE_TICKS: u64 = 12_000;
@@ -214,7 +217,8 @@ impl Leader {
         let mut delays = BTreeMap::new();
         for (key, delay) in sessions.delays() {
             let name = (key.clone(), delay.since);
-            let end = now.saturating_add(ticks(u128::from(delay.length_ns)));
+            let length = Duration::from_nanos(delay.length_ns).min(LONGEST_LOCK_DELAY);
+            let end = now.saturating_add(ticks(length.as_nanos()));
             let end = self.delays.get(&name).copied().unwrap_or(end);
             delays.insert(name, end);
         }

@@ -152,8 +152,11 @@ impl<C> Server<C> {
         let Some(state) = self.state() else { return Ok(who) };
         let allowed = match &call.request {
             Request::Write(Command::Keys(ops)) => {
-                let excess = excess(&who, state, ops);
-                let refused = excess.map_or_else(|| refused(&who, ops), |excess| vec![excess]);
+                let mut refused = refused(&who, ops);
+                // Measuring the answer visits keys, which a refusal must not cost.
+                if refused.is_empty() {
+                    refused.extend(excess(&who, state, ops));
+                }
                 if !refused.is_empty() {
                     return Err(Response::Written(state.index(), Outcome::Refused(refused)));
                 }

@@ -5,7 +5,7 @@
 //! the write was carried out. A delayed earlier attempt cannot take effect afterwards, because it
 //! is accepted only in the term for which it was sent, and only until a later attempt arrives.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::{Attempt, Call, Client, Pending, Request, Response, Server, access::hide};
 use crate::{
@@ -26,6 +26,8 @@ pub(super) struct Attempts {
     /// The highest retry count ([`Attempt::doubts`]) seen for each write, by the ID of the sending
     /// agent and its sequence number for the write.
     latest: BTreeMap<(u64, u64), u32>,
+    /// The keys of `latest`, oldest first.
+    arrivals: VecDeque<(u64, u64)>,
 }
 
 impl Attempts {
@@ -39,9 +41,13 @@ impl Attempts {
         let latest = self.latest.get(&name).copied().unwrap_or(0);
         let counts = attempt.term == term && attempt.doubts >= latest;
         if counts && attempt.doubts > latest {
-            self.latest.insert(name, attempt.doubts);
-            if self.latest.len() > MAX_REPEATED_WRITES {
-                self.latest.pop_first();
+            if self.latest.insert(name, attempt.doubts).is_none() {
+                self.arrivals.push_back(name);
+            }
+            if self.latest.len() > MAX_REPEATED_WRITES
+                && let Some(oldest) = self.arrivals.pop_front()
+            {
+                self.latest.remove(&oldest);
             }
         }
         counts
@@ -114,11 +120,15 @@ impl<C> Server<C> {
     }
 
     /// Rebuilds the response to a write that was already applied. `None` if its result was not
-    /// kept, or the caller's token is gone.
+    /// kept, the caller's token is gone, or the write was another kind of request.
     fn answer_again(&self, call: &Call, sender: &Sender, answered: Answered) -> Option<Response> {
         let who = self.who(&call.caller).ok()?;
         let mut outcome = answered.outcome?;
-        if matches!(call.request, Request::Manage(_)) {
+        let was_managed = !answered.note.is_empty();
+        if was_managed != matches!(call.request, Request::Manage(_)) {
+            return None;
+        }
+        if was_managed {
             let then: Then = serde_json::from_str(&answered.note).ok()?;
             let state = self.state()?;
             let managed =
@@ -171,12 +181,15 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded() {
+    fn the_oldest_attempts_make_room_for_new_ones() {
         let mut attempts = Attempts::default();
-        for number in 0..=MAX_REPEATED_WRITES as u64 {
+        for number in (0..=MAX_REPEATED_WRITES as u64).rev() {
             let name = Name { number, ..Name::default() };
             assert!(attempts.accept(5, &Attempt { name, term: 5, doubts: 1, known: 0 }));
         }
         assert_eq!(attempts.latest.len(), MAX_REPEATED_WRITES);
+        assert!(
+            !attempts.accept(5, &Attempt { name: Name::default(), term: 5, doubts: 0, known: 0 })
+        );
     }
 }

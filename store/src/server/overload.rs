@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     Call, Client, LimitMode, Pending, Request, RequestLimits, Response, Server, Turn,
-    backlog::weight_of,
+    backlog::weight_of, request_size,
 };
 use crate::{
     access::Sender,
@@ -46,14 +46,18 @@ impl<C> Server<C> {
 
     /// Like [`Server::request`], for a request of any agent.
     pub fn request_from(&mut self, sender: Sender, mut call: Call, client: C) {
-        if !sender.is_server()
-            && let Request::Manage(request) = &mut call.request
-        {
-            // New IDs come from these bytes. If a client could choose them, its new record would
-            // replace an existing one.
-            request.random = Sha256::digest(request.random).into();
-        }
         let client = Client { handle: client, sender };
+        if !client.sender.is_server() {
+            if let Err(e) = request_size::check(&call.request) {
+                return self.reply(client, Response::Denied(e.to_string()));
+            }
+            if let Request::Manage(request) = &mut call.request {
+                // New IDs come from these bytes. If a client could choose or repeat them, its new
+                // record would collide with an existing one.
+                let salted = Sha256::new_with_prefix(self.random().to_le_bytes());
+                request.random = salted.chain_update(request.random).finalize().into();
+            }
+        }
         let now = self.uptime();
         if self.rates.exceeds(now, &call) {
             self.above_limits += 1;

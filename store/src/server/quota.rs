@@ -49,14 +49,16 @@ impl Quotas {
                     Quota { what: "KV keys", setting: "kv_max_total_size", limit: self.kv_bytes };
                 quota.check(state.keys().quota_bytes(), growth)
             }
-            // If the session exists, this is a retry after a lost reply, and needs no more room.
-            Command::CreateSession(new) if state.sessions().get(new.id).is_none() => {
+            Command::CreateSession(new) => {
+                // A retry after a lost reply replaces the session, and needs no more room.
+                let old = state.sessions().get(new.id).map_or(0, |old| old.quota_bytes(&new.id));
+                let growth = new.quota_bytes(&new.id).saturating_sub(old);
                 let quota = Quota {
                     what: "sessions",
                     setting: "session_max_total_size",
                     limit: self.session_bytes,
                 };
-                quota.check(state.sessions().quota_bytes(), new.quota_bytes(&new.id))
+                quota.check(state.sessions().quota_bytes(), growth)
             }
             _ => Ok(()),
         }

@@ -1,6 +1,7 @@
 //! Tests of how a `Server` handles requests: retried writes, lock delays and changes of leader.
 
 mod batches;
+mod dishonest;
 mod initial;
 mod jobs;
 mod records;

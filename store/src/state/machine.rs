@@ -391,7 +391,8 @@ impl State {
         };
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
         if let Some((name, note)) = write_id {
-            self.named.add(self.index, name, note, &outcome);
+            // The note says what a retry may see, so only the leader's counts. Clients can send any.
+            self.named.add(self.index, name, if is_own { note } else { String::new() }, &outcome);
         }
         outcome
     }

@@ -87,7 +87,7 @@ pub struct Answered {
     /// The result of the write. `None` if it was too large to keep.
     pub outcome: Option<Outcome>,
     /// The free text that was passed to [`Name::to_op`]. For a management request, it says how the
-    /// leader builds the response to a retry.
+    /// leader builds the response to a retry. It is empty for a write of KV keys.
     pub note: String,
 }
 
@@ -229,8 +229,7 @@ mod tests {
         let first = name(u64::MAX, 7, 7);
         let (outcome, _) = state.apply(2, put("1", Some(first)));
         state.apply(3, put("2", Some(name(5, 7, 7))));
-        let note = "a/note".to_owned();
-        let answered = Answered { index: 2, outcome: Some(outcome), note };
+        let answered = Answered { index: 2, outcome: Some(outcome), note: String::new() };
         assert_eq!(state.named().find(first, 0), WriteStatus::Done(answered));
         assert_eq!(state.named().find(name(5, 8, 7), 0), WriteStatus::Not);
         state.apply(4, put("3", Some(name(u64::MAX, 8, 8))));

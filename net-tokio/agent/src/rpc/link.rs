@@ -38,6 +38,9 @@ pub(crate) const FRAME_BYTES: usize = 1 << 20;
 const CONTINUATION_BIT: u32 = 1 << 31;
 /// Maximum size of a message. Snapshots are the largest ones.
 pub(crate) const MAX_BYTES: usize = 1 << 30;
+/// Maximum size of a message from an agent that is no server of this datacenter. The largest HTTP
+/// body fits. It applies only under enforcement, because version 0.3.0 forwards whole snapshots.
+pub(crate) const MAX_CLIENT_BYTES: usize = 64 << 20;
 /// Time until a connection to a host that does not answer at all is closed.
 pub(crate) const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(8);
 /// A shorter [`DEAD_PEER_TIMEOUT`] within a datacenter. Giving up early pays there, because the

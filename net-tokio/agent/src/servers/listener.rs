@@ -306,8 +306,11 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
         let encode = |(number, response)| encode_response(number, &response);
         wr.send_all(waiting.recv().await, &mut waiting, encode).await
     });
+    let is_client = peer.certified == Certified::Client;
     let result = loop {
-        let message = match rd.receive().await {
+        let is_confined = is_client && port.store.enforces_hosts();
+        let limit = if is_confined { link::MAX_CLIENT_BYTES } else { link::MAX_BYTES };
+        let message = match rd.receive_up_to(limit).await {
             Ok(bytes) => decode_message(&bytes),
             Err(e) => break Err(e),
         };
@@ -321,7 +324,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
         }
         match message {
             Received::Host(proof) => peer.host = Some(proof),
-            Received::Packet(_) if peer.certified == Certified::Client => {
+            Received::Packet(_) if is_client => {
                 break Err(invalid("it acts as a server, but has the certificate of a client"));
             }
             Received::Packet(packet) => {

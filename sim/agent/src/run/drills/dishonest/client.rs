@@ -143,6 +143,14 @@ pub(super) async fn try_everything(known: Knowledge, secrets: Vec<String>) -> io
             }
         }
     }
+    let mut connection = connect(&known, known.leader, true).await?;
+    let log_end = connection.ask(&[Request::Store(server::Request::LogEnd.into())]).await?;
+    let [Response::Store(server::Response::LogEnd(end))] = &log_end[..] else {
+        return Err(io::Error::other("the leader does not tell its term"));
+    };
+    for request in requests::false_retries(&known, &mut source, end.term) {
+        gains.examine(&known, &secrets, &connection.ask(&[request]).await?[0]);
+    }
     let packet = (0..100).find_map(|_| source.value::<Packet>()).expect("a Raft packet");
     let mut connection = connect(&known, follower, true).await?;
     connection.queue_packet(&packet).await?;

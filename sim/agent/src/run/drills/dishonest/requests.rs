@@ -22,7 +22,7 @@ use store::{
     },
     pairs::Sighting,
     server::{self, Call},
-    state::{Command, Session, external::Change},
+    state::{Attempt, Command, Name, Session, external::Change},
 };
 
 use super::{
@@ -119,6 +119,16 @@ fn aimed(known: &Knowledge, source: &mut Arbitrary) -> Vec<server::Request> {
         server::Request::Write(Command::CreateSession(Box::new(session))),
         server::Request::Write(Command::End { sessions: Vec::new(), delays }),
     ];
+    for method in ["PUT", "DELETE"] {
+        let body = json!({"Session": known.session.to_string(), "Service": {"Service": "web"}});
+        all.push(server::Request::Manage(Box::new(Manage {
+            method: method.into(),
+            path: "/v1/query/{}".into(),
+            item: known.query.clone(),
+            body: body.to_string().into_bytes(),
+            ..Manage::default()
+        })));
+    }
     for change in catalog_changes() {
         all.push(server::Request::Write(Command::Keys(vec![change.to_op()])));
         all.push(operation(ops::WriteExternal { change }));
@@ -208,6 +218,24 @@ pub(super) fn all(known: &Knowledge, source: &mut Arbitrary, is_for_leader: bool
         all.extend(
             kinds(known, Call { request, caller, attempt: None }).nth(usize::from(is_forwarded)),
         );
+    }
+    all
+}
+
+/// Pairs of a write and a pretended retry of it, which is another request. The write carries each
+/// kind of note by which the leader would rebuild its answer.
+pub(super) fn false_retries(known: &Knowledge, source: &mut Arbitrary, term: u64) -> Vec<Request> {
+    let writer = source.random.bits();
+    let mut all = Vec::new();
+    for (number, kind) in (1..).zip(["Show", "ShowOwn", "ShowFirst"]) {
+        let name = Name { writer, number, open: 1 };
+        let note = json!({kind: format!("acl/token/{}", known.accessor)}).to_string();
+        let write = server::Request::Write(Command::Keys(vec![name.to_op(&note)]));
+        let retry = operation(ops::WriteConfigEntry { entry: Vec::new(), cas: None });
+        for (doubts, request) in (0..).zip([write, retry]) {
+            let attempt = Some(Attempt { name, term, doubts, known: 0 });
+            all.push(Request::Store(Call { request, caller: Caller::Anybody, attempt }));
+        }
     }
     all
 }

@@ -31,6 +31,8 @@ pub(super) struct Knowledge {
     pub(super) accessor: String,
     /// The ID of another node's session.
     pub(super) session: NodeId,
+    /// The ID of a prepared query without a name, which is bound to that session.
+    pub(super) query: String,
     /// The index at which the lock delay has begun.
     pub(super) delayed_since: u64,
 }
@@ -75,6 +77,8 @@ pub(super) fn prepare(w: &mut World, host: usize) -> Checked<Knowledge> {
     w.put(0, "config", json!({"Kind": "service-defaults", "Name": FOREIGN_SERVICE}))?;
     w.get(0, "agent/connect/ca/leaf/web")?;
     let session = id(&w.put(0, "session/create", json!({}))?["ID"])?;
+    let query = json!({"Session": session.to_string(), "Service": {"Service": FOREIGN_SERVICE}});
+    let query = text(&w.request(host, "POST /v1/query", &query)?["ID"])?;
     let ended = id(&w.put(0, "session/create", json!({"LockDelay": "60s"}))?["ID"])?;
     w.put(0, &format!("kv/{DELAYED_KEY}?acquire={ended}"), Value::Null)?;
     w.put(0, &format!("session/destroy/{ended}"), Value::Null)?;
@@ -93,6 +97,7 @@ pub(super) fn prepare(w: &mut World, host: usize) -> Checked<Knowledge> {
         leader: leader(w)?,
         accessor: text(&w.get(0, "acl/token/self")?["AccessorID"])?,
         session,
+        query,
         delayed_since: released.ok_or("the key has no index")?,
     })
 }
