@@ -17,6 +17,9 @@ use tracing::warn;
 const CAPACITY: usize = 4096;
 /// How long [`Queue::flush`] waits for the queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The thread's pause when the queue runs empty. Without it, each line of a burst, such as those
+/// about the members of a large cluster, would have to wake the thread.
+const BURST_PAUSE: Duration = Duration::from_millis(1);
 
 /// Lines that wait to be written. Clones share the queue.
 #[derive(Clone, Debug)]
@@ -67,7 +70,11 @@ impl Queue {
 }
 
 fn run(jobs: &Receiver<Job>, lost: &AtomicU64, mut write: impl FnMut(&[u8])) {
-    while let Ok(job) = jobs.recv() {
+    let wait = |_| {
+        thread::sleep(BURST_PAUSE);
+        jobs.recv()
+    };
+    while let Ok(job) = jobs.try_recv().or_else(wait) {
         match job {
             Job::Write(text) => write(&text),
             Job::Confirm(done) => _ = done.send(()),

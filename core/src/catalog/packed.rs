@@ -28,10 +28,15 @@ pub(super) struct Templates {
     /// Number of templates after the last removal of unused ones. The next removal runs when the
     /// number has doubled.
     used: usize,
+    /// For credentials and grants, whose keys and signatures resemble nothing else.
+    empty: Template,
 }
 
 impl Templates {
     fn of(&mut self, record: RecordRef<'_>) -> Template {
+        if record.kind.is_permit() {
+            return Arc::clone(&self.empty);
+        }
         if self.all.len() > 2 * self.used {
             self.all.retain(|_, template| Arc::strong_count(template) > 1);
             self.used = self.all.len();
@@ -129,7 +134,11 @@ impl PackedRecords {
             }
             write_number(record.kind.0.into(), &mut bytes);
             write_number(record.id.len(), &mut bytes);
-            delta::encode(&window, template.len(), &mut bytes);
+            if template.is_empty() {
+                delta::encode_literally(&window, &mut bytes);
+            } else {
+                delta::encode(&window, template.len(), &mut bytes);
+            }
             template
         };
         let templates = records.iter().map(pack).collect();
@@ -148,7 +157,7 @@ impl PackedRecords {
 
     /// Decodes all records.
     pub fn unpack(&self) -> UnpackedRecords {
-        let mut text = Vec::with_capacity(self.0.text_bytes);
+        let mut text = Vec::with_capacity(self.0.text_bytes + delta::BLOCK);
         let mut rest = &self.0.bytes[..];
         let mut deltas = Vec::with_capacity(self.len());
         let unpack = |template: &Template| {

@@ -148,9 +148,18 @@ pub fn voucher(owner: NodeId, top: Top, all: &[Entry], signature: &Entry) -> Opt
 /// Copies the bits of a signature between bytes that hold different numbers of them.
 fn regroup<const N: usize>(from: &[u8], from_bits: usize, to_bits: usize) -> [u8; N] {
     let mut to = [0; N];
-    for at in 0..SIGNATURE_BITS {
-        let bit = (from[at / from_bits] >> (at % from_bits)) & 1;
-        to[at / to_bits] |= bit << (at % to_bits);
+    let mut from = from.iter();
+    let mut waiting = 0_u32;
+    let mut bits = 0;
+    for byte in &mut to {
+        while bits < to_bits {
+            let next = u32::from(from.next().copied().unwrap_or(0));
+            waiting |= (next % (1 << from_bits)) << bits;
+            bits += from_bits;
+        }
+        *byte = (waiting % (1 << to_bits)) as u8;
+        waiting >>= to_bits;
+        bits -= to_bits;
     }
     to
 }

@@ -15,7 +15,10 @@ use core::{
     time::Duration,
 };
 
-use super::{connection::Stream, random::Random, spread::Topic, timers::Timers, window::EventKey};
+use super::{
+    connection::Stream, head_start::HeadStart, random::Random, spread::Topic, timers::Timers,
+    window::EventKey,
+};
 use crate::{
     cluster::ClusterStamp,
     config::Config,
@@ -179,6 +182,8 @@ pub(crate) struct Context {
     pub(super) streams_opened: u64,
     /// While a join receives a long member list: the deadline for its next part.
     pub(super) list_expected_until: Instant,
+    /// Set while this node waits for the member list from one server.
+    pub(crate) head_start: Option<HeadStart>,
     /// Set if a join was refused because a live member already has this node's ID: the address of
     /// that member.
     pub(super) id_holder: Option<SocketAddr>,
@@ -227,6 +232,7 @@ impl Context {
             streams: BTreeMap::new(),
             streams_opened: 0,
             list_expected_until: Instant::ZERO,
+            head_start: None,
             id_holder: None,
             tokens: 0,
             unsaved: None,
@@ -250,7 +256,7 @@ impl Context {
     /// meanwhile: one of member lists would fetch the rest twice, and one of catalogs would miss
     /// the services of the remaining members.
     pub(crate) fn has_partial_list(&self) -> bool {
-        self.now < self.list_expected_until
+        self.now < self.list_expected_until || self.head_start.is_some()
     }
 
     pub(crate) const fn count(&mut self, c: Counter) {

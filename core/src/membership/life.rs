@@ -10,6 +10,7 @@ use core::{net::SocketAddr, time::Duration};
 
 use super::{
     context::{Action, Context, LocalState, Origin, Reason},
+    head_start::{self, HeadStart},
     members::{Member, Members, differs},
     timers::Timer,
 };
@@ -36,9 +37,6 @@ const SAVED_SERVERS: usize = 3;
 const REJOIN_PARALLEL: usize = 3;
 /// Time between two attempts to reach saved peers. It doubles from the first value to the second.
 const REJOIN_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(2));
-/// How long a restarted node in a large enforcing cluster waits for a server, before it also
-/// contacts other saved peers.
-const SERVER_HEAD_START: Duration = Duration::from_millis(500);
 /// Maximum time between two checks for failed or left members that are due to be reaped.
 const REAP_EVERY: Duration = Duration::from_secs(30);
 /// Number of members that are asked to confirm a leave, and number of confirmations to wait for.
@@ -87,7 +85,8 @@ impl Life {
             && let Some(server) = self.peers.iter().find(|p| p.role.is_server())
         {
             cx.act(Action::Contact(server.addr));
-            cx.timers.set(Timer::Rejoin, cx.now + SERVER_HEAD_START);
+            cx.head_start = Some(HeadStart::new(server.addr));
+            cx.timers.set(Timer::Rejoin, cx.now + head_start::POLL_INTERVAL);
             return;
         }
         self.on_rejoin_timer(cx, members);
@@ -98,6 +97,9 @@ impl Life {
     /// Contacts peers of an earlier run: several at once until a live member is found, then one at
     /// a time. They may be on the other side of a partition that began before the restart.
     pub(crate) fn on_rejoin_timer(&mut self, cx: &mut Context, members: &Members) {
+        if cx.poll_head_start() {
+            return cx.timers.set(Timer::Rejoin, cx.now + head_start::POLL_INTERVAL);
+        }
         let alone = members.live_ids().is_empty();
         let mut unknown: BTreeSet<SocketAddr> = self.peers.iter().map(|p| p.addr).collect();
         for m in members.iter() {
@@ -383,9 +385,14 @@ fn is_same_peer(a: &Record, b: &Record) -> bool {
 
 /// Whether the saved peers include a server, and have their current credentials.
 fn are_saved_peers_current(cx: &Context, members: &Members) -> bool {
-    let current = |id| Some(members.claim(id)?.proof()?.identity());
+    let is_current = |peer: &Arc<Record>| {
+        members.claim(peer.id).is_some_and(|claim| {
+            claim.version() == peer.version
+                || claim.proof().map(|proof| proof.identity()) == signer_of(peer)
+        })
+    };
     let peers = &cx.durable.peers;
-    peers.iter().any(|p| p.role.is_server()) && peers.iter().all(|p| signer_of(p) == current(p.id))
+    peers.iter().any(|p| p.role.is_server()) && peers.iter().all(is_current)
 }
 
 /// Applies an operator's statement about a member, such as a force-leave. The member is sent the

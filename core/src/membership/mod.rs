@@ -31,6 +31,7 @@ mod coordinates;
 mod detect;
 mod events;
 mod exchange;
+mod head_start;
 mod inputs;
 mod keyrings;
 mod life;

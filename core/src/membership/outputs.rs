@@ -3,7 +3,7 @@
 
 use alloc::vec::Vec;
 
-use super::{Node, context::Outgoing, sharing, spread::Topic};
+use super::{Node, context::Outgoing, detect::REPEATED, sharing, spread::Topic};
 use crate::{
     config::Limits,
     durable::Persist,
@@ -13,7 +13,7 @@ use crate::{
     stats::Counter,
     stream::{StreamAction, Transmit},
     time::Instant,
-    wire::{self, Message},
+    wire::{self, Brief, Message, Packed},
 };
 
 impl Node {
@@ -54,15 +54,23 @@ impl Node {
                 let mark = wire::Mark::new(cookie, target);
                 let ping = wire::Ping { cookie, from, target: mark, root: self.digest() };
                 wire::append_message(&Message::Ping(ping), buf);
+                let is_brief = cx.enforced().is_some() && cookie & REPEATED != 0;
+                let append = |claim: &Packed, buf: &mut Vec<u8>| {
+                    if is_brief {
+                        Brief::of(claim).append(buf);
+                    } else {
+                        buf.extend_from_slice(claim.message());
+                    }
+                };
                 if let Some(m) = members.get(target).filter(|m| m.state() != State::Alive)
                     && buf.len() + m.claim.message().len() <= cx.datagram_room()
                 {
-                    buf.extend_from_slice(m.claim.message());
-                    let own = members.my_claim().message();
-                    if !m.is_live() && buf.len() + own.len() <= cx.datagram_room() {
+                    append(&m.claim, buf);
+                    let own = members.my_claim();
+                    if !m.is_live() && buf.len() + own.message().len() <= cx.datagram_room() {
                         // After a partition, the target may list this node as failed, too, so add
                         // this node's own record and state.
-                        buf.extend_from_slice(own);
+                        append(own, buf);
                     }
                 }
                 self.piggyback(target, buf);

@@ -6,7 +6,7 @@
 
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use sha2::{Digest, Sha512_256};
 
 use super::{Message, MessageError, StreamCipher, frame, strict};
 use crate::{
@@ -67,5 +67,5 @@ impl Seal {
 fn hash(note: &BoundedBytes<{ Seal::MAX_NOTE }>, message: &Message) -> [u8; 32] {
     let mut bytes = strict::to_vec(&(note, message.tag()));
     message.encode_body(&mut bytes);
-    Sha256::digest(bytes).into()
+    Sha512_256::digest(bytes).into()
 }

@@ -314,17 +314,49 @@ impl<'a> ServiceRef<'a> {
     /// Decodes a service record without copying its strings. It accepts the same inputs as
     /// [`ServiceRecord::decode`].
     pub(crate) fn decode(body: &'a [u8]) -> Option<Self> {
-        type Texts<'t> = Vec<(&'t str, &'t str)>;
-        type Others<'t> = (u16, Vec<(&'t str, &'t str, u16)>, Texts<'t>, Weights, bool);
-        let ((name, _), rest): ((_, Vec<&str>), _) = postcard::take_from_bytes(body).ok()?;
-        let (address, _, extra): (_, Others<'_>, Texts<'_>) = postcard::from_bytes(rest).ok()?;
+        let rest = &mut &*body;
+        let name = take(rest)?;
+        let _tags = skip_list(rest, skip_text)?;
         let head = &body[..body.len() - rest.len()];
-        Some(Self { name, head, address, with_extra: (!extra.is_empty()).then_some(body) })
+        let (address, _port): (_, u16) = take(rest)?;
+        let _tagged_addresses = skip_list(rest, |rest| {
+            skip_pair(rest)?;
+            take::<u16>(rest).map(drop)
+        })?;
+        let _meta = skip_list(rest, skip_pair)?;
+        take::<(Weights, bool)>(rest)?;
+        let extra = skip_list(rest, skip_pair)?;
+        Some(Self { name, head, address, with_extra: (extra > 0).then_some(body) })
     }
 
     pub(crate) fn offers(&self) -> Option<String> {
         ServiceRecord::decode(self.with_extra?)?.offers()
     }
+}
+
+/// Decodes a value from the front of `rest`.
+fn take<'a, T: Deserialize<'a>>(rest: &mut &'a [u8]) -> Option<T> {
+    let (value, after) = postcard::take_from_bytes(rest).ok()?;
+    *rest = after;
+    Some(value)
+}
+
+/// Skips a valid string. The check for ASCII is several times faster than that for UTF-8.
+fn skip_text(rest: &mut &[u8]) -> Option<()> {
+    let text: &[u8] = take(rest)?;
+    (text.is_ascii() || str::from_utf8(text).is_ok()).then_some(())
+}
+
+fn skip_pair(rest: &mut &[u8]) -> Option<()> {
+    skip_text(rest)?;
+    skip_text(rest)
+}
+
+/// Skips a list without allocating it, and returns its length.
+fn skip_list(rest: &mut &[u8], skip: fn(&mut &[u8]) -> Option<()>) -> Option<usize> {
+    let len = take(rest)?;
+    (0..len).try_for_each(|_| skip(rest))?;
+    Some(len)
 }
 
 /// The fields of a [`CheckRecord`] that the catalog's lookup tables need, decoded without copying.
@@ -452,6 +484,32 @@ mod tests {
         let again = ServiceRecord::decode(&read.encode().unwrap()).unwrap();
         assert_eq!((again.port, again.more), (81, vec![7, 8, 9]));
         assert_eq!(ServiceRecord::decode(&web.encode().unwrap()), Some(web));
+    }
+
+    #[test]
+    fn a_borrowed_service_is_read_like_a_whole_one_even_if_damaged() {
+        let tagged = TaggedAddress { name: "wan".into(), address: "::1".into(), port: 443 };
+        let web = ServiceRecord {
+            name: "web".into(),
+            tags: vec!["a".into(), "é".into()],
+            address: "::2".into(),
+            tagged_addresses: vec![tagged],
+            meta: vec![("k".into(), "v".into())],
+            extra: vec![("x".into(), "y".into())],
+            ..ServiceRecord::default()
+        };
+        let body = web.encode().unwrap();
+        for at in 0..body.len() {
+            for byte in 0..=u8::MAX {
+                let mut body = body.to_vec();
+                body[at] = byte;
+                let whole = ServiceRecord::decode(&body);
+                assert_eq!(
+                    ServiceRef::decode(&body).map(|s| (s.name, s.address, s.with_extra.is_none())),
+                    whole.as_ref().map(|s| (&*s.name, &*s.address, s.extra.is_empty()))
+                );
+            }
+        }
     }
 
     #[test]

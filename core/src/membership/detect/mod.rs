@@ -37,7 +37,7 @@ use crate::{
     time::Instant,
     wire::{Ack, Heartbeat, Mark, Message, NotMe, Ping, PlacedAck, Sender},
 };
-pub(crate) use probe::Answered;
+pub(crate) use probe::{Answered, REPEATED};
 
 /// After a pause this long, a node is probably suspected and has little time to refute that. It
 /// says that it is alive before it reads what has arrived in the meantime.

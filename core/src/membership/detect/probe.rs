@@ -28,7 +28,7 @@ use crate::{
 
 /// This bit of a cookie marks a repeated ping. It tells an ack to the first ping from one to a
 /// repeat, whose round trip would be ambiguous (Karn and Partridge 1987).
-const REPEATED: Cookie = 1;
+pub(crate) const REPEATED: Cookie = 1;
 /// Maximum number of probes that run at the same time.
 const MAX_PROBES: usize = 1024;
 /// The timeout in another member's request for an indirect probe is clamped to this range, in

@@ -20,6 +20,7 @@ use super::{
     budget::ComparisonBudget,
     connection::{Owner, Stream},
     context::{Action, Context, Origin, Reason},
+    head_start,
     members::{Members, common_version},
     sharing::STALL,
     timers::Timer,
@@ -131,6 +132,11 @@ impl Exchange {
         to: SocketAddr,
         join: Option<JoinId>,
     ) {
+        if let Some(join) = join
+            && cx.head_start.is_some()
+        {
+            return cx.timers.set(Timer::Join(join), cx.now + head_start::POLL_INTERVAL);
+        }
         let alone = members.live_ids().is_empty();
         self.storm.has_list &= !alone;
         let full = alone || cx.config.tuning.digest_quiet.is_zero();
@@ -344,6 +350,7 @@ impl Exchange {
         let addr = stream.remote;
         let complete = result.is_ok();
         let Some(s) = self.sessions.remove(&id) else { return complete };
+        cx.head_start.take_if(|start| start.server == addr);
         if let Kind::ReferredTo(to) = s.kind {
             self.open(cx, to, Session { kind: Kind::Referred, ..s });
             return false;

@@ -103,6 +103,8 @@ pub(crate) struct Members {
 
 /// Maximum number of entries in `Members::pairs`, the cache for sharing equal tags and metadata.
 const MAX_SHARED_PAIRS: usize = 4096;
+/// A cluster with more live members than this is large: changes and failures are always under way.
+const LARGE_CLUSTER: usize = 1000;
 /// Acks can carry a coordinate from this protocol version on.
 const PLACED_ACKS: u8 = 2;
 
@@ -265,6 +267,11 @@ impl Members {
     /// Number of live members, this node included.
     pub(crate) fn live_count(&self) -> usize {
         self.live.len() + 1
+    }
+
+    /// Whether the cluster has more than [`LARGE_CLUSTER`] live members.
+    pub(crate) fn is_large(&self) -> bool {
+        self.live_count() > LARGE_CLUSTER
     }
 
     pub(crate) const fn failed_count(&self) -> usize {

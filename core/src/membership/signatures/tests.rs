@@ -152,6 +152,65 @@ fn a_client_speaks_only_for_itself() {
     }
 }
 
+/// Restarts host 1 with as many saved peers as in a large cluster, while the server is paused.
+fn restarted_in_large_cluster() -> World {
+    let mut w = cluster_of(|i| encrypted(i, 1), true);
+    let mut durable = w.hosts[1].node.cx.durable.clone();
+    let mut peers = durable.peers.to_vec();
+    peers.resize(128, about(&w, 2, Statement::Alive).record);
+    durable.peers = Arc::new(BoundedVec::truncated(peers));
+    w.kill(1);
+    w.pause(0);
+    w.hosts[1].node = Node::new(Config { durable, ..encrypted(1, 1) }, [9; 32], w.now).unwrap();
+    w.hosts[1].node.set_signer(w.now, Some(signer(1))).unwrap();
+    w.hosts[1].process = Process::Running;
+    enforce(&mut w, 1, true);
+    w
+}
+
+#[test]
+fn a_silent_server_delays_the_joins_of_a_restarted_node_only_briefly() {
+    let mut w = restarted_in_large_cluster();
+    let join = w.begin_join(1, 2);
+    w.run(ms(400));
+    assert_eq!(w.join_result(1, join), None);
+    w.run(ms(200));
+    assert!(matches!(w.join_result(1, join), Some(Ok(_))));
+}
+
+#[test]
+fn a_restarted_node_gets_the_list_only_from_a_server_that_has_begun_to_answer() {
+    let mut w = restarted_in_large_cluster();
+    let join = w.begin_join(1, 2);
+    // The server sends the header of its stream, and then takes long for the list.
+    w.pause(1);
+    w.resume(0);
+    w.pause(0);
+    w.resume(1);
+    w.run(secs(3));
+    let streams = &w.hosts[1].node.cx.streams;
+    assert_eq!(streams.values().filter(|s| s.owner == Owner::Exchange).count(), 1);
+    assert_eq!(w.join_result(1, join), None);
+    w.resume(0);
+    w.run(ms(100));
+    assert!(matches!(w.join_result(1, join), Some(Ok(0 | 1))));
+    assert_eq!(w.alive(1), 3);
+}
+
+#[test]
+fn a_failure_spreads_without_the_signed_record() {
+    let mut w = enforcing();
+    w.kill(3);
+    w.run(secs(1));
+    assert!((0..3).all(|at| w.state(at, 3) == Some(State::Failed)));
+    let node = &mut w.hosts[1].node;
+    let failed = Arc::clone(node.members.claim(id(3)).unwrap());
+    node.spread.push(&mut node.cx, id(3), Arc::clone(failed.message()));
+    let mut bytes = Vec::new();
+    node.spread.fill(&node.cx, &node.members, id(2), &mut bytes);
+    assert_eq!(Brief::decode(&bytes[3..]), Ok(Brief::of(&failed)));
+}
+
 #[test]
 fn a_brief_claim_needs_the_signed_record_and_fetches_it() {
     let mut w = enforcing();

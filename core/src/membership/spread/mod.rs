@@ -18,7 +18,9 @@ use super::{
     timers::Timer,
     window::EventKey,
 };
-use crate::{identity::NodeId, stats::Counter, user::EVENT_QUEUE, wire::Brief};
+use crate::{
+    identity::NodeId, record::State, stats::Counter, time::Instant, user::EVENT_QUEUE, wire::Brief,
+};
 
 /// The first repeats of a new update follow after the gossip interval divided by this number,
 /// because one round leaves some members without the update.
@@ -45,6 +47,7 @@ pub(crate) struct Spread {
     events: Queue<EventKey>,
     /// Number of extra gossip rounds that new updates have triggered since the last regular round.
     immediate_rounds: u32,
+    last_round: Instant,
 }
 
 /// How often an update is sent in a cluster of `n` members: `mult * ceil(log10(n + 1))`.
@@ -140,12 +143,13 @@ impl Spread {
     ) {
         let limit = self.limit(cx, members);
         let room = cx.datagram_room().saturating_sub(datagram.len());
-        // After two rounds nearly every member has the record, so its signatures are not repeated.
+        // A signed record is left out if nearly every member has it already.
         let may_shorten = self.topic == Topic::Membership && cx.enforced().is_some();
         self.members.fill_with(Some(to), room, limit, datagram, |id, sent, message, out| {
             if may_shorten
-                && sent >= two_rounds(cx)
                 && let Some(claim) = members.claim(id)
+                && (sent >= one_round(cx)
+                    || matches!(claim.state(), State::Suspect | State::Failed))
                 && **claim.message() == *message
             {
                 Brief::of(claim).append(out);
@@ -184,11 +188,24 @@ impl Spread {
         if self.members.len() + self.events.len() == 0 {
             return;
         }
+        let due = self.last_round + cx.config.tuning.gossip_interval;
+        if now < due && self.waits_for_news(cx, members) {
+            return cx.timers.set(Timer::Gossip(self.topic), due);
+        }
         self.round(cx, members);
         if let Some(id) = failed {
             self.gossip_to(cx, members, id);
         }
         cx.timers.set(Timer::Gossip(self.topic), cx.now + self.next_round(cx));
+    }
+
+    /// Whether only repeats are queued, which can share the datagrams of the next update. A large
+    /// catalog changes many times a second, so that halves the number of datagrams. Unless packets
+    /// are lost, the first round has reached every member along the ring.
+    fn waits_for_news(&self, cx: &Context, members: &Members) -> bool {
+        self.topic == Topic::Catalog
+            && members.is_large()
+            && self.members.least_sent() >= Some(one_round(cx))
     }
 
     /// Runs an extra gossip round now if there are new updates, unless `Tuning::immediate_rounds`
@@ -204,6 +221,7 @@ impl Spread {
 
     fn round(&mut self, cx: &mut Context, members: &Members) {
         let sent = self.members.least_sent().into_iter().chain(self.events.least_sent()).min();
+        self.last_round = cx.now;
         self.members.has_news = false;
         self.events.has_news = false;
         for id in targets(cx, members, sent.unwrap_or(0)) {
@@ -218,8 +236,12 @@ impl Spread {
     }
 }
 
+fn one_round(cx: &Context) -> u32 {
+    u32::try_from(cx.config.tuning.gossip_fanout).unwrap_or(u32::MAX)
+}
+
 fn two_rounds(cx: &Context) -> u32 {
-    u32::try_from(2 * cx.config.tuning.gossip_fanout).unwrap_or(u32::MAX)
+    one_round(cx).saturating_mul(2)
 }
 
 /// Chooses the targets of a gossip round. `sent` is how often the least-sent update has been sent.

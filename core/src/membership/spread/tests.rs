@@ -98,3 +98,26 @@ fn an_update_that_comes_back_is_sent_less_often_unless_that_is_turned_off() {
     assert_eq!(times_sent(false), 20);
     assert!(times_sent(true) < 20);
 }
+
+#[test]
+fn the_repeats_of_a_large_catalog_wait_for_the_next_change() {
+    let mut w = World::joined(2);
+    for n in 0..1000 {
+        let name = Name::new(format!("other{n}")).unwrap();
+        let record = Record { id: other_id(n), name, addr: addr(9), ..Record::clone(&w.own(1)) };
+        let claim = Claim { record: record.into(), statement: Statement::Alive };
+        w.learn(0, claim, Origin::Stream { spread: false });
+    }
+    w.pause(1);
+    w.sent.clear();
+    let sent = |w: &World| w.sent.iter().filter(|(.., what)| *what == "Records").count();
+    for (name, total) in [("first", 3), ("second", 9)] {
+        let entry = (catalog::RecordKey::service(name).unwrap(), catalog::Body::new(vec![1]).ok());
+        w.command(0, Command::SetShared { entries: vec![entry] }).unwrap();
+        assert_eq!(sent(&w), total);
+        w.run(ms(150));
+        assert_eq!(sent(&w), total);
+    }
+    w.run(ms(50));
+    assert_eq!(sent(&w), 12, "without a further change, the repeats go alone");
+}

@@ -60,10 +60,9 @@ const REMEMBER_AFTER: Duration = Duration::from_secs(10);
 /// For this long after its start, an agent that reaches no member assumes that its own network is
 /// not up yet, and does not conclude that the others are down.
 const NETWORK_START_TIME: Duration = Duration::from_secs(30);
-/// After a failure, all agents ping the Raft voters to check their own connectivity. With more
-/// members than this, they spread those pings over [`SPREAD_PER_MEMBER`] times the cluster size,
-/// so that a voter gets about 5,000 a second.
-const LARGE_CLUSTER: usize = 1000;
+/// After a failure, all agents ping the Raft voters to check their own connectivity. In a large
+/// cluster, they spread those pings over this time per member, so that a voter gets about 5,000 a
+/// second.
 const SPREAD_PER_MEMBER: Duration = Duration::from_micros(200);
 
 /// Whether lookups may return a member's service instances, given that its failure may be a fault
@@ -399,7 +398,7 @@ impl Trust {
     }
 
     fn begin_roll_call(&mut self, cx: &mut Context, members: &Members) {
-        if self.turn.is_none() && members.live_count() > LARGE_CLUSTER {
+        if self.turn.is_none() && members.is_large() {
             let count = u32::try_from(members.live_count()).unwrap_or(u32::MAX);
             self.turn = Some(cx.now + cx.rng.part_of(SPREAD_PER_MEMBER * count));
         }
@@ -407,9 +406,12 @@ impl Trust {
         let mut voters = None;
         if self.turn.is_none() {
             voters = Some(&self.voters[..]);
-            // If the network is back, this ping makes a failed member refute its failure.
+            // If the network is back, this ping makes a failed member refute its failure. In a
+            // large cluster, thousands of agents share that work, unless this one is cut off.
+            let has_company = members.is_large() && self.doubt_since.is_none();
+            let count = if has_company { 1 } else { SAMPLE };
             let failed: Vec<NodeId> = self.unconfirmed.keys().copied().collect();
-            for id in cx.rng.pick(&failed, SAMPLE, |_| true) {
+            for id in cx.rng.pick(&failed, count, |_| true) {
                 cx.act(Action::Probe(id, Reason::Contact));
             }
         }

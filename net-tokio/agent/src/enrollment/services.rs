@@ -99,20 +99,22 @@ impl ServiceGuard {
         let follow = async move {
             let mut changes = self.handle.local().changes();
             let mut tokens = self.handle.store().host.service_tokens.subscribe();
+            let mut acls = self.handle.access().updates();
             let mut names = self.handle.local().registry().guarded_names();
             loop {
+                let was_confirmed = self.handle.access().is_confirmed();
                 let secrets = tokens.borrow_and_update().clone();
                 let new = (self.decide(&names, &secrets), self.bound());
                 decided.send_if_modified(|old| std::mem::replace(old, new) != *old);
                 sleep(MIN_DECISION_INTERVAL).await;
-                let is_confirmed = self.handle.access().is_confirmed();
                 tokio::select! {
                     biased;
                     Ok(()) = changes.changed() => {
                         names = self.handle.local().registry().guarded_names();
                     }
                     Ok(()) = tokens.changed() => {}
-                    () = sleep(if is_confirmed { POLL_INTERVAL } else { POLL_INTERVAL / 10 }) => {}
+                    Ok(()) = acls.changed(), if !was_confirmed => {}
+                    () = sleep(POLL_INTERVAL) => {}
                 }
             }
         };

@@ -68,6 +68,8 @@ const PROBE_TURNS: usize = 5;
 /// While a long member list arrives, the new members are published to DNS and HTTP after each part
 /// of this size, because unpublished changes take ten times as much memory.
 const LIST_PART_BYTES: usize = 128 << 10;
+/// The size of as many members with their signatures.
+const SIGNED_LIST_PART_BYTES: usize = 3 * LIST_PART_BYTES;
 /// Size of the receive buffer: no datagram is larger.
 const DATAGRAM_BYTES: usize = 65_536;
 /// Time at shutdown to save the state and to close streams.
@@ -383,9 +385,10 @@ impl<N: Net, C: Clock> Driver<N, C> {
             Input::Finished => StreamEvent::Finished,
             Input::Failed(e) => StreamEvent::Failed(*e),
         };
-        let parts = self.node.member_list_bytes() / LIST_PART_BYTES;
+        let part = if self.node.is_enforcing() { SIGNED_LIST_PART_BYTES } else { LIST_PART_BYTES };
+        let parts = self.node.member_list_bytes() / part;
         self.node.handle_stream(now, id, event);
-        if self.node.member_list_bytes() / LIST_PART_BYTES > parts {
+        if self.node.member_list_bytes() / part > parts {
             self.drain(now);
             self.publisher.publish(&mut self.node, now);
         }

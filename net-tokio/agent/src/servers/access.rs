@@ -41,7 +41,7 @@ use store::{
     state::{Answer, Key, Query},
 };
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
 
@@ -58,6 +58,8 @@ pub use config::{AccessConfig, AgentTokens};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a token's deletion to reach the disk. After that, it takes effect anyway.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest time for which a client without a leader does not look for one.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
 /// Time between reports to the leader of requests that no ACL rule covers, and of mesh traffic.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which the agent caches which token a user-chosen (non-UUID) secret belongs to.
@@ -99,6 +101,8 @@ pub struct AclResolver {
     /// While `copy` is being updated, the DNS token and its permissions just before the update. DNS
     /// uses them instead of waiting for the lock, because an update can have all tokens.
     dns_during_update: RwLock<Option<(Caller, Option<Who>)>>,
+    /// Signals each change of `copy`.
+    updates: watch::Sender<()>,
     deletions: Deletions,
     started: Instant,
     /// Whether the leader has confirmed, since this agent started, that `copy` is up to date.
@@ -159,6 +163,7 @@ impl AclResolver {
             store,
             copy: RwLock::new(copy),
             dns_during_update: RwLock::default(),
+            updates: watch::Sender::new(()),
             deletions: Deletions::default(),
             started: Instant::now(),
             is_confirmed: AtomicBool::new(false),
@@ -204,6 +209,11 @@ impl AclResolver {
     #[doc(hidden)]
     pub fn is_confirmed(&self) -> bool {
         self.is_confirmed.load(Ordering::Acquire)
+    }
+
+    /// Follows the changes of this agent's copy of the ACLs.
+    pub(crate) fn updates(&self) -> watch::Receiver<()> {
+        self.updates.subscribe()
     }
 
     /// The time since the leader last confirmed the copy of the ACLs. `None` if there is no copy,
@@ -547,6 +557,7 @@ impl AclResolver {
             *copy = AclReplica { book: saved.book.at(&self.datacenter), ..saved };
             copy.book.set_seen(Arc::clone(&self.seen));
             copy.book.set_default_for_connections(self.config.connections);
+            self.updates.send_replace(());
         }
         tokio::join!(
             self.ask_leader(dir.as_deref()),
@@ -619,6 +630,18 @@ impl AclResolver {
                 }
             }
             sleep(ACL_POLL_INTERVAL).await;
+            self.await_leader().await;
+        }
+    }
+
+    /// Lets a client sleep until gossip names a leader. A server keeps polling, because it also
+    /// learns of the leader from Raft.
+    async fn await_leader(&self) {
+        let is_client =
+            self.published.view.load().local().is_some_and(|m| !m.record.role.is_server());
+        if is_client {
+            let has_leader = || self.store.known_leader().is_some();
+            self.published.changes.wait_until(&Topic::acls(), LEADER_WAIT, has_leader).await;
         }
     }
 
@@ -640,6 +663,7 @@ impl AclResolver {
     /// followed by a longer pause.
     async fn keep(self: &Arc<Self>, dir: Option<&Path>) {
         let Some(dir) = dir else { return };
+        let mut updates = self.updates();
         let mut saved = self.copy().index;
         loop {
             let index = self.copy().index;
@@ -663,6 +687,8 @@ impl AclResolver {
                 }
             }
             sleep((20 * start.elapsed()).max(5 * ACL_POLL_INTERVAL)).await;
+            // This cannot fail, because `self` has the sender.
+            let _ = updates.changed().await;
         }
     }
 
@@ -681,6 +707,7 @@ impl AclResolver {
         copy.update(&self.datacenter, index, is_whole, records, clock::now());
         drop(copy);
         *for_dns() = None;
+        self.updates.send_replace(());
         if is_about_connections {
             self.published.changes.change(Topic::Intentions, since_epoch());
         }

@@ -80,6 +80,8 @@ pub(super) struct CatalogFile {
     saved: Option<u64>,
     /// When the next copy may be saved.
     next: Instant,
+    /// Whether [`Self::note_start`] has run.
+    has_started: bool,
     /// The minimum pause after the next save. It doubles while the catalog keeps changing.
     interval: Duration,
     /// The earliest time for another attempt after a failed save, even if the save is urgent.
@@ -97,6 +99,7 @@ impl CatalogFile {
             dir,
             saved: None,
             next: Instant::ZERO,
+            has_started: false,
             interval: FIRST_INTERVAL,
             retry: Instant::ZERO,
             copying: None,
@@ -106,6 +109,14 @@ impl CatalogFile {
 
     pub(super) const fn is_copying(&self) -> bool {
         self.copying.is_some()
+    }
+
+    /// At the first call, the catalog has just been loaded from the file. So the start counts as a
+    /// save, and a large catalog is not written back while the agent is busiest.
+    pub(super) fn note_start(&mut self, now: Instant, catalog: &Catalog) {
+        if !std::mem::replace(&mut self.has_started, true) {
+            self.next = now + INTERVAL_PER_MB * megabytes(catalog);
+        }
     }
 
     pub(super) fn save(&mut self, now: Instant, catalog: &Catalog) {

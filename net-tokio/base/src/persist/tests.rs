@@ -349,6 +349,21 @@ async fn a_copy_of_the_catalog_that_found_no_space_is_saved_later() {
     drop(writer);
 }
 
+#[tokio::test]
+async fn a_large_catalog_is_not_written_back_at_the_start() {
+    let tmp = tempfile::tempdir().unwrap();
+    let (dir, state) = DataDir::open(tmp.path(), None).unwrap();
+    let mut node = node(state);
+    let key = |n: u32| RecordKey::new(RecordKind::NODE, &n.to_string()).unwrap();
+    let entries = (0..1200).map(|n| (key(n), Body::new(vec![1; 1000]).ok())).collect();
+    node.command(Instant::ZERO, Command::SetShared { entries }).unwrap();
+    let mut writer = Writer::start(dir);
+    for second in 0..=4 {
+        writer.save_catalog(Instant::from_nanos(second * 1_000_000_000), node.catalog(), false);
+        assert_eq!(writer.is_copying_catalog(), second == 4);
+    }
+}
+
 mod versions;
 mod writes;
 

@@ -91,6 +91,8 @@ pub struct Publisher {
     restarts: Restarts,
     /// Whether the warning that this agent is cut off has been logged for the current outage.
     was_cut_off: bool,
+    /// Whether the last published view has named a Raft leader.
+    has_leader: bool,
     /// The version of the member list when the Raft voters were last passed to the gossip node.
     voters_from: Option<MembersVersion>,
     published: Published,
@@ -128,6 +130,7 @@ impl Publisher {
             meta: Meta::default(),
             restarts: Restarts::default(),
             was_cut_off: false,
+            has_leader: false,
             voters_from: None,
             keys,
             replaced: Replaced::default(),
@@ -230,6 +233,11 @@ impl Publisher {
         }
         if let Some(touched) = all {
             self.announce(touched);
+            // A new leader changes no topic, but the replica of the ACLs waits for one.
+            let has_leader = self.view.lead().is_some();
+            if std::mem::replace(&mut self.has_leader, has_leader) != has_leader {
+                self.published.changes.wake(&Topic::acls());
+            }
         }
     }
 

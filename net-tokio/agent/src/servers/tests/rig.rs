@@ -150,6 +150,7 @@ pub(crate) fn edit(published: &Published, change: impl FnOnce(&mut View)) {
     let mut view = View::clone(&published.view.load());
     change(&mut view);
     published.view.store(Arc::new(view));
+    published.changes.wake(&quorate_catalog::topics::Topic::acls());
 }
 
 #[derive(Clone)]
