@@ -5,8 +5,11 @@ use std::fs;
 use hickory_proto::rr::RecordType;
 
 use crate::{
-    enrollment::{hosts::SOON, joining::Host},
-    support::{eventually, lab},
+    enrollment::{
+        hosts::{SOON, secret},
+        joining::Host,
+    },
+    support::{eventually, http, lab},
 };
 
 #[test]
@@ -49,4 +52,42 @@ fn a_host_that_may_announce_all_services_configures_none() {
     c1.fails(&write, "403");
     s1.ok(&write);
     c1.fails("config delete -kind=service-defaults -name=db", "403");
+}
+
+#[test]
+fn the_switch_shows_external_services_and_ends_answers_through_tags() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let server = s1.set_up("init -enforce=false");
+    let path = format!("/v1/catalog/register?token={}", secret(&s1, "management"));
+    for body in [
+        r#"{"Node":"x","Address":"127.0.0.8","Service":{"Service":"db.web","Tags":["v1"]}}"#,
+        r#"{"Node":"y","Address":"127.0.0.9","Service":{"Service":"web","Tags":["db","v1.db","eu"]}}"#,
+    ] {
+        let reply = http::request_with(server.http(), "PUT", &path, body.as_bytes()).unwrap();
+        assert_eq!(reply.status, 200, "{reply:?}");
+    }
+    let answers = |name: &str, ip: &str| {
+        let reply = server.dig(&format!("{name}.service.consul"), RecordType::A);
+        matches!(&reply.answers()[..], [only] if only.ends_with(ip))
+    };
+    assert!(answers("db.web", "127.0.0.9") && answers("v1.db.web", "127.0.0.9"));
+    eventually("it is ready", SOON, || s1.run("hosts -enforce").stdout.contains("are ready"));
+    let shown = s1.ok("hosts -enforce -yes");
+    assert!(shown.contains("x     service  db.web") && shown.contains("127.0.0.8"), "{shown}");
+    eventually("the service has its name", SOON, || answers("db.web", "127.0.0.8"));
+    assert!(answers("v1.db.web", "127.0.0.8") && answers("eu.web", "127.0.0.9"));
+}
+
+#[test]
+fn a_host_leaves_no_external_node_behind_under_its_own_name() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let [server, _client] = [s1.set_up("init"), c1.set_up(&s1.invite(""))];
+    let path = format!("/v1/catalog/register?token={}", secret(&c1, "host"));
+    c1.ok(&format!("leave -token={}", secret(&s1, "management")));
+    eventually("it has left", SOON, || s1.ok("members").contains("left"));
+    let body = br#"{"Node":"c1","Address":"127.0.0.9","Service":{"Service":"db"}}"#;
+    let reply = http::request_with(server.http(), "PUT", &path, body).unwrap();
+    assert!(reply.status == 403 && reply.body.contains("node:write"), "{reply:?}");
 }

@@ -43,8 +43,11 @@ impl RecordKind {
     /// The [`Credential`](crate::signed::Credential) of the owning agent, under the empty ID. Since
     /// version 0.7.
     pub const CREDENTIAL: Self = Self(12);
+    /// A part of the list of shared records that have outlived the old tombstones. Since version
+    /// 0.7.
+    pub const HORIZON: Self = Self(13);
     /// The newest kind that this version knows.
-    pub(super) const LAST: Self = Self::CREDENTIAL;
+    pub(super) const LAST: Self = Self::HORIZON;
     /// Never stored: the entry that carries the signature in a message. Since version 0.7.
     pub const SIGNATURE: Self = Self(255);
 
@@ -73,6 +76,7 @@ impl RecordKind {
                 | Self::TAGS
                 | Self::META
                 | Self::CREDENTIAL
+                | Self::HORIZON
         )
     }
 }

@@ -35,6 +35,7 @@
 mod copy;
 mod delta;
 mod grant;
+mod horizon;
 mod key;
 mod own;
 mod packed;
@@ -55,6 +56,8 @@ use serde::{Deserialize, Serialize};
 
 pub use copy::{CatalogCopy, CatalogDecoder};
 pub use grant::{Grant, MAX_GRANTS};
+#[doc(hidden)]
+pub use horizon::Horizon;
 pub use key::{Body, RecordKey, RecordKind};
 pub use packed::{PackedRecords, RecordRef, UnpackedRecords};
 pub use permission::{Needs, Reader, quota};
@@ -64,6 +67,13 @@ pub use shared::SharedRecord;
 pub use shared::{is_shared, shared_owner};
 pub use signature::{sign, voucher};
 
+pub(crate) use self::{
+    horizon::HORIZON_OWNER,
+    own::Publication,
+    proofs::{Refused, Settings},
+    signature::Hash,
+    verify::{Overdue, Received},
+};
 use self::{
     own::OwnRecords,
     packed::Templates,
@@ -72,12 +82,6 @@ use self::{
     replica::Replica,
     set::{Set, size},
     shared::Tombstones,
-};
-pub(crate) use self::{
-    own::Publication,
-    proofs::{Refused, Settings},
-    signature::Hash,
-    verify::{Overdue, Received},
 };
 use crate::{
     bounded::BoundedVec,
@@ -422,9 +426,12 @@ impl Catalog {
         }
         let new = fingerprint(owner, set);
         self.bytes = self.bytes + set.bytes() - bytes;
+        if changed.is_some() {
+            self.tombstones.remove(owner);
+        }
         if set.top().number == 0 {
             self.sets.remove(&owner);
-        } else if new.is_none() {
+        } else if new.is_none() && changed.is_some() {
             self.add_tombstone(owner);
         }
         old.into_iter().for_each(|f| self.digest.remove(f));

@@ -9,7 +9,7 @@
 //! In an enforcing cluster only servers write them, and sign each version with the authority's key.
 //! A server signs only what it is told to, because it may not know yet that the cluster enforces.
 
-use alloc::{collections::VecDeque, vec};
+use alloc::{collections::BTreeMap, vec};
 use core::{
     hash::{Hash, Hasher},
     time::Duration,
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use super::{
-    Body, Catalog, Entry, RecordKey, RecordRef, Records, Top, has_room,
+    Body, Catalog, Entry, HORIZON_OWNER, RecordKey, RecordRef, Records, Top, has_room,
     proofs::{MAX_UNCHECKED_NUMBER, Proof, Settings},
     set::OVERHEAD,
     signature::Content,
@@ -27,7 +27,8 @@ use super::{
 use crate::{bounded::BoundedVec, identity::NodeId, signed::SecretKey, time::Instant};
 
 /// Number of tombstones of shared records that are kept for good. If more records are removed while
-/// an agent is partitioned away, that agent brings the oldest of them back when it returns.
+/// an agent is partitioned away, that agent brings the oldest of them back when it returns. Under
+/// enforcement, the [`Horizon`](super::Horizon) decides instead.
 const KEPT_TOMBSTONES: usize = 4096;
 /// Further tombstones stay for at least this time, in which a large removal reaches all agents.
 /// Otherwise, agents that have not heard of it yet would bring the records back.
@@ -38,11 +39,22 @@ const MAX_TOMBSTONES: usize = 65_536;
 /// The removed shared records that the catalog still knows.
 #[derive(Debug, Default)]
 pub(super) struct Tombstones {
-    /// Their owner IDs, the oldest first.
-    owners: VecDeque<NodeId>,
-    /// How many of the oldest `owners` were already there at `counted_at`.
-    counted: usize,
+    /// Their owner IDs, by serial numbers in the order of arrival.
+    owners: BTreeMap<u64, NodeId>,
+    /// The inverse of `owners`. A record has one place, however often it is removed.
+    serials: BTreeMap<NodeId, u64>,
+    next_serial: u64,
+    /// The value of `next_serial` at `counted_at`.
+    counted: u64,
     counted_at: Instant,
+}
+
+impl Tombstones {
+    pub(super) fn remove(&mut self, owner: NodeId) {
+        if let Some(serial) = self.serials.remove(&owner) {
+            self.owners.remove(&serial);
+        }
+    }
 }
 
 /// The first half of the owner ID of every shared record. It makes those IDs version 8 UUIDs (RFC
@@ -86,7 +98,12 @@ impl SharedRecord {
     /// The change number to use after `last`. It grows with the clock, so that a new write also
     /// wins over an earlier removal of the record that the writer does not know of.
     pub fn next_number(last: u64, now_ms: u64) -> u64 {
-        (last / NUMBER_STEP + 1).max(now_ms).saturating_mul(NUMBER_STEP)
+        Self::time_after(last).max(now_ms).saturating_mul(NUMBER_STEP)
+    }
+
+    /// The earliest time for which [`Self::next_number`] is always above `number`.
+    pub const fn time_after(number: u64) -> u64 {
+        number / NUMBER_STEP + 1
     }
 
     /// Whether this version differs from `other` in content, and wins over it in gossip.
@@ -104,65 +121,78 @@ impl SharedRecord {
     }
 }
 
-fn prove(authority: &SecretKey, content: Content) -> Proof {
+pub(super) fn prove(authority: &SecretKey, content: Content) -> Proof {
     let signature = content.sign(authority, &authority.public());
     Proof::new(content, signature)
 }
 
 impl Catalog {
     pub(super) fn add_tombstone(&mut self, owner: NodeId) {
-        self.tombstones.owners.push_back(owner);
+        self.tombstones.owners.insert(self.tombstones.next_serial, owner);
+        self.tombstones.serials.insert(owner, self.tombstones.next_serial);
+        self.tombstones.next_serial += 1;
         if self.tombstones.owners.len() > MAX_TOMBSTONES {
             self.forget_oldest_tombstone();
         }
     }
 
     fn forget_oldest_tombstone(&mut self) {
-        self.tombstones.counted = self.tombstones.counted.saturating_sub(1);
-        // The record may have been written again since its removal.
-        if let Some(oldest) = self.tombstones.owners.pop_front()
-            && self.sets.get(&oldest).is_some_and(|set| set.len() == 0)
-        {
+        if let Some((_, oldest)) = self.tombstones.owners.pop_first() {
+            self.tombstones.serials.remove(&oldest);
             self.sets.remove(&oldest);
             self.proofs.remove(oldest, None);
         }
     }
 
-    /// Forgets the tombstones above [`KEPT_TOMBSTONES`] that are old enough. Call it regularly.
+    const fn kept_tombstones(&self) -> usize {
+        if self.is_enforced() { MAX_TOMBSTONES } else { KEPT_TOMBSTONES }
+    }
+
+    /// Forgets the tombstones that are too many, and old enough. Call it regularly.
     /// Stops after `most` of them, and returns whether more are due.
     pub(crate) fn forget_old_tombstones(&mut self, now: Instant, most: usize) -> bool {
         if now < self.tombstones.counted_at + TOMBSTONE_TIME {
             return false;
         }
-        let excess = self.tombstones.owners.len().saturating_sub(KEPT_TOMBSTONES);
-        let due = excess.min(self.tombstones.counted);
+        let excess = self.tombstones.owners.len().saturating_sub(self.kept_tombstones());
+        let old = self.tombstones.owners.range(..self.tombstones.counted);
+        let due = old.take(excess.min(most.saturating_add(1))).count();
         for _ in 0..due.min(most) {
             self.forget_oldest_tombstone();
         }
         if due > most {
             return true;
         }
-        self.tombstones.counted = self.tombstones.owners.len();
+        self.tombstones.counted = self.tombstones.next_serial;
         self.tombstones.counted_at = now;
         false
     }
 
-    /// Whether `top` is a tombstone that this catalog may have forgotten on purpose. If agents
-    /// fetched those from each other, each would displace another one, without end.
-    pub(crate) fn is_spare_tombstone(&self, owner: NodeId, top: Top) -> bool {
+    /// Whether `top` is void, or a tombstone that this catalog may have forgotten on purpose. If
+    /// agents fetched those from each other, each would displace another one, without end.
+    pub(crate) fn is_spare(&self, owner: NodeId, top: Top) -> bool {
         let is_tombstone = is_shared(owner) && top == Top::of(top.number, &[]);
-        is_tombstone && !self.has_owner(owner) && self.tombstones.owners.len() >= KEPT_TOMBSTONES
+        let has_enough = self.tombstones.owners.len() >= self.kept_tombstones();
+        is_tombstone && has_enough && !self.has_owner(owner) || self.is_void(owner, top)
     }
 
-    /// Looks up the locally known version of a shared record, one that belongs to no agent. Under
-    /// enforcement, a version without a signature counts as never written.
+    /// The change number of a shared record or its tombstone. Under enforcement, it is `None` for a
+    /// version that is unsigned or void.
+    #[doc(hidden)]
+    pub fn shared_number(&self, owner: NodeId) -> Option<u64> {
+        let top = self.sets.get(&owner)?.top();
+        (self.counts(owner) && !self.is_void(owner, top)).then_some(top.number)
+    }
+
+    /// Looks up the locally known version of a shared record, one that belongs to no agent. A
+    /// version without a [`Self::shared_number`] counts as never written.
     #[doc(hidden)]
     pub fn shared(&self, key: RecordKey) -> SharedRecord {
         let owner = shared_owner(&key);
-        if !self.counts(owner) {
-            return SharedRecord { key, number: 0, body: None };
+        match self.shared_number(owner) {
+            Some(number) => SharedRecord { number, body: self.find(owner, &key), key },
+            None => SharedRecord { key, number: 0, body: None },
         }
-        SharedRecord { number: self.top(owner).number, body: self.find(owner, &key), key }
     }
 
     /// A shared record or its tombstone with the signature, for another agent's
@@ -184,6 +214,9 @@ impl Catalog {
     ) -> Option<Records> {
         let owner = shared_owner(&record.key);
         let top = record.top();
+        if self.is_void(owner, top) {
+            return None;
+        }
         let secret = if settings.may_sign(top) { settings.authority_secret() } else { None };
         let lacks_signature = secret.is_some() && !self.is_signed(owner);
         let is_news = top > self.top_to_beat(owner) || top == self.top(owner) && lacks_signature;
@@ -218,7 +251,7 @@ impl Catalog {
     pub(crate) fn sign_tombstone(&mut self, settings: Settings<'_>, owner: NodeId) -> bool {
         let Some(secret) = settings.authority_secret() else { return false };
         let top = self.top(owner);
-        let is_tombstone = is_shared(owner) && self.sets.get(&owner).is_some_and(|s| s.len() == 0);
+        let is_tombstone = owner != HORIZON_OWNER && self.tombstones.serials.contains_key(&owner);
         if !is_tombstone || self.is_signed(owner) || self.is_enforced() || !settings.may_sign(top) {
             return false;
         }
@@ -244,16 +277,19 @@ impl Catalog {
         let owner = shared_owner(&key);
         let is_change = self.get(owner, &key) != body.as_ref();
         let last = self.top(owner).number;
+        let horizon = self.horizon().number();
+        let after = |last: u64| last.saturating_add(1).max(horizon);
         if settings.authority_secret().is_some() {
             let last = if self.counts(owner) { last } else { last.min(MAX_UNCHECKED_NUMBER) };
-            let record = SharedRecord { key, number: last.saturating_add(is_change.into()), body };
+            let record =
+                SharedRecord { key, number: if is_change { after(last) } else { last }, body };
             return self.merge(Settings { limit: usize::MAX, ..settings }, record);
         }
         if !is_change {
             return None;
         }
         self.change(owner, |set| {
-            set.publish(last.saturating_add(1), vec![(key.clone(), body)]);
+            set.publish(after(last), vec![(key.clone(), body)]);
             Some(vec![key])
         });
         Some(self.announcement(owner, last))

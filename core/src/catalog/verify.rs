@@ -103,7 +103,7 @@ impl Catalog {
         if is_held && (signature.is_none() || owner == self.me || self.is_signed(owner)) {
             return Learned::Known;
         }
-        if top.number == 0 || top < self.top_to_beat(owner) {
+        if top.number == 0 || top < self.top_to_beat(owner) || self.is_void(owner, top) {
             return Learned::Outdated;
         }
         let examined = match signature {
@@ -240,6 +240,10 @@ impl Catalog {
             overdue == Overdue::All || overdue == Overdue::OfAgents && !is_shared(owner);
         if proof.is_none() && is_overdue {
             self.evict(owner, Reason::Unsigned);
+            return cost;
+        }
+        if proof.is_some() && self.is_void(owner, self.top(owner)) {
+            self.forget(owner);
             return cost;
         }
         if is_shared(owner) || proof.is_some_and(|proof| proof.is_all_allowed(verifier)) {

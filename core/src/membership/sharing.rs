@@ -47,8 +47,8 @@ use super::{
 use crate::{
     bounded::BoundedVec,
     catalog::{
-        Catalog, Entry, Hash, Learned, MAX_ENTRIES, Publication, Received, Records, Settings, Top,
-        is_shared, quota, shared_owner, total_size,
+        Catalog, Entry, HORIZON_OWNER, Hash, Learned, MAX_ENTRIES, Publication, Received, Records,
+        Settings, Top, is_shared, quota, shared_owner, total_size,
     },
     error::{CommandError, JoinError},
     identity::NodeId,
@@ -362,6 +362,9 @@ impl Sharing {
                 if r.owner == members.my_id() && cx.signer.is_some() {
                     // The adopted change number needs a signature.
                     self.publish(cx, members);
+                }
+                if r.owner == HORIZON_OWNER {
+                    self.begin_review(cx, members);
                 }
             }
             Learned::Disputed => self.publish(cx, members),
@@ -695,7 +698,7 @@ impl Sharing {
         let Some(s) = self.sessions.get_mut(&id) else { return };
         for (owner, top) in t.items.iter() {
             let known = self.catalog.top_to_beat(*owner);
-            if *top <= known || self.catalog.is_spare_tombstone(*owner, *top) {
+            if *top <= known || self.catalog.is_spare(*owner, *top) {
                 continue;
             }
             let is_skipped = only_known && !self.catalog.has_owner(*owner);

@@ -13,6 +13,7 @@ pub(super) use super::{
     context::{Action, Origin, Reason},
     timers::Timer,
 };
+use crate::signed::{Credential, SecretKey, ServiceRules, Signer, Terms};
 pub(super) use crate::{
     wire::{Key, Keyring, Message, Packed, Sender},
     *,
@@ -45,6 +46,27 @@ pub(super) const fn version(generation: u64, incarnation: u32) -> Version {
 
 pub(super) fn key(n: u8) -> Key {
     Key::new(&[n; 32]).unwrap()
+}
+
+pub(super) fn authority() -> SecretKey {
+    SecretKey::from_seed([255; 32])
+}
+
+/// The keys of host `i`, which may announce `services`. Host 0 is a server.
+pub(super) fn signer_for(i: usize, services: ServiceRules) -> Signer {
+    let key = SecretKey::from_seed([i as u8; 32]);
+    let terms = Terms {
+        id: id(i),
+        name: name(i),
+        is_server: i == 0,
+        key: key.public(),
+        host: i as u64,
+        serial: 1,
+        services,
+    };
+    let credential = Credential::issue(&authority(), terms);
+    let authority_secret = (i == 0).then(authority);
+    Signer { authority: authority().public(), key, credential, authority_secret }
 }
 
 pub(super) fn config(i: usize) -> Config {

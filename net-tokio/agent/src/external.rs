@@ -10,6 +10,8 @@
 
 mod confirm;
 mod signed;
+mod temporary;
+mod tombstones;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +24,8 @@ use quorate_catalog::{
     view::{Status, View, shared::coordinate_key},
 };
 use quorate_core::{
-    CommandError, Node,
-    catalog::{Entry, RecordKey, RecordKind, SharedRecord, is_shared},
+    CommandError, Node, NodeId,
+    catalog::{Entry, RecordKey, RecordKind, SharedRecord, is_shared, shared_owner},
 };
 use quorate_host::clock::now_ms;
 use store::{
@@ -61,11 +63,6 @@ const PAUSE_PER_RECORD: Duration = Duration::from_micros(50);
 /// Before this agent rejects a write, it waits this long for the leader to confirm that the records
 /// behind the decision are current. A write that needs no leader waits equally long for one.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of tombstones of external records that Raft keeps. If an agent is offline during
-/// more removals than this, its stale copy brings the oldest removed records back.
-const MAX_TOMBSTONES: usize = 65_536;
-/// Maximum number of old tombstones that one Raft entry deletes.
-const MAX_FORGOTTEN: usize = 4096;
 /// Maximum number of records that the gossip task reads or merges at a time. It answers probes
 /// between two such jobs.
 const RECORDS_PER_JOB: usize = 512;
@@ -166,6 +163,11 @@ async fn copies(
 fn rank(key: &RecordKey, is_removal: bool) -> usize {
     let rank = KINDS.iter().position(|kind| *kind == key.kind).unwrap_or(0);
     if is_removal { rank } else { 2 * KINDS.len() - rank }
+}
+
+/// The removal of exactly this version of a record. Any later write wins over it.
+fn tombstone(copy: SharedRecord) -> SharedRecord {
+    SharedRecord { number: copy.number.saturating_add(1), body: None, ..copy }
 }
 
 /// Merges the records that are newer than this agent's copies.
@@ -276,6 +278,7 @@ pub async fn write<T>(
         }
         keys.extend(draft.keys().cloned());
         let wanted = if draft.is_refused { Vec::new() } else { draft.writes.clone() };
+        let now_ms = now_ms().max(tombstones::earliest_ms(handle).await?);
         let seen = copies(handle, keys.iter().cloned().collect(), wanted).await?;
         // Plan again if the catalog has changed meanwhile. Otherwise `seen` could have newer record
         // versions than the plan used, and the commit would not detect that the plan is stale.
@@ -286,7 +289,7 @@ pub async fn write<T>(
             }
         }
         let (writes, ops) = if draft.is_refused { Default::default() } else { (draft.writes, ops) };
-        let change = Change { seen, writes, now_ms: now_ms(), forget: Vec::new() };
+        let change = Change { seen, writes, now_ms, forget: Vec::new() };
         debug_assert!(is_logged || turn.is_some(), "a write outside Raft must hold the lock");
         let committed = match (is_logged, draft.is_refused) {
             (false, _) => commit_locally(handle, caller, ops, &change).await,
@@ -440,6 +443,8 @@ pub struct Replacement {
     logged: Vec<Entry>,
     /// The records that are only gossiped.
     gossiped: Vec<Entry>,
+    /// See [`tombstones::earliest_ms`].
+    earliest_ms: u64,
 }
 
 impl Replacement {
@@ -449,7 +454,7 @@ impl Replacement {
         let (mut logged, gossiped): (Vec<_>, _) =
             changes.into_iter().partition(|(key, _)| KINDS.contains(&key.kind));
         logged.sort_by_key(|(key, body)| rank(key, body.is_none()));
-        Ok(Self { logged, gossiped })
+        Ok(Self { logged, gossiped, earliest_ms: tombstones::earliest_ms(handle).await? })
     }
 
     /// The change that a restore carries in its appendix. `None` if there is nothing to write.
@@ -457,7 +462,8 @@ impl Replacement {
         if self.logged.is_empty() {
             return None;
         }
-        Some(Change { writes: self.logged.clone(), now_ms: now_ms(), ..Change::default() })
+        let now_ms = now_ms().max(self.earliest_ms);
+        Some(Change { writes: self.logged.clone(), now_ms, ..Change::default() })
     }
 
     /// Updates this agent's catalog after a restore has committed [`Self::to_change`]. If that
@@ -511,60 +517,87 @@ async fn copied_keys(handle: &AgentHandle) -> Result<Vec<RecordKey>, RequestErro
 /// Makes the external nodes in this agent's gossiped catalog and in Raft equal: both get the newer
 /// version of each record. Returns the number of records that Raft had.
 pub async fn reconcile(handle: &AgentHandle) -> Result<usize, WriteError> {
-    reconcile_and_list(handle, &mut BTreeSet::new()).await
+    Ok(reconcile_and_list(handle, false).await?.count)
 }
 
-/// Does the work of [`reconcile`]. Also adds to `session_checks` the keys of the external health
-/// checks in Raft that have the type `session`, and so pass only while a session exists.
-async fn reconcile_and_list(
-    handle: &AgentHandle,
-    session_checks: &mut BTreeSet<RecordKey>,
-) -> Result<usize, WriteError> {
+/// What a comparison has found in the Raft log.
+#[derive(Default)]
+struct Logged {
+    /// The number of records and tombstones.
+    count: usize,
+    /// The owner IDs of the records.
+    live: BTreeSet<NodeId>,
+    /// The numbers and keys of the tombstones with which the gossiped copy agrees.
+    tombstones: Vec<(u64, RecordKey)>,
+    /// The health checks that have the type `session`, and so pass only while a session exists.
+    session_checks: BTreeSet<RecordKey>,
+}
+
+/// Does the work of [`reconcile`]. The task of the leader also signs what the log has, and brings
+/// back what a horizon has wrongly voided.
+async fn reconcile_and_list(handle: &AgentHandle, is_leader: bool) -> Result<Logged, WriteError> {
+    let mut logged = Logged::default();
     if !has_log(&handle.view()) {
-        return Ok(0);
+        return Ok(logged);
     }
+    let horizon = tombstones::horizon(handle).await?;
     let mut unlisted = BTreeSet::from_iter(copied_keys(handle).await?);
     let mut newer = Vec::new();
     let mut missing = Vec::new();
-    let mut tombstones = Vec::new();
     let mut after = None;
-    let mut count = 0;
     loop {
         let Binary(page) = handle.store().run(&Caller::Anybody, ListExternal { after }).await??;
         let Some(last) = page.last() else { break };
         after = Some(last.key.clone());
-        count += page.len();
+        logged.count += page.len();
         let keys = page.iter().map(|stored| stored.key.clone()).collect();
         let copies = copies(handle, keys, Vec::new()).await?;
-        for (stored, copy) in page.into_iter().zip(copies) {
+        let mut agreed = Vec::new();
+        for (mut stored, copy) in page.into_iter().zip(copies) {
             unlisted.remove(&stored.key);
+            let owner = shared_owner(&stored.key);
+            if stored.body.is_some() {
+                logged.live.insert(owner);
+            }
             if stored.key.kind == RecordKind::CHECK
                 && let Some(body) = &stored.body
                 && let Some(check) = CheckRecord::decode(body)
                 && followed_session(&check).is_some()
             {
-                session_checks.insert(stored.key.clone());
+                logged.session_checks.insert(stored.key.clone());
             }
             if copy.supersedes(&stored) {
                 newer.push(copy);
             } else if stored.supersedes(&copy) {
+                // A write from a host with a slow clock has crossed the horizon on its way.
+                if is_leader
+                    && let Some(horizon) = &horizon
+                    && horizon.voids(owner, stored.number)
+                {
+                    stored.number = horizon.number();
+                }
                 missing.push(stored);
             } else if stored.body.is_none() {
-                tombstones.push((stored.number, stored.key));
+                logged.tombstones.push((stored.number, stored.key));
+            } else {
+                agreed.push(copy);
             }
+        }
+        if is_leader && horizon.is_none() {
+            signed::sign_logged(handle, agreed).await?;
+        }
+    }
+    let forgotten = if horizon.is_some() { logged.forgotten() } else { 0 };
+    for copy in copies(handle, unlisted.into_iter().collect(), Vec::new()).await? {
+        if copy.number > forgotten {
+            newer.push(copy);
+        } else if copy.body.is_some() {
+            missing.push(tombstone(copy));
         }
     }
     merge(handle, missing).await?;
-    newer.extend(copies(handle, unlisted.into_iter().collect(), Vec::new()).await?);
-    let adoptions = pages(newer, SharedRecord::size).into_iter();
-    let mut changes = Vec::from_iter(adoptions.map(|seen| Change { seen, ..Change::default() }));
-    tombstones.sort_unstable();
-    tombstones.truncate(tombstones.len().saturating_sub(MAX_TOMBSTONES));
-    changes.extend(tombstones.chunks(MAX_FORGOTTEN).map(|oldest| Change {
-        forget: oldest.iter().map(|(_, key)| key.clone()).collect(),
-        ..Change::default()
-    }));
-    for mut change in changes {
+    for seen in pages(newer, SharedRecord::size) {
+        let mut change = Change { seen, ..Change::default() };
         // On a conflict, retry without the records for which the log now has a newer version.
         while let Committed::Outdated(missed) =
             commit(handle, &Caller::Anybody, &[], &change).await?
@@ -572,7 +605,7 @@ async fn reconcile_and_list(
             change.seen.retain(|copy| !missed.contains(&copy.key));
         }
     }
-    Ok(count)
+    Ok(logged)
 }
 
 /// The Raft index of the last change of external nodes on this server, or 0 if there was none.
@@ -624,13 +657,18 @@ pub async fn follow(handle: AgentHandle) {
     let mut reconciled = None;
     let mut session_checks = BTreeSet::new();
     let mut due = Instant::now();
+    let mut sweeper = temporary::Sweeper::default();
+    let mut unsettled_at = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
         let view = handle.view();
         let leads = view.lead().is_some_and(|(id, _)| id == view.local_id) && has_log(&view);
+        if !leads || view.servers().any(|m| m.status == Status::Failed) {
+            unsettled_at = Instant::now();
+        }
         drop(view);
         let revision = handle.changes().jobs().revision();
-        if !leads {
+        if !leads || sweeper.poll(&handle).await.is_err() {
             continue;
         }
         let Some(index) = last_change(&handle).await else { continue };
@@ -641,19 +679,29 @@ pub async fn follow(handle: AgentHandle) {
             }
         }
         let signing = handle.store().authority().map(|key| (key, handle.store().enforces_hosts()));
-        if reconciled == Some((index, revision, signing)) {
+        let is_settled =
+            handle.store().enforces_hosts() && unsettled_at.elapsed() >= tombstones::SETTLE_TIME;
+        let state = Some((index, revision, signing, is_settled));
+        if reconciled == state {
             continue;
         }
-        if signing.is_some() && signed::sign_all(&handle).await.is_err() {
+        if signing.is_some() && signed::sign_unlogged(&handle).await.is_err() {
             continue;
         }
         let is_unused = index == 0 && copied_keys(&handle).await.is_ok_and(|all| all.is_empty());
-        let mut found = BTreeSet::new();
-        let result = if is_unused { Ok(0) } else { reconcile_and_list(&handle, &mut found).await };
-        match result {
+        let round = async {
+            let mut logged = if is_unused {
+                Logged::default()
+            } else {
+                reconcile_and_list(&handle, true).await?
+            };
+            session_checks = std::mem::take(&mut logged.session_checks);
+            let count = logged.count;
+            tombstones::limit(&handle, logged, is_settled).await.map(|()| count)
+        };
+        match round.await {
             Ok(count) => {
-                reconciled = Some((index, revision, signing));
-                session_checks = found;
+                reconciled = state;
                 sleep(PAUSE_PER_RECORD * u32::try_from(count).unwrap_or(u32::MAX)).await;
             }
             Err(e) => tracing::debug!(error = %e, "external nodes not reconciled: {e}"),

@@ -70,6 +70,8 @@ pub struct View {
     pub services: Services,
     /// Whether this agent has synced its catalog with another agent since its start.
     pub is_synced: bool,
+    /// Whether this agent checks what hosts announce against their policies.
+    pub is_enforced: bool,
     /// Approximate number of bytes that the catalog has left for new services and checks.
     pub room: usize,
     /// The services and checks that their agents were asked to remove.
@@ -116,6 +118,7 @@ impl View {
             hosts: Hosts::default(),
             services,
             is_synced: false,
+            is_enforced: false,
             room: usize::MAX,
             removals: Removals::default(),
             tags: Tags::default(),

@@ -92,6 +92,15 @@ impl Ownership<'_> {
         if self.who.is_host() { self.change_node() } else { Ok(()) }
     }
 
+    /// Under enforcement, a host token writes external nodes only if it may write all nodes. An
+    /// external node with the host's own name would appear after its eviction, and stay for good.
+    pub(super) fn check_external(&self) -> Result<(), Denied> {
+        if self.who.is_host() && self.view.is_enforced {
+            return self.who.check(Kind::Node, "", Access::Write);
+        }
+        Ok(())
+    }
+
     /// Fails if `added` more records would take a host token beyond its share of the catalog. The
     /// servers sign what the catalog API writes, so the quota for a host's gossip misses that.
     pub(super) fn check_share(&self, added: usize) -> Result<(), String> {

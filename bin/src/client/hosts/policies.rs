@@ -20,6 +20,17 @@ const ENFORCEMENT: &str = "/v1/quorate/enforcement";
 struct Preview {
     enforced: bool,
     refused: Vec<Refused>,
+    kept: Vec<Kept>,
+}
+
+/// A record from the catalog API.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Kept {
+    node: String,
+    kind: String,
+    name: String,
+    detail: String,
 }
 
 #[derive(Deserialize)]
@@ -42,6 +53,22 @@ fn describe(refused: Vec<Refused>) -> String {
     format!("Enforcement refuses these hosts and services:\n{}", table(&rows))
 }
 
+fn describe_kept(kept: Vec<Kept>) -> String {
+    if kept.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![["Node", "Kind", "Name", "Detail"].map(String::from).to_vec()];
+    for Kept { node, kind, name, detail } in kept {
+        // A forged record must not hide rows with control characters.
+        rows.push([node, kind, name, detail].map(|text| text.escape_debug().to_string()).to_vec());
+    }
+    format!(
+        "Enforcement keeps these entries from the catalog API. Without it, any host can write \
+         them:\n{}",
+        table(&rows)
+    )
+}
+
 /// Fails if the token has hidden a part of a preview.
 pub(super) fn check_unfiltered(client: &Client) -> CommandResult<()> {
     if client.is_filtered() {
@@ -54,6 +81,7 @@ pub(super) async fn enforce(p: &Parsed, client: &Client, is_on: bool) -> Command
     if is_on {
         let preview: Preview = client.get(ENFORCEMENT).await.context("Error")?;
         check_unfiltered(client)?;
+        print(&describe_kept(preview.kept));
         print(&describe(preview.refused));
         if preview.enforced {
             return Ok(print("Host policies are enforced already.\n"));

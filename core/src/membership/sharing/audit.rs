@@ -4,7 +4,7 @@
 //! back. An *audit* is a comparison that no other member can prevent or redirect: this node chooses
 //! the partner, and does not wait for other streams. Audits run only while digests differ.
 //!
-//! A *review* applies a changed verifier to the stored records, a few owners at a time.
+//! A *review* applies a changed verifier or horizon to the stored records, a few owners at a time.
 //!
 //! When enforcement begins, honest records may lack their signature, because an older agent has
 //! relayed them. They stay in lookups until audits have had the chance to fetch it.
@@ -45,6 +45,10 @@ impl Sharing {
         }
         self.catalog.renew_permits(settings(cx));
         self.publish(cx, members);
+        self.begin_review(cx, members);
+    }
+
+    pub(super) fn begin_review(&mut self, cx: &mut Context, members: &Members) {
         if self.catalog.needs_review() {
             self.audits.reviewed = None;
             self.review(cx, members);
@@ -123,8 +127,7 @@ impl Sharing {
             // Only a server can sign a shared record, so those wait while the servers are down.
             let has_server = s.is_with_server || members.me().role.is_server();
             self.audits.overdue = if has_server { Overdue::All } else { Overdue::OfAgents };
-            self.audits.reviewed = None;
-            self.review(cx, members);
+            self.begin_review(cx, members);
         }
     }
 }

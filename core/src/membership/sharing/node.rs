@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use super::{STEP_INTERVAL, announce, settings};
 use crate::{
     catalog::{
-        Catalog, CatalogCopy, Entry, Grant, Learned, PackedRecords, Reader, RecordChange, Records,
-        SharedRecord, is_shared,
+        Catalog, CatalogCopy, Entry, Grant, HORIZON_OWNER, Horizon, Learned, PackedRecords, Reader,
+        RecordChange, Records, SharedRecord, is_shared,
     },
     command::Command,
     error::CommandError,
@@ -109,6 +109,17 @@ impl Node {
             if self.sharing.catalog.sign_tombstone(settings(&self.cx), *owner) {
                 self.sharing.announce_top(&mut self.cx, *owner);
             }
+        }
+        self.finish();
+    }
+
+    /// On an enforcing server, signs and gossips a horizon that is later than the known one.
+    #[doc(hidden)]
+    pub fn set_horizon(&mut self, now: Instant, horizon: Horizon) {
+        self.cx.now = now;
+        if self.sharing.catalog.set_horizon(settings(&self.cx), horizon) {
+            self.sharing.announce_top(&mut self.cx, HORIZON_OWNER);
+            self.sharing.begin_review(&mut self.cx, &self.members);
         }
         self.finish();
     }

@@ -2,9 +2,7 @@
 
 use crate::{
     membership::{connection::Owner, tests::*},
-    signed::{
-        Credential, PROOF_TAG, Reason, SecretKey, ServiceRules, Signer, Subject, Terms, Verifier,
-    },
+    signed::{PROOF_TAG, Reason, SecretKey, ServiceRules, Signer, Subject, Verifier},
     wire::{
         Brief, ClaimList, ClusterHello, Forgotten, Hello, Intent, KeyOp, Purpose, Seal, Summary,
     },
@@ -12,24 +10,8 @@ use crate::{
 
 const SERVER: Role = Role::Server { port: 8300, expect: 1, bootstrap: false };
 
-fn authority() -> SecretKey {
-    SecretKey::from_seed([255; 32])
-}
-
 fn signer(i: usize) -> Signer {
-    let key = SecretKey::from_seed([i as u8; 32]);
-    let terms = Terms {
-        id: id(i),
-        name: name(i),
-        is_server: i == 0,
-        key: key.public(),
-        host: i as u64,
-        serial: 1,
-        services: ServiceRules::all(),
-    };
-    let credential = Credential::issue(&authority(), terms);
-    let authority_secret = (i == 0).then(authority);
-    Signer { authority: authority().public(), key, credential, authority_secret }
+    signer_for(i, ServiceRules::all())
 }
 
 fn sign(w: &mut World, i: usize) {

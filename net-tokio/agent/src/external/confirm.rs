@@ -12,7 +12,7 @@ use store::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{CONFIRM_TIMEOUT, WriteError, copies, now_ms};
+use super::{CONFIRM_TIMEOUT, WriteError, copies, now_ms, tombstones::earliest_ms};
 use crate::handle::AgentHandle;
 
 /// On the leader, replaces the copies in a client's change by the servers' own records with the
@@ -21,9 +21,8 @@ use crate::handle::AgentHandle;
 /// # Errors
 /// Fails if a copy is newer than all that the leader knows, even after a wait for gossip.
 pub async fn confirm_copies(handle: &AgentHandle, change: &mut Change) -> Result<(), WriteError> {
-    change.forget.clear();
     // The number of a record follows from this time, and a huge one could never be exceeded.
-    change.now_ms = change.now_ms.min(now_ms());
+    change.now_ms = change.now_ms.min(now_ms()).max(earliest_ms(handle).await?);
     let end = Instant::now() + CONFIRM_TIMEOUT;
     while !replace_known(handle, change).await? {
         if Instant::now() >= end {
@@ -41,7 +40,9 @@ async fn replace_known(handle: &AgentHandle, change: &mut Change) -> Result<bool
     let Binary(stored) = handle.store().run(&Caller::Anybody, ReadExternal { keys }).await??;
     for ((copy, gossiped), stored) in change.seen.iter_mut().zip(gossiped).zip(stored) {
         if copy.body == stored.body {
-            *copy = stored;
+            // The change must get a higher number than both, or gossip would undo it.
+            let is_renumbered = gossiped.body == stored.body && gossiped.number > stored.number;
+            *copy = if is_renumbered { gossiped } else { stored };
         } else if copy.body == gossiped.body {
             *copy = gossiped;
         } else if copy.supersedes(&stored) {

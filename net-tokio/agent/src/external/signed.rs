@@ -4,7 +4,7 @@
 use quorate_catalog::view::View;
 use quorate_core::{
     Node,
-    catalog::{RecordKey, Records, is_shared},
+    catalog::{RecordKey, RecordKind, Records, SharedRecord, is_shared},
 };
 use store::{
     access::Caller,
@@ -39,8 +39,23 @@ pub(super) async fn fetch(handle: &AgentHandle, keys: Vec<RecordKey>) -> Result<
     on_node(handle, move |node, now| node.merge_signed(now, records)).await
 }
 
-/// Until enforcement is on, the leader signs what clients write, so that it outlasts the switch.
-pub(super) async fn sign_all(handle: &AgentHandle) -> Result<(), RequestError> {
+/// Until enforcement is on, the leader signs the `copies` that the Raft log has too, so that they
+/// outlast the switch. The operator sees these records in the preview of `hosts -enforce`.
+pub(super) async fn sign_logged(
+    handle: &AgentHandle,
+    copies: Vec<SharedRecord>,
+) -> Result<(), RequestError> {
+    if on_node(handle, |node, _| node.signer().is_some()).await? {
+        for some in copies.chunks(RECORDS_PER_PART) {
+            merge_at_once(handle, some.to_vec()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Until enforcement is on, the leader also signs tombstones and network coordinates, which add no
+/// instance to any answer. Whatever else is only in gossip may be forged, and ends with the switch.
+pub(super) async fn sign_unlogged(handle: &AgentHandle) -> Result<(), RequestError> {
     let mut after = None;
     loop {
         let sign = move |node: &mut Node, now| {
@@ -52,6 +67,7 @@ pub(super) async fn sign_all(handle: &AgentHandle) -> Result<(), RequestError> {
             let owners = Vec::from_iter(shared.take(RECORDS_PER_PART));
             let unsigned = owners.iter().filter(|id| !catalog.is_signed(**id));
             let records = unsigned.flat_map(|id| catalog.records(*id));
+            let records = records.filter(|(key, _)| key.kind == RecordKind::COORDINATE);
             let records = records.map(|(key, _)| catalog.shared(key.clone())).collect();
             node.merge_shared(now, records);
             node.sign_tombstones(now, &owners);

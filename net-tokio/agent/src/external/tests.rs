@@ -7,14 +7,18 @@ use quorate_catalog::{
     record::NodeRecord,
     view::shared::{coordinate_body, node_key},
 };
-use quorate_core::{Coordinate, catalog::Body};
+use quorate_core::{
+    Coordinate,
+    catalog::{Body, Horizon},
+    signed::{Credential, SecretKey, ServiceRules, Signer, Terms, Verifier},
+};
 use store::{
     manage::Managed,
     server::{Call, Request, Response},
     state::{self, Answer},
 };
 
-use super::*;
+use super::{tombstones::MAX_TOMBSTONES, *};
 use crate::servers::tests::rig::{
     Agent, CATALOG_BYTES, Rig, client, just, managed, ms, old_server, secs, server, session,
     simulate, timed, until,
@@ -355,5 +359,105 @@ fn the_removal_of_a_large_node_is_merged_completely_and_remembered() {
         let known = copies(&agent, keys, Vec::new()).await.unwrap();
         assert_eq!(known.len(), 4201);
         assert_eq!([known[0].number, known[4200].number], [2, 2]);
+    });
+}
+
+/// Gives the agent's gossip node the key of the authority.
+async fn sign(agent: &Agent, is_enforced: bool) {
+    let job = move |node: &mut Node, now| {
+        let key = SecretKey::from_seed([1; 32]);
+        let authority = key.public();
+        let terms = Terms {
+            id: node.record().id,
+            name: node.record().name.clone(),
+            is_server: true,
+            key: authority,
+            host: 1,
+            serial: 1,
+            services: ServiceRules::all(),
+        };
+        let credential = Credential::issue(&key, terms);
+        let signer = Signer { authority, authority_secret: Some(key.clone()), key, credential };
+        node.set_verifier(now, Some(Verifier::new(authority, is_enforced)));
+        node.set_signer(now, Some(signer)).unwrap();
+    };
+    on_node(agent, job).await.unwrap();
+}
+
+/// One tombstone for each millisecond in `times`.
+fn removals(times: std::ops::Range<u64>) -> Vec<SharedRecord> {
+    let removal = |ms: u64| record(ms << 16, (node_key(&ms.to_string()).unwrap(), None));
+    times.map(removal).collect()
+}
+
+#[test]
+fn an_enforcing_log_adopts_nothing_that_is_older_than_the_removals_it_has_forgotten() {
+    simulate(async |rig| {
+        let agent = leader_with(&rig, removals(10..10 + MAX_TOMBSTONES as u64));
+        sign(&agent, true).await;
+        let recent = record(20 << 16, node("recent"));
+        merge(&agent, vec![record(5 << 16, node("replayed")), recent.clone()]).await.unwrap();
+        reconcile(&agent).await.unwrap();
+        assert_eq!(changes(&agent)[0].seen, [recent]);
+        assert!(!has(&agent, node("replayed")).await);
+    });
+}
+
+#[test]
+fn a_horizon_waits_for_a_settled_cluster_and_spares_what_the_log_or_gossip_has() {
+    simulate(async |rig| {
+        let forged = removals(1 << 47..(1 << 47) + 3000);
+        let all = [removals(10..5000), forged, vec![record(1, node("logged"))]].concat();
+        let agent = leader_with(&rig, all);
+        sign(&agent, true).await;
+        let unlogged = vec![record(1, node("restored")), record(1, coordinate("logged"))];
+        merge(&agent, unlogged).await.unwrap();
+        for (is_settled, due) in [(false, 0), (true, 5001 - 2048), (true, 5001 - 2048)] {
+            let logged = reconcile_and_list(&agent, true).await.unwrap();
+            tombstones::limit(&agent, logged, is_settled).await.unwrap();
+            assert_eq!(tombstones::horizon(&agent).await.unwrap().unwrap().number(), due << 16);
+            for entry in [node("logged"), node("restored"), coordinate("logged")] {
+                assert!(has(&agent, entry).await);
+            }
+        }
+    });
+}
+
+#[test]
+fn no_committed_write_is_lost_to_a_horizon_that_is_ahead_of_the_clock() {
+    simulate(async |rig| {
+        let (agent, _running) = rig.start_leader(None).await;
+        sign(&agent, true).await;
+        put(&agent, ordered(vec![node("crossed")])).await.unwrap();
+        let horizon = Horizon::new(SharedRecord::next_number(0, 2 * now_ms()), &BTreeSet::new());
+        on_node(&agent, |node, now| node.set_horizon(now, horizon)).await.unwrap();
+        put(&agent, ordered(vec![node("later")])).await.unwrap();
+        assert!(has(&agent, node("later")).await && !has(&agent, node("crossed")).await);
+        reconcile_and_list(&agent, true).await.unwrap();
+        assert!(has(&agent, node("crossed")).await);
+        put(&agent, ordered(vec![(node("crossed").0, None)])).await.unwrap();
+        reconcile_and_list(&agent, true).await.unwrap();
+        assert!(!has(&agent, node("crossed")).await);
+    });
+}
+
+#[test]
+fn requests_that_only_gossip_has_do_not_outlast_the_switch_to_enforcement() {
+    simulate(async |rig| {
+        let agent = leader_with(&rig, vec![record(1, node("a"))]);
+        let requests = [RecordKind::TEMPORARY, RecordKind::REMOVAL, RecordKind::TAGS]
+            .map(|kind| (RecordKey::new(kind, "forged").unwrap(), Body::new(vec![1]).ok()));
+        agent
+            .set_all_shared([&requests[..], &[node("a"), coordinate("a")]].concat())
+            .await
+            .unwrap();
+        sign(&agent, false).await;
+        signed::sign_unlogged(&agent).await.unwrap();
+        reconcile_and_list(&agent, true).await.unwrap();
+        sign(&agent, true).await;
+        assert!(has(&agent, node("a")).await && has(&agent, coordinate("a")).await);
+        for request in requests {
+            assert!(!has(&agent, request).await);
+        }
     });
 }

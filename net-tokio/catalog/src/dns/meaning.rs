@@ -8,7 +8,6 @@ use store::access::Who;
 
 use super::{
     answer::{Context, Lookup, Question},
-    service::readings,
     zone::{ParsedName, QueryTarget, ServiceName, Zone},
 };
 use crate::view::{Instance, View};
@@ -83,7 +82,7 @@ fn likely_service(lookup: &Lookup<'_>, asked: &ServiceName) -> String {
         ServiceName::Port(name, _) => return likely_service(lookup, name),
         ServiceName::Underscored { name, .. } => name.split("._").next(),
         ServiceName::Plain(text) | ServiceName::Secure(text) => {
-            let mut names = readings(text).map(|(name, _)| name);
+            let mut names = lookup.readings(text).map(|(name, _)| name);
             names.find(|name| lookup.readable(name, false).is_some()).or(text.rsplit('.').next())
         }
     };

@@ -211,7 +211,7 @@ impl<'a> Lookup<'a> {
             ServiceName::Plain(text) => self.tagged(text),
             // As in Consul, a `.connect` lookup ignores the tag.
             ServiceName::Secure(text) => {
-                let service = readings(text).find_map(|(name, _)| self.readable(name, true));
+                let service = self.readings(text).find_map(|(name, _)| self.readable(name, true));
                 service.map(|service| (service, Cow::Borrowed(service.instances())))
             }
         };
@@ -224,10 +224,25 @@ impl<'a> Lookup<'a> {
         })
     }
 
+    /// The [`readings`] that may answer a query. Policies limit the names of a host's services, but
+    /// not their tags. So under enforcement, the longest registered name hides the shorter ones,
+    /// and `web` cannot answer for the service `db.web` with the tag `db`.
+    pub(super) fn readings<'t>(
+        &self,
+        text: &'t str,
+    ) -> impl Iterator<Item = (&'t str, Option<&'t str>)> + use<'t> {
+        let mut longest = None;
+        if self.view.is_enforced {
+            let dotted = readings(text).map(|(name, _)| name).filter(|name| name.contains('.'));
+            longest = dotted.filter(|name| self.view.services.is_offered(name)).map(str::len).max();
+        }
+        readings(text).filter(move |(name, _)| longest.is_none_or(|len| name.len() == len))
+    }
+
     /// The instances for `[TAG.]NAME`, or else for `TAG.TAG.NAME` with any number of tags.
     fn tagged(&self, text: &str) -> Option<Selected<'_>> {
-        readings(text).find_map(|(name, tag)| self.instances(name, tag)).or_else(|| {
-            readings(text).find_map(|(name, tags)| {
+        self.readings(text).find_map(|(name, tag)| self.instances(name, tag)).or_else(|| {
+            self.readings(text).find_map(|(name, tags)| {
                 let tags = tags.filter(|tags| tags.contains('.'))?;
                 let (unknown, tags) = split_tags(self.readable(name, false)?, tags);
                 if !unknown.is_empty() {

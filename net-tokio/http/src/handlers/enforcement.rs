@@ -7,15 +7,19 @@ use quorate_agent::{
     handle::AgentHandle,
 };
 use quorate_catalog::{
-    record::ServiceRecord,
-    view::{Member, Status, View},
+    record::{NodeRecord, ServiceRecord},
+    view::{
+        Member, Status, View,
+        shared::{About, NewTags},
+    },
 };
-use serde_json::json;
+use quorate_core::catalog::{RecordKind, SharedRecord};
+use serde_json::{Value, json};
 use store::{
-    access::Kind,
+    access::{Caller, Kind},
     manage::ops::{
-        Announcer, HostLimit, HostSummary, ListHosts, PreviewEnforcement, PreviewLimits,
-        SetEnforcement,
+        Announcer, Binary, HostLimit, HostSummary, ListExternal, ListHosts, PreviewEnforcement,
+        PreviewLimits, SetEnforcement,
     },
     versions::SENDERS,
 };
@@ -92,6 +96,42 @@ fn old_server(view: &View) -> Option<String> {
     voters.iter().find(|id| view.by_id(**id).is_none()).map(ToString::to_string)
 }
 
+/// Describes a record in the Raft log, which enforcement keeps whoever has written it. `None` for a
+/// tombstone, a check of an external node, and what the caller may not see.
+fn kept(view: &View, call: &Call<'_>, record: &SharedRecord) -> Option<Value> {
+    let body = record.body.as_ref()?;
+    let about = About::new(&record.key)?;
+    let mut node = record.key.id().split('\0').next()?;
+    if let About::Temporary((id, _)) | About::Removal((id, _)) | About::Tags((id, _)) = &about
+        && let Some(member) = view.by_id(*id)
+    {
+        node = member.record.name.as_str();
+    }
+    let (kind, name, detail) = match &about {
+        About::Node => {
+            let external = NodeRecord::decode(body)?;
+            ("node", external.name, external.address)
+        }
+        About::On((_, key)) | About::Temporary((_, key)) if key.kind == RecordKind::SERVICE => {
+            let service = ServiceRecord::decode(body)?;
+            let address = format!("{}:{}", service.address, service.port);
+            let names = service.needed_names(key.id());
+            if !names.iter().all(|name| call.sees(Kind::Service, name)) {
+                return None;
+            }
+            ("service", names.join(","), address)
+        }
+        About::On(_) | About::Coordinate(_) => return None,
+        // A request names only an ID, so it is for callers that may read any service.
+        _ if !call.sees(Kind::Service, "") => return None,
+        About::Temporary((_, key)) => ("check", key.id().to_owned(), String::new()),
+        About::Removal((_, key)) => ("removal", key.id().to_owned(), String::new()),
+        About::Tags((_, key)) => ("tags", key.id().to_owned(), NewTags::decode(body)?.to.join(",")),
+    };
+    call.sees_node(node)
+        .then(|| json!({ "Node": node, "Kind": kind, "Name": name, "Detail": detail }))
+}
+
 /// `GET /v1/quorate/enforcement`.
 pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     check_cluster(handle)?;
@@ -130,8 +170,20 @@ pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             }
         }
     }
+    let mut all_kept = Vec::new();
+    let mut after = None;
+    loop {
+        let page = match handle.store().run(&Caller::Anybody, ListExternal { after }).await? {
+            Ok(Binary(page)) => page,
+            Err(refusal) => return Ok(refusal.into()),
+        };
+        let Some(last) = page.last() else { break };
+        after = Some(last.key.clone());
+        let view = handle.view();
+        all_kept.extend(page.iter().filter_map(|record| kept(&view, call, record)));
+    }
     let is_on = handle.access().with_book(|acls| acls.enforces_hosts());
-    Ok(call.reply(&json!({ "Enforced": is_on, "Refused": refused })))
+    Ok(call.reply(&json!({ "Enforced": is_on, "Refused": refused, "Kept": all_kept })))
 }
 
 /// `PUT /v1/quorate/enforcement`.

@@ -328,6 +328,7 @@ pub(crate) fn additions(
     let records = match known.filter(|m| m.external.is_none()) {
         Some(m) => records_for_agent(view, m, r, exists)?,
         None => {
+            own.check_external()?;
             check_reserved(view, &r)?;
             for old in renamed(view, &r) {
                 let name = old.record.name.as_str();

@@ -102,6 +102,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("dishonest-client", dishonest::overreach),
     ("month-without-servers", serverless::last_a_month),
     ("dishonest-gossip", dishonest::forge),
+    ("replayed-removal", external::replay),
 ];
 
 impl World {

@@ -3,8 +3,8 @@
 
 use crate::{
     catalog::{
-        Body, Catalog, CatalogDecoder, Entry, Grant, MAX_ENTRIES, RecordKey, RecordKind, Records,
-        SharedRecord, Top, shared_owner, sign,
+        Body, Catalog, CatalogDecoder, Entry, Grant, HORIZON_OWNER, Horizon, MAX_ENTRIES,
+        RecordKey, RecordKind, Records, SharedRecord, Top, shared_owner, sign,
     },
     membership::tests::*,
     signed::{
@@ -16,29 +16,13 @@ use crate::{
 
 const NOTHING: [&str; 0] = [];
 
-fn authority() -> SecretKey {
-    SecretKey::from_seed([255; 32])
-}
-
 fn prefix(name: &str) -> ServiceRules {
     ServiceRules::new([ServiceRule { name: name.into(), is_prefix: true, is_allowed: true }])
         .unwrap()
 }
 
 fn signer(i: usize) -> Signer {
-    let key = SecretKey::from_seed([i as u8; 32]);
-    let terms = Terms {
-        id: id(i),
-        name: name(i),
-        is_server: i == 0,
-        key: key.public(),
-        host: i as u64,
-        serial: 1,
-        services: prefix(if i == 1 { "db" } else { "web" }),
-    };
-    let credential = Credential::issue(&authority(), terms);
-    let authority_secret = (i == 0).then(authority);
-    Signer { authority: authority().public(), key, credential, authority_secret }
+    signer_for(i, prefix(if i == 1 { "db" } else { "web" }))
 }
 
 fn verifier(is_enforced: bool) -> Verifier {
@@ -329,6 +313,94 @@ fn only_servers_write_and_remove_shared_records() {
         assert_eq!(catalog(&w, at).find(owner, &key), None, "a replay at host {at}");
     }
     assert_quiet(&mut w);
+}
+
+/// The server writes or removes a shared record. Returns what a member could replay.
+fn share(w: &mut World, entry: Entry) -> Records {
+    w.command(0, Command::SetShared { entries: vec![entry.clone()] }).unwrap();
+    w.run(secs(1));
+    catalog(w, 0).signed(&entry.0).unwrap()
+}
+
+fn has_shared(w: &World, at: usize, (key, _): &Entry) -> bool {
+    catalog(w, at).find(shared_owner(key), key).is_some()
+}
+
+#[test]
+fn later_removals_do_not_make_room_for_a_replay() {
+    let mut w = World::new(0);
+    start(&mut w, true);
+    let printer = entry(RecordKind::NODE, "printer", &1);
+    let written = share(&mut w, printer.clone());
+    share(&mut w, (printer.0.clone(), None));
+    let removal = |n| SharedRecord { key: service(&format!("{n}")).0, number: 9, body: None };
+    w.hosts[0].node.merge_shared(w.now, (0..4100).map(removal).collect());
+    // One record takes one place, however often it is removed.
+    let owner = shared_owner(&removal(0).key);
+    for number in 10..70_000 {
+        w.hosts[0].node.sharing.catalog.learn(owner, Top::of(number, &[]), true, vec![], 0);
+    }
+    w.run(secs(200));
+    w.hosts[0].node.merge_signed(w.now, vec![written]);
+    assert!(!has_shared(&w, 0, &printer));
+}
+
+#[test]
+fn a_horizon_stands_for_old_tombstones_of_any_kind_and_needs_no_server() {
+    let mut w = cluster(true);
+    let kept = service("kept");
+    share(&mut w, kept.clone());
+    let kinds = [RecordKind::SERVICE, RecordKind::REMOVAL, RecordKind::TAGS, RecordKind::TEMPORARY];
+    let gone = kinds.map(|kind| entry(kind, "gone", &1));
+    let written = gone.clone().map(|entry| share(&mut w, entry));
+    let stale = catalog(&w, 2).copy();
+    for (key, _) in &gone {
+        share(&mut w, (key.clone(), None));
+    }
+    // So many survivors take several records and messages.
+    let others = (0..20_000).map(|n| service(&format!("{n}")));
+    let survivors = others.chain([kept.clone()]).map(|(key, _)| shared_owner(&key)).collect();
+    w.hosts[0].node.set_horizon(w.now, Horizon::new(100, &survivors));
+    let later = service("later");
+    share(&mut w, later.clone());
+    w.kill(0);
+    // Host 4 is new, and host 5 has missed the removals.
+    start(&mut w, true);
+    start(&mut w, true);
+    w.hosts[5].node.restore_catalog(stale);
+    w.join(4, 1).unwrap();
+    w.join(5, 1).unwrap();
+    w.run(secs(10));
+    for at in [1, 2, 4, 5] {
+        for records in &written {
+            w.send(at, addr(3), &[Message::Records(records.clone())]);
+            offer(&mut w, at, records, None);
+            assert!(!catalog(&w, at).has_owner(records.owner), "host {at} has {records:?}");
+        }
+        assert!(has_shared(&w, at, &kept) && has_shared(&w, at, &later), "host {at}");
+    }
+    assert_quiet(&mut w);
+    let horizon = restarted(&w, 2, verifier(true)).catalog().horizon();
+    assert!(horizon.voids(written[0].owner, 99) && !horizon.voids(written[0].owner, 100));
+    assert!(survivors.iter().all(|owner| !horizon.voids(*owner, 1)));
+}
+
+#[test]
+fn a_horizon_that_a_client_has_made_up_voids_nothing() {
+    for all in [vec![], vec![entry(RecordKind::HORIZON, "00000000", &())]] {
+        let mut w = cluster(false);
+        let kept = service("kept");
+        let owner = share(&mut w, kept.clone()).owner;
+        gossip(&mut w, &unsigned(HORIZON_OWNER, 1 << 60, all.clone()));
+        w.hosts[0].node.sign_tombstones(w.now, &[HORIZON_OWNER]);
+        verify_all(&mut w, &verifier(true));
+        let forged = signed_by_liar(HORIZON_OWNER, 1 << 61, all);
+        assert_eq!(gossip(&mut w, &forged), Some(Reason::Forged));
+        let real = Horizon::new(100, &[owner].into());
+        w.hosts[0].node.set_horizon(w.now, real.clone());
+        assert_quiet(&mut w);
+        assert!((0..4).all(|at| has_shared(&w, at, &kept) && catalog(&w, at).horizon() == real));
+    }
 }
 
 #[test]

@@ -361,6 +361,7 @@ impl Publisher {
                 self.view.set_bootstrap(node.bootstrap().clone());
             }
         }
+        self.view.is_enforced = node.is_enforcing();
         self.view.room = node.catalog_room();
         self.view.removals = self.shared.removals.clone();
         self.view.tags = self.shared.tags.clone();

@@ -33,6 +33,8 @@ pub(super) async fn check(
     if !has_canonical_keys(change) {
         return Err(damaged());
     }
+    // Only the leader knows which tombstones are still needed.
+    change.forget.clear();
     if handle.access().with_book(|acls| acls.confines(sender)) {
         confirm_copies(handle, change).await.map_err(|_| Response::Busy)?;
     } else if caller.secret().is_empty() && is_upgrading(&handle.view()) {
@@ -141,6 +143,13 @@ fn check_write(
     let node = node_of(view, key, &about)?;
     let own = Ownership { who, view, node, registry: None };
     if let Err(denied) = own.check_host() {
+        return Some(Err(denied));
+    }
+    let is_external = matches!(about, About::Node | About::On(_));
+    if is_external
+        && body.is_some()
+        && let Err(denied) = own.check_external()
+    {
         return Some(Err(denied));
     }
     Some(match (&about, body) {

@@ -200,3 +200,65 @@ pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     ensure!(w.syncs(0) - before <= 4, "{} syncs without a change", w.syncs(0) - before);
     Ok(())
 }
+
+/// Causes more removals than gossip has tombstones for.
+fn churn(w: &mut World) -> Checked {
+    for round in 0..9 {
+        let check = |n| json!({"CheckID": format!("{round}-{n}")});
+        let checks = Vec::from_iter((0..500).map(check));
+        let node = json!({"Node": "busy", "Address": "192.0.2.1", "Checks": checks});
+        w.put(0, "catalog/register", node)?;
+        w.pass(3000)?;
+        w.put(0, "catalog/deregister", json!({"Node": "busy"}))?;
+        w.pass(3000)?;
+    }
+    Ok(())
+}
+
+/// A client offers a removed external service from its saved catalog, thousands of removals later
+/// and while no server can object. It has also not ended a temporary service on its node.
+pub(super) fn replay(w: &mut World, _: usize) -> Checked {
+    if !w.scenario.has("invite") || w.scenario.clients < 2 {
+        return Ok(());
+    }
+    let [stale, honest] = [1, 2].map(|back| w.scenario.primary() - back);
+    register(w, 0, "kept", 10, &[10])?;
+    register(w, 0, "gone", 11, &[10, 11])?;
+    let service = json!({"Service": "brief", "Port": 12});
+    let name = w.machines[stale].name.clone();
+    w.put(
+        0,
+        "catalog/register",
+        json!({"Node": name, "SkipNodeUpdate": true, "Service": service}),
+    )?;
+    all_resolve(w, 700, &[10, 11])?;
+    w.pass(30_000)?;
+    w.resolves(honest, "brief.service", &[12])?;
+    w.kill(stale);
+    w.put(0, "catalog/deregister", json!({"Node": "gone"}))?;
+    churn(w)?;
+    let with_tombstones = w.data_file(honest, "catalog")?.len();
+    w.pass(660_000)?;
+    (0..w.scenario.servers).for_each(|server| w.kill(server));
+    w.set_isolated(stale, true);
+    w.bring_up(stale)?;
+    w.within(20_000, |w| w.resolves(stale, "far.service", &[10, 11]))?;
+    w.heal();
+    for _ in 0..300 {
+        w.pass(200)?;
+        w.resolves(honest, "far.service", &[10])?;
+    }
+    w.resolves(stale, "far.service", &[10])?;
+    w.resolves(honest, "brief.service", &[])?;
+    let saved = w.data_file(honest, "catalog")?.len();
+    ensure!(saved < with_tombstones, "the saved catalog still has {saved} bytes");
+
+    (0..w.scenario.servers).for_each(|server| w.start(server));
+    w.serves(honest)?;
+    register(w, honest, "gone", 13, &[10, 13])?;
+    all_resolve(w, 5000, &[10, 13])?;
+    for node in ["kept", "gone"] {
+        w.put(honest, "catalog/deregister", json!({"Node": node}))?;
+    }
+    all_resolve(w, 5000, &[])
+}
