@@ -468,7 +468,11 @@ impl Probes {
         let Some((cookie, p)) = self.add(cx, r.target, r.addr, requester) else { return };
         cx.count(Counter::Relays);
         let budget = Duration::from_millis(r.budget_ms.clamp(BUDGET_MS.0, BUDGET_MS.1).into());
-        if cx.config.tuning.graded_evidence && !cx.is_busy() {
+        // The nack says whether the connection was refused, so a client could scan the ports that
+        // this host reaches. A target that is new or has moved still gets the ping, which only a
+        // member can answer.
+        let may_connect = cx.enforced().is_none() || members.addr(r.target) == Some(r.addr);
+        if may_connect && cx.config.tuning.graded_evidence && !cx.is_busy() {
             p.stream = cx.open(r.addr, Owner::Probe(cookie), budget);
         }
         cx.send(r.addr, Outgoing::Ping { target: r.target, cookie });

@@ -105,6 +105,27 @@ fn failures_and_leaves_spread_and_the_proof_stays_hidden() {
 }
 
 #[test]
+fn a_helper_pings_any_target_but_connects_only_to_its_known_address() {
+    let mut w = enforcing();
+    let from = w.hosts[3].node.members.sender();
+    for (target, at, streams) in [(2, 2, 1), (2, 8, 0), (9, 9, 0)] {
+        w.sent.clear();
+        let before = w.count(1, Counter::Streams);
+        let request = wire::ProbeRequest {
+            cookie: 2,
+            from,
+            target: id(target),
+            addr: addr(at),
+            budget_ms: 500,
+        };
+        w.send(1, addr(3), &[Message::ProbeRequest(request)]);
+        assert_eq!(w.count(1, Counter::Streams) - before, streams, "{target} at {at}");
+        w.drain();
+        assert_eq!(w.sent(1, at, "Ping"), 1, "{target} at {at}");
+    }
+}
+
+#[test]
 fn a_client_speaks_only_for_itself() {
     let mut w = enforcing();
     let liar = Signer { authority_secret: Some(signer(3).key), ..signer(3) };
