@@ -10,6 +10,7 @@
 
 mod file;
 mod past;
+mod shares;
 
 use std::{
     collections::BTreeMap,
@@ -37,6 +38,7 @@ use tokio::sync::Notify;
 
 use crate::catalog::{events::Filters, notices::Notices};
 use file::File;
+use shares::Shares;
 
 pub use quorate_catalog::history::{
     Change, EventState, Key, Log, NodeState, What, timeline::Counts,
@@ -130,6 +132,8 @@ pub struct History {
     silent: Mutex<BTreeMap<String, (u64, bool)>>,
     /// The service certificates that this agent cannot renew, by service name.
     expiring: Mutex<BTreeMap<String, Expiring>>,
+    /// On a server, how much history each client has offered.
+    pub(crate) shares: Mutex<Shares>,
     /// Other problems that this agent has noticed, which `quorate doctor` reports.
     pub notices: Notices,
 }
@@ -151,6 +155,7 @@ impl History {
             unreachable: Mutex::default(),
             silent: Mutex::default(),
             expiring: Mutex::default(),
+            shares: Mutex::default(),
             notices: Notices::default(),
         }
     }

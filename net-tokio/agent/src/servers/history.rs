@@ -3,12 +3,14 @@
 //! The agent sends checksums of time spans, and splits those that differ until the leader can send
 //! their changes. In a conflict the leader wins, because it is in contact with a majority of the
 //! servers. There are two exceptions: an agent's own services and checks, and times when the leader
-//! was not running. The agent offers those changes to the leader.
+//! was not running. The agent offers those changes to the leader. Under enforcement, a client
+//! offers only those of which it is a witness (`is_witness`), and the other servers offer the rest.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::NodeId;
+use quorate_host::sync::Lock as _;
 use serde::{Deserialize, Serialize};
 use store::{
     access::{Access, Kind, Sender},
@@ -74,6 +76,27 @@ impl Answer {
     }
 }
 
+/// Whether the client `agent` is believed about a change under enforcement. As in gossip, a client
+/// speaks for its own services and checks, and reports which members come and go.
+fn is_witness(agent: NodeId, key: &Key) -> bool {
+    match key.what {
+        What::Record(_) => key.node == agent,
+        What::Node => true,
+        What::Event(_) | What::Leader => false,
+    }
+}
+
+/// Whether the spans of a request are few and do not overlap, so that its answer has no change
+/// twice.
+fn are_answerable(spans: &[(Span, u64)]) -> bool {
+    if spans.len() > SPANS_PER_REQUEST {
+        return false;
+    }
+    let mut sorted = Vec::from_iter(spans.iter().map(|(span, _)| *span));
+    sorted.sort_unstable();
+    sorted.is_sorted_by(|(_, end), (start, _)| end <= start)
+}
+
 /// Splits a time span of the history into about `PARTS_PER_SPAN` shorter spans, at multiples of
 /// [`STEP`] seconds.
 fn parts((from, to): Span) -> impl Iterator<Item = Span> {
@@ -92,12 +115,15 @@ impl Store {
             let view = self.view.load();
             let leads = view.lead().is_none_or(|(leader, _)| leader == view.local_id);
             let own = view.local_id;
+            let is_server = view.local().is_some_and(|m| m.record.role.is_server());
             let is_ready = self.history.is_ready(view.is_synced);
             drop(view);
             if leads || !is_ready {
                 continue;
             }
             let mut comparison = Comparison::new(&self.history, own, since);
+            comparison.is_confined =
+                !is_server && self.with_acls(|acls| acls.confines(&Sender::CLIENT));
             let is_done = loop {
                 let Some(question) = comparison.next() else { break true };
                 let Some(answer) = self.ask_about(&question).await else { break false };
@@ -136,23 +162,27 @@ impl Store {
         }
     }
 
-    /// Empties an offer that a host makes in the name of another member.
+    /// Reduces a confined client's offer to past changes of which the client is a witness, up to
+    /// its host's share. Empties an offer in the name of another member.
     pub(super) fn vet_history(&self, sender: &Sender, question: Bytes) -> Bytes {
         if !self.with_acls(|acls| acls.confines(sender)) {
             return question;
         }
-        let Ok((SyncRequest::Offer(agent, _), _)) = postcard::take_from_bytes(&question) else {
+        let Ok((SyncRequest::Offer(agent, mut changes), _)) = postcard::take_from_bytes(&question)
+        else {
             return question;
         };
         let host = self.with_acls(|acls| acls.host(sender)).unwrap_or_default();
         let view = self.view.load();
-        if view
+        let is_own = view
             .by_id(agent)
-            .is_some_and(|m| host.may(Kind::Node, m.record.name.as_str(), Access::Write))
-        {
-            return question;
-        }
-        postcard::to_allocvec(&SyncRequest::Offer(agent, Vec::new())).unwrap_or_default().into()
+            .is_some_and(|m| host.may(Kind::Node, m.record.name.as_str(), Access::Write));
+        let now = now();
+        // A change in the future would outlast all real ones, because the oldest make room.
+        changes.retain(|(key, _)| is_own && key.at <= now && is_witness(agent, key));
+        let mut shares = self.history.shares.locked();
+        changes.retain(|(_, change)| shares.admit(host.accessor(), change, now));
+        postcard::to_allocvec(&SyncRequest::Offer(agent, changes)).unwrap_or_default().into()
     }
 
     /// Forwards a history request to the leader, on behalf of an agent that cannot reach it.
@@ -184,6 +214,8 @@ impl Store {
 struct Comparison<'a> {
     history: &'a History,
     own: NodeId,
+    /// Whether this agent is a client under enforcement.
+    is_confined: bool,
     /// The time from which the leader's history is complete.
     since: u64,
     /// The time up to which histories are compared. Later changes may still be spreading by gossip.
@@ -202,7 +234,16 @@ impl<'a> Comparison<'a> {
         let from = history.log().wanted().max(since / STEP * STEP);
         let until = (now() / STEP * STEP).max(from);
         let todo = vec![(from, until)];
-        Self { history, own, since, until, todo, asked: Vec::new(), offers: Vec::new() }
+        Self {
+            history,
+            own,
+            is_confined: false,
+            since,
+            until,
+            todo,
+            asked: Vec::new(),
+            offers: Vec::new(),
+        }
     }
 
     fn next(&mut self) -> Option<SyncRequest> {
@@ -220,7 +261,12 @@ impl<'a> Comparison<'a> {
 
     fn take(&mut self, answer: &Answer) {
         self.since = answer.since;
-        let is_authority = |key: &Key| answer.defers_to(self.own, key);
+        // A change that this agent keeps although the leader refuses it would make their checksums
+        // differ in every later comparison.
+        let is_authority = |key: &Key| {
+            let is_believed = !self.is_confined || is_witness(self.own, key);
+            key.at < answer.since || is_believed && answer.defers_to(self.own, key)
+        };
         for (span, found) in self.asked.drain(..).zip(&answer.found) {
             match found {
                 Found::Same => {}
@@ -245,6 +291,7 @@ fn answer(history: &History, question: SyncRequest) -> Answer {
     let mut log = history.log();
     let mut answer = Answer { since: log.since, gap: log.gap(), found: Vec::new() };
     match question {
+        SyncRequest::Compare(spans) if !are_answerable(&spans) => {}
         SyncRequest::Compare(spans) => {
             let copy = |(key, change): (&Key, &Change)| (key.clone(), change.clone());
             // `STEP` seconds is the shortest time span. The agent cannot split such a span further,
@@ -260,7 +307,7 @@ fn answer(history: &History, question: SyncRequest) -> Answer {
             answer.found = spans.into_iter().map(compare).collect();
         }
         SyncRequest::Offer(agent, mut new) => {
-            new.retain(|(key, _)| answer.defers_to(agent, key));
+            new.retain(|(key, _)| key.at >= answer.since && answer.defers_to(agent, key));
             let since = log.since;
             log.adopt((0, 0), since, new, |_| true);
             history.learned();
@@ -316,30 +363,84 @@ mod tests {
         count
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn under_enforcement_a_host_offers_history_only_in_its_own_name() {
-        const SECRET: &str = "aaaaaaaa-1111-2222-3333-444444444444";
-        let _host = TestHost::install();
+    /// An enforcing server, at which `agent-two` has the host token [`fake::SECRET`].
+    fn enforcing() -> fake::Agent {
         let leader = fake::Agent::start(fake::Setup::default());
         let rules = r#"node "agent-two" { policy = "write" }"#;
         leader.know(&[
             fake::switch(true),
-            fake::local_token("two", SECRET),
+            fake::local_token("two", fake::SECRET),
             ("acl/policy/two".into(), json!({"id": "two", "rules": rules})),
             ("enforcement/".into(), json!({"is_enforced": true})),
         ]);
-        let history = agent(&[(15, 2)]);
-        let is_taken = |secret, member| {
-            let log = history.log();
-            let changes = log.within((0, u64::MAX)).map(|(k, c)| (k.clone(), c.clone())).collect();
-            let offer = postcard::to_allocvec(&SyncRequest::Offer(member, changes)).unwrap();
-            let sender = Sender::new(false, Some(HostProof::new(secret)), String::new());
-            leader.handle.store().vet_history(&sender, offer.clone().into()) == offer
+        leader
+    }
+
+    /// What a server leaves of a request from the client with this host token.
+    fn vetted(server: &fake::Agent, secret: &str, question: &SyncRequest) -> SyncRequest {
+        let sender = Sender::new(false, Some(HostProof::new(secret)), String::new());
+        let question = postcard::to_allocvec(question).unwrap();
+        postcard::from_bytes(&server.handle.store().vet_history(&sender, question.into())).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn under_enforcement_a_host_offers_only_its_own_past_up_to_a_share() {
+        let _host = TestHost::install();
+        let server = enforcing();
+        let taken = |secret, member, changes| match vetted(
+            &server,
+            secret,
+            &SyncRequest::Offer(node(member), changes),
+        ) {
+            SyncRequest::Offer(_, changes) => changes.len(),
+            other => panic!("{other:?}"),
         };
-        let own = leader.handle.view().by_name("agent-two").unwrap().record.id;
-        assert!(is_taken(SECRET, own));
-        assert!(!is_taken(SECRET, leader.handle.info.id));
-        assert!(!is_taken("guessed", own));
+        assert_eq!(taken(fake::SECRET, 11, vec![service(now(), 11)]), 1);
+        assert_eq!(taken(fake::SECRET, 10, vec![service(now(), 10)]), 0);
+        assert_eq!(taken("guessed", 11, vec![service(now(), 11)]), 0);
+        let election = (key(now(), What::Leader, 11), service(0, 11).1);
+        let forged = vec![service(now() + 1, 11), service(now(), 10), election];
+        assert_eq!(taken(fake::SECRET, 11, forged), 0);
+        let many = Vec::from_iter((0..6000).map(|at| service(at, 11)));
+        assert!((5000..6000).contains(&taken(fake::SECRET, 11, many.clone())));
+        assert_eq!(taken(fake::SECRET, 11, many), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn under_enforcement_witnesses_and_servers_fill_the_gap_of_the_leader() {
+        let _host = TestHost::install();
+        let server = enforcing();
+        let leader = agent(&[]);
+        leader.log().gap = Some(1010);
+        leader.log().ready = Some(1100);
+        let client = agent(&[(15, 11), (16, 3)]);
+        client.log().put(key(1017, What::Node, 3), service(0, 3).1);
+        let sync = || {
+            let mut comparison =
+                Comparison { is_confined: true, ..Comparison::new(&client, node(11), 0) };
+            while let Some(question) = comparison.next() {
+                comparison.take(&answer(&leader, vetted(&server, fake::SECRET, &question)));
+            }
+            assert_eq!(times(&client), times(&leader));
+            times(&leader)
+        };
+        assert_eq!(sync(), [15, 17]);
+        compare(&agent(&[(16, 3)]), 2, &mut 0, &leader);
+        assert_eq!(sync(), [15, 16, 17]);
+        let outside = [900, 1200].map(|at| (key(at, What::Node, 4), service(0, 4).1));
+        answer(&leader, SyncRequest::Offer(node(11), outside.into()));
+        assert_eq!(leader.log().all().count(), 3);
+    }
+
+    #[test]
+    fn the_leader_compares_only_a_few_spans_that_do_not_overlap() {
+        let leader = agent(&[(15, 7)]);
+        let found = |spans| answer(&leader, SyncRequest::Compare(spans)).found.len();
+        let steps = |count| (0..).map(|n| ((n * STEP, (n + 1) * STEP), 1)).take(count).collect();
+        assert_eq!(found(steps(SPANS_PER_REQUEST)), SPANS_PER_REQUEST);
+        assert_eq!(found(steps(SPANS_PER_REQUEST + 1)), 0);
+        assert_eq!(found(vec![((1010, 1020), 1), ((0, 10), 1)]), 2);
+        assert_eq!(found(vec![((1010, 1020), 1), ((0, 10), 1), ((1000, 2000), 1)]), 0);
     }
 
     #[test]
@@ -408,7 +509,8 @@ mod tests {
             leader.log().put(key, change);
         }
         let spans = [(1020, 1030), (1030, 2000), (1000, 2000)].map(|span| (span, 1));
-        let found = answer(&leader, SyncRequest::Compare(spans.into())).found;
+        let found =
+            spans.map(|span| answer(&leader, SyncRequest::Compare(vec![span])).found.remove(0));
         assert!(matches!(found[..], [Found::Changes(_), Found::Changes(_), Found::Many]));
     }
 

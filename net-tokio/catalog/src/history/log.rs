@@ -76,6 +76,14 @@ fn size(change: &Change) -> usize {
     OVERHEAD + change.after.as_ref().map_or(0, |body| body.len())
 }
 
+impl Change {
+    /// The approximate memory that the change takes in a log if it has come from another agent, and
+    /// so shares nothing with earlier changes.
+    pub fn unshared_size(&self) -> usize {
+        size(self) + self.before.as_ref().map_or(0, |body| body.len())
+    }
+}
+
 /// Whether an encoded [`NodeState`] is that of a failed node. `None` if the body is missing or is
 /// no node state.
 fn has_failed(body: &Option<Body>) -> Option<bool> {
