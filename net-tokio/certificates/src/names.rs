@@ -1,5 +1,7 @@
 //! The names in certificates from `auto_encrypt` that an agent cannot choose itself.
 
+use std::net::IpAddr;
+
 /// The DNS labels that mark the name of a service, as in `web.service.consul`.
 const SERVICE_LABELS: [&str; 4] = ["service", "connect", "virtual", "query"];
 
@@ -47,6 +49,19 @@ pub fn node_in(name: &str, zones: &[String]) -> String {
         Some((node, _)) if is_in_zone => node.to_owned(),
         _ => name,
     }
+}
+
+/// The IP address for which a name stands: the name itself, or `HEX` in `HEX.addr.consul`.
+pub fn address_in(name: &str) -> Option<IpAddr> {
+    let name = name.to_ascii_lowercase();
+    let ip: IpAddr = match name.split_once(".addr.") {
+        Some((hex, _)) if hex.len() == 8 => u32::from_str_radix(hex, 16).ok()?.to_be_bytes().into(),
+        Some((hex, _)) if hex.len() == 32 => {
+            u128::from_str_radix(hex, 16).ok()?.to_be_bytes().into()
+        }
+        _ => name.parse().ok()?,
+    };
+    Some(ip.to_canonical())
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
 //! Signs TLS certificates for other agents, and requests this agent's own from the servers. The CAs
 //! and their private keys are replicated through Raft, so that each server can sign.
 
-use std::{io, net::IpAddr};
+use std::{cell::LazyCell, io, net::IpAddr};
 
 use quorate_catalog::view::{Member, Status, View};
 use quorate_certificates::{
     issuer::{Application, Issuer, StoredCa, now},
-    names::node_in,
+    names::{address_in, node_in},
     tls::{Authority, CaError, is_usable, words},
 };
 use store::{
-    access::{Access, Caller, Kind, Sender},
+    access::{Access, AclState, Caller, Kind, Sender},
     limits::LimitError,
     manage::ops::{Refusal, RestoreAgentCas},
     server::{self, Request},
@@ -100,7 +100,7 @@ impl Store {
     }
 
     /// Removes the names and addresses of other nodes from a client's request for a certificate.
-    /// Names that the catalog does not know stay, such as that of a load balancer in `dns_san`.
+    /// Names of no node or enrolled host stay, such as that of a load balancer in `dns_san`.
     pub(super) fn drop_foreign_names(
         &self,
         issuer: &Issuer,
@@ -113,21 +113,27 @@ impl Store {
         }
         let host = self.with_acls(|acls| acls.host(sender)).unwrap_or_default();
         let view = self.view.load();
+        let from = from.to_canonical();
+        let may_write = |node: &str| host.may(Kind::Node, node, Access::Write);
         // The address counts as well, because this server may not know a new host's token yet.
         let is_foreign = |m: &Member| {
-            m.record.addr.ip() != from.to_canonical()
-                && !host.may(Kind::Node, m.record.name.as_str(), Access::Write)
+            let is_sender = m.status == Status::Alive && m.record.addr.ip() == from;
+            !is_sender && !may_write(m.record.name.as_str())
         };
         // Look at all members with an address, because the host may advertise that of another.
-        let is_taken = |ip: IpAddr| {
-            let mut live = view.members().filter(|m| m.status == Status::Alive);
+        let is_foreign_address = |ip: IpAddr| {
             view.hosts.by_ip(ip).is_some_and(is_foreign)
-                || live.any(|m| m.record.addr.ip() == ip && is_foreign(m))
+                || view.members().any(|m| m.record.addr.ip() == ip && is_foreign(m))
         };
-        application.names.retain(|name| match name.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
-            Ok(ip) => ip.is_loopback() || ip == from.to_canonical() || !is_taken(ip),
-            Err(_) if name == "localhost" => true,
-            Err(_) => !view.by_name(&node_in(name, &issuer.zones)).is_some_and(is_foreign),
+        // A host keeps its name after gossip has reaped its member.
+        let enrolled = LazyCell::new(|| self.with_acls(AclState::host_names));
+        let is_foreign_node = |node: &str| match view.by_name(node) {
+            Some(member) => is_foreign(member),
+            None => !may_write(node) && enrolled.contains(node),
+        };
+        application.names.retain(|name| match address_in(name) {
+            Some(ip) => ip.is_loopback() || ip == from || !is_foreign_address(ip),
+            None => name == "localhost" || !is_foreign_node(&node_in(name, &issuer.zones)),
         });
     }
 

@@ -1,5 +1,7 @@
 //! What an [`AclState`] says about enrolled hosts.
 
+use std::collections::BTreeSet;
+
 use super::{AclState, Who};
 use crate::access::{
     revocations::{Reason, Revocations},
@@ -31,6 +33,15 @@ impl AclState {
                     && one.reason == Reason::Deleted
                     && self.policies.contains_key(id)
             })
+    }
+
+    /// The node names in the policies of all enrolled hosts, in lower case.
+    pub fn host_names(&self) -> BTreeSet<String> {
+        // A host's policy has the ID of its token, and stays if only that token is deleted.
+        let ids = self.tokens.keys().chain(self.revoked.by_accessor.keys());
+        let policies = ids.filter_map(|id| self.rules_of(id));
+        let names = policies.flat_map(|rules| rules.writable(Kind::Node));
+        names.map(|name| name.to_ascii_lowercase()).collect()
     }
 
     /// Whether servers and agents hold each host to its policy.

@@ -1,17 +1,20 @@
 //! The CAs of agents in the log, and who gets a certificate from them.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc};
 
 use quorate_certificates::tls::{check_signed, new_key};
 use quorate_fixtures::TestHost;
 use rcgen::PublicKeyData as _;
+use serde_json::json;
+use store::access::HostProof;
 use tokio_rustls::rustls::{CertificateError, Error};
 
 use super::*;
 use crate::{
     rpc::keys::ServerTls,
     servers::access::tests::agent::{
-        Agent, Setup, authority, managed, pass, server_tls, timed, timed_with,
+        Agent, OTHER_SECRET, SECRET, Setup, authority, local_token, managed, pass, server,
+        server_tls, switch, timed, timed_with,
     },
 };
 
@@ -119,4 +122,38 @@ async fn failed_connections_tell_which_side_lacks_a_ca() {
     let unknown = io::Error::new(io::ErrorKind::InvalidData, unknown);
     store.keys().failures.add("connection", leader, &unknown);
     assert_eq!(signs(), (false, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_that_is_down_or_reaped_keeps_its_names_to_itself() {
+    let _host = TestHost::install();
+    let agent = Agent::start(Setup::default());
+    let mut records = vec![switch(true), ("enforcement/".into(), json!({"is_enforced": true}))];
+    for (id, secret) in [("own", SECRET), ("reaped", OTHER_SECRET)] {
+        let rules = format!(r#"node "{id}" {{ policy = "write" }}"#);
+        records.push((format!("acl/policy/{id}"), json!({"id": id, "rules": rules})));
+        records.push(local_token(id, secret));
+    }
+    agent.know(&records);
+    for (name, last, status) in [("failed", 50, Status::Failed), ("left", 51, Status::Left)] {
+        let mut member = server(name, last, 7, status);
+        Arc::make_mut(&mut member.record).addr.set_ip([10, 0, 0, last].into());
+        agent.set_member(member);
+    }
+    let issuer = server_tls(&authority("own")).issuer.unwrap();
+    let kept = |secret, last: u8, names: &str| {
+        let sender = Sender::new(false, Some(HostProof::new(secret)), String::new());
+        let names = names.split(' ').map(str::to_owned).collect();
+        let mut wanted = Application { names, ..application(false) };
+        let from = [10, 0, 0, last].into();
+        agent.handle.store().drop_foreign_names(&issuer, &sender, from, &mut wanted);
+        wanted.names.join(" ")
+    };
+    let free = "own own.node.consul localhost lb.example.com 10.0.0.1 10.0.0.99";
+    assert_eq!(kept(SECRET, 1, free), free);
+    assert_eq!(kept(SECRET, 1, "reaped Reaped.node.dc1.consul failed.node.consul"), "");
+    assert_eq!(kept(SECRET, 1, "10.0.0.50 10.0.0.51 0a000032.addr.dc1.consul"), "");
+    assert_eq!(kept(SECRET, 50, "failed 10.0.0.50"), "10.0.0.50", "the address is reused");
+    assert_eq!(kept(OTHER_SECRET, 2, "reaped"), "reaped");
+    assert_eq!(kept("not replicated yet", 3, "new.node.consul"), "new.node.consul");
 }
