@@ -1,5 +1,7 @@
 //! The agent from which a request has come.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use super::{records::hash, revocations::tag};
@@ -31,17 +33,29 @@ pub struct Sender {
     /// `None` if the agent is not enrolled, or has version 0.6 or older.
     proof: Option<HostProof>,
     label: String,
+    ip: Option<IpAddr>,
 }
 
 impl Sender {
     /// A server of this datacenter that has shown no host token. It may be the one that answers.
-    pub const SERVER: Self = Self { is_server: true, proof: None, label: String::new() };
+    pub const SERVER: Self = Self::new(true, None, String::new());
     /// A client that has shown no host token.
-    pub const CLIENT: Self = Self { is_server: false, proof: None, label: String::new() };
+    pub const CLIENT: Self = Self::new(false, None, String::new());
 
     /// A server or a client, with the host token that it has shown, and its name or IP address.
     pub const fn new(is_server: bool, proof: Option<HostProof>, label: String) -> Self {
-        Self { is_server, proof, label }
+        Self { is_server, proof, label, ip: None }
+    }
+
+    /// Adds the address from which the agent has connected.
+    #[must_use]
+    pub fn at(self, ip: IpAddr) -> Self {
+        Self { ip: Some(ip), ..self }
+    }
+
+    /// The address from which the agent has connected. `None` for the server that answers.
+    pub const fn ip(&self) -> Option<IpAddr> {
+        self.ip
     }
 
     /// Whether the agent is a server of this datacenter.

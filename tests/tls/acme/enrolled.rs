@@ -47,3 +47,23 @@ fn enforcement_keeps_accounts_and_retires_the_key_that_every_agent_can_compute()
     assert_eq!(new.post("revoke", &json!({ "certificate": certificate })).status, 200);
     assert_eq!(new.post(&new.account, &json!({ "status": "deactivated" })).status, 200);
 }
+
+#[test]
+#[ignore = "needs openssl"]
+fn under_enforcement_a_client_gets_the_name_of_its_own_address() {
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let agent = c1.set_up(&s1.invite("-service=db"));
+    let secret = token(&lab, &s1, "nodes", r#"node_prefix "" { policy = "write" }"#);
+    let binding = agent.get(&format!("/v1/acme/key?token={secret}")).json();
+    let mut client = Client::new(&agent);
+    assert_eq!(client.bind(&binding, "account").status, 201);
+
+    assert_eq!(outcome(&client.get("7f00000b.addr.dc1.consul")), "400 rejectedIdentifier");
+    let own = client.get("7f00000c.addr.dc1.consul");
+    assert_eq!(own.status, 200, "{}", own.body);
+    let certificate = der(&lab, &own.body);
+    assert_eq!(client.post("revoke", &json!({ "certificate": certificate })).status, 200);
+}

@@ -50,7 +50,7 @@ impl Peer {
             Some(member) => member.record.name.to_string(),
             None => self.ip.to_string(),
         };
-        Sender::new(self.is_server(view), self.host.clone(), label)
+        Sender::new(self.is_server(view), self.host.clone(), label).at(self.ip)
     }
 
     /// Whether the connection has outlived the agent's eviction: the agent is no enrolled host, and

@@ -2,6 +2,7 @@
 //! certificate for the name needs permission for all of them.
 
 use hickory_proto::rr::Name;
+use quorate_core::NodeId;
 
 use super::{
     service::{readings, split_tags},
@@ -25,6 +26,12 @@ impl Zone {
     /// healthy or not. The list is empty if the agent would never resolve the name. It has several
     /// entries if `a.b` is a service, and `a` is also a tag of the service `b`.
     pub fn owners(&self, view: &View, name: &str) -> Vec<Owner> {
+        self.owners_at(view, Some(view.local_id), name)
+    }
+
+    /// Like [`Self::owners`], for a certificate that is ordered at `agent`. Of the names
+    /// `HEX.addr.consul`, only that for this agent's address has an owner.
+    pub fn owners_at(&self, view: &View, agent: Option<NodeId>, name: &str) -> Vec<Owner> {
         let is_valid =
             name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         if !is_valid {
@@ -42,7 +49,8 @@ impl Zone {
                 known_or_usual(known, &node).map(Owner::Node).collect()
             }
             QueryTarget::Addr(ip) => {
-                let own = view.local().filter(|own| own.record.addr.ip() == ip);
+                let own =
+                    agent.and_then(|id| view.by_id(id)).filter(|own| own.record.addr.ip() == ip);
                 let name = own.map(|own| own.record.name.as_str().to_ascii_lowercase());
                 name.into_iter().map(Owner::Node).collect()
             }

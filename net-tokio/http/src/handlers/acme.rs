@@ -55,6 +55,7 @@ pub(crate) async fn answer(
 ) -> Reply {
     let server = AcmeContext {
         handle,
+        agent: Some(handle.info.id),
         orders,
         from,
         head,

@@ -89,7 +89,7 @@ async fn check_operation(
         return Err(answer(Managed { status: 200, body }));
     }
     if CheckAcmeBinding::ROUTE.is_for(request) {
-        let is_valid = acme::vet(handle, orders, request).await.is_ok();
+        let is_valid = acme::vet(handle, orders, sender, request).await.is_ok();
         return Err(answer(Managed { status: 200, body: is_valid.to_string() }));
     }
     // The other operations come without a token, and older agents prove nothing about them.
@@ -106,7 +106,7 @@ async fn check_operation(
         Ok(())
     } else {
         // This also refuses an operation for which nobody has written a check.
-        acme::vet(handle, orders, request).await.map_err(answer)
+        acme::vet(handle, orders, sender, request).await.map_err(answer)
     }
 }
 

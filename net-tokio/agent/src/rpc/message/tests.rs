@@ -258,7 +258,9 @@ fn the_host_of_a_connection_and_of_a_relayed_request_keep_their_encoding() {
     assert_eq!(encode_host("ab"), b"\x02\x02ab");
     assert_eq!(decode_message(b"\x02\x02ab"), Received::Host(HostProof::new("ab")));
     let relayed = |sender| Request::Relayed(sender, server::Request::LogEnd.into());
-    assert_eq!(encode_request(7, &relayed(Sender::CLIENT)), [1, 7, 66, 0, 0, 0, 6]);
-    let of_host = relayed(Sender::new(false, Some(HostProof::new("ab")), "h1".into()));
+    assert_eq!(encode_request(7, &relayed(Sender::CLIENT)), [1, 7, 66, 0, 0, 0, 0, 6]);
+    let of_host = relayed(
+        Sender::new(false, Some(HostProof::new("ab")), "h1".into()).at([10, 0, 0, 1].into()),
+    );
     assert_eq!(decode_message(&encode_request(7, &of_host)), Received::Request(7, of_host));
 }

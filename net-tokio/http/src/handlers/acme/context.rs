@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper::{HeaderMap, StatusCode, http::request::Parts};
 use quorate_agent::handle::AgentHandle;
+use quorate_core::NodeId;
 use quorate_host::net::interfaces;
 use serde_json::{Value, json};
 use store::{
@@ -132,6 +133,8 @@ impl<O: Operation> Operation for WithEvidence<'_, O> {
 /// One request, with what its handlers need.
 pub(super) struct AcmeContext<'a> {
     pub(super) handle: &'a AgentHandle,
+    /// The agent that the client talks to. `None` if the leader cannot confirm its address.
+    pub(super) agent: Option<NodeId>,
     pub(super) orders: &'a Orders,
     pub(super) from: Origin,
     pub(super) head: &'a Parts,

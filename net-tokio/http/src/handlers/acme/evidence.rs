@@ -7,7 +7,9 @@
 
 use hyper::Request;
 use quorate_agent::handle::AgentHandle;
+use quorate_core::NodeId;
 use store::{
+    access::{Access, Kind, Sender},
     authority::{AccountKey, REVOCATION_PREFIX},
     manage::{
         Manage, Managed,
@@ -26,10 +28,22 @@ fn unproven() -> Problem {
     Problem::new("unauthorized", "Permission denied: no ACME client has signed this request")
 }
 
+/// The member of the host `sender`, if it has connected from the address that it advertises. The
+/// advertised address alone proves nothing, because a host can advertise that of another.
+fn confirmed_member(handle: &AgentHandle, sender: &Sender) -> Option<NodeId> {
+    let host = handle.access().with_book(|acls| acls.host(sender))?;
+    let ip = sender.ip()?;
+    let view = handle.view();
+    let mut there = view.members().filter(|m| m.record.addr.ip() == ip);
+    let own = there.find(|m| host.may(Kind::Node, m.record.name.as_str(), Access::Write))?;
+    Some(own.record.id)
+}
+
 /// Fails unless an ACME client has asked for the operation `request`, and may do so.
 pub(crate) async fn vet(
     handle: &AgentHandle,
     orders: &Orders,
+    sender: &Sender,
     request: &mut Manage,
 ) -> Result<(), Managed> {
     let signed = request.parameter(EVIDENCE).unwrap_or_default().to_owned();
@@ -37,6 +51,7 @@ pub(crate) async fn vet(
     let from = Origin { ip: None, is_tls: false };
     let context = AcmeContext {
         handle,
+        agent: confirmed_member(handle, sender),
         orders,
         from,
         head: &head,

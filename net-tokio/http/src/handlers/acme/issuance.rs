@@ -105,7 +105,8 @@ impl AcmeContext<'_> {
                     format!("{name:?} is no name in {datacenter}, such as web.service.{domain}");
                 Problem::new("rejectedIdentifier", &what)
             };
-            let owners = Some(zone.owners(&view, name)).filter(|all| !all.is_empty());
+            let owners =
+                Some(zone.owners_at(&view, self.agent, name)).filter(|all| !all.is_empty());
             for owner in owners.ok_or_else(wrong)? {
                 match owner {
                     Owner::Node(node) => nodes.insert(node),
