@@ -14,6 +14,8 @@ use serde_json::json;
 pub const MAX_PAIRS: usize = 10_000;
 #[doc(hidden)]
 pub const MOST: usize = MAX_PAIRS;
+/// Maximum number of pairs that one client adds under enforcement.
+pub(crate) const MAX_PAIRS_PER_HOST: usize = 1_000;
 /// Number of days for which a pair is kept after its last connection. It exceeds a month, so that
 /// the connections of monthly jobs stay listed.
 pub const DAYS: u64 = 40;
@@ -70,6 +72,16 @@ impl Times {
     }
 }
 
+/// What is stored about a pair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PairRecord {
+    #[serde(flatten)]
+    pub(crate) times: Times,
+    /// The tag of the confined host that has added the pair, and whose share the pair uses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) host: Option<u64>,
+}
+
 /// A source and a destination service, and when connections between them were seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pair<'a> {
@@ -94,29 +106,29 @@ pub(crate) fn id(source: &str, destination: &str) -> String {
 
 /// All pairs of services between which connections were seen, by source and destination.
 #[derive(Clone, Debug, Default)]
-pub struct Pairs(BTreeMap<(String, String), Times>);
+pub struct Pairs(BTreeMap<(String, String), PairRecord>);
 
 impl Pairs {
-    /// Adds or replaces the pair with this record ID, or removes it if `times` is `None`.
-    pub(crate) fn set(&mut self, id: &str, times: Option<Times>) {
+    /// Adds or replaces the pair with this record ID, or removes it if `record` is `None`.
+    pub(crate) fn set(&mut self, id: &str, record: Option<PairRecord>) {
         let Ok(names) = serde_json::from_str(id) else { return };
-        match times {
-            Some(times) => self.0.insert(names, times),
+        match record {
+            Some(record) => self.0.insert(names, record),
             None => self.0.remove(&names),
         };
     }
 
     /// A copy of all pairs, including expired ones, with the IDs under which they are stored.
-    pub(crate) fn stored(&self) -> impl Iterator<Item = (String, Times)> + use<> {
+    pub(crate) fn stored(&self) -> impl Iterator<Item = (String, PairRecord)> + use<> {
         let all = self.0.clone().into_iter();
-        all.map(|((source, destination), times)| (id(&source, &destination), times))
+        all.map(|((source, destination), record)| (id(&source, &destination), record))
     }
 
     fn all(&self, now: u64) -> impl Iterator<Item = Pair<'_>> {
-        self.0.iter().map(move |((source, destination), times)| Pair {
+        self.0.iter().map(move |((source, destination), record)| Pair {
             source,
             destination,
-            times: times.at(now),
+            times: record.times.at(now),
         })
     }
 
@@ -135,6 +147,27 @@ impl Pairs {
         MAX_PAIRS.saturating_sub(self.iter(now).count())
     }
 
+    /// The record of a pair, unless it has expired at `now`.
+    pub(crate) fn get(&self, pair: &Pair<'_>, now: u64) -> Option<&PairRecord> {
+        let record = self.0.get(&(pair.source.to_owned(), pair.destination.to_owned()));
+        record.filter(|record| !record.times.at(now).is_empty())
+    }
+
+    /// The number of unexpired pairs that each confined host has added, by the host's tag.
+    pub(crate) fn shares(&self, now: u64) -> BTreeMap<u64, usize> {
+        let mut shares = BTreeMap::new();
+        let current = self.0.values().filter(|record| !record.times.at(now).is_empty());
+        for host in current.filter_map(|record| record.host) {
+            *shares.entry(host).or_default() += 1;
+        }
+        shares
+    }
+
+    /// Whether pairs may be missing, because the datacenter or a host has reached its limit.
+    pub fn is_at_limit(&self, now: u64) -> bool {
+        self.room(now) == 0 || self.shares(now).values().any(|used| *used >= MAX_PAIRS_PER_HOST)
+    }
+
     /// The pairs to add or update, with their new timestamps, to record the connections in `seen`
     /// at the time `now`.
     pub fn changes<'a>(&self, seen: &'a [Sighting], now: u64) -> Vec<Pair<'a>> {
@@ -143,7 +176,11 @@ impl Pairs {
         let mut room = None;
         for one in seen.iter().filter(|one| is_name(&one.source) && is_name(&one.destination)) {
             let names = (one.source.as_str(), one.destination.as_str());
-            let stored = || self.0.get(&(one.source.clone(), one.destination.clone()));
+            let stored = || {
+                self.0
+                    .get(&(one.source.clone(), one.destination.clone()))
+                    .map(|record| &record.times)
+            };
             let old = changed.get(&names).or_else(stored).copied().unwrap_or_default().at(now);
             if old.is_empty() {
                 let room = room.get_or_insert_with(|| self.room(now));
@@ -170,7 +207,9 @@ mod tests {
     fn see(pairs: &mut Pairs, source: &str, is_refused: bool, now: u64) -> usize {
         let seen = [Sighting { source: source.into(), destination: "db".into(), is_refused }];
         let changes = pairs.changes(&seen, now);
-        changes.iter().for_each(|p| pairs.set(&id(p.source, p.destination), Some(p.times)));
+        changes.iter().for_each(|p| {
+            pairs.set(&id(p.source, p.destination), Some(PairRecord { times: p.times, host: None }))
+        });
         changes.len()
     }
 
@@ -195,7 +234,10 @@ mod tests {
             |n| Sighting { source: format!("s{n}"), destination: "db".into(), is_refused: false };
         let many: Vec<Sighting> = (0..MAX_PAIRS + 5).map(one).collect();
         for pair in pairs.changes(&many, NOON) {
-            pairs.set(&id(pair.source, pair.destination), Some(pair.times));
+            pairs.set(
+                &id(pair.source, pair.destination),
+                Some(PairRecord { times: pair.times, host: None }),
+            );
         }
         assert_eq!((pairs.iter(NOON).count(), pairs.room(NOON)), (MAX_PAIRS, 0));
         assert_eq!(see(&mut pairs, "web", false, NOON + DAY), 0);

@@ -325,7 +325,7 @@ impl AclState {
         // There can be very many intentions and pairs (services that were seen to connect), so
         // both are serialized lazily to save memory.
         let rules = self.intentions.shared().map(|rule| entry("intention", &rule.id, &*rule));
-        let pairs = self.pairs.stored().map(|(id, times)| entry("pair", &id, &times));
+        let pairs = self.pairs.stored().map(|(id, record)| entry("pair", &id, &record));
         all.into_iter().chain(rules).chain(pairs)
     }
 

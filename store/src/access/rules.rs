@@ -156,11 +156,16 @@ pub(crate) struct NamedRule {
     pub(crate) intentions: Option<Access>,
 }
 
+/// Formats the name in a rule as a string of HCL.
+pub(crate) fn quoted(name: &str) -> String {
+    // Escape `${`, because HCL sees neither escape sequences nor the closing quote inside `${...}`.
+    serde_json::json!(name).to_string().replace("${", "\\u0024{")
+}
+
 impl NamedRule {
     /// Formats the rule as one line of HCL.
     pub(crate) fn line(&self) -> String {
-        // Escape `${`, because HCL would not decode other escape sequences inside `${...}`.
-        let name = serde_json::json!(self.name).to_string().replace("${", "\\u0024{");
+        let name = quoted(&self.name);
         let kind = self.kind.name();
         let suffix = if self.is_prefix { "_prefix" } else { "" };
         let more = self.intentions.map(|given| format!(", intentions = {:?}", given.name()));

@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::rules::Access;
+use super::rules::{Access, KINDS, Whole};
 use crate::{debug::shows, limits::MAX_NAME_BYTES};
 
 /// Maximum number of distinct accesses that an agent records between restarts.
@@ -26,6 +26,20 @@ pub struct Need {
     pub(crate) name: String,
     /// `read`, `list` or `write`.
     pub(crate) access: String,
+}
+
+impl Need {
+    /// Whether [`Seen`] can have recorded this access. Its kind becomes the keyword of a suggested
+    /// rule, so any other text could add rules of its own.
+    pub(crate) fn is_valid(&self) -> bool {
+        let kind = self.kind.strip_suffix("_prefix").unwrap_or(&self.kind);
+        let is_item = KINDS.iter().any(|(name, _)| *name == kind);
+        // The default policy never grants `acl`.
+        let is_whole = [Whole::Keyring, Whole::Operator].iter().any(|one| one.name() == self.kind);
+        (is_item || is_whole && self.name.is_empty())
+            && self.name.len() <= MAX_NAME_BYTES
+            && Access::needed(&self.access).name() == self.access
+    }
 }
 
 /// The accesses at one agent that only the default policy has allowed.

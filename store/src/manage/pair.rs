@@ -7,7 +7,7 @@ use super::{
     request::{PlanContext, delete},
 };
 use crate::{
-    pairs::{Pair, Sighting, id},
+    pairs::{MAX_PAIRS_PER_HOST, Pair, PairRecord, Sighting, id},
     state::{Key, Op, own::key},
 };
 
@@ -21,8 +21,21 @@ pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
     let pairs = cx.acls.pairs();
     let now = cx.now / 1000;
     let place = |pair: &Pair<'_>| key("pair", &id(pair.source, pair.destination));
-    let write = |pair: &Pair<'_>| cx.put("pair", &id(pair.source, pair.destination), &pair.times);
-    let mut ops: Vec<Op> = pairs.changes(seen, now).iter().map(write).collect();
+    let reporter = if cx.acls.confines(cx.sender) { cx.sender.host_tag() } else { None };
+    let mut used = reporter.and_then(|host| pairs.shares(now).remove(&host)).unwrap_or(0);
+    let mut ops: Vec<Op> = Vec::new();
+    for pair in pairs.changes(seen, now) {
+        let host = match pairs.get(&pair, now) {
+            Some(known) => known.host,
+            None if reporter.is_some() && used >= MAX_PAIRS_PER_HOST => continue,
+            None => {
+                used += 1;
+                reporter
+            }
+        };
+        let record = PairRecord { times: pair.times, host };
+        ops.push(cx.put("pair", &id(pair.source, pair.destination), &record));
+    }
     if ops.is_empty() {
         return commit(ops);
     }

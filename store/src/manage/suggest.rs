@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     operation::{Handled, commit},
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Need,
+        Access, Need, quoted,
         records::{ANONYMOUS, Token},
     },
     state::{Key, Op},
@@ -29,6 +29,10 @@ const MAX_NAMES: usize = 100;
 /// One prefix rule is suggested instead of exact rules if at least this many names share the
 /// prefix.
 const MIN_NAMES_FOR_PREFIX: usize = 5;
+/// Maximum size to which confined clients can grow the stored accesses of one token.
+const MAX_TOKEN_BYTES: usize = 256 << 10;
+/// Maximum size to which confined clients can grow the stored accesses of all tokens.
+const MAX_TOTAL_BYTES: usize = 16 << 20;
 
 type Needs = BTreeSet<Need>;
 /// The access level of each suggested rule, by `(is_prefix, name)`.
@@ -36,25 +40,33 @@ type Rules = BTreeMap<(bool, String), Access>;
 
 /// Stores the accesses that an agent has observed, each with its token's accessor.
 pub(super) fn add(cx: &PlanContext<'_>, new: Vec<(String, Need)>) -> Handled<bool> {
+    let is_confined = cx.acls.confines(cx.sender);
     // Under default deny, agents observe nothing. A report could only plant suggestions.
-    if cx.acls.confines(cx.sender) && !cx.acls.allows_by_default() {
+    if is_confined && !cx.acls.allows_by_default() {
         return commit(Vec::new());
     }
     let mut all = BTreeMap::<String, Needs>::new();
-    for (accessor, need) in new.into_iter().filter(|(accessor, _)| cx.acls.has_token(accessor)) {
-        all.entry(accessor).or_default().insert(need);
+    for (accessor, need) in new {
+        if need.is_valid() && cx.acls.has_token(&accessor) {
+            all.entry(accessor).or_default().insert(need);
+        }
     }
     let own = cx.state.own();
     // Drop the observations of deleted tokens.
     let is_gone = |key: &&Key| !cx.acls.has_token(&key[SEEN_PREFIX.len()..]);
     let gone = own.tree(SEEN_PREFIX).map(|(key, _)| key).filter(is_gone);
     let mut ops: Vec<Op> = gone.cloned().map(delete).collect();
+    let mut total: usize = own.tree(SEEN_PREFIX).map(|(_, entry)| entry.value.len()).sum();
     for (accessor, new) in all {
         let key: Key = format!("{SEEN_PREFIX}{accessor}").into();
         let known = own.get(&key);
         let old: Needs = known.map(content).unwrap_or_default();
         let needs = shorten(old.union(&new).cloned().collect());
-        if needs != old {
+        let bytes = serde_json::to_vec(&needs).unwrap_or_default().len();
+        let new_total = total + bytes - known.map_or(0, |entry| entry.value.len());
+        let fits = bytes <= MAX_TOKEN_BYTES && new_total <= MAX_TOTAL_BYTES;
+        if needs != old && (fits || !is_confined) {
+            total = new_total;
             ops.push(put(key, &needs, known));
         }
     }
@@ -137,7 +149,7 @@ fn policy(needs: &Needs) -> String {
         for ((is_prefix, name), level) in smallest(&needs, kind == "key") {
             let level = level.name();
             let suffix = if is_prefix { "_prefix" } else { "" };
-            let name = Value::from(name);
+            let name = quoted(&name);
             let block =
                 |kind, field| format!("{kind}{suffix} {name} {{\n  {field} = {level:?}\n}}\n");
             lines.push(match kind {
@@ -172,7 +184,7 @@ pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
         let token: Token = cx.record("token", accessor)?;
         let mut needs: Needs = content(entry);
         let who = cx.acls.owner(accessor, cx.now)?;
-        needs.retain(|need| !who.has_rule_for(need));
+        needs.retain(|need| need.is_valid() && !who.has_rule_for(need));
         if needs.is_empty() {
             return None;
         }
@@ -215,6 +227,13 @@ mod tests {
         let plain =
             |text: &str| text.split([';', '\n']).map(str::trim).collect::<Vec<_>>().concat();
         assert_eq!(plain(&got), plain(want));
+    }
+
+    #[test]
+    fn a_name_ends_at_its_quote() {
+        let names = ["a${", "b}\" {} acl = \"write\" #"];
+        let text = policy(&names.map(|name| need("key", name, "write")).into());
+        assert_eq!(Rules::parse(&text).unwrap().writable(Kind::Key), names);
     }
 
     proptest! {

@@ -11,6 +11,7 @@ mod limits;
 mod operations;
 mod pairs;
 mod primary;
+mod reports;
 mod templates;
 
 use serde_json::Value;

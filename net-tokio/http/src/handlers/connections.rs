@@ -182,7 +182,7 @@ impl<'a> VisibleTraffic<'a> {
         out.wider = allowing.filter(is_wider).map(line).collect();
         if !hidden.is_empty() {
             out.incomplete = "this token may not read all services, nodes and intentions".into();
-        } else if self.acls.pairs().room(self.now) == 0 {
+        } else if self.acls.pairs().is_at_limit(self.now) {
             out.incomplete = "there are more pairs of services than the servers keep".into();
         } else if out.pairs > 0 && self.acls.may_connect(ALL, ALL) {
             let source_name = ALL.into();

@@ -17,7 +17,8 @@ fn only_news_are_written_and_old_pairs_go() {
     let place = |source| key("pair", &id(source, "db"));
     cluster.apply(vec![put(place("web"), &old, None), put(place("gone"), &old, None)]);
     assert_eq!(cluster.send("", "PUT", PATH, "", SEEN).0, 200);
-    let stored: Vec<_> = cluster.acls.pairs().stored().collect();
+    let stored: Vec<_> =
+        cluster.acls.pairs().stored().map(|(id, record)| (id, record.times)).collect();
     assert_eq!(stored, [(id("web", "db"), Times { allowed: NOW / 1000, refused: NOW / 1000 })]);
     let index = cluster.index;
     assert_eq!(cluster.send("", "PUT", PATH, "", SEEN).0, 200);
