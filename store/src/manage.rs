@@ -80,6 +80,7 @@ pub use config::check_entry;
 pub(crate) use hosts::{
     bind::amend,
     enforcement::mark_enforcement,
+    handover::end_handovers,
     old_restores::remember_hosts,
     upkeep::{forget_excess, is_removed_server, keep_revoked},
 };

@@ -61,6 +61,7 @@ impl<'a> Settings<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Checked {
     host: u64,
+    /// Without an amendment, the verifier's floor decides, and stands here unless it is 0.
     amendment_hash: Option<u64>,
     /// The newest kind of record that the check knew. The result is saved, and outlives upgrades.
     last_kind: RecordKind,
@@ -69,9 +70,10 @@ pub(super) struct Checked {
 impl Checked {
     pub(super) fn new(verifier: &Verifier, host: u64) -> Self {
         let amendment = verifier.amendments.get(&host);
+        let floor = (verifier.floor > 0).then_some(verifier.floor);
         Self {
             host,
-            amendment_hash: amendment.map(|a| xxh3_64(&strict::to_vec(a))),
+            amendment_hash: amendment.map(|a| xxh3_64(&strict::to_vec(a))).or(floor),
             last_kind: RecordKind::LAST,
         }
     }

@@ -26,6 +26,8 @@ pub enum Purpose {
     Shared = 7,
     /// The authority asks an agent for its diagnostic report.
     Report = 8,
+    /// The authority tells a later Raft log which tokens stand behind a host's grants.
+    Receipt = 9,
 }
 
 /// The bytes that a signature covers. The authority's key stands for the cluster.

@@ -17,6 +17,9 @@ pub struct Verifier {
     pub revoked: BTreeSet<u64>,
     /// The hosts whose node ID or policy has changed since their first credential.
     pub amendments: BTreeMap<u64, Amendment>,
+    /// A client's credential with a lower serial number is void, unless its host is among the
+    /// `amendments`. That keeps out the hosts for which `revoked` has no room any more.
+    pub floor: u64,
 }
 
 /// A correction of a host's earlier credentials. It takes effect without the host's help, and the
@@ -34,7 +37,13 @@ pub struct Amendment {
 impl Verifier {
     /// A verifier that knows of no withdrawn credential.
     pub const fn new(authority: PublicKey, is_enforced: bool) -> Self {
-        Self { authority, is_enforced, revoked: BTreeSet::new(), amendments: BTreeMap::new() }
+        Self {
+            authority,
+            is_enforced,
+            revoked: BTreeSet::new(),
+            amendments: BTreeMap::new(),
+            floor: 0,
+        }
     }
 
     /// The amendment that applies to a host's credential or grant with this serial number.
@@ -49,6 +58,9 @@ impl Verifier {
     pub fn is_revoked(&self, member: NodeId, identity: &Identity) -> bool {
         if identity.is_server {
             return false;
+        }
+        if identity.serial < self.floor && !self.amendments.contains_key(&identity.host) {
+            return true;
         }
         let amendment = self.amendment(identity.host, identity.serial);
         self.revoked.contains(&identity.host) || amendment.is_some_and(|a| a.member != member)

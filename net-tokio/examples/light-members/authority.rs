@@ -67,11 +67,17 @@ impl Authority {
         let Signer { authority, key, credential, .. } =
             self.issue(AGENT_ID.parse()?, Name::new(AGENT_NAME)?, false, ServiceRules::all());
         let grants = Vec::new();
-        let issued =
-            Issued { authority, authority_seed: None, credential, grants, is_enforced: true };
+        let issued = Issued {
+            authority,
+            authority_seed: None,
+            credential,
+            grants,
+            receipt: None,
+            is_enforced: true,
+        };
         let pending_grants = BTreeMap::<String, String>::new();
         let trust = (Some(issued), key.seed(), Some(self.verifier()), pending_grants);
-        write_sealed(data_dir, "gossip-credential", 3, &trust)?;
+        write_sealed(data_dir, "gossip-credential", 4, &trust)?;
         Ok(())
     }
 }

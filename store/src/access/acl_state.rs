@@ -57,9 +57,10 @@ pub struct AclState {
     /// into `tokens`.
     revoked: Revocations,
     enforcement: Option<enforcement::Settings>,
+    serial_floor: Option<u64>,
     /// The bindings of hosts, by the keys of their records. Agents have only the amended ones.
     bindings: BTreeMap<String, BoundHost>,
-    /// Counts the changes of `revoked`, `enforcement` and `bindings`.
+    /// Counts the changes of `revoked`, `enforcement`, `serial_floor` and `bindings`.
     trust_version: u64,
     /// The accessor ID of each token, by the hash of its secret.
     secrets: BTreeMap<String, String>,
@@ -192,6 +193,11 @@ impl AclState {
             self.enforcement = from_json(value);
             return;
         }
+        if key == enforcement::FLOOR {
+            self.trust_version += 1;
+            self.serial_floor = from_json(value);
+            return;
+        }
         if bindings::is_holder(key) && (!value.is_empty() || self.bindings.contains_key(key)) {
             self.trust_version += 1;
             replace(&mut self.bindings, key, from_json(value));
@@ -319,6 +325,7 @@ impl AclState {
         all.extend(self.revoked.entries());
         all.extend(self.bindings.iter().map(|(key, host)| (key.clone(), to_json(host))));
         all.extend(self.enforcement.map(|set| (enforcement::PREFIX.to_owned(), to_json(&set))));
+        all.extend(self.serial_floor.map(|floor| (enforcement::FLOOR.to_owned(), to_json(&floor))));
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));
         all.extend(self.accounts.iter().map(|(id, account)| entry("acme", id, account)));
@@ -345,7 +352,7 @@ impl AclState {
         self.secrets.get(&hash(secret)).map(String::as_str)
     }
 
-    pub(super) fn accessors(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn accessors(&self) -> impl Iterator<Item = &String> {
         self.tokens.keys()
     }
 

@@ -48,7 +48,8 @@ pub(crate) struct Binding {
     /// The only node ID that the host may use.
     pub(crate) member: NodeId,
     pub(crate) serial: u64,
-    /// Whether the host may have credentials with a lower serial number.
+    /// Whether agents need this binding: the host may have credentials with a lower serial number,
+    /// or with one below the [floor](super::enforcement::FLOOR).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_amended: bool,
     /// What the host token may announce.
@@ -59,6 +60,10 @@ pub(crate) struct Binding {
     /// Former grants whose tokens no longer allow them. They return if that was a mistake.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) withdrawn: BTreeMap<String, String>,
+    /// Rises, with the clock, whenever a request of the host changes `grants`. A receipt with a
+    /// higher number therefore comes from a lost Raft log.
+    #[serde(default)]
+    pub(crate) revision: u64,
 }
 
 impl Binding {

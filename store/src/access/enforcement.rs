@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// The key of the [`Settings`].
 pub(crate) const PREFIX: &str = "enforcement/";
+/// The key of a number that exceeds the serial numbers of all former hosts which the cluster has
+/// forgotten. See [`quorate_core::signed::Verifier::floor`].
+pub(crate) const FLOOR: &str = "enforcement/floor";
 
 /// The settings of the whole cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,6 +50,13 @@ pub(crate) struct Revocation {
     /// once no agent has any of these keys.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) gossip_keys: Vec<u32>,
+    /// The serial number of the host's last gossip credential.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) serial: Option<u64>,
+    /// Set while that credential still counts, because the host's agent is changing to new secrets:
+    /// the time of the revocation, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) handover: Option<u64>,
 }
 
 /// All revoked tokens of hosts.
@@ -66,7 +73,7 @@ pub(crate) fn keys(accessor: &str) -> [Key; 2] {
     [PREFIX, SAVED].map(|prefix| format!("{prefix}{accessor}").into())
 }
 
-pub(super) fn tag(hash: &str) -> Option<u64> {
+pub(crate) fn tag(hash: &str) -> Option<u64> {
     u64::from_str_radix(hash.get(..16)?, 16).ok()
 }
 
@@ -126,7 +133,7 @@ impl Revocations {
     /// The [tags](host_tag) of the hosts that must leave the gossip pool.
     pub(super) fn removed_tags(&self) -> impl Iterator<Item = u64> {
         let removed = self.by_accessor.values().filter(|one| one.reason == Reason::Removed);
-        removed.filter_map(|one| tag(&one.hash))
+        removed.filter(|one| one.handover.is_none()).filter_map(|one| tag(&one.hash))
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> {

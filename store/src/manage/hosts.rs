@@ -22,6 +22,8 @@
 //! - `enforcement` sets whether servers hold hosts to their policies.
 //! - `summary` lists the hosts.
 //! - `guards` refuses ACL changes that would break a host.
+//! - `receipt` lets a host's grants outlast the Raft log.
+//! - `handover` ends the gossip credential of a host that has new secrets.
 //! - `credentials` writes the tokens and the policy of a host.
 //! - `sender` finds the host that has sent a request.
 //! - `registry` reads the state of a node name.
@@ -39,6 +41,7 @@ pub(super) mod encoding;
 pub(super) mod enforcement;
 mod granting;
 pub(super) mod guards;
+pub(super) mod handover;
 pub(super) mod identify;
 pub(super) mod invitation;
 pub(super) mod issue;
@@ -46,6 +49,7 @@ pub(super) mod key_rotation;
 pub(super) mod limit;
 pub(super) mod old_restores;
 mod policy;
+pub(super) mod receipt;
 pub(super) mod registry;
 pub(super) mod remove;
 mod sender;

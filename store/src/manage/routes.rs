@@ -53,9 +53,12 @@ pub use super::{
         bind::Rivals,
         encoding::proof_of,
         enforcement::Announcer,
-        issue::{Approval, CredentialRequest, HeldGrants, Issued, authority_of, self_issue},
+        issue::{
+            Approval, CredentialRequest, Issued, authority_from, authority_of, first_ca, self_issue,
+        },
         key_rotation::{Eviction, Rotation, RotationLease},
         limit::HostLimit,
+        receipt::{HeldGrants, Receipt},
         server_report::ServerReport,
         summary::HostSummary,
     },

@@ -264,6 +264,8 @@ impl<C> Server<C> {
         let Lifecycle::Running(replica) = &mut self.lifecycle else { return };
         let ops = self.ledger.bindings.run(replica.state(), &self.ledger.acls, self.clock);
         replica.write_own(ops);
+        let ops = manage::end_handovers(replica.state(), &self.ledger.acls, self.clock);
+        replica.write_own(ops);
     }
 
     /// Called before a snapshot restore. While a server has version 0.6 or older, a restore
@@ -305,7 +307,9 @@ impl<C> Server<C> {
             && let Some(state) = self.state()
         {
             ops.extend(manage::keep_revoked(state, &ledger.acls));
-            ops.extend(manage::forget_excess(state, &ledger.acls));
+            if ops.is_empty() {
+                ops = manage::forget_excess(state, &ledger.acls);
+            }
         }
         if ops.is_empty() {
             self.ledger.revocations_checked = self.ledger.index;

@@ -24,7 +24,7 @@ use super::{EnrollmentConfig, POLL_INTERVAL, grants, install, refusals, renewal:
 use crate::{handle::AgentHandle, rpc::keys::Keys, servers::enroll::trust::Trust};
 
 const FILE: &str = "gossip-credential";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// How long a new agent waits for its credential before it starts gossip without one.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for which the gossip node misses a change of the wall clock.

@@ -112,6 +112,7 @@ pub(super) fn stop_enforcing(handle: &AgentHandle) {
 impl Applicant {
     fn request(&self, handle: &AgentHandle) -> CredentialRequest {
         let view = handle.view();
+        let held = handle.store().host.signing.trust.borrow().issued.as_ref().map(Issued::held);
         CredentialRequest {
             node: handle.info.name.to_string(),
             token: self.token.clone(),
@@ -121,7 +122,7 @@ impl Applicant {
             cluster: if hears_server(&view) { lead::cluster(&view) } else { None },
             services: None,
             tokens: BTreeMap::new(),
-            held: handle.store().host.signing.trust.borrow().grants().collect(),
+            held: held.unwrap_or_default(),
         }
     }
 

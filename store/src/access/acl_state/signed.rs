@@ -21,6 +21,7 @@ impl AclState {
     #[doc(hidden)]
     pub fn verifier(&self, authority: PublicKey) -> Verifier {
         let mut verifier = Verifier::new(authority, self.enforces_hosts());
+        verifier.floor = self.serial_floor();
         verifier.revoked.extend(self.revoked.removed_tags());
         for BoundHost { binding, .. } in self.bindings.values() {
             // A host that has expired and enrolled again has several bindings.
@@ -36,6 +37,16 @@ impl AclState {
     #[doc(hidden)]
     pub const fn trust_version(&self) -> u64 {
         self.trust_version
+    }
+
+    /// See [`Verifier::floor`].
+    pub(crate) fn serial_floor(&self) -> u64 {
+        self.serial_floor.unwrap_or(0)
+    }
+
+    /// The tags of the enrolled or expired hosts that have a binding.
+    pub(crate) fn bound_tags(&self) -> BTreeSet<u64> {
+        self.bindings.values().map(|host| host.binding.host).collect()
     }
 
     /// The enrolled hosts that have a credential, with their names. Only servers know all of them.

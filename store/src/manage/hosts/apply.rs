@@ -6,7 +6,7 @@
 use super::{
     admit::{Admission, Transition},
     credentials,
-    encoding::{EnrolledHost, LapsedToken, lapsed_key},
+    encoding::{EnrolledHost, LapsedToken, lapsed_key, save_revocation},
     identify::{Evidence, Identity},
     policy::{self, FormerPolicy},
     registry::Registration,
@@ -16,7 +16,7 @@ use crate::{
         Rules,
         bindings::Binding,
         records::hash,
-        revocations::{self, Reason},
+        revocations::{self, Reason, Revocation},
     },
     encoding::to_json,
     manage::{
@@ -54,9 +54,12 @@ pub(super) fn apply(
     let rules = policy::text(&evidence.host.node, &terms.services, &inherited);
     let written = write_host(cx, &host, rules, identity, evidence);
 
-    let mut ended = end_record(cx, name, reason, &host, &written);
+    let hands_over =
+        transition == Transition::Renew && identity.proven.is_some() && !host.is_server();
+    let mut ended = end_record(cx, name, reason, hands_over.then_some(cx.now), &host, &written);
     if let Some(former) = identity.abandoned() {
-        ended.extend(end_record(cx, former, former.record.reason_for_renewal(), &host, &written));
+        let reason = former.record.reason_for_renewal();
+        ended.extend(end_record(cx, former, reason, None, &host, &written));
     }
     let ends_lapsed_host = end_lapsed(cx, name, evidence, &mut ended);
     ended.extend(hand_over_restrictions(name, &evidence.host.token));
@@ -177,6 +180,7 @@ fn end_record(
     cx: &PlanContext<'_>,
     old: &Registration<'_>,
     reason: Reason,
+    handover: Option<u64>,
     new: &EnrolledHost,
     written: &[Op],
 ) -> Vec<Op> {
@@ -184,7 +188,10 @@ fn end_record(
     let mut ops = EnrolledHost::removal(entry);
     ops.retain(|removal| written.iter().all(|op| op.key != removal.key));
     let ended = old.record.tokens().filter(|id| new.tokens().all(|kept| kept != *id));
-    ops.extend(ended.flat_map(|id| old.record.revoke(cx, id, reason)));
+    for id in ended {
+        let revocation = old.record.revocation(cx.state, cx.acls, id, reason);
+        ops.extend(save_revocation(cx.state, id, &Revocation { handover, ..revocation }));
+    }
     ops
 }
 

@@ -12,6 +12,7 @@ use super::{
     encoding::{EnrolledHost, Rejection, conflict, record_key},
     granting,
     issue::{Approval, CredentialRequest},
+    receipt::Grantors,
     registry::is_agent_ca,
 };
 use crate::{
@@ -52,6 +53,7 @@ pub(in crate::manage) fn bind(
         serial: binding.serial,
         services: binding.services.clone(),
         granted: binding.grants.keys().cloned().collect(),
+        grantors: Grantors::of(&binding, &host.accessor),
         is_enforced: cx.acls.enforces_hosts(),
     };
     if host.binding.as_ref() == Some(&binding) {
@@ -120,6 +122,7 @@ fn first_binding(request: &CredentialRequest, serial: u64, services: ServiceRule
         services,
         grants: BTreeMap::new(),
         withdrawn: BTreeMap::new(),
+        revision: 0,
     }
 }
 
@@ -130,29 +133,42 @@ fn bind_client(
     rivals: &Rivals,
 ) -> Result<Binding, Managed> {
     let services = cx.acls.credential_rules(&host.accessor);
-    let mut new = first_binding(request, next_serial(0, cx.now), services);
-    let mut old = host.binding.clone();
-    if let Some(old) = &mut old {
-        granting::recover(cx, request, old);
+    let mut new = first_binding(request, next_serial(cx.acls.serial_floor(), cx.now), services);
+    if let Some(old) = &host.binding {
         new.grants.clone_from(&old.grants);
         new.withdrawn.clone_from(&old.withdrawn);
-        granting::withdraw(cx.acls, &mut new);
+        new.revision = old.revision;
     }
+    let lost = granting::lost_receipt(cx, request, new.revision);
+    let lost_serial = lost.as_ref().map(|lost| lost.serial);
+    if let Some(lost) = lost {
+        granting::recover(cx.acls, lost, &mut new);
+    }
+    let before = new.grants.clone();
+    granting::withdraw(cx.acls, &mut new);
     if let Some(wanted) = &request.services {
         granting::update(cx, request, wanted, &mut new);
     }
-    // After `join -rotate`, the binding is still that of the former token, which is revoked.
-    let Some(old) = old.filter(|old| old.host == new.host) else {
-        return Ok(new);
-    };
-    if old.member != new.member && rivals.name_holder == Some(old.member) {
-        return Err(conflict(format!(
-            "the live member {} has the name and the token of this host, so one is a copy; run \
-             'quorate join -reset' on the copy",
-            host.node
-        )));
+    if new.grants != before {
+        new.revision = new.revision.saturating_add(1).max(cx.now);
     }
-    Ok(succeed(&old, new, cx.now))
+    // After `join -rotate`, the binding is still that of the former token, which is revoked.
+    if let Some(old) = host.binding.as_ref().filter(|old| old.host == new.host) {
+        if old.member != new.member && rivals.name_holder == Some(old.member) {
+            return Err(conflict(format!(
+                "the live member {} has the name and the token of this host, so one is a copy; run \
+                 'quorate join -reset' on the copy",
+                host.node
+            )));
+        }
+        new = succeed(old, new, cx.now);
+    }
+    // The binding must also count in place of whatever the lost Raft log has signed.
+    if let Some(serial) = lost_serial {
+        new.serial = next_serial(new.serial.max(serial), cx.now);
+        new.is_amended = true;
+    }
+    Ok(new)
 }
 
 /// Serial numbers follow the clock, because `init -restore` forgets the latest ones.

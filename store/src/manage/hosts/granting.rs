@@ -4,17 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::catalog::MAX_GRANTS;
 
-use super::issue::{CredentialRequest, authority_of};
+use super::{
+    issue::{CredentialRequest, authority_from},
+    receipt::{Statement, grantor_tag},
+};
 use crate::{
     access::{
         Access, AclState, Kind, Who,
         bindings::{Binding, Room},
+        revocations::host_tag,
     },
     limits::MAX_NAME_BYTES,
     manage::request::PlanContext,
     names,
     state::AGENT_CAS,
 };
+
+/// Maximum number of agent CAs whose authority is tried on a receipt, which may be forged.
+const MAX_AUTHORITIES: usize = 4;
 
 /// Withdraws the grants that their tokens no longer allow. A grant outlasts the deletion or expiry
 /// of its token, as the registration of a service does.
@@ -28,24 +35,52 @@ pub(super) fn withdraw(acls: &AclState, binding: &mut Binding) {
     }
 }
 
-/// Adds the grants that a lost Raft log has had. The end of a grant raises the serial number, so no
-/// other grant can be missing from the binding and still be current. Their tokens are unknown.
-pub(super) fn recover(cx: &PlanContext<'_>, request: &CredentialRequest, binding: &mut Binding) {
-    let mut lost = Vec::from_iter(request.held.decode());
-    lost.retain(|grant| {
-        grant.host == binding.host
-            && grant.serial >= binding.serial
-            && !binding.grants.contains_key(&grant.service)
+/// The receipt in a request, if a lost Raft log has issued it to this host after the `revision`
+/// that this log knows.
+pub(super) fn lost_receipt(
+    cx: &PlanContext<'_>,
+    request: &CredentialRequest,
+    revision: u64,
+) -> Option<Statement> {
+    let (lost, signature) = request.held.decode()?;
+    if lost.grantors.revision <= revision
+        || lost.serial < cx.acls.serial_floor()
+        || lost.member != request.member
+        || lost.node != names::key(&request.node)
+    {
+        return None;
+    }
+    // A host that is newer than the snapshot has joined again, and so has another token by now.
+    // If this log knows the receipt's token, it has decided what becomes of that token's grants.
+    if lost.host != host_tag(&request.token)
+        && cx.acls.accessor_by_hash(&format!("{:016x}", lost.host)).is_some()
+    {
+        return None;
+    }
+    // The lost log may have begun with another CA than this one.
+    let mut oldest = cx.state.own().tree(AGENT_CAS).take(MAX_AUTHORITIES);
+    let is_signed = oldest.any(|(_, ca)| {
+        lost.is_signed_by(&authority_from(&String::from_utf8_lossy(&ca.value)).public(), &signature)
     });
-    if lost.is_empty() {
-        return;
+    is_signed.then_some(lost)
+}
+
+/// Takes the grants of a [`lost_receipt`] in place of the older ones in `binding`. A token that is
+/// newer than the snapshot counts as deleted. The host's own token needs no receipt.
+pub(super) fn recover(acls: &AclState, lost: Statement, binding: &mut Binding) {
+    let tags = BTreeSet::from_iter(lost.grantors.tags.iter().flatten().copied());
+    let tagged = acls.accessors().map(|accessor| (grantor_tag(accessor), accessor.as_str()));
+    let accessors = BTreeMap::from_iter(tagged.filter(|(tag, _)| tags.contains(tag)));
+    binding.grants.clear();
+    for (service, tag) in lost.services.into_iter().zip(lost.grantors.tags) {
+        let Some(tag) = tag else { continue };
+        if binding.withdrawn.get(&service).is_none_or(|former| grantor_tag(former) != tag) {
+            let accessor = accessors.get(&tag).copied().unwrap_or_default();
+            binding.withdrawn.remove(&service);
+            binding.grants.insert(service, accessor.to_owned());
+        }
     }
-    let cas = cx.state.own().tree(AGENT_CAS).map(|(key, ca)| (key.clone(), ca.clone()));
-    let Some(authority) = authority_of(&Vec::from_iter(cas)) else { return };
-    lost.truncate(MAX_GRANTS.saturating_sub(binding.grants.len()));
-    for grant in lost.into_iter().take_while(|grant| grant.verify(&authority.public())) {
-        binding.grants.insert(grant.service, String::new());
-    }
+    binding.revision = lost.grantors.revision;
 }
 
 /// Drops the grants that are not `wanted`, and adds those that their token in the request allows.

@@ -6,48 +6,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::{
     ClusterId, Name, NodeId,
-    catalog::{Grant, MAX_GRANTS},
+    catalog::Grant,
     signed::{Credential, PublicKey, SecretKey, ServiceRules, Signer, Terms},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::receipt::{Grantors, HeldGrants, Receipt, Statement};
 use crate::{
     access::revocations::host_tag,
     debug::shows,
-    encoding::{decode_all, encode},
     state::{Entry, Key},
 };
-
-/// Maximum size of [`HeldGrants`], because a whole request is limited to 64 KiB.
-const MAX_HELD_BYTES: usize = 27 << 10;
-
-/// The grants that a host has, each in Base64. After `init -restore`, they are all that is left of
-/// the grants and the tokens that are newer than the snapshot.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldGrants(Vec<String>);
-
-impl<'a> FromIterator<&'a Grant> for HeldGrants {
-    fn from_iter<I: IntoIterator<Item = &'a Grant>>(grants: I) -> Self {
-        let mut bytes = 0;
-        let fits = |text: &String| {
-            bytes += text.len();
-            bytes <= MAX_HELD_BYTES
-        };
-        let all = grants.into_iter().map(|grant| STANDARD.encode(encode(grant)));
-        Self(all.take_while(fits).collect())
-    }
-}
-
-impl HeldGrants {
-    /// The readable grants, whose signatures are not checked.
-    pub(super) fn decode(&self) -> impl Iterator<Item = Grant> {
-        self.0.iter().take(MAX_GRANTS).filter_map(|text| decode_all(&STANDARD.decode(text).ok()?))
-    }
-}
 
 /// A host's request for its credential and its grants. Repeating it changes nothing.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +41,7 @@ pub struct CredentialRequest {
     /// The secret of the token with which each service was registered, by its name in lower case.
     /// A service needs one only once, and a token counts for no other service.
     pub tokens: BTreeMap<String, String>,
-    /// The grants from the last answer.
+    /// The receipt from the last answer.
     #[serde(default)]
     pub held: HeldGrants,
 }
@@ -83,6 +55,7 @@ pub struct Approval {
     pub(super) serial: u64,
     pub(super) services: ServiceRules,
     pub(super) granted: Vec<String>,
+    pub(super) grantors: Grantors,
     pub(super) is_enforced: bool,
 }
 
@@ -97,6 +70,8 @@ pub struct Issued {
     pub credential: Credential,
     /// The grants for those of the requested services that a token has allowed.
     pub grants: Vec<Grant>,
+    /// The receipt for the grants, if there are any.
+    pub receipt: Option<Receipt>,
     /// Whether the cluster enforces the policies of hosts. It is false in the result of
     /// [`self_issue`], because only the leader knows.
     pub is_enforced: bool,
@@ -105,6 +80,13 @@ pub struct Issued {
 shows!(Issued { credential });
 
 impl Issued {
+    /// What the host shows of this answer in its next request.
+    pub fn held(&self) -> HeldGrants {
+        let Some(receipt) = &self.receipt else { return HeldGrants::default() };
+        let services = self.grants.iter().map(|grant| grant.service.clone()).collect();
+        HeldGrants::new(&self.credential.terms, services, receipt)
+    }
+
     /// The signer for the host's gossip node. `key` is the host's own.
     pub fn signer(&self, key: SecretKey) -> Signer {
         Signer {
@@ -119,35 +101,44 @@ impl Issued {
 impl Approval {
     /// Signs what the leader has answered to `request`. `None` if the node name is invalid.
     pub fn sign(self, authority: &SecretKey, request: &CredentialRequest) -> Option<Issued> {
-        let Self { is_server, serial, services, granted, is_enforced } = self;
+        let Self { is_server, serial, services, granted, grantors, is_enforced } = self;
         let host = host_tag(&request.token);
         let id = request.member;
         let name = Name::new(&request.node).ok()?;
         let terms = Terms { id, name, is_server, key: request.key, host, serial, services };
         let grant = |service: &String| Grant::issue(authority, host, id, service, serial);
+        let grants = Vec::from_iter(granted.iter().map(grant));
+        let receipt =
+            (!grants.is_empty()).then(|| Statement::new(&terms, granted, grantors).sign(authority));
         Some(Issued {
             authority: authority.public(),
             authority_seed: is_server.then(|| authority.seed()),
             credential: Credential::issue(authority, terms),
-            grants: granted.iter().map(grant).collect(),
+            grants,
+            receipt,
             is_enforced,
         })
     }
 }
 
 /// The key that follows from an agent CA, which is a private key and a certificate in PEM.
-fn derive(ca: &str) -> SecretKey {
+pub fn authority_from(ca: &str) -> SecretKey {
     let (key, _) = ca.split_once("-----BEGIN CERTIFICATE").unwrap_or((ca, ""));
     let mut hash = Sha256::new_with_prefix("quorate gossip authority");
     key.split_whitespace().for_each(|word| hash.update(word));
     SecretKey::from_seed(hash.finalize().into())
 }
 
-/// The authority's key, given all stored agent CAs, also expired ones. It follows from the CA that
-/// has entered the Raft log first, so neither a rotation of the CA nor a restore changes it.
+/// The key and the PEM of the agent CA that has entered the Raft log first.
+pub fn first_ca(cas: &[(Key, Entry)]) -> Option<(&Key, &str)> {
+    let (key, first) = cas.iter().min_by_key(|(key, entry)| (entry.create_index, key))?;
+    Some((key, str::from_utf8(&first.value).ok()?))
+}
+
+/// The authority's key, given all stored agent CAs, also expired ones. It follows from the
+/// [`first_ca`], so neither a rotation of the CA nor a restore changes it.
 pub fn authority_of(cas: &[(Key, Entry)]) -> Option<SecretKey> {
-    let (_, first) = cas.iter().min_by_key(|(key, entry)| (entry.create_index, key))?;
-    Some(derive(str::from_utf8(&first.value).ok()?))
+    first_ca(cas).map(|(_, pem)| authority_from(pem))
 }
 
 /// The credential with which a server starts if it has saved none, from the agent CA in its
@@ -175,7 +166,8 @@ pub fn self_issue(
         serial: 0,
         services: ServiceRules::all(),
         granted: Vec::new(),
+        grantors: Grantors::default(),
         is_enforced: false,
     };
-    approval.sign(&derive(ca), &request)
+    approval.sign(&authority_from(ca), &request)
 }

@@ -174,6 +174,8 @@ impl EnrolledHost {
             is_ephemeral: self.is_ephemeral,
             index: revoked.index.saturating_add(1),
             gossip_keys: Vec::new(),
+            serial: self.binding.as_ref().map(|binding| binding.serial),
+            handover: None,
         }
     }
 

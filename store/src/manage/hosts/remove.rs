@@ -2,6 +2,7 @@
 
 use super::{
     encoding::{EnrolledHost, LAPSED, LapsedToken, lapsed_key, proof_of, save_revocation},
+    handover,
     key_rotation::begin_eviction,
     old_restores::is_dropped_server,
     policy,
@@ -51,7 +52,7 @@ fn was_server(cx: &PlanContext<'_>, name: &Registration<'_>) -> bool {
 }
 
 fn revoke(cx: &PlanContext<'_>, name: &Registration<'_>, keys: &[u32]) -> Vec<Op> {
-    let mut ops = Vec::new();
+    let mut ops = handover::end(cx.state, cx.acls, |one| one.node == name.node);
     for (accessor, mut note) in name.lapsed.iter().cloned() {
         note.revocation.gossip_keys = keys.to_vec();
         ops.extend(note.revoke(cx, &accessor, Reason::Removed));
@@ -100,6 +101,7 @@ impl EnrolledHost {
         let Some(Token { secret, .. }) = token.map(content) else { return ops };
         let rules = policy.and_then(|entry| Rules::parse(&content::<Policy>(entry).rules).ok());
         let key = lapsed_key(&node, &accessor);
+        let serial = binding.as_ref().map(|binding| binding.serial);
         let note = LapsedToken {
             proof: proof_of(&secret),
             services: Vec::new(),
@@ -110,6 +112,7 @@ impl EnrolledHost {
                 node,
                 reason: Reason::Removed,
                 is_ephemeral: true,
+                serial,
                 ..Revocation::default()
             },
         };

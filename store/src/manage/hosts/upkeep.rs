@@ -1,5 +1,7 @@
 //! The leader's periodic work on former hosts: it keeps them revoked, and limits their number.
 
+use std::cell::LazyCell;
+
 use quorate_core::NodeId;
 
 use super::{
@@ -9,13 +11,17 @@ use super::{
 use crate::{
     access::{
         AclState,
+        enforcement::FLOOR,
         revocations::{self, MAX_REVOCATIONS, Reason, Revocation},
     },
+    manage::request::put,
     state::{Entry, Key, Op, State, Verb, content, delete, own::key},
 };
 
 /// Maximum number of repairs of one kind in one entry of the log.
 const MAX_REPAIRS: usize = 512;
+/// Maximum number of hosts that one entry of the log exempts from the floor.
+const MAX_EXEMPTED: usize = 128;
 
 /// Whether the server with this node ID was removed, and has not enrolled again. Its disk still has
 /// a certificate, with which it would get the data and a vote. A new server record under its name
@@ -53,8 +59,49 @@ pub(crate) fn keep_revoked(state: &State, acls: &AclState) -> Vec<Op> {
     ops.extend(copy(state, revocations::SAVED, revocations::PREFIX, false));
     ops.extend(copy(state, revocations::PREFIX, revocations::SAVED, true));
     if ops.is_empty() {
-        let excess = acls.revoked().excess().into_iter().take(MAX_REPAIRS);
-        ops.extend(excess.flat_map(|id| revocations::keys(id)).map(delete));
+        return forget_revocations(state, acls);
+    }
+    ops
+}
+
+/// The operations that delete the oldest revocations above the limit. One stays while a binding has
+/// its token, because that binding would exempt the token's credentials from the floor.
+fn forget_revocations(state: &State, acls: &AclState) -> Vec<Op> {
+    let bound = LazyCell::new(|| acls.bound_tags());
+    let of = |id: &String| &acls.revoked().by_accessor[id];
+    let mut excess = acls.revoked().excess();
+    excess.retain(|id| revocations::tag(&of(id).hash).is_none_or(|tag| !bound.contains(&tag)));
+    excess.truncate(MAX_REPAIRS);
+    let serial = excess.iter().filter_map(|id| of(id).serial).max();
+    forget(state, acls, excess.into_iter().flat_map(|id| revocations::keys(id)), serial)
+}
+
+/// The next operations towards deleting the `keys` of former hosts, whose credentials have at most
+/// this `serial` number.
+///
+/// The floor rises above that number in the same entry, so these credentials stay void. Before
+/// that, agents get the binding of each enrolled client that is as old. Such a client needs no new
+/// credential, so it may be off meanwhile.
+fn forget(
+    state: &State,
+    acls: &AclState,
+    keys: impl Iterator<Item = Key>,
+    serial: Option<u64>,
+) -> Vec<Op> {
+    let floor = serial.map_or(0, |serial| serial.saturating_add(1)).max(acls.serial_floor());
+    let exempt = |node: &str| {
+        let mut host = EnrolledHost::of(state.own().get(&record_key(node))?);
+        host.binding.as_mut()?.is_amended = true;
+        (!host.is_server()).then(|| host.save(state))
+    };
+    let below =
+        acls.bound_hosts().filter(|(_, h)| !h.binding.is_amended && h.binding.serial < floor);
+    let mut ops = Vec::from_iter(below.filter_map(|(node, _)| exempt(node)).take(MAX_EXEMPTED));
+    if ops.is_empty() {
+        ops.extend(keys.map(delete));
+        if floor > acls.serial_floor() {
+            ops.push(put(FLOOR.into(), &floor, state.own().get(FLOOR)));
+        }
     }
     ops
 }
@@ -69,5 +116,8 @@ pub(crate) fn forget_excess(state: &State, acls: &AclState) -> Vec<Op> {
         let is_lasting = |entry| !content::<LapsedToken>(entry).revocation.is_ephemeral;
         all.sort_by_cached_key(|(_, entry)| (is_lasting(entry), entry.modify_index));
     }
-    all.into_iter().take(excess).map(|(key, _)| delete(key.clone())).collect()
+    all.truncate(excess);
+    let serial =
+        all.iter().filter_map(|(_, note)| content::<LapsedToken>(note).revocation.serial).max();
+    forget(state, acls, all.into_iter().map(|(key, _)| key.clone()), serial)
 }

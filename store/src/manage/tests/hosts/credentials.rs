@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::{
-    catalog::{Grant, MAX_GRANTS},
+    catalog::MAX_GRANTS,
     signed::{SecretKey, Verifier},
 };
 use serde_json::json;
@@ -16,7 +16,7 @@ use crate::{
 };
 
 fn authority() -> SecretKey {
-    SecretKey::from_seed([9; 32])
+    ops::authority_from("CA")
 }
 
 fn id(n: u8) -> NodeId {
@@ -229,24 +229,122 @@ fn the_leader_withdraws_a_grant_when_a_role_of_its_token_is_narrowed() {
     assert_eq!(granted(&mut c, 1, &["job-a", "job-b", "job-c"], &[]), ["job-a", "job-b"]);
 }
 
-#[test]
-fn the_leader_takes_back_only_the_current_grants_of_the_same_host() {
-    let mut c = limited_host();
+/// The last answer of a lost Raft log, in which the host has got `job-a` and `job-b`.
+fn lost_answer() -> Issued {
+    let mut lost = limited_host();
+    granted(&mut lost, 1, &["job-a", "job-b"], &[7]);
+    issue(&mut lost, request("web", 1)).unwrap()
+}
+
+/// The grants after a request that shows the receipt in `last`.
+fn recovered(c: &mut Cluster, request: CredentialRequest, last: &Issued) -> Vec<String> {
     c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
-    let terms = issue(&mut c, request("web", 1)).unwrap().credential.terms;
-    let server = self_issue("CA", &secret(9), id(9), "s1", terms.key).unwrap();
-    let real = SecretKey::from_seed(server.authority_seed.unwrap());
-    let held = [
-        Grant::issue(&real, terms.host, terms.id, "lost", terms.serial),
-        Grant::issue(&real, terms.host, terms.id, "ended", terms.serial - 1),
-        Grant::issue(&real, terms.host ^ 1, terms.id, "foreign", terms.serial),
-        Grant::issue(&authority(), terms.host, terms.id, "forged", terms.serial),
-    ];
-    let asked = CredentialRequest { held: held.iter().collect(), ..request("web", 1) };
-    let grants = issue(&mut c, asked.clone()).unwrap().grants;
-    assert_eq!(Vec::from_iter(grants.into_iter().map(|grant| grant.service)), ["lost"]);
-    granted(&mut c, 1, &[], &[]);
-    assert!(issue(&mut c, asked).unwrap().grants.is_empty());
+    let issued = issue(c, CredentialRequest { held: last.held(), ..request }).unwrap();
+    issued.grants.into_iter().map(|grant| grant.service).collect()
+}
+
+#[test]
+fn the_grants_of_a_lost_log_return_once_and_follow_their_tokens() {
+    let last = lost_answer();
+    for host in ["unbound", "bound", "amended"] {
+        let mut c = limited_host();
+        if host != "unbound" {
+            issue(&mut c, request("web", 1)).unwrap();
+        }
+        if host == "amended" {
+            let own = accessor(&c, 1);
+            allow(&mut c, &own, r#"service "shop""#);
+            review(&mut c);
+        }
+        assert_eq!(recovered(&mut c, request("web", 1), &last), ["job-a", "job-b"], "{host}");
+        allow(&mut c, "jobs", r#"service "job-a""#);
+        review(&mut c);
+        let terms = &last.credential.terms;
+        assert_eq!(["job-a", "job-b"].map(|name| verifier(&c).allows(terms, name)), [true, false]);
+        granted(&mut c, 1, &[], &[]);
+        assert_eq!(recovered(&mut c, request("web", 1), &last), [""; 0], "{host}");
+    }
+}
+
+#[test]
+fn a_receipt_counts_only_unchanged_and_for_its_own_machine() {
+    let last = lost_answer();
+    let mut changed = last.clone();
+    changed.grants[0].service = "job-c".into();
+    let mut c = limited_host();
+    assert_eq!(recovered(&mut c, request("web", 1), &changed), [""; 0]);
+    let heir = |node| CredentialRequest { member: id(1), ..request(node, 2) };
+    remove(&mut c, "web");
+    enroll(&mut c, "web", 2, false);
+    assert_eq!(recovered(&mut c, heir("web"), &last), [""; 0], "its host was removed");
+    // The snapshot lacks the host, which joins again.
+    for (asked, count) in [(heir("web"), 2), (heir("db"), 0), (request("web", 2), 0)] {
+        let mut c = Cluster::new();
+        enroll(&mut c, &asked.node, 2, false);
+        assert_eq!(recovered(&mut c, asked, &last).len(), count);
+    }
+}
+
+#[test]
+fn a_forgotten_host_stays_out_and_a_host_that_was_off_stays_in() {
+    for is_expired in [false, true] {
+        let mut c = Cluster::new();
+        let [off, gone] = [("off", 1), ("gone", 2)].map(|(node, n)| {
+            enroll(&mut c, node, n, false);
+            issue(&mut c, request(node, n)).unwrap().credential.terms
+        });
+        let (prefix, later) = if is_expired {
+            expire(&mut c, "gone");
+            ("enrolled/h/", r#"{"revocation": {"is_ephemeral": true}}"#)
+        } else {
+            remove(&mut c, "gone");
+            (PREFIX, r#"{"index": 1000}"#)
+        };
+        c.apply((0..MAX_REVOCATIONS).map(|n| set(format!("{prefix}{n}").into(), later)).collect());
+        for upkeep in [keep_revoked, forget_excess].repeat(12) {
+            c.apply(upkeep(&c.state, &c.acls));
+            let verifier = c.acls.verifier(authority().public());
+            assert_eq!([&off, &gone].map(|terms| verifier.allows(terms, "web")), [true, false]);
+        }
+        enroll(&mut c, "new", 3, false);
+        let new = issue(&mut c, request("new", 3)).unwrap().credential.terms;
+        let verifier = verifier(&c);
+        assert!(verifier.revoked.is_empty() && verifier.amendments.keys().eq([&off.host]));
+        let allowed = [&off, &gone, &new].map(|terms| verifier.allows(terms, "web"));
+        assert_eq!(allowed, [true, false, true]);
+    }
+}
+
+#[test]
+fn the_credential_of_a_replaced_token_ends_after_a_handover_or_with_its_host() {
+    for is_removed in [false, true] {
+        let mut c = limited_host();
+        let old = issue(&mut c, request("web", 1)).unwrap().credential.terms;
+        renew(&mut c, "web", (1, 2), false);
+        assert_eq!(issue(&mut c, request("web", 1)), Err(403));
+        assert_eq!(crate::manage::end_handovers(&c.state, &c.acls, NOW + 14_999), []);
+        assert!(verifier(&c).allows(&old, "web"));
+        if is_removed {
+            remove(&mut c, "web");
+        } else {
+            c.apply(crate::manage::end_handovers(&c.state, &c.acls, NOW + 15_000));
+        }
+        assert!(verifier(&c).is_revoked(old.id, &old.identity()));
+    }
+}
+
+#[test]
+fn the_largest_answer_fits_into_a_message() {
+    let mut c = limited_host();
+    let own = accessor(&c, 1);
+    let rules = Vec::from_iter((0..100).map(|n| format!("service \"{n:060}\"")));
+    allow(&mut c, &own, &rules.join(" { policy = \"write\" }\n"));
+    let names = Vec::from_iter((0..MAX_GRANTS).map(|n| format!("job-{n:040}")));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    assert_eq!(granted(&mut c, 1, &names, &[7]).len(), MAX_GRANTS);
+    let issued = issue(&mut c, request("web", 1)).unwrap();
+    assert!(json!(issued.held()).to_string().len() < 24 << 10);
+    assert!(json!(ops::Binary(issued)).to_string().len() < 60 << 10);
 }
 
 #[test]
