@@ -189,7 +189,8 @@ impl Agent {
         if let Some(token) = &config.enrollment.host_token {
             keys.set_host_token(token);
         }
-        let mut host = HostKeys::open(&config.enrollment, &info, &keys, dir.clone()).await;
+        let ca_file = config.tls.servers.ca_file.as_deref();
+        let mut host = HostKeys::open(&config.enrollment, &info, &keys, dir.clone(), ca_file).await;
         let mut pool = Pool::new(
             &config.pool,
             own.clone(),

@@ -156,3 +156,35 @@ fn a_service_whose_token_is_newer_than_the_snapshot_outlasts_the_loss_of_all_ser
     eventually("the new leader has answered", SOON, || resolves(&server, "job-2"));
     assert!(resolves(&server, "job-1"));
 }
+
+#[test]
+fn the_authority_and_the_tokens_behind_grants_outlast_a_new_ca_and_the_loss_of_all_servers() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let mut server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite("-service=web"));
+    let jobs = token(&lab, &s1, "jobs", JOBS);
+    rotate_agent_ca(&s1, &mut server, 10_000 * SOON);
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    c1.ok(&format!("services register -name=job-1 -token={jobs}"));
+    eventually("it has its grant", SOON, || resolves(&server, "job-1"));
+    server.kill();
+    fs::remove_dir_all(&s1.dir).unwrap();
+    let server = Host::new(&lab, "new", 11).set_up(&format!("init -restore={snapshot}"));
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    s1.sees("c1", "alive");
+    c1.ok(&format!("services register -name=job-2 -token={jobs}"));
+    eventually("the new leader has answered", SOON, || resolves(&server, "job-2"));
+    assert!(resolves(&server, "job-1"));
+
+    let anchor = |host: &Host<'_>| fs::read(host.file("cluster/gossip-authority")).unwrap();
+    assert_eq!(anchor(&c1), anchor(&s1));
+    fs::remove_file(c1.file("cluster/gossip-authority")).unwrap();
+    c1.ok(&s1.invite(""));
+    assert_eq!(anchor(&c1), anchor(&s1), "the new Raft log has the same authority");
+
+    let rules = lab.write("narrow", r#"service "job-2" { policy = "write" }"#);
+    s1.ok(&format!("acl policy update -name=jobs -rules=@{}", rules.display()));
+    eventually("the grant follows its token", SOON, || !resolves(&server, "job-1"));
+}

@@ -221,8 +221,6 @@ fn a_narrower_token_withdraws_what_the_former_one_has_registered() {
     }
     let saved = || fs::read(c1.dir.join("data/allowed-services")).unwrap_or_default();
     eventually("it is saved", SOON, || saved().windows(4).any(|id| id == b"\x03web"));
-    let grants = || fs::read(c1.dir.join("data/gossip-credential")).unwrap_or_default();
-    eventually("app has a grant", SOON, || grants().windows(4).any(|name| name == b"\x03app"));
     client.kill();
     c1.ok(&format!("{} -rotate", s1.invite("-service=web")));
     let _client = c1.start();

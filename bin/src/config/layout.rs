@@ -39,6 +39,8 @@ pub(crate) const SERVERS: &str = "cluster-servers.hcl";
 /// The subdirectory for tokens, the CA certificate and marker files.
 pub(crate) const CREDENTIALS: &str = "cluster";
 pub(crate) const CA: &str = "cluster/ca.pem";
+/// Whose gossip the agent believes until it reaches a leader. The agent looks for it beside [`CA`].
+pub(crate) const ANCHOR: &str = "cluster/gossip-authority";
 pub(crate) const HOST_TOKEN: &str = "cluster/host-token";
 pub(crate) const MANAGEMENT_TOKEN: &str = "cluster/management-token";
 /// The fingerprint of the machine on which the host has enrolled.

@@ -12,10 +12,10 @@ use net_tokio::{
         issuer::now,
         tls::{Authority, read_authority},
     },
-    enrollment::ENFORCE_HOSTS,
+    enrollment::{Anchor, ENFORCE_HOSTS, FIRST_CA},
 };
 use quorate_host::{clock, fs, random};
-use store::{consul, state::State};
+use store::{consul, manage::ops::authority_from, state::State};
 
 use super::{
     error::{Result, SetupError},
@@ -104,6 +104,8 @@ fn check_repetition(site: &Site, origin: Origin, restores: bool) -> Result {
 struct Heritage {
     /// The agent CAs, the newest one last.
     cas: Vec<Authority>,
+    /// The CA behind the gossip authority, in PEM, unless it is the newest one.
+    first_ca: Option<String>,
     /// If that cluster has not enforced host policies, its clients may be too old for that.
     is_enforced: bool,
 }
@@ -115,9 +117,9 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());
         return Err(SetupError::Invalid(why));
     }
-    let Heritage { mut cas, is_enforced } = match snapshot {
+    let Heritage { mut cas, first_ca, is_enforced } = match snapshot {
         Some(path) => read_snapshot(site, path)?,
-        None => Heritage { cas: Vec::new(), is_enforced: true },
+        None => Heritage { cas: Vec::new(), first_ca: None, is_enforced: true },
     };
     let is_enforced = enforce.unwrap_or(is_enforced);
     let agent = site.plan()?.agent;
@@ -139,17 +141,23 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
             let _ = fs::remove_guarded(&site.dir.join(name));
         }
     }
-    let marker = data.join(ENFORCE_HOSTS);
-    if is_enforced {
-        layout::write_own(data, ENFORCE_HOSTS, "A new cluster enforces host policies.\n", true)?;
-    } else if fs::exists(&marker) {
-        fs::remove_guarded(&marker).map_err(file_error(&marker))?;
+    let marker = is_enforced.then_some("A new cluster enforces host policies.\n");
+    for (name, text) in [(ENFORCE_HOSTS, marker), (FIRST_CA, first_ca.as_deref())] {
+        let path = data.join(name);
+        if let Some(text) = text {
+            layout::write_own(data, name, text, true)?;
+        } else if fs::exists(&path) {
+            fs::remove_guarded(&path).map_err(file_error(&path))?;
+        }
     }
     layout::write_own(data, FOUNDER, "'quorate init' has created a cluster here.\n", true)?;
     let host_token = site.secret(HOST_TOKEN)?;
     let management = site.secret(MANAGEMENT_TOKEN)?;
     machine::record(site)?;
     site.write(CA, &cas.iter().map(Authority::certificate).collect::<String>())?;
+    let ca = cas.last().map(Authority::to_pem);
+    let authority = first_ca.as_ref().or(ca.as_ref()).map(|pem| authority_from(pem).public());
+    site.write_anchor(authority.map(|authority| Anchor { authority, is_enforced }))?;
     if snapshot.is_some() {
         site.write(RESTORE_PENDING, "The snapshot of 'init -restore' is not restored yet.\n")?;
     }
@@ -158,7 +166,7 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
         gossip_key: &STANDARD.encode(key),
         ca_file: &site.dir.join(CA),
         host_token: &host_token,
-        ca: cas.last().map(Authority::to_pem).as_deref(),
+        ca: ca.as_deref(),
         management: Some(&management),
     });
     stop_former_proxy(&site.dir).await;
@@ -182,7 +190,7 @@ fn read_snapshot(site: &mut Site, path: &Path) -> Result<Heritage> {
     };
     consul::unpack(BufReader::new(file), keep, |origin| saved = Some(origin))
         .map_err(|e| unusable(&e.to_string()))?;
-    let saved = match saved {
+    let mut saved = match saved {
         Some(consul::Origin::Consul(_)) => {
             return Err(unusable(
                 "it is a snapshot of Consul, which has no agent CA; run 'quorate init' with \
@@ -192,6 +200,8 @@ fn read_snapshot(site: &mut Site, path: &Path) -> Result<Heritage> {
         Some(consul::Origin::Quorate(extras)) => extras.agent_cas,
         None => Vec::new(),
     };
+    let first_ca = saved.first().map(|(_, pem)| pem.clone());
+    saved.sort();
     let cas = saved.iter().filter_map(|(_, pem)| Authority::from_pem(pem));
     let cas: Vec<_> = cas.filter(|ca| ca.is_valid(now())).collect();
     let newest = cas.last().and_then(|ca| read_authority(ca.certificate())).ok_or_else(|| {
@@ -204,5 +214,6 @@ fn read_snapshot(site: &mut Site, path: &Path) -> Result<Heritage> {
             site.set("domain", domain)?;
         }
     }
-    Ok(Heritage { cas, is_enforced: State::has_enforced_hosts(parts.into_iter()) })
+    let first_ca = first_ca.filter(|first| cas.last().is_some_and(|ca| ca.to_pem() != *first));
+    Ok(Heritage { cas, first_ca, is_enforced: State::has_enforced_hosts(parts.into_iter()) })
 }

@@ -257,11 +257,12 @@ async fn enroll(
         host = first_request(site, &agent, invitation)?;
         answer = contact.request(&contact.info.cas, &host, None).await;
     }
-    let Admission { grant, replaces, .. } = answer.map_err(EnrollError::from).inspect_err(|e| {
-        if !matches!(e, EnrollError::Unfinished(..)) {
-            site.clean_up();
-        }
-    })?;
+    let Admission { grant, replaces, anchor, .. } =
+        answer.map_err(EnrollError::from).inspect_err(|e| {
+            if !matches!(e, EnrollError::Unfinished(..)) {
+                site.clean_up();
+            }
+        })?;
     if !invitation.is_server {
         // An interrupted attempt as a server may have left a management token, which commands would
         // prefer to the host token.
@@ -269,6 +270,7 @@ async fn enroll(
     }
     machine::record(site)?;
     site.write(CA, &contact.info.cas)?;
+    site.write_anchor(anchor)?;
     site.write(SERVERS, &template::servers(&addresses(invitation, &grant)))?;
     let settings = template::settings(&HostSettings {
         plain: &site.plain,
@@ -400,7 +402,8 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     if !rotates && !state.is_renewing() {
         // The old secrets go only to servers of the CAs that this host has trusted before.
         match contact.request(&trusted, &old, Some(&known)).await {
-            Ok(Admission { grant, .. }) => {
+            Ok(Admission { grant, anchor, .. }) => {
+                site.write_anchor(anchor)?;
                 LocalState::clear_removal(site.data_dir());
                 if !state.awaits_restart() {
                     report_confirmation(site, &old.node);
@@ -511,7 +514,7 @@ async fn renew(
         invitation: Some(invitation.secret()),
         ..old.clone()
     };
-    let Admission { grant, replaces, former, .. } =
+    let Admission { grant, replaces, former, anchor, .. } =
         contact.request(&contact.info.cas, &new, Some(installation)).await.map_err(|e| {
             match e {
                 Rejection::Other(EnrollError::Unfinished(..)) => {}
@@ -537,6 +540,7 @@ async fn renew(
         );
     }
     follow_servers(site, invitation, contact, &grant)?;
+    site.write_anchor(anchor)?;
     site.write(RESTART_PENDING, "")?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));
     if site.is_in_data_dir

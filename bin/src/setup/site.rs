@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf, absolute},
 };
 
-use net_tokio::{base::persist::random_id, certificates::tls::pem};
+use net_tokio::{base::persist::random_id, certificates::tls::pem, enrollment::Anchor};
 use quorate_host::{
     fs,
     net::TcpListener,
@@ -23,7 +23,9 @@ use crate::{
         addr::Host,
         error::ConfigError,
         files::Format,
-        layout::{self, AGENT_USER, CA, CREDENTIALS, HOST_TOKEN, PUBLIC_CA, SERVERS, SETTINGS},
+        layout::{
+            self, AGENT_USER, ANCHOR, CA, CREDENTIALS, HOST_TOKEN, PUBLIC_CA, SERVERS, SETTINGS,
+        },
         local_state::LocalState,
         plan::{Mode, Plan},
         settings::Settings,
@@ -41,7 +43,7 @@ const FLAGS: [(&str, &str); 5] = [
 ];
 
 /// The files that the agent's user has to read.
-const SHARED: [&str; 5] = [CREDENTIALS, CA, HOST_TOKEN, SERVERS, SETTINGS];
+const SHARED: [&str; 6] = [CREDENTIALS, CA, ANCHOR, HOST_TOKEN, SERVERS, SETTINGS];
 
 pub(super) struct Site {
     /// The directory with [`SETTINGS`], and the one with which the agent is started.
@@ -328,12 +330,23 @@ impl Site {
         Ok(())
     }
 
-    /// Writes a file. Other users can read only the CA's certificate. The agent's user can read its
+    /// Writes a file. Other users can read only the public keys. The agent's user can read its
     /// files at once, so that an interruption leaves an agent that starts.
     pub(super) fn write(&self, name: &str, text: &str) -> Result {
-        let (is_secret, group) = (name != CA, self.group.filter(|_| SHARED.contains(&name)));
+        let (is_secret, group) =
+            (![CA, ANCHOR].contains(&name), self.group.filter(|_| SHARED.contains(&name)));
         let (dir, name) = name.rsplit_once('/').unwrap_or(("", name));
         Ok(layout::write_shared(&self.dir.join(dir), name, text, is_secret, group)?)
+    }
+
+    /// Keeps whose gossip counts. Servers of version 0.6 do not say, and enforce nothing.
+    pub(super) fn write_anchor(&self, anchor: Option<Anchor>) -> Result {
+        let path = self.dir.join(ANCHOR);
+        match anchor {
+            Some(anchor) => self.write(ANCHOR, &format!("{}\n", serde_json::json!(anchor))),
+            None if fs::exists(&path) => fs::remove_guarded(&path).map_err(file_error(&path)),
+            None => Ok(()),
+        }
     }
 
     /// The secret in a file. Creates it if an earlier run has not.

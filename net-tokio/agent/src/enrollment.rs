@@ -57,7 +57,7 @@ use crate::{
     servers::{access::AccessConfig, enroll::MAX_SERVERS},
 };
 pub use crate::{
-    rpc::enroll::{Admission, ClusterInfo, FormerName, Grant, Installation},
+    rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
     servers::enroll::Standing,
 };
 pub use client::{Contact, EnrollError, Rejection};
@@ -66,7 +66,7 @@ pub use credential::HostKeys;
 #[doc(hidden)]
 pub use flaws::{Flaw, find_flaws};
 #[doc(hidden)]
-pub use founding::{ENFORCE_HOSTS, enforce_from_start};
+pub use founding::{ENFORCE_HOSTS, FIRST_CA, enforce_from_start};
 #[doc(hidden)]
 pub use grants::request_grants;
 #[doc(hidden)]
@@ -311,12 +311,15 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
             _ => Standing::Unknown,
         };
         match answer.map_err(EnrollError::from) {
-            Ok(Admission { grant, issues, .. }) => {
+            Ok(Admission { grant, issues, anchor, .. }) => {
                 set_standing(Standing::Enrolled);
+                // Only a confirmed replica can be newer than what this server knows.
+                let is_off = anchor.is_some_and(|anchor| !anchor.is_enforced);
+                if !issues || is_off && !handle.access().is_confirmed() {
+                    renewal::stop_enforcing(&handle);
+                }
                 if issues {
                     renewal::renew_now(&handle).await;
-                } else {
-                    renewal::stop_enforcing(&handle);
                 }
                 if !adopt_keys(&handle, &grant).await && !has_leader(&handle.view()) {
                     rejoin(&handle, &grant).await;

@@ -61,7 +61,7 @@ const LOCK: &str = "lock";
 /// The files whose read permission is checked at startup: the Raft data, and the files that an
 /// agent would discard as damaged if it could not read them. They are listed by name, because other
 /// programs may share the directory.
-const AGENT_FILES: [&str; 18] = [
+const AGENT_FILES: [&str; 19] = [
     "access.json",
     "acl-tokens.json",
     "allowed-services",
@@ -71,6 +71,7 @@ const AGENT_FILES: [&str; 18] = [
     "datacenter",
     "deleted-tokens.json",
     "docker-services.json",
+    "first-agent-ca.pem",
     "gossip-credential",
     "history",
     "nomad-services.json",

@@ -1,9 +1,12 @@
 //! Keeps this host's [`Trust`] in the data directory, in the gossip node, and equal to the ACLs.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use quorate_base::{
-    persist::{read_sealed, write_sealed, write_until_saved},
+    persist::{read_file, read_sealed, write_sealed, write_until_saved},
     task::Task,
 };
 use quorate_catalog::{topics::Topic, view::AgentInfo};
@@ -20,11 +23,20 @@ use store::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{EnrollmentConfig, POLL_INTERVAL, grants, install, refusals, renewal::Applicant};
-use crate::{handle::AgentHandle, rpc::keys::Keys, servers::enroll::trust::Trust};
+use super::{
+    EnrollmentConfig, POLL_INTERVAL, founding::FIRST_CA, grants, install, refusals,
+    renewal::Applicant,
+};
+use crate::{
+    handle::AgentHandle,
+    rpc::{enroll::Anchor, keys::Keys},
+    servers::enroll::trust::Trust,
+};
 
 const FILE: &str = "gossip-credential";
 const VERSION: u32 = 4;
+/// Maximum size of a file that `init` or `join` has left for the agent.
+const MAX_SETUP_BYTES: usize = 1 << 20;
 /// How long a new agent waits for its credential before it starts gossip without one.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for which the gossip node misses a change of the wall clock.
@@ -34,6 +46,7 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 pub struct HostKeys {
     applicant: Applicant,
     dir: Option<PathBuf>,
+    first_ca: Option<String>,
     saved: Trust,
     trust: Trust,
 }
@@ -64,17 +77,21 @@ fn reissue(issued: &mut Issued, authority: &SecretKey, info: &AgentInfo) {
 /// rotation of the CA, its settings lead to another one, and the quorum may need this server.
 async fn recover_authority(handle: AgentHandle) {
     let store = handle.store();
-    while handle.info.role.is_server() && store.authority().is_none() {
+    while handle.info.role.is_server() && !store.host.signing.trust.borrow().knows_authority() {
         sleep(POLL_INTERVAL).await;
         let cas = store.own_entries(AGENT_CAS, true, POLL_INTERVAL).await.unwrap_or_default();
         let Some(authority) = authority_of(&cas) else { continue };
-        let verifier = handle.access().with_book(|acls| acls.verifier(authority.public()));
+        let mut verifier = handle.access().with_book(|acls| acls.verifier(authority.public()));
+        if !handle.access().is_confirmed() {
+            verifier.is_enforced |= store.enforces_hosts();
+        }
         store.host.signing.trust.send_modify(|trust| {
-            if trust.verifier.is_none()
+            if !trust.knows_authority()
                 && let Some(issued) = &mut trust.issued
             {
                 reissue(issued, &authority, &handle.info);
                 trust.verifier = Some(verifier);
+                trust.is_presumed = false;
             }
         });
     }
@@ -89,14 +106,25 @@ async fn load(dir: Option<&PathBuf>) -> Option<Trust> {
     })
 }
 
+/// Reads a file that `init` or `join` may have written.
+async fn read_setup<T>(path: Option<PathBuf>, parse: fn(Vec<u8>) -> Option<T>) -> Option<T> {
+    let path = path?;
+    let damaged = format!("{} is damaged", path.display());
+    let read = spawn_blocking(move || read_file(&path, MAX_SETUP_BYTES)).await.ok()?.transpose()?;
+    let parsed = read.map_err(|e| e.to_string()).and_then(|bytes| parse(bytes).ok_or(damaged));
+    parsed.inspect_err(|e| tracing::warn!(error = %e, "gossip authority not read: {e}")).ok()
+}
+
 impl HostKeys {
     /// Reads what the last run has saved in `dir`. A server without a credential issues its own,
-    /// because there may be no leader without it. `None` if the host is not enrolled.
+    /// because there may be no leader without it. The [`Anchor`] beside the `ca_file` stands in for
+    /// a missing verifier. `None` if the host is not enrolled.
     pub async fn open(
         config: &EnrollmentConfig,
         info: &AgentInfo,
         keys: &Keys,
         dir: Option<PathBuf>,
+        ca_file: Option<&Path>,
     ) -> Option<Self> {
         let token = config.host_token.clone()?;
         let ca =
@@ -110,18 +138,28 @@ impl HostKeys {
             reissue(issued, &SecretKey::from_seed(seed), info);
         }
         trust.issued.take_if(|issued| !fits(issued, info));
+        if trust.verifier.is_none() {
+            let path = ca_file.map(|file| file.with_file_name(Anchor::FILE));
+            let anchor =
+                read_setup(path, |json| serde_json::from_slice::<Anchor>(&json).ok()).await;
+            trust.verifier =
+                anchor.map(|anchor| Verifier::new(anchor.authority, anchor.is_enforced));
+            trust.is_presumed = true;
+        }
+        let path = dir.as_ref().map(|dir| dir.join(FIRST_CA));
+        let first_ca = read_setup(path, |pem| String::from_utf8(pem).ok()).await;
         if trust.issued.is_none()
-            && let Some(ca) = &ca
+            && let Some(ca) = first_ca.as_ref().or(ca.as_ref())
         {
             trust.issued = self_issue(ca, &token, info.id, info.name.as_str(), key.public());
             trust.seed = key.seed();
         }
         let ca = ca.as_deref().map(proof_of);
         let applicant = Applicant { token, key, ca, servers: config.all_servers() };
-        Some(Self { applicant, dir, saved, trust })
+        Some(Self { applicant, dir, first_ca, saved, trust })
     }
 
-    /// Whom the last run has believed.
+    /// Whom this agent believes at its start.
     pub fn verifier(&self) -> Option<Verifier> {
         self.trust.verifier.clone()
     }
@@ -137,9 +175,13 @@ impl HostKeys {
     pub async fn complete(&mut self, handle: &AgentHandle, has_run: bool) {
         let shared = &handle.store().host.signing.trust;
         shared.send_replace(self.trust.clone());
-        let must_ask = match self.trust.verifier {
-            Some(_) => self.trust.issued.is_none() || self.trust.seed != self.applicant.key.seed(),
-            None => !has_run,
+        if let Some(ca) = self.first_ca.take() {
+            handle.store().host.first_ca.get_or_init(|| ca);
+        }
+        let must_ask = if self.trust.knows_authority() {
+            self.trust.issued.is_none() || self.trust.seed != self.applicant.key.seed()
+        } else {
+            !has_run
         };
         if must_ask {
             // After a failure, the task for renewals tries again and reports it.
@@ -214,9 +256,12 @@ async fn follow_acls(handle: AgentHandle) {
 async fn save(handle: AgentHandle, dir: PathBuf, mut saved: Trust) {
     let mut trust = handle.store().host.signing.trust.subscribe();
     loop {
-        let current = trust.borrow_and_update().clone();
-        // A credential that a server has issued to itself may have the wrong authority.
-        if current != saved && current.verifier.is_some() {
+        let mut current = trust.borrow_and_update().clone();
+        if !current.knows_authority() {
+            // The anchor, and a credential that a server has issued to itself, may be wrong.
+            current = Trust { pending: current.pending, ..Trust::default() };
+        }
+        if current != saved {
             saved = current.clone();
             let dir = dir.clone();
             let write = move || write_sealed(&dir, FILE, VERSION, &current).map(drop);
@@ -224,6 +269,7 @@ async fn save(handle: AgentHandle, dir: PathBuf, mut saved: Trust) {
                 |e| tracing::warn!(error = %e, "gossip credential not saved: {e} (trying again)");
             write_until_saved(write, report).await;
         }
+        handle.store().host.signing.saved.send_replace(Some(saved.claimed().cloned().collect()));
         if trust.changed().await.is_err() {
             return;
         }

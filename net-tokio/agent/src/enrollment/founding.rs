@@ -19,6 +19,9 @@ use crate::handle::AgentHandle;
 
 /// The name of the marker.
 pub const ENFORCE_HOSTS: &str = "enforce-hosts";
+/// The file beside the marker in which `init -restore` leaves the first agent CA of the lost Raft
+/// log, if that CA was rotated. The new log begins with it, too, and so keeps the authority.
+pub const FIRST_CA: &str = "first-agent-ca.pem";
 
 /// Carries out the marker, if the data directory `dir` has it.
 pub fn enforce_from_start(handle: &AgentHandle, dir: PathBuf) -> Task {

@@ -57,7 +57,8 @@ pub(super) struct Wishes {
 }
 
 /// Offers the token of a registration to the leader. If other agents would refuse the service,
-/// waits briefly for its grant. The caller's permissions must have been checked.
+/// waits briefly for its grant. Also waits until the grant or the token is saved, because a crash
+/// must not leave the service with neither. The caller's permissions must have been checked.
 pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &ServiceDefinition) {
     let host = &handle.store().host;
     if handle.info.role.is_server() || host.token.get().is_none_or(|own| own == caller.secret()) {
@@ -88,12 +89,19 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
         };
         let _ = timeout(GRANT_TIMEOUT, arrival).await;
     }
+    keep_pending(handle);
+    let is_saved = |saved: &Option<BTreeSet<String>>| {
+        let Some(saved) = saved else { return true };
+        trust.borrow().claimed().all(|name| !names.contains(name) || saved.contains(name))
+    };
+    let mut saved = host.signing.saved.subscribe();
+    let _ = timeout(GRANT_TIMEOUT, saved.wait_for(is_saved)).await;
 }
 
 /// Claims what the last run had, or was waiting for.
 pub(super) fn restore(handle: &AgentHandle, trust: &Trust) {
     let mut claims = handle.store().host.signing.claims.locked();
-    for name in trust.grants().map(|grant| &grant.service).chain(trust.pending.keys()) {
+    for name in trust.claimed() {
         let token = trust.pending.get(name).cloned();
         claims.insert(name.clone(), Claim::new(token));
     }
@@ -191,16 +199,22 @@ pub(super) fn settle(
     refused
 }
 
-/// Saves the tokens of the services that other agents refuse until a server is back, so that a
-/// restart in between does not lose these services.
+/// Saves the tokens of the services that wait for a grant, so that a restart does not lose these
+/// services. Under enforcement, that includes those which the host's policy allows for now, as far
+/// as there is room for their grants.
 pub(super) fn keep_pending(handle: &AgentHandle) {
+    let is_enforced = handle.is_confined();
     let signing = &handle.store().host.signing;
     let claims = signing.claims.locked();
     signing.trust.send_if_modified(|trust| {
-        let waiting = claims.iter().filter(|(name, _)| !trust.allows(name));
-        let pending =
-            waiting.filter_map(|(name, claim)| Some((name.clone(), claim.token.clone()?)));
-        let pending = pending.take(MAX_GRANTS).collect();
+        let granted = BTreeSet::from_iter(trust.grants().map(|grant| &grant.service));
+        let offered = claims.iter().filter_map(|(name, claim)| Some((name, claim.token.as_ref()?)));
+        let waiting = offered.filter(|(name, _)| !granted.contains(name));
+        let (allowed, refused): (Vec<_>, Vec<_>) =
+            waiting.partition(|(name, _)| trust.covers(name));
+        let room = if is_enforced { MAX_GRANTS.saturating_sub(granted.len()) } else { 0 };
+        let kept = refused.into_iter().chain(allowed.into_iter().take(room)).take(MAX_GRANTS);
+        let pending = kept.map(|(name, token)| (name.clone(), token.clone())).collect();
         std::mem::replace(&mut trust.pending, pending) != trust.pending
     });
 }

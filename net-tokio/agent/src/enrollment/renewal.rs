@@ -34,8 +34,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// One command can change the policies of all hosts. They spread their requests over this time for
 /// each member, and their amendments stand in meanwhile.
 const SPREAD_PER_MEMBER: Duration = Duration::from_millis(5);
-/// An agent without a verifier believes all gossip, so it asks at this interval even if gossip
-/// says that no server can answer.
+/// An agent that does not know the authority may believe the wrong gossip, so it asks at this
+/// interval even if gossip says that no server can answer.
 const BLIND_INTERVAL: Duration = Duration::from_secs(600);
 /// How long [`renew_now`] waits.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -179,6 +179,7 @@ impl Applicant {
                 }
                 other => *other = Some(Verifier::new(issued.authority, issued.is_enforced)),
             }
+            trust.is_presumed = false;
             trust.seed = self.key.seed();
             trust.issued = Some(issued);
         });
@@ -268,7 +269,8 @@ impl Schedule {
     fn admits(&mut self, handle: &AgentHandle, is_urgent: bool, can_wait: bool) -> bool {
         let view = handle.view();
         let waited = self.last_request.elapsed();
-        if is_urgent || handle.store().authority().is_none() && waited >= BLIND_INTERVAL {
+        let is_blind = !handle.store().host.signing.trust.borrow().knows_authority();
+        if is_urgent || is_blind && waited >= BLIND_INTERVAL {
             return true;
         }
         // Enforcement needs new servers, so an old one in its member list is a forgery.

@@ -9,7 +9,7 @@ use std::{
 
 use quorate_base::transport::Duplex;
 use quorate_certificates::succession::Endorsement;
-use quorate_core::{ClusterId, NodeId};
+use quorate_core::{ClusterId, NodeId, signed::PublicKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use store::manage::{
     HostRequest,
@@ -113,6 +113,22 @@ pub struct Admission {
     /// Whether the server's version issues gossip credentials, unlike version 0.6.
     #[serde(default)]
     pub issues: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anchor: Option<Anchor>,
+}
+
+/// Whose gossip an agent believes while it has no answer of a leader, as in an empty data
+/// directory. `init` and `join` keep it beside the certificate of the agent CA.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Anchor {
+    pub authority: PublicKey,
+    pub is_enforced: bool,
+}
+
+impl Anchor {
+    /// The name of the file.
+    pub const FILE: &str = "gossip-authority";
 }
 
 /// The other name under which the former token of a host was enrolled.

@@ -38,7 +38,7 @@ use tokio::{
 
 use super::{REQUEST_TIMEOUT, Store};
 use crate::rpc::enroll::{
-    Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName, Grant,
+    Admission, Anchor, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName, Grant,
     Installation, Introduction, MAX_ENDORSEMENTS, REPLACED, receive, send,
 };
 use evidence::Evidence;
@@ -89,6 +89,8 @@ pub(crate) struct OwnHost {
     /// The ACL tokens in this host's service definitions.
     pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
     pub(crate) signing: trust::Signing,
+    /// After `init -restore`: the agent CA, in PEM, with which the lost Raft log has begun.
+    pub(crate) first_ca: OnceLock<String>,
 }
 
 impl OwnHost {
@@ -279,11 +281,13 @@ impl Store {
                 "host enrolled: {node} from={from} server={server}"
             );
         }
+        let is_enforced = self.enforces_hosts();
         EnrollResponse::Granted(Admission {
             grant: self.grant(server),
             replaces,
             former,
             issues: true,
+            anchor: self.authority().map(|authority| Anchor { authority, is_enforced }),
         })
     }
 

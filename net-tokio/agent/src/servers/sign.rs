@@ -12,7 +12,7 @@ use quorate_certificates::{
 use store::{
     access::{Access, AclState, Caller, Kind, Sender},
     limits::LimitError,
-    manage::ops::{Refusal, RestoreAgentCas},
+    manage::ops::{Refusal, RestoreAgentCas, first_ca},
     server::{self, Request},
     state::{AGENT_CAS, Command, Key, Op, Verb},
 };
@@ -82,6 +82,11 @@ impl Store {
         let ahead = known.iter().rev().take_while(|(since, _)| *since > now);
         for ((since, ca), age) in ahead.zip(1..) {
             ops.extend([Op { key: key(*since), verb: Verb::Delete }, add(now - age, ca)]);
+        }
+        if let Some(first) = self.host.first_ca.get()
+            && known.is_empty()
+        {
+            ops.push(Op { key: key(0), verb: Verb::Set(first.clone().into(), 0) });
         }
         ops.push(add(now, &new));
         match self.ask_self(Request::Write(Command::Own(ops))).await {
@@ -176,19 +181,28 @@ impl Store {
         Some(all.collect())
     }
 
-    /// The valid agent CAs with their private keys, for a snapshot.
+    /// The valid agent CAs with their private keys, for a snapshot. In a cluster from `init`, the
+    /// list begins with the CA behind the gossip authority, even if that CA has expired.
     pub async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
         let entry = |(since, ca): StoredCa| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
         let end = Instant::now() + LEADER_TIMEOUT;
-        loop {
+        let mut cas: Vec<(Key, String)> = loop {
             let cas = self.known_cas().await?;
             // In a cluster created by `quorate init`, the first CA enters the Raft log a moment
             // after the start. Wait for it, because `init -restore` needs it in the snapshot.
             if !cas.is_empty() || !self.is_enrolled() || Instant::now() >= end {
-                return Some(cas.into_iter().map(entry).collect());
+                break cas.into_iter().map(entry).collect();
             }
             sleep(LEADER_POLL_INTERVAL).await;
+        };
+        if self.is_enrolled() {
+            let stored = self.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await?;
+            if let Some((first, pem)) = first_ca(&stored) {
+                cas.retain(|(key, _)| key != first);
+                cas.insert(0, (first.clone(), pem.to_owned()));
+            }
         }
+        Some(cas)
     }
 
     /// Adds the CAs of a snapshot to those of the cluster.

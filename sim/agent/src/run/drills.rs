@@ -23,6 +23,7 @@ macro_rules! ensure_eq {
 mod access;
 mod backups;
 mod changes;
+mod credentials;
 mod data_dir;
 mod datacenters;
 mod dishonest;
@@ -103,6 +104,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("month-without-servers", serverless::last_a_month),
     ("dishonest-gossip", dishonest::forge),
     ("replayed-removal", external::replay),
+    ("lost-credential", credentials::lose),
 ];
 
 impl World {

@@ -38,6 +38,7 @@ fn grant(ring: &[u8]) -> EnrollResponse {
     EnrollResponse::Granted(Admission {
         grant: Grant { keys, servers, ca: None },
         issues: true,
+        anchor: None,
         replaces: false,
         former: None,
     })

@@ -1,7 +1,7 @@
 //! How this host signs its gossip, and whom it believes. The module `enrollment` keeps it current.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Mutex, atomic::AtomicBool},
 };
 
@@ -30,13 +30,26 @@ pub(crate) struct Trust {
     pub(crate) issued: Option<Issued>,
     /// The seed of the key that the credential names.
     pub(crate) seed: [u8; 32],
-    /// `None` until a server has named the authority.
+    /// `None` until the host's files or a server have named the authority.
     pub(crate) verifier: Option<Verifier>,
     /// The tokens of the services that still need a grant, while no server issues one.
     pub(crate) pending: BTreeMap<String, String>,
+    /// Whether the authority is only that in the files of `init` or `join`, which may be outdated.
+    #[serde(skip)]
+    pub(crate) is_presumed: bool,
 }
 
 impl Trust {
+    /// Whether the Raft log has named the authority, in this run or an earlier one.
+    pub(crate) const fn knows_authority(&self) -> bool {
+        self.verifier.is_some() && !self.is_presumed
+    }
+
+    /// The services that have a grant, or a token with which to get one.
+    pub(crate) fn claimed(&self) -> impl Iterator<Item = &String> {
+        self.grants().map(|grant| &grant.service).chain(self.pending.keys())
+    }
+
     /// Whether the credential alone lets this host announce a service.
     pub(crate) fn covers(&self, service: &str) -> bool {
         let Some(issued) = &self.issued else { return false };
@@ -111,6 +124,8 @@ pub(crate) struct Refused {
 pub(crate) struct Signing {
     /// Each answer of a server is sent here, even if it changes nothing.
     pub(crate) trust: watch::Sender<Trust>,
+    /// The [`Trust::claimed`] services in the data directory. `None` if nothing is saved.
+    pub(crate) saved: watch::Sender<Option<BTreeSet<String>>>,
     pub(crate) claims: Mutex<BTreeMap<String, Claim>>,
     /// Whether to ask for the credential even if gossip shows no leader.
     pub(crate) is_urgent: AtomicBool,
@@ -127,7 +142,7 @@ impl Store {
         saved.unwrap_or_else(|| self.with_acls(AclState::enforces_hosts))
     }
 
-    /// The key that verifies what the servers sign. `None` until a server has named it.
+    /// The key that verifies what the servers sign. `None` while this agent has none.
     #[doc(hidden)]
     pub fn authority(&self) -> Option<PublicKey> {
         Some(self.host.signing.trust.borrow().verifier.as_ref()?.authority)

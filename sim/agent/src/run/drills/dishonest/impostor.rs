@@ -211,7 +211,7 @@ pub(super) async fn run(
     };
     let enrolled = EnrollmentConfig { host_token: Some(known.token.clone()), ..Default::default() };
     let host =
-        HostKeys::open(&enrolled, &info(&own), &Keys::default(), Some(DATA_DIR.into())).await;
+        HostKeys::open(&enrolled, &info(&own), &Keys::default(), Some(DATA_DIR.into()), None).await;
     let [lan, wan] = [8301, 8302].map(|port| SocketAddr::new(known.servers[0].1.ip(), port));
 
     let itself = Persona::join(own, host, lan).await?;

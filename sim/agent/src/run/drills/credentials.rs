@@ -1,0 +1,95 @@
+//! What hosts believe and may announce after they have lost their memory or their files.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{Checked, World, access::create_token, enrolled::limit};
+use crate::{cluster::enrolls_by_itself, lock};
+
+const ANCHOR: &str = "/etc/quorate.d/cluster/gossip-authority";
+
+fn cut_from_servers(w: &World, host: usize) {
+    let cuts = (0..w.scenario.servers).map(|server| (server, Some(8300)));
+    lock(&w.network).links[host].faults.cuts = cuts.collect();
+}
+
+fn restart_blank(w: &mut World, host: usize) -> Checked {
+    w.power_off(host);
+    for name in ["gossip-credential", "access.json", "catalog"] {
+        w.set_data_file(host, name, None);
+    }
+    w.start(host);
+    w.pass(1000)
+}
+
+/// Registers a service with a token of its own, which no server gets to see for now.
+fn register_unseen(w: &mut World, host: usize, name: &str) -> Checked<String> {
+    let rules = format!(r#"service "{name}" {{ policy = "write" }}"#);
+    let [_, token] = create_token(w, 0, &rules)?;
+    w.pass(3000)?;
+    cut_from_servers(w, host);
+    let path = format!("agent/service/register?token={token}");
+    w.put(host, &path, json!({"Name": name, "Port": 3}))?;
+    Ok(token)
+}
+
+/// A host loses its power right after a registration, and is limited while it is off.
+fn crash_after_registration(w: &mut World, host: usize) -> Checked {
+    let token = register_unseen(w, host, "early")?;
+    w.power_off(host);
+    w.heal();
+    limit(w, host, true)?;
+    w.pass(3000)?;
+    w.bring_up(host)?;
+    w.within(30_000, |w| w.resolves(0, "early.service", &[3]))?;
+    w.pass(2000)?;
+    let saved = w.data_file(host, "gossip-credential")?;
+    ensure!(!String::from_utf8_lossy(&saved).contains(&token), "the token stays on disk");
+    Ok(())
+}
+
+/// An agent without saved keys and without a server refuses a service that has no grant.
+fn start_without_servers(w: &mut World, blank: usize, limited: usize) -> Checked {
+    register_unseen(w, limited, "late")?;
+    cut_from_servers(w, blank);
+    restart_blank(w, blank)?;
+    for _ in 0..40 {
+        let found = w.resolve(blank, "late.service").unwrap_or_default();
+        ensure!(found.is_empty(), "an agent without saved keys believes all gossip");
+        w.pass(500)?;
+    }
+    ensure_eq!(w.logged(blank, "announces late without permission"), 1, "warnings");
+    w.heal();
+    w.within(60_000, |w| w.resolves(blank, "late.service", &[3]))
+}
+
+/// An agent whose files name another authority finds its cluster, whether that enforces or not.
+fn start_with_wrong_anchor(w: &mut World, host: usize) -> Checked {
+    let right = lock(&w.machines[host].disk).content(Path::new(ANCHOR)).ok_or("no anchor")?;
+    let mut wrong: Value = serde_json::from_slice(&right).map_err(|e| e.to_string())?;
+    wrong["authority"] = json!(vec![7; 32]);
+    lock(&w.machines[host].disk).install(Path::new(ANCHOR), wrong.to_string());
+    for is_enforced in [false, true] {
+        w.put(0, "quorate/enforcement", json!({"Enforced": is_enforced}))?;
+        restart_blank(w, host)?;
+        w.serves(host)?;
+        w.within(15_000, |w| w.resolves(host, "early.service", &[3]))?;
+    }
+    lock(&w.machines[host].disk).install(Path::new(ANCHOR), right);
+    Ok(())
+}
+
+pub(super) fn lose(w: &mut World, _: usize) -> Checked {
+    if !w.scenario.has("invite") || w.scenario.has("trusting") || w.scenario.clients < 2 {
+        return Ok(());
+    }
+    let mut clients = [1, 2].map(|back| w.scenario.primary() - back);
+    clients.sort_by_key(|host| enrolls_by_itself(*host));
+    let [blank, limited] = clients;
+    crash_after_registration(w, limited)?;
+    start_without_servers(w, blank, limited)?;
+    start_with_wrong_anchor(w, blank)?;
+    ["early", "late"].into_iter().try_for_each(|id| w.deregister(limited, id))?;
+    limit(w, limited, false)
+}
