@@ -128,6 +128,8 @@ pub(super) struct Proofs {
     pub(super) digest: Option<Digest>,
     /// The records that lookups must not show. No set is empty.
     pub(super) withheld: BTreeMap<NodeId, BTreeSet<RecordKey>>,
+    /// The first few causes for each owner in `withheld`.
+    causes: BTreeMap<NodeId, BTreeSet<(Subject, Reason)>>,
     withheld_digest: u64,
     /// Counts the changes of `all`, so that a new signature alone causes the catalog to be saved.
     pub(super) changes: u64,
@@ -154,6 +156,11 @@ impl Catalog {
     /// The records that lookups do not show, because their owners may not announce them.
     pub fn withheld(&self) -> impl Iterator<Item = (NodeId, &RecordKey)> {
         self.proofs.withheld.iter().flat_map(|(owner, all)| all.iter().map(|key| (*owner, key)))
+    }
+
+    /// Why records are [withheld](Self::withheld) now, with at most a few causes for each owner.
+    pub fn objections(&self) -> impl Iterator<Item = (NodeId, &(Subject, Reason))> {
+        self.proofs.causes.iter().flat_map(|(owner, all)| all.iter().map(|cause| (*owner, cause)))
     }
 
     /// Like [`Catalog::digest`], but it also covers which records are withheld.
@@ -219,12 +226,13 @@ impl Catalog {
 
     /// Sets which records of an owner lookups do not show, and reports those that come or go.
     pub(super) fn withhold(&mut self, owner: NodeId, new: Withheld) {
-        let causes = new.causes.into_iter();
+        let causes = new.causes.iter().cloned();
         self.proofs.refused.extend(causes.map(|(subject, reason)| Refused {
             owner,
             subject,
             reason,
         }));
+        self.proofs.causes.remove(&owner);
         let old = self.proofs.withheld.remove(&owner).unwrap_or_default();
         for key in old.symmetric_difference(&new.keys) {
             self.proofs.withheld_digest ^= xxh3_64(&strict::to_vec(&(owner, key)));
@@ -234,6 +242,7 @@ impl Catalog {
         }
         if !new.keys.is_empty() {
             self.proofs.withheld.insert(owner, new.keys);
+            self.proofs.causes.insert(owner, new.causes);
         }
     }
 

@@ -21,7 +21,7 @@ pub use credential::{Credential, Identity, Terms};
 pub use keys::{PublicKey, Purpose, SecretKey, Signature};
 pub use member::PROOF_TAG;
 pub(crate) use refusal::Refusals;
-pub use refusal::{Reason, Refusal, Subject};
+pub use refusal::{Reason, Refusal, Source, Subject};
 pub use rules::{ServiceRule, ServiceRules};
 pub use signer::{Signer, SignerError};
 pub use verifier::{Amendment, Verifier};

@@ -1,6 +1,9 @@
 //! What a node has refused, for diagnosis and metrics.
 
-use alloc::{collections::VecDeque, string::String};
+use alloc::{
+    collections::{BTreeMap, VecDeque},
+    string::String,
+};
 use core::net::IpAddr;
 
 use crate::{
@@ -100,6 +103,25 @@ pub struct Refusal {
     pub at: Instant,
 }
 
+/// Who has caused a refusal. Each source gets a fair share of whatever limits the reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// The member that has signed the statement. It sorts first, because that is proven.
+    Signer(NodeId),
+    /// The address that has delivered the statement, whose node ID and name may be made up.
+    Sender(Option<IpAddr>),
+}
+
+impl Refusal {
+    /// Who has caused this refusal.
+    pub const fn source(&self) -> Source {
+        match (self.node, self.reason) {
+            (Some(node), Reason::NotAllowed | Reason::Quota) => Source::Signer(node),
+            _ => Source::Sender(self.from),
+        }
+    }
+}
+
 /// The latest refusals, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
@@ -111,15 +133,33 @@ impl Refusals {
     pub(crate) fn add(&mut self, mut new: Refusal) {
         self.total += new.count;
         let is_same = |old: &Refusal| {
-            old.node == new.node && old.subject == new.subject && old.reason == new.reason
+            old.node == new.node
+                && old.subject == new.subject
+                && old.reason == new.reason
+                && old.source() == new.source()
         };
         let same = self.latest.iter().position(is_same);
         if let Some(old) = same.and_then(|at| self.latest.remove(at)) {
             new.count += old.count;
-        } else if self.latest.len() == MAX_REFUSALS {
-            self.latest.pop_front();
         }
         self.latest.push_back(new);
+        if self.latest.len() > MAX_REFUSALS {
+            self.drop_one();
+        }
+    }
+
+    /// Drops the oldest refusal of the source that has the most for one reason. A flood thus
+    /// displaces only itself, and not even one from many addresses displaces a signer's last.
+    fn drop_one(&mut self) {
+        let share = |one: &Refusal| (one.source(), one.reason);
+        let mut sizes = BTreeMap::<_, usize>::new();
+        for one in &self.latest {
+            *sizes.entry(share(one)).or_default() += 1;
+        }
+        let rank = |one: &Refusal| (sizes[&share(one)], matches!(one.source(), Source::Sender(_)));
+        if let Some(at) = (0..self.latest.len()).rev().max_by_key(|at| rank(&self.latest[*at])) {
+            self.latest.remove(at);
+        }
     }
 
     /// Forgets refusals that the member has put right, such as those from before it had a
@@ -136,5 +176,38 @@ impl Refusals {
 
     pub(crate) const fn total(&self) -> u64 {
         self.total
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal(node: u8, from: u8, reason: Reason) -> Refusal {
+        Refusal {
+            node: Some(NodeId::from_random([node; 16])),
+            name: None,
+            from: Some([10, 0, 0, from].into()),
+            subject: Subject::Records,
+            reason,
+            count: 1,
+            at: Instant::ZERO,
+        }
+    }
+
+    #[test]
+    fn a_flood_displaces_only_itself() {
+        let earlier = [
+            refusal(1, 9, Reason::Quota),
+            refusal(2, 2, Reason::Unsigned),
+            refusal(3, 9, Reason::Forged),
+        ];
+        let mut all = Refusals::default();
+        earlier.iter().for_each(|one| all.add(one.clone()));
+        (0..200).for_each(|node| all.add(refusal(node, 9, Reason::Unsigned)));
+        assert!(all.iter().take(3).eq(&earlier));
+        (0..200).for_each(|from| all.add(refusal(1, from, Reason::Forged)));
+        assert_eq!(all.iter().next(), earlier.first());
+        assert_eq!(all.iter().count(), MAX_REFUSALS);
     }
 }

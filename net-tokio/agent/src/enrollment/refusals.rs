@@ -13,7 +13,7 @@ use quorate_catalog::{
 };
 use quorate_core::{
     Instant, Node,
-    signed::{Reason, Refusal, Subject},
+    signed::{Reason, Refusal, Source, Subject},
 };
 use quorate_host::sync::Lock as _;
 use tokio::time::sleep;
@@ -25,24 +25,41 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_TIME: Duration = Duration::from_secs(100);
 /// Maximum number of statements in the report for `doctor`.
 const MAX_NOTICES: usize = 16;
+/// Maximum number of hidden services that are examined, and counted in metrics.
+const MAX_HIDDEN: usize = 64;
 
-/// The number of all refusals, and the current ones.
+/// The number of all refusals, and the current ones. Hidden services come from the catalog, where
+/// no other refusal can displace them.
 fn read(node: &mut Node, now: Instant) -> (u64, Vec<Refusal>) {
-    let mut hidden = BTreeSet::new();
-    if node.refusals().next().is_some() {
-        hidden.extend(node.catalog().withheld().map(|(owner, _)| owner));
+    let services = node.catalog().objections().filter(|(_, (subject, _))| is_service(subject));
+    let hidden = services.take(MAX_HIDDEN).map(|(owner, (subject, reason))| Refusal {
+        node: Some(owner),
+        name: None,
+        from: None,
+        subject: subject.clone(),
+        reason: *reason,
+        count: 1,
+        at: now,
+    });
+    let is_current = |one: &&Refusal| !is_service(&one.subject) && now.since(one.at) < REPORT_TIME;
+    (node.refusal_count(), hidden.chain(node.refusals().filter(is_current).cloned()).collect())
+}
+
+const fn is_service(subject: &Subject) -> bool {
+    matches!(subject, Subject::Service(_))
+}
+
+/// Orders refusals so that their sources take turns, and none can fill the report.
+fn in_turns(all: Vec<Refusal>) -> impl Iterator<Item = Refusal> {
+    let mut turns = BTreeMap::<_, usize>::new();
+    let mut ordered = BTreeMap::new();
+    for refusal in all {
+        let share = (refusal.source(), refusal.reason);
+        let turn = turns.entry(share).or_default();
+        *turn += 1;
+        ordered.insert((*turn, share), refusal);
     }
-    // The node reports all hidden services of an owner anew at each change, so it accepts by now
-    // those that it has last reported earlier.
-    let services = node.refusals().filter(|refusal| matches!(refusal.subject, Subject::Service(_)));
-    let latest = BTreeMap::from_iter(services.filter_map(|one| Some((one.node?, one.at))));
-    let is_current = |refusal: &&Refusal| match refusal.subject {
-        Subject::Service(_) => refusal
-            .node
-            .is_some_and(|id| hidden.contains(&id) && latest.get(&id) == Some(&refusal.at)),
-        _ => now.since(refusal.at) < REPORT_TIME,
-    };
-    (node.refusal_count(), node.refusals().filter(is_current).cloned().collect())
+    ordered.into_values()
 }
 
 /// Names the host behind a refusal. A forgery is in the name of its victim, so it counts for the
@@ -67,20 +84,23 @@ fn host(view: &View, refusal: &Refusal) -> String {
 
 pub(super) async fn report(handle: AgentHandle) {
     // A statement gets its notice when it is seen for the second time, because a credential or a
-    // grant may be a moment behind what it allows.
+    // grant may be a moment behind what it allows. A sender that keeps making up new names repeats
+    // no statement, so it is enough that the sender is seen for the second time.
+    let mut senders = BTreeSet::new();
     let mut seen = BTreeMap::<Statement, Option<Arc<Notice>>>::new();
     let mut log = LogLimit::default();
     let shared = &handle.store().host.signing.refused;
     loop {
         sleep(POLL_INTERVAL).await;
         let mut before = std::mem::take(&mut seen);
+        let earlier_senders = std::mem::take(&mut senders);
         if !handle.store().enforces_hosts() {
             shared.locked().recent.clear();
             continue;
         }
         let Some((total, current)) = handle.changes().jobs().run(read).await else { return };
         let mut refused = Refused { total, recent: BTreeMap::new() };
-        for refusal in current {
+        for refusal in in_turns(current) {
             let host = host(&handle.view(), &refusal);
             let labels = (host.clone(), refusal.subject.as_str(), refusal.reason.as_str());
             *refused.recent.entry(labels).or_default() += refusal.count;
@@ -96,9 +116,41 @@ pub(super) async fn report(handle: AgentHandle) {
                 }
                 handle.history().notices.hold(statement.notice())
             };
-            let notice = before.remove(&statement).map(|held| held.unwrap_or_else(hold));
+            let share = (refusal.source(), refusal.reason);
+            if matches!(refusal.source(), Source::Sender(_)) {
+                senders.insert(share);
+            }
+            let notice = match before.remove(&statement) {
+                Some(held) => Some(held.unwrap_or_else(hold)),
+                None => earlier_senders.contains(&share).then(hold),
+            };
             seen.insert(statement, notice);
         }
         *shared.locked() = refused;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn no_sender_fills_the_report() {
+        let refusal = |node: u8, from: u8, reason| Refusal {
+            node: Some(NodeId::from_random([node; 16])),
+            name: None,
+            from: Some([10, 0, 0, from].into()),
+            subject: Subject::Records,
+            reason,
+            count: 1,
+            at: Instant::ZERO,
+        };
+        let mut all = Vec::from_iter((0..60).map(|node| refusal(node, 1, Reason::Unsigned)));
+        let others = [refusal(1, 1, Reason::Quota), refusal(2, 2, Reason::Unsigned)];
+        all.extend(others.clone());
+        let reported = Vec::from_iter(in_turns(all).take(MAX_NOTICES));
+        assert!(others.iter().all(|one| reported.contains(one)));
     }
 }
