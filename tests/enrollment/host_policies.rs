@@ -188,3 +188,26 @@ fn the_authority_and_the_tokens_behind_grants_outlast_a_new_ca_and_the_loss_of_a
     s1.ok(&format!("acl policy update -name=jobs -rules=@{}", rules.display()));
     eventually("the grant follows its token", SOON, || !resolves(&server, "job-1"));
 }
+
+#[test]
+fn services_stay_in_dns_while_their_host_gets_new_tokens() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite("-service=web"));
+    c2.set_up(&s1.invite("")).kill();
+    s1.sees("c2", "failed");
+    c1.ok("services register -name=web");
+    c1.ok(&format!("services register -name=job-1 -token={}", token(&lab, &s1, "jobs", JOBS)));
+    let has_both = || resolves(&server, "web") && resolves(&server, "job-1");
+    eventually("they are announced", SOON, has_both);
+    let [said, _] =
+        [&c1, &c2].map(|host| host.ok(&format!("{} -rotate", s1.invite("-service=web"))));
+    assert!(said.contains("Restart the proxy") && !said.contains("Restart the agent"), "{said}");
+    // The stopped host has only its old credential, so its member goes when that ends.
+    eventually("the old credentials end", SOON, || {
+        assert!(has_both());
+        !s1.ok("members").contains("failed")
+    });
+    assert!(has_both());
+}

@@ -20,7 +20,7 @@ use store::{consul, manage::ops::authority_from, state::State};
 use super::{
     error::{Result, SetupError},
     machine,
-    service::{Service, check_agent_stopped, stop_former_proxy},
+    service::{Change, Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -66,7 +66,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         }
     }
     site.share()?;
-    let Some(service) = Service::start(p, (&site.dir, false), false).await? else {
+    let Some(service) = Service::start(p, (&site.dir, false), Change::Nothing).await? else {
         if let Some(snapshot) = snapshot {
             print(&format!(
                 "When the agent is up, restore the data:\n  quorate snapshot restore {snapshot:?}\n"

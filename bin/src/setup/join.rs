@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::{
     error::{Result, SetupError},
     machine, reset,
-    service::{Service, check_agent_stopped, stop_former_proxy},
+    service::{Change, Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -115,7 +115,14 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     let pending = site.dir.join(RESTART_PENDING);
     let has_new_secrets = fs::exists(&pending);
     let setup = (&*site.config_dir, site.is_in_data_dir);
-    let service = Service::start(p, setup, has_changed || has_new_secrets).await?;
+    let change = if has_changed && p.is_on("rotate") && site.changes.is_empty() {
+        Change::Tokens
+    } else if has_changed || has_new_secrets {
+        Change::Settings
+    } else {
+        Change::Nothing
+    };
+    let service = Service::start(p, setup, change).await?;
     if has_new_secrets {
         if let Some(service) = &service {
             service.restart_proxy().await?;

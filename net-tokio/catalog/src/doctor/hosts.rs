@@ -95,7 +95,10 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
     let named = |name: &str, addr: &str| {
         let cause = format!("the agent at {addr} uses the node name {name}, too");
         let fix = match survey.is_enrolled() {
-            true => "stop the agent of a replaced host, or restart a copy with another -node",
+            true => {
+                "stop the agent of a replaced host. On a copy, stop the agent, move its data_dir \
+                 and /etc/quorate.d/cluster* away, and run 'quorate join' with a new invitation"
+            }
             false => "restart that agent with another -node",
         };
         Finding::fault("duplicate-name", cause, fix)

@@ -265,6 +265,11 @@ impl Operator {
         let is_hasty = fix.contains("rename its data_dir")
             && host.status == Status::Clone
             && self.writes.is_multiple_of(2);
+        // Without enforcement, a copy also works under another name, so the operator tries that.
+        let only_renames = fix.contains("On a copy")
+            && host.status == Status::Copy
+            && !self.world.scenario.enforces();
+        let says_join = finding.command("join").is_some() && fix.contains("invitation");
         if let Some(command) = finding.command("force-leave").filter(|_| is_down && is_gone) {
             self.evict(machine, command)?;
             self.power_off(machine);
@@ -273,7 +278,7 @@ impl Operator {
             // network fault there.
             self.bring_back(machine);
             return Some(says_start || finding.command("doctor").is_some());
-        } else if finding.command("join").is_some() && fix.contains("invitation") && !is_hasty {
+        } else if says_join && !is_hasty && !only_renames {
             self.rejoin(machine)?;
         } else if is_hasty {
             self.stop_rival(machine)?;
@@ -282,7 +287,7 @@ impl Operator {
             self.host(machine).services.clear();
             self.host(machine).is_adrift = !self.lists_a_member(machine);
             self.rename_copy(machine, host.name)?;
-        } else if fix.contains("another -node") && host.status == Status::Copy {
+        } else if only_renames {
             self.stop(machine)?;
             let name = format!("copy{}", self.writes);
             self.edit_settings(machine, |text| {
