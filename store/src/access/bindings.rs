@@ -57,6 +57,9 @@ pub(crate) struct Binding {
     /// Further services in lower case, each with the accessor of the token that has allowed it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) grants: BTreeMap<String, String>,
+    /// For some grants, the accessor of an earlier token, which other instances may still rely on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) earlier: BTreeMap<String, String>,
     /// Former grants whose tokens no longer allow them. They return if that was a mistake.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) withdrawn: BTreeMap<String, String>,

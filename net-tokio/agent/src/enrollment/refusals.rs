@@ -74,10 +74,21 @@ fn host(view: &View, refusal: &Refusal) -> String {
     let is_forged = match refusal.reason {
         Reason::Forged => true,
         Reason::NotServer => refusal.subject != Subject::Records,
-        // A listed member has a credential, and signs what it says.
-        Reason::Unsigned => listed.is_some(),
+        // A listed member has a credential, and signs what it says under its ID and its name.
+        Reason::Unsigned => {
+            listed.is_some()
+                || named.as_ref().is_some_and(|name| view.member_by_name(name).is_some())
+        }
         _ => false,
     };
+    // A member that delivers a stranger's statement may have made that stranger up.
+    if refusal.reason == Reason::Unsigned
+        && !is_forged
+        && let Some(name) = &named
+        && let Some(relay) = refusal.from.and_then(|ip| view.by_ip(ip))
+    {
+        return format!("{name} (through {})", relay.record.name);
+    }
     let host = if is_forged { sender.or(named) } else { named.or(sender) };
     host.unwrap_or_else(|| "unknown".into())
 }

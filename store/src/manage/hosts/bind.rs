@@ -121,6 +121,7 @@ fn first_binding(request: &CredentialRequest, serial: u64, services: ServiceRule
         is_amended: false,
         services,
         grants: BTreeMap::new(),
+        earlier: BTreeMap::new(),
         withdrawn: BTreeMap::new(),
         revision: 0,
     }
@@ -136,6 +137,7 @@ fn bind_client(
     let mut new = first_binding(request, next_serial(cx.acls.serial_floor(), cx.now), services);
     if let Some(old) = &host.binding {
         new.grants.clone_from(&old.grants);
+        new.earlier.clone_from(&old.earlier);
         new.withdrawn.clone_from(&old.withdrawn);
         new.revision = old.revision;
     }

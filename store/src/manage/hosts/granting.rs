@@ -23,12 +23,21 @@ use crate::{
 /// Maximum number of agent CAs whose authority is tried on a receipt, which may be forged.
 const MAX_AUTHORITIES: usize = 4;
 
+/// Whether the token with this accessor exists, and may write `service`.
+fn allows(acls: &AclState, accessor: &str, service: &str) -> bool {
+    acls.has_token(accessor) && !acls.forbids(accessor, service)
+}
+
 /// Withdraws the grants that their tokens no longer allow. A grant outlasts the deletion or expiry
 /// of its token, as the registration of a service does.
 pub(super) fn withdraw(acls: &AclState, binding: &mut Binding) {
     for (service, accessor) in std::mem::take(&mut binding.grants) {
         if !acls.forbids(&accessor, &service) {
             binding.grants.insert(service, accessor);
+        } else if let Some(earlier) = binding.earlier.remove(&service)
+            && allows(acls, &earlier, &service)
+        {
+            binding.grants.insert(service, earlier);
         } else if binding.withdrawn.len() < MAX_GRANTS {
             binding.withdrawn.insert(service, accessor);
         }
@@ -94,6 +103,9 @@ pub(super) fn update(
     let mut room = Room::FOR_GRANTS;
     binding.grants.retain(|name, _| wanted.contains(name) && room.take(name));
     binding.withdrawn.retain(|name, _| wanted.contains(name));
+    binding
+        .earlier
+        .retain(|name, id| binding.grants.contains_key(name) && allows(cx.acls, id, name));
     let resolve = |secret: &String| cx.acls.who(secret, cx.now).map(Who::unobserved);
     let offered = request.tokens.iter().filter(|(_, secret)| **secret != request.token);
     let offered = BTreeMap::from_iter(offered.take(MAX_GRANTS));
@@ -112,7 +124,12 @@ pub(super) fn update(
         let is_known = binding.grants.contains_key(&name);
         if is_known || binding.grants.len() < MAX_GRANTS && room.take(&name) {
             binding.withdrawn.remove(&name);
-            binding.grants.insert(name, grantor.accessor().to_owned());
+            if let Some(old) = binding.grants.insert(name.clone(), grantor.accessor().to_owned())
+                && old != grantor.accessor()
+                && binding.earlier.get(&name).is_none_or(|id| id == grantor.accessor())
+            {
+                binding.earlier.insert(name, old);
+            }
         }
     }
 }

@@ -229,6 +229,21 @@ fn the_leader_withdraws_a_grant_when_a_role_of_its_token_is_narrowed() {
     assert_eq!(granted(&mut c, 1, &["job-a", "job-b", "job-c"], &[]), ["job-a", "job-b"]);
 }
 
+#[test]
+fn a_grant_outlasts_the_policy_of_a_later_instance() {
+    let mut c = limited_host();
+    allow(&mut c, "canary", r#"service "job-a""#);
+    let token = json!({ "accessor": "later", "secret": secret(8), "policies": ["canary"] });
+    c.apply(vec![set(key("token", "later"), token.to_string())]);
+    granted(&mut c, 1, &["job-a"], &[7]);
+    granted(&mut c, 1, &["job-a"], &[8]);
+    for (policy, left) in [("canary", 1), ("jobs", 0)] {
+        allow(&mut c, policy, r#"service "other""#);
+        review(&mut c);
+        assert_eq!(granted(&mut c, 1, &["job-a"], &[]).len(), left);
+    }
+}
+
 /// The last answer of a lost Raft log, in which the host has got `job-a` and `job-b`.
 fn lost_answer() -> Issued {
     let mut lost = limited_host();
