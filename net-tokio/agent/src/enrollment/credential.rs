@@ -171,7 +171,7 @@ impl HostKeys {
 
     /// Shares the keys with the rest of the agent. A new agent, or one with new secrets, then asks
     /// for its credential, so that it signs and checks from its first packet on. An upgraded agent
-    /// (`has_run`) does not, because its servers may be too old.
+    /// (`has_run`) without an anchor does not, because its servers may be too old.
     pub async fn complete(&mut self, handle: &AgentHandle, has_run: bool) {
         let shared = &handle.store().host.signing.trust;
         shared.send_replace(self.trust.clone());
@@ -181,7 +181,7 @@ impl HostKeys {
         let must_ask = if self.trust.knows_authority() {
             self.trust.issued.is_none() || self.trust.seed != self.applicant.key.seed()
         } else {
-            !has_run
+            !has_run || self.trust.verifier.is_some()
         };
         if must_ask {
             // After a failure, the task for renewals tries again and reports it.

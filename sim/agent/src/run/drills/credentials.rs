@@ -14,13 +14,15 @@ fn cut_from_servers(w: &World, host: usize) {
     lock(&w.network).links[host].faults.cuts = cuts.collect();
 }
 
+/// Restarts an agent without its saved keys, and lets its first request for them fail.
 fn restart_blank(w: &mut World, host: usize) -> Checked {
     w.power_off(host);
     for name in ["gossip-credential", "access.json", "catalog"] {
         w.set_data_file(host, name, None);
     }
+    cut_from_servers(w, host);
     w.start(host);
-    w.pass(1000)
+    w.pass(3500)
 }
 
 /// Registers a service with a token of its own, which no server gets to see for now.
@@ -52,7 +54,6 @@ fn crash_after_registration(w: &mut World, host: usize) -> Checked {
 /// An agent without saved keys and without a server refuses a service that has no grant.
 fn start_without_servers(w: &mut World, blank: usize, limited: usize) -> Checked {
     register_unseen(w, limited, "late")?;
-    cut_from_servers(w, blank);
     restart_blank(w, blank)?;
     for _ in 0..40 {
         let found = w.resolve(blank, "late.service").unwrap_or_default();
@@ -73,7 +74,8 @@ fn start_with_wrong_anchor(w: &mut World, host: usize) -> Checked {
     for is_enforced in [false, true] {
         w.put(0, "quorate/enforcement", json!({"Enforced": is_enforced}))?;
         restart_blank(w, host)?;
-        w.serves(host)?;
+        w.heal();
+        w.within(40_000, |w| w.put(host, "kv/ready", Value::Null).map(drop))?;
         w.within(15_000, |w| w.resolves(host, "early.service", &[3]))?;
     }
     lock(&w.machines[host].disk).install(Path::new(ANCHOR), right);
