@@ -51,6 +51,9 @@ const CATALOG_PAUSE_FACTOR: u32 = 20;
 /// How long the handover waits before it takes Consul's final snapshot, so that agents can report
 /// writes that Consul is still working on.
 const DRAIN_TIME: Duration = Duration::from_millis(300);
+/// Time from a new leader's announcement in gossip until agents have given up their requests to the
+/// former leader, and have connected to the new one.
+const FAILOVER_TIME: Duration = Duration::from_secs(2);
 /// A difference between the catalogs of Consul and quorate makes `migrate finish` fail only if this
 /// many comparisons in a row show it.
 const COMPARISONS: usize = 4;
@@ -84,6 +87,29 @@ struct Memory {
     records: RecordCache,
     handover_end: Option<Instant>,
     logged_error: String,
+}
+
+/// The Raft term in which gossip names this server as the leader, and since when it does.
+///
+/// A new leader can write to the log a second before any agent has heard of it. If it took Consul's
+/// final snapshot then, no agent could delay that, and all writes that Consul is still working on
+/// would fail as unconfirmed.
+#[derive(Default)]
+struct Announcement(Option<(u64, Instant)>);
+
+impl Announcement {
+    fn update(&mut self, handle: &AgentHandle) {
+        let view = handle.view();
+        let term = view.lead().filter(|(id, _)| *id == view.local_id).map(|(_, lead)| lead.term);
+        if term != self.0.map(|(known, _)| known) {
+            self.0 = term.map(|term| (term, Instant::now()));
+        }
+    }
+
+    /// Whether agents have had the time to turn to this leader.
+    fn has_spread(&self) -> bool {
+        self.0.is_some_and(|(_, since)| since.elapsed() >= FAILOVER_TIME)
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -124,15 +150,19 @@ async fn follow_tags(bridge: &Bridge, handle: &AgentHandle) {
 
 async fn lead(bridge: &Bridge, handle: &AgentHandle) {
     let mut memory = Memory::default();
+    let mut announcement = Announcement::default();
     let mut next_poll = Instant::now();
     while handle.info.role.is_server() && bridge.phase() != Phase::Finished {
         sleep(LOG_POLL_INTERVAL).await;
+        announcement.update(handle);
         let Some(mut attempt) = Attempt::read(bridge, handle).await else {
             memory = Memory::default();
             continue;
         };
         if let Some(ms) = attempt.migration.handover_timeout_ms {
-            attempt.hand_over_or_abort(Duration::from_millis(ms), &mut memory).await;
+            if announcement.has_spread() {
+                attempt.hand_over_or_abort(Duration::from_millis(ms), &mut memory).await;
+            }
             continue;
         }
         memory.handover_end = None;
