@@ -254,6 +254,7 @@ impl Checks {
         if is_agent && self.conditions.calm_since().is_some() {
             let holds = EXPECTED_LOGS.into_iter().any(is_expected)
                 || line.contains(SET_TWICE)
+                || self.conditions.explains(&line)
                 || self.migration.explains(&line, self.now());
             self.check("quiet-log", holds, || {
                 format!("nothing is wrong, but {source} logs {line}")

@@ -322,6 +322,15 @@ impl Conditions {
         cuts + all.filter(|host| self.hosts[*host].blocks_a_port()).count()
     }
 
+    /// Whether a log line reports a suspicion in the WAN pool while a server's WAN port is blocked.
+    /// That fault suspends no time bound, so the cluster still counts as calm.
+    pub(crate) fn explains(&self, line: &str) -> bool {
+        let is_blocked = |host: &HostState| host.faults.blocked_port == Some(WAN_PORT);
+        line.starts_with("[WARN] suspicion of this agent refuted: by=")
+            && line.contains(".dc1 ")
+            && self.hosts[..self.servers].iter().any(is_blocked)
+    }
+
     /// A suffix for failure messages that says that a link or port is blocked now, or an empty
     /// string. `tests/known-failures.txt` can match this text.
     pub(crate) fn remark(&self) -> &'static str {
