@@ -415,7 +415,7 @@ pub(crate) fn is_enabled(cx: &Context) -> bool {
 }
 
 /// Whether this node has left in an earlier run, and waits for a join.
-fn has_departed(cx: &Context, members: &Members) -> bool {
+pub(super) fn has_departed(cx: &Context, members: &Members) -> bool {
     cx.is_running() && cx.durable.left && !cx.config.rejoin_after_leave && members.is_empty()
 }
 

@@ -209,6 +209,7 @@ impl Node {
                 self.sharing.forget_old_tombstones(cx);
             }
             Timer::SavePeers => self.life.save_peers(cx, members),
+            Timer::Comeback => self.life.on_comeback_timer(cx, members),
             Timer::Rejoin => self.life.on_rejoin_timer(cx, members),
             Timer::Join(id) => self.exchange.on_join_timer(cx, members, id),
             Timer::JoinStorm => {
@@ -508,13 +509,16 @@ impl Node {
     fn on_stream_end(&mut self, id: StreamId, s: &Stream, result: Result<(), JoinError>) {
         let cx = &mut self.cx;
         let members = &mut self.members;
+        let failed_to_connect = result.is_err() && !s.connected && !id.is_accepted();
         match s.owner {
             Owner::Exchange => {
                 let is_foreign = result == Err(JoinError::OtherCluster);
                 if is_foreign {
                     self.admission.report(cx, s.remote);
                 }
-                let failed_to_connect = result.is_err() && !s.connected && !id.is_accepted();
+                if failed_to_connect {
+                    self.life.on_connect_failed(cx, members, s.remote);
+                }
                 if is_foreign || failed_to_connect {
                     self.life.on_unreachable(cx, members, s.remote);
                 }
@@ -526,6 +530,15 @@ impl Node {
                 if self.exchange.on_end(cx, members, id, s, result) {
                     self.events.joined();
                     self.own.settle_name_epoch(cx, members);
+                    if self.life.end_comeback(cx, members)
+                        && let Some(trust) = &mut self.trust
+                    {
+                        trust.await_peers(cx);
+                        self.sharing.keep_records_of(self.life.unmet_peers());
+                    }
+                    if !id.is_accepted() {
+                        self.sharing.on_reached(s.remote);
+                    }
                     self.sharing.catch_up(cx, members);
                 }
                 let waiting = self.exchange.take_referred(cx);
@@ -533,7 +546,12 @@ impl Node {
             }
             Owner::Liveness(other) => self.detect.on_liveness_end(cx, members, id, other, &result),
             Owner::Keyring => self.keyrings.on_end(cx, members, id, result),
-            Owner::Catalog => self.sharing.on_end(cx, members, id, result.is_ok()),
+            Owner::Catalog => {
+                self.sharing.on_end(cx, members, id, result.is_ok());
+                if failed_to_connect {
+                    self.sharing.on_connect_failed(cx, members);
+                }
+            }
             Owner::Unknown | Owner::Probe(_) | Owner::Hedge(_) => {}
         }
     }

@@ -1,6 +1,8 @@
 //! The life of a node: finding the cluster again after a start, contacting failed members, leaving,
 //! and removing members that have been gone for long.
 
+mod comeback;
+
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -31,7 +33,7 @@ use crate::{
 const SAVE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of members that are saved on disk, to rejoin through them after a restart.
 const SAVED_PEERS: usize = 128;
-/// In a cluster with signatures, up to this many live servers come first among the saved peers.
+/// Up to this many live servers come first among the saved peers.
 const SAVED_SERVERS: usize = 3;
 /// Number of saved peers that are contacted at the same time after a restart.
 const REJOIN_PARALLEL: usize = 3;
@@ -57,6 +59,8 @@ struct Leaving {
 pub(crate) struct Life {
     /// The members that were saved on disk before the restart, and that this node still looks for.
     peers: Vec<Arc<Record>>,
+    /// The saved members that this node tries although it has left. See [`comeback`].
+    former_peers: Vec<Arc<Record>>,
     rejoin_wait: Duration,
     /// When to stop looking for saved peers.
     rejoin_until: Instant,
@@ -68,12 +72,9 @@ pub(crate) struct Life {
 impl Life {
     /// Starts the timers for reconnecting and reaping, and contacts the peers of the last run.
     pub(crate) fn start(&mut self, cx: &mut Context, members: &Members) {
-        let me = members.me();
         if !cx.durable.left || cx.config.rejoin_after_leave {
-            let others = cx.durable.peers.iter().filter(|p| p.addr != me.addr && p.id != me.id);
-            self.peers = others.cloned().collect();
+            self.peers = saved_peers(cx, members);
         }
-        cx.rng.shuffle(&mut self.peers);
         self.rejoin_wait = REJOIN_WAIT.0;
         self.rejoin_until = cx.now + cx.config.tuning.reconnect_timeout;
         cx.timers.set(Timer::Reconnect, cx.now + cx.config.tuning.reconnect_interval);
@@ -212,8 +213,7 @@ impl Life {
         }
         let record = |m: &Member| m.claim.on_wire().record;
         let is_server = |m: &&Member| m.is_live() && m.claim.record.role.is_server();
-        let servers = if cx.signer.is_some() { SAVED_SERVERS } else { 0 };
-        let servers = members.iter().filter(is_server).take(servers);
+        let servers = members.iter().filter(is_server).take(SAVED_SERVERS);
         let kept = saved.iter().filter_map(|id| members.get(*id));
         let others = members.iter().filter(|m| !saved.contains(&m.claim.id()));
         let mut chosen = BTreeSet::new();
@@ -381,6 +381,15 @@ fn signer_of(peer: &Record) -> Option<Identity> {
 fn is_same_peer(a: &Record, b: &Record) -> bool {
     let unsigned = |r: &Record| Record { tags: r.tags.without(PROOF_TAG), ..r.clone() };
     a.id == b.id && signer_of(a) == signer_of(b) && !differs(&unsigned(a), &unsigned(b))
+}
+
+/// The other members of the last run, in random order.
+fn saved_peers(cx: &mut Context, members: &Members) -> Vec<Arc<Record>> {
+    let me = members.me();
+    let others = cx.durable.peers.iter().filter(|p| p.addr != me.addr && p.id != me.id);
+    let mut peers = Vec::from_iter(others.cloned());
+    cx.rng.shuffle(&mut peers);
+    peers
 }
 
 /// Whether the saved peers include a server, and have their current credentials.

@@ -153,6 +153,8 @@ pub(crate) struct Sharing {
     /// Until this time, the node knows from its join that the cluster has records, and does not
     /// offer its own catalog as complete.
     expects_until: Instant,
+    /// The address at which this node has last fetched a member list.
+    reached: Option<SocketAddr>,
     budget: ComparisonBudget,
     /// Number of times that received records were dropped because the catalog was full.
     drops: u64,
@@ -222,6 +224,7 @@ impl Sharing {
             fruitless: None,
             expects_until: Instant::ZERO,
             budget: ComparisonBudget::default(),
+            reached: None,
             drops: 0,
             full_until: Instant::ZERO,
             audits: Audits::default(),
@@ -518,6 +521,24 @@ impl Sharing {
             Some(id) => self.compare(cx, members, *id),
             // No live member supports the catalog, so there is nothing to catch up with.
             None => self.mark_synced(members),
+        }
+    }
+
+    pub(crate) const fn on_reached(&mut self, addr: SocketAddr) {
+        self.reached = Some(addr);
+    }
+
+    /// Turns to the member that has supplied the member list, if the first comparison got no
+    /// connection. Early in a partition, most members that are listed as alive may be out of reach,
+    /// and each further random choice would let lookups fail for another [`STALL`].
+    pub(crate) fn on_connect_failed(&mut self, cx: &mut Context, members: &Members) {
+        if self.catalog.is_synced() || self.first_comparison().is_some() {
+            return;
+        }
+        let Some(addr) = self.reached.take() else { return };
+        let member = members.live_ids().iter().find(|id| members.addr(**id) == Some(addr));
+        if let Some(id) = member.filter(|id| understands(cx, members, **id)) {
+            self.compare(cx, members, *id);
         }
     }
 

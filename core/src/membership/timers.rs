@@ -41,6 +41,8 @@ pub(crate) enum Timer {
     SavePeers,
     /// Contact members that were saved by an earlier run.
     Rejoin,
+    /// After a leave, contact further members of the former cluster.
+    Comeback,
     /// Try a join again.
     Join(JoinId),
     /// Send the member list to the agents that had to wait because many joined at the same time.

@@ -49,6 +49,38 @@ fn after_a_crash_a_node_finds_its_cluster_from_disk_but_not_after_a_leave() {
     }
 }
 
+#[test]
+fn after_a_leave_only_a_failed_join_of_a_former_member_leads_to_the_other_ones() {
+    for (target, is_back) in [(0, true), (4, false)] {
+        let mut w = World::joined(4);
+        w.start(config(4));
+        w.command(2, Command::Leave).unwrap();
+        let durable = w.hosts[2].node.cx.durable.clone();
+        w.kill(2);
+        w.kill(target);
+        w.run(secs(10));
+        w.restart(2, Config { durable, ..config(2) });
+        w.join(2, target).unwrap_err();
+        w.run(secs(5));
+        assert_eq!(w.state(1, 2) == Some(State::Alive), is_back, "n{target}");
+    }
+}
+
+#[test]
+fn a_node_that_finds_no_former_member_takes_none_into_another_cluster() {
+    let mut w = World::joined(3);
+    w.start(config(3));
+    w.command(2, Command::Leave).unwrap();
+    let durable = w.hosts[2].node.cx.durable.clone();
+    (0..3).for_each(|i| w.kill(i));
+    w.restart(2, Config { durable, ..config(2) });
+    w.join(2, 0).unwrap_err();
+    w.run(secs(5));
+    w.join(2, 3).unwrap();
+    w.run(secs(5));
+    assert_eq!([w.state(2, 0), w.state(2, 1), w.state(2, 3)], [None, None, Some(State::Alive)]);
+}
+
 /// A ping to the old process is lost. Repeating it would draw the new process into the cluster.
 #[test]
 fn a_node_that_leaves_and_starts_again_at_once_stays_out_of_the_cluster() {

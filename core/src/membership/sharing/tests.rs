@@ -344,6 +344,19 @@ fn only_the_first_comparison_is_tried_again_when_it_fails() {
 }
 
 #[test]
+fn a_new_agent_in_a_partition_gets_the_catalog_from_the_member_that_it_has_joined() {
+    let mut w = World::joined(30);
+    w.command(0, set("a", service(1))).unwrap();
+    w.run(secs(1));
+    w.stop_probes();
+    w.start(config(30));
+    w.cut.extend([0, 30]);
+    w.join(30, 0).unwrap();
+    // Connections across the cut fail at once, so no time has to pass.
+    assert!(w.hosts[30].node.catalog().is_synced());
+}
+
+#[test]
 fn a_large_catalog_is_not_compared_for_each_digest_that_differs() {
     let Node { cx, members, sharing, .. } = &mut World::joined(2).hosts.remove(0).node;
     for n in 0..2000 {

@@ -325,6 +325,12 @@ impl Trust {
         }
     }
 
+    /// Gives the saved peers their time to answer again, because the search for them begins late.
+    pub(crate) fn await_peers(&mut self, cx: &mut Context) {
+        self.has_listed_peers = false;
+        cx.timers.set(Timer::Restart, cx.now + RETURN_TIME);
+    }
+
     fn on_restart_timer(&mut self, cx: &mut Context, members: &Members, catalog: &Catalog) {
         self.has_listed_peers |= !cx.has_partial_list();
         if self.restart.knowledge == Knowledge::Starting {
