@@ -61,7 +61,7 @@ fn under_enforcement_a_client_gets_the_name_of_its_own_address() {
     let mut client = Client::new(&agent);
     assert_eq!(client.bind(&binding, "account").status, 201);
 
-    assert_eq!(outcome(&client.get("7f00000b.addr.dc1.consul")), "400 rejectedIdentifier");
+    assert_eq!(outcome(&client.get("7f00000b.addr.dc1.consul")), "403 rejectedIdentifier");
     let own = client.get("7f00000c.addr.dc1.consul");
     assert_eq!(own.status, 200, "{}", own.body);
     let certificate = der(&lab, &own.body);
