@@ -38,6 +38,7 @@ fn publisher() -> Publisher {
         meta: Meta::default(),
         restarts: Restarts::default(),
         was_cut_off: false,
+        has_leader: false,
         voters_from: None,
         keys: Keys::default(),
         released: Instant::ZERO,
