@@ -52,7 +52,7 @@ fn federate(lab: &Lab, near: &Host<'_>, far: &Host<'_>) -> Agent {
     let settings = json!({
         "node_name": "far", "datacenter": "dc2", "server": true, "bootstrap_expect": 1,
         "bind_addr": "127.0.0.21", "retry_join_wan": ["127.0.0.11"],
-        "data_dir": far.dir.join("data"), "encrypt": keys(near, LAN)[0],
+        "data_dir": far.dir.join("data"), "encrypt": keys(near, WAN)[0],
         "ca_file": near.file("cluster/ca.pem"),
         "cert_file": lab.write("far.pem", &certificate),
         "key_file": lab.write("far-key.pem", &key.serialize_pem()),
@@ -64,7 +64,7 @@ fn federate(lab: &Lab, near: &Host<'_>, far: &Host<'_>) -> Agent {
 }
 
 #[test]
-fn another_datacenter_gets_the_new_key_and_a_made_up_one_does_not() {
+fn another_datacenter_gets_only_a_twin_of_the_new_key_and_a_made_up_one_nothing() {
     let Some(lab) = lab!() else { return };
     let [s1, far] = [("s1", 11), ("far", 21)].map(|(name, ip)| Host::new(&lab, name, ip));
     let _near = s1.set_up("init");
@@ -83,13 +83,54 @@ fn another_datacenter_gets_the_new_key_and_a_made_up_one_does_not() {
     s1.ok("keyring -rotate");
     let new = keys(&s1, LAN);
     assert!(new.len() == 1 && new[0] != old);
-    for (host, file) in [(&s1, WAN), (&far, LAN), (&far, WAN)] {
-        eventually("it has only the new key", SOON, || keys(host, file) == new);
+    let twin = keys(&far, LAN);
+    assert!(twin.len() == 1 && twin[0] != old && twin != new);
+    for host in [&s1, &far] {
+        eventually("it has only the twin", SOON, || keys(host, WAN) == twin);
     }
-    assert!(!fs::read_to_string(spec.data().join(WAN)).unwrap().contains(&new[0]));
+    assert!(!fs::read_to_string(spec.data().join(WAN)).unwrap().contains(&twin[0]));
     assert_eq!(s1.ok("kv get -datacenter=dc2 a"), "b");
 
     other.kill();
     s1.fails("keyring -rotate", "dc2");
     assert_eq!(keys(&s1, LAN)[0], new[0], "no datacenter is left behind");
+}
+
+#[test]
+fn a_federation_with_a_twin_takes_new_servers_and_all_keyring_commands() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, far] =
+        [("s1", 11), ("s2", 12), ("far", 21)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _first = s1.set_up("init");
+    let rotate = || {
+        s1.ok("keyring -rotate");
+        eventually("one key is saved", SOON, || keys(&s1, WAN).len() == 1);
+        keys(&s1, LAN).remove(0)
+    };
+    let agree = || {
+        for (host, file) in [(&s1, WAN), (&s2, LAN), (&s2, WAN), (&far, LAN), (&far, WAN)] {
+            eventually("all have one key", SOON, || keys(host, file) == keys(&s1, LAN)[..1]);
+        }
+        assert_eq!(s2.ok("kv get -datacenter=dc2 a"), "b");
+    };
+    let local = rotate();
+    let _others = [federate(&lab, &s1, &far), s2.set_up(&s1.invite("-server"))];
+    s2.ok("kv put -datacenter=dc2 a b");
+    eventually("all pools list it", SOON, || s1.ok("keyring -list").matches(&local).count() == 3);
+    for name in [&local, &keys(&far, LAN)[0]] {
+        s1.fails(&format!("keyring -remove={name}"), "dc2 still uses this key");
+    }
+
+    let chosen = s1.ok("keygen");
+    for (verb, key) in [("install", &chosen), ("use", &chosen), ("remove", &local)] {
+        s2.ok(&format!("keyring -{verb}={key}"));
+    }
+    agree();
+
+    let local = rotate();
+    assert!(!keys(&far, LAN).contains(&local));
+    s1.ok("hosts -enforce=false");
+    assert_eq!(s1.ok("kv get -datacenter=dc2 a"), "b");
+    rotate();
+    agree();
 }

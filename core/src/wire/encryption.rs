@@ -119,6 +119,26 @@ impl Key {
         self.0.starts_with(&STAND_IN_PREFIX)
     }
 
+    /// Makes a *local* key, which stays in its datacenter. It ends with a tag by which the holders
+    /// of `secret` recognize it. To everybody else it is an ordinary key.
+    #[doc(hidden)]
+    pub fn local(random: &[u8; 24], secret: &[u8; 32]) -> Self {
+        let tag = Self(random.to_vec()).derive::<8>(secret, "quorate 1 local key");
+        Self([&random[..], &tag].concat())
+    }
+
+    /// The key that takes the place of this one outside its datacenter. An ordinary key stands for
+    /// itself. The twin of a [local](Self::local) key does not reveal that key, and cannot be
+    /// computed without `secret`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn twin(&self, secret: &[u8; 32]) -> Self {
+        if self.0.first_chunk().is_some_and(|random| Self::local(random, secret) == *self) {
+            return Self(self.derive::<32>(secret, "quorate 1 key twin").to_vec());
+        }
+        self.clone()
+    }
+
     fn derive<const N: usize>(&self, salt: &[u8], what: &str) -> [u8; N] {
         let mut out = [0; N];
         let expanded = Hkdf::<Sha256>::new(Some(salt), &self.0).expand(what.as_bytes(), &mut out);

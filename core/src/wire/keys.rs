@@ -32,7 +32,9 @@ impl KeyOp {
     }
 
     /// The same operation, with its key replaced.
-    pub(crate) fn map(&self, replace: impl FnOnce(&Key) -> Key) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn map(&self, replace: impl FnOnce(&Key) -> Key) -> Self {
         match self {
             Self::List => Self::List,
             Self::Install(key) => Self::Install(replace(key)),

@@ -27,7 +27,7 @@ mod services;
 mod tests;
 mod token;
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_base::{task::Task, text::key_bytes};
 use quorate_catalog::{
@@ -52,7 +52,7 @@ pub use crate::keyring::gossip_key_ids;
 use crate::{
     eviction, external,
     handle::AgentHandle,
-    keyring::{self, key_id},
+    keyring,
     rpc::enroll::Candidate,
     servers::{access::AccessConfig, enroll::MAX_SERVERS},
 };
@@ -133,7 +133,7 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
         tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
         tasks.push(Task::start(members::prune_removed(handle.clone())));
         tasks.push(Task::start(eviction::finish_pending(handle.clone())));
-        tasks.push(Task::start(follow_lan_keys(handle.clone())));
+        tasks.push(Task::start(keyring::follow_lan_keys(handle.clone())));
         let own = |secret| Task::start(enroll_self(handle.clone(), host.clone(), secret));
         tasks.extend(access.management.clone().map(own));
         let report = report_server(handle.clone(), host.token.clone(), access.management.clone());
@@ -394,27 +394,4 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     keyring::copy_to_wan(handle).await;
     rejoin(handle, grant).await;
     true
-}
-
-/// Copies the gossip keys of the LAN pool to the WAN pool if that has missed a rotation, as it does
-/// while its port is closed, or if it still accepts an evicted host's key. Under enforcement, the
-/// WAN pool has no other source of keys.
-async fn follow_lan_keys(handle: AgentHandle) {
-    let Some(wan) = handle.datacenters() else { return };
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let Some((lan, own)) = handle.store().keys().get().zip(wan.keys().get()) else { continue };
-        let extra = own.keys().filter(|key| lan.keys().all(|kept| kept != *key));
-        let extra = BTreeSet::from_iter(extra.map(key_id));
-        let is_exposed =
-            || handle.access().with_book(|acls| !acls.revoked().key_holders(&extra).is_empty());
-        let is_outdated = if handle.store().enforces_hosts() {
-            lan != own
-        } else {
-            lan.keys().all(|key| key.id() != own.primary()) || !extra.is_empty() && is_exposed()
-        };
-        if is_outdated {
-            keyring::copy_to_wan(&handle).await;
-        }
-    }
 }

@@ -1,8 +1,10 @@
 //! Lists and changes the gossip keys in the LAN pool, the WAN pool and the other datacenters.
 //!
-//! `delivery` keeps the keys out of gossip in a cluster that enforces host policies.
+//! `delivery` keeps the keys out of gossip in a cluster that enforces host policies, and `twins`
+//! keeps them out of the other datacenters.
 
 mod delivery;
+mod twins;
 
 use std::collections::BTreeSet;
 
@@ -22,7 +24,8 @@ use crate::{
     servers::StoreError,
 };
 pub use delivery::update_own_wan;
-pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement, replace_keys};
+pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement, follow_lan_keys, replace_keys};
+pub(crate) use twins::new_key;
 
 /// The pools that an operation covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +75,31 @@ pub enum PoolReport {
 }
 
 impl PoolReport {
+    /// Replaces the twins in the report by their local keys.
+    fn inward(mut self, handle: &AgentHandle) -> Self {
+        let rename = |text: String| match parse_key(&text) {
+            Some(key) => STANDARD.encode(twins::inward(handle, &key).reveal()),
+            None => text,
+        };
+        match &mut self {
+            Self::Own { report, .. } => {
+                for (key, _) in report.keys.iter_mut().chain(&mut report.primary) {
+                    *key = twins::inward(handle, key);
+                }
+            }
+            Self::Remote(pool) => {
+                for field in ["Keys", "PrimaryKeys"] {
+                    if let Some(Value::Object(counts)) = pool.get_mut(field) {
+                        let listed = std::mem::take(counts).into_iter();
+                        *counts = listed.map(|(text, count)| (rename(text), count)).collect();
+                    }
+                }
+            }
+            Self::Failed { .. } => {}
+        }
+        self
+    }
+
     /// The keys that some member has installed.
     pub(crate) fn installed(&self) -> Vec<Key> {
         match self {
@@ -93,7 +121,11 @@ impl PoolReport {
 
 fn parse_keys(counts: &Value) -> Vec<Key> {
     let texts = counts.as_object().into_iter().flat_map(|counts| counts.keys());
-    texts.filter_map(|text| Key::new(&key_bytes(text).ok()?).ok()).collect()
+    texts.filter_map(|text| parse_key(text)).collect()
+}
+
+fn parse_key(text: &str) -> Option<Key> {
+    Key::new(&key_bytes(text).ok()?).ok()
 }
 
 /// The IDs of the gossip keys that this agent accepts, in either pool.
@@ -119,6 +151,7 @@ pub async fn run(
     op: &KeyOp,
     scope: Scope,
 ) -> Result<Vec<PoolReport>, KeyringError> {
+    let op = &op.map(|key| twins::inward(handle, key));
     let all = if scope == Scope::Lan { None } else { handle.datacenters() };
     let mut others = match all {
         Some(all) => all.by_distance().await.into_iter().skip(1).map(|d| d.name).collect(),
@@ -182,12 +215,13 @@ async fn run_in(
     let mut problems = Vec::new();
     let nodes = [(false, handle.node())].into_iter().chain(wan.map(|node| (true, node)));
     for (wan, node) in nodes {
-        if wan && let KeyOp::Use(key) = op {
+        let op = if wan { twins::outward(handle, op) } else { op.clone() };
+        if wan && let KeyOp::Use(key) = &op {
             // Install the key in the WAN pool first, which lacks it if it was installed through a
             // server outside that pool.
             let _ = node.keyring(KeyOp::Install(key.clone())).await;
         }
-        let report = node.keyring(op.clone()).await;
+        let report = node.keyring(op).await;
         // Without another datacenter, a failure in the WAN pool does not matter.
         if wan && others.is_empty() && (!is_list || report.is_err()) {
             continue;
@@ -202,7 +236,7 @@ async fn run_in(
             }
         }
         let place = if wan { 0 } else { pools.len() };
-        pools.insert(place, PoolReport::Own { is_wan: wan, report });
+        pools.insert(place, PoolReport::Own { is_wan: wan, report }.inward(handle));
     }
     for datacenter in others {
         match forward(handle, caller, op, Some(&datacenter)).await {
@@ -259,9 +293,10 @@ pub(crate) async fn forward(
     datacenter: Option<&str>,
 ) -> Result<Vec<PoolReport>, KeyringError> {
     let caller = handle.access().elsewhere(caller).await;
-    let asked = request(&caller, op, datacenter);
+    let asked = request(&caller, &twins::outward(handle, op), datacenter);
     let datacenter = datacenter.unwrap_or(handle.info.label.as_str());
-    pools_in(handle.store().pass(&caller, datacenter, asked).await?)
+    let pools = pools_in(handle.store().pass(&caller, datacenter, asked).await?)?;
+    Ok(pools.into_iter().map(|pool| pool.inward(handle)).collect())
 }
 
 /// The HTTP request for an operation in the LAN pool of `datacenter`, or else in all pools.

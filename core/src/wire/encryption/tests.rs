@@ -178,3 +178,15 @@ fn a_sender_that_was_quiet_among_thousands_cannot_be_replayed() {
     assert_eq!([&old, &new, &old, &late].map(open), [replay, Ok(()), replay, Ok(())]);
     assert!(receiver.peers.len() <= MAX_ACTIVE_PEERS);
 }
+
+#[test]
+fn only_a_local_key_has_a_twin_and_only_with_its_secret() {
+    let secret = [1; 32];
+    let local = Key::local(&[2; 24], &secret);
+    let twin = local.twin(&secret);
+    assert_ne!(twin, local);
+    assert_eq!(local.twin(&[3; 32]), local);
+    for ordinary in [key(2), Key::new(&[2; 16]).unwrap(), local.stand_in(), twin] {
+        assert_eq!(ordinary.twin(&secret), ordinary);
+    }
+}

@@ -7,7 +7,6 @@ use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
 use quorate_catalog::view::{Member, Status};
 use quorate_core::wire::{Key, KeyOp};
-use quorate_host::random;
 use store::access::Caller;
 use tokio::time::{Instant, sleep};
 
@@ -125,9 +124,7 @@ impl<'a> Rotator<'a> {
     /// Installs a new gossip key, makes it the primary key, and removes the others. Returns the new
     /// key, or `None` if an evicted host was a member meanwhile and so may know it.
     async fn attempt(&mut self) -> Result<Option<Key>, KeyringError> {
-        let mut bytes = [0; 32];
-        random::fill(&mut bytes).map_err(incomplete)?;
-        let new = Key::new(&bytes).map_err(incomplete)?;
+        let new = keyring::new_key(self.handle).map_err(incomplete)?;
         let pools = self.step(&KeyOp::List).await?;
         for op in plan(&pools, &new) {
             self.step(&op).await?;

@@ -4,13 +4,12 @@
 //! each member only the ID of the new key. The member fetches the key over TLS, and the leader
 //! checks its host token. Gossip names keys only by their stand-ins.
 //!
-//! Whoever has a gossip key can join the WAN pool. A server therefore takes no keyring request from
-//! that pool, and copies the keys of its LAN pool instead.
+//! An evicted host may have a key of the WAN pool. A server therefore takes no keyring request from
+//! that pool, and derives its keys from those of the LAN pool instead.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_base::text::key_bytes;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{
     KeySharing, Record,
@@ -18,9 +17,9 @@ use quorate_core::{
 };
 use quorate_host::sync::Lock as _;
 use store::{access::Caller, manage::ops::FetchGossipKeys};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{task::JoinSet, time::{sleep, timeout}};
 
-use super::{KeyringError, key_id, pools_in};
+use super::{KeyringError, key_id, parse_key, pools_in, twins::wan_keys};
 use crate::{
     handle::AgentHandle,
     pool::node::NodeHandle,
@@ -146,17 +145,43 @@ async fn fetch(handle: &AgentHandle, id: u32) -> Option<()> {
     }
     set_sharing(handle, true).await;
     let texts = handle.store().run(&Caller::Anybody, FetchGossipKeys {}).await.ok()?.ok()?;
-    let mut keys = texts.iter().filter_map(|text| Key::new(&key_bytes(text).ok()?).ok());
+    let mut keys = texts.iter().filter_map(|text| parse_key(text));
     let key = keys.find(|key| key_id(key) == id)?;
     handle.node().change_own_keyring(KeyOp::Install(key)).await.ok()
 }
 
-/// Gives this server's WAN pool exactly the keys of its LAN pool.
+/// Gives this server's WAN pool exactly the twins of its LAN keys.
 pub(crate) async fn copy_to_wan(handle: &AgentHandle) {
     let Some(wan) = handle.datacenters() else { return };
-    let Some(lan) = handle.store().keys().get() else { return };
-    let keys = Vec::from_iter(lan.keys().cloned());
+    let Some(keys) = wan_keys(handle) else { return };
     replace_keys(wan.node(), wan.keys(), &keys).await;
+}
+
+/// Keeps the keys of this server's WAN pool up to date.
+pub(crate) async fn follow_lan_keys(handle: AgentHandle) {
+    // A new server may learn the authority's secret just before the others join its WAN pool.
+    let mut trust = handle.store().host.signing.trust.subscribe();
+    loop {
+        if is_wan_outdated(&handle) {
+            copy_to_wan(&handle).await;
+        }
+        let _ = timeout(POLL_INTERVAL, trust.changed()).await;
+    }
+}
+
+/// Whether the WAN pool has missed a rotation, as it does while its port is closed, or still
+/// accepts an evicted host's key. Under enforcement it has no other source of keys, so each
+/// difference counts.
+fn is_wan_outdated(handle: &AgentHandle) -> bool {
+    let own = handle.datacenters().and_then(|wan| wan.keys().get());
+    let Some((own, due)) = own.zip(wan_keys(handle)) else { return false };
+    if handle.store().enforces_hosts() {
+        return own.keys().ne(&due);
+    }
+    let extra = BTreeSet::from_iter(own.keys().filter(|key| !due.contains(key)).map(key_id));
+    let is_exposed =
+        || handle.access().with_book(|acls| !acls.revoked().key_holders(&extra).is_empty());
+    due.iter().all(|key| key.id() != own.primary()) || !extra.is_empty() && is_exposed()
 }
 
 /// Replaces the keys in this agent's keyring. The old keys go at once, because whoever still uses

@@ -109,7 +109,9 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     ensure!(changed.is_empty(), "root on {} changes {changed:?}", known.name);
     // The host is heard, so the rest was refused and not just lost.
     ensure!(w.resolve(client, "web.service")?.contains(&port), "its own service is missing");
-    ensure_eq!(w.status_of(0, "?wan=1", MADE_UP_SERVER)?, Some(ALIVE), "its WAN member");
+    // Clients have the key of the WAN pool only until the first rotation.
+    let due = (only_key(w, 0, "wan/")? == known.gossip_key).then_some(ALIVE);
+    ensure_eq!(w.status_of(0, "?wan=1", MADE_UP_SERVER)?, due, "its WAN member");
     w.put(client, "kv/ready", Value::Null)?;
     let said = w.get(0, "quorate/doctor")?["Findings"].to_string();
     let due = format!("{} announces {FOREIGN_SERVICE}", known.name);
@@ -126,6 +128,7 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     let learned = finish(w, running)?;
     ensure!(learned.contains(&known.gossip_key), "the host does not even have the old key");
     ensure!(!learned.contains(&installed) && !learned.contains(&rotated), "it has a new key");
+    ensure!(!learned.contains(&only_key(w, 0, "wan/")?), "it has the key of the WAN pool");
 
     w.within(60_000, |w| {
         w.send((0, MANAGEMENT), &format!("PUT /v1/agent/force-leave/{MADE_UP_SERVER}?prune"), "")?;
@@ -145,9 +148,19 @@ fn evict(w: &mut World, client: usize, name: &str) -> Checked<String> {
         Ok(())
     })?;
     w.pass(1000)?;
-    let lan = w.data_file(client, KEYRING_FILE)?;
-    ensure!(w.data_file(0, &format!("wan/{KEYRING_FILE}"))? == lan, "the WAN pool has other keys");
+    let lan = only_key(w, client, "")?;
+    let wan = only_key(w, 0, "wan/")?;
+    ensure!(wan != lan, "clients have the key of the WAN pool");
+    for server in 1..w.scenario.servers {
+        ensure!(only_key(w, server, "wan/")? == wan, "the servers have different WAN keys");
+    }
+    Ok(lan)
+}
+
+/// The key in the keyring below `folder` of a host's data directory.
+fn only_key(w: &mut World, host: usize, folder: &str) -> Checked<String> {
+    let file = w.data_file(host, &format!("{folder}{KEYRING_FILE}"))?;
     let [key]: [String; 1] =
-        serde_json::from_slice(&lan).map_err(|_| "an old gossip key remains")?;
+        serde_json::from_slice(&file).map_err(|_| "an old gossip key remains")?;
     Ok(key)
 }
