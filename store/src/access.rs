@@ -37,7 +37,7 @@ pub(crate) use acl_replica::INDEX_BITS;
 pub use acl_state::preview::{AclEdit, EditedKind};
 pub use acl_state::{AclState, Denied, PERMISSION_DENIED, Who};
 pub use caller::{Caller, NOBODY};
-pub use records::{Switch, is_uuid};
+pub use records::{Switch, is_uuid, scrape_key};
 pub use rules::{Access, Kind, Rules, Whole};
 pub(crate) use rules::{NamedRule, quoted};
 pub use seen::{Need, Seen};

@@ -28,6 +28,8 @@ pub enum Purpose {
     Report = 8,
     /// The authority tells a later Raft log which tokens stand behind a host's grants.
     Receipt = 9,
+    /// The holder of an ACL token asks an agent for its metrics.
+    Scrape = 10,
 }
 
 /// The bytes that a signature covers. The authority's key stands for the cluster.

@@ -8,6 +8,7 @@ mod hosts;
 mod label;
 pub(super) mod preview;
 mod rights_cache;
+mod scrapers;
 mod signed;
 
 use std::{

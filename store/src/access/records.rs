@@ -1,5 +1,6 @@
 //! Tokens, policies and roles as the log has them, in JSON. Newer versions may add fields.
 
+use quorate_core::signed::{PublicKey, SecretKey};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -86,6 +87,10 @@ impl Grants {
         Self { policies: vec![policy.into()], ..Self::default() }
     }
 
+    pub(crate) fn reads_metrics(&self) -> bool {
+        self.templates.iter().any(|policy| policy.template_name == templates::METRICS)
+    }
+
     /// The templated policies, and the identities as templated policies that grant the same.
     pub(crate) fn as_templates(&self) -> impl Iterator<Item = TemplatedPolicy> {
         let policy = |template: &str, name: &str, datacenters| TemplatedPolicy {
@@ -113,6 +118,9 @@ pub(crate) struct Token {
     /// SHA-256 of the secret, in hexadecimal digits. Only agents have it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) hash: String,
+    /// The public half of the [`scrape_key`] of a token with `builtin/metrics`. Only agents have it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scrape_key: Option<PublicKey>,
     /// A label for people. Several tokens can have the same name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) name: String,
@@ -203,6 +211,14 @@ pub(crate) fn hash(secret: &str) -> String {
     hex(&Sha256::digest(secret))
 }
 
+/// The key with which an agent proves to another one that it has a token's secret. It does not
+/// follow from the hash of that secret, which every agent has.
+#[doc(hidden)]
+pub fn scrape_key(secret: &str) -> SecretKey {
+    let seed = Sha256::new_with_prefix("quorate scrape key").chain_update(secret).finalize();
+    SecretKey::from_seed(seed.into())
+}
+
 /// Whether a text has the form of a UUID.
 pub fn is_uuid(text: &str) -> bool {
     let is_dash = |at| matches!(at, 8 | 13 | 18 | 23);
@@ -218,22 +234,29 @@ impl Token {
 
     /// The token as agents get it, with a hash instead of the secret. A secret that is not a UUID
     /// could be guessed from its hash, so agents get neither, and have to ask a server.
-    fn for_agents(self) -> Self {
-        let hash = if is_uuid(&self.secret) { hash(&self.secret) } else { String::new() };
-        Self { secret: String::new(), hash, ..self }
+    fn for_agents(self, role: impl Fn(&str) -> Option<Role>) -> Self {
+        if !is_uuid(&self.secret) {
+            return Self { secret: String::new(), hash: String::new(), ..self };
+        }
+        // Deriving a key is too slow to do for all tokens.
+        let mut roles = self.roles.iter().filter_map(|id| role(id));
+        let needs_key = self.grants.reads_metrics() || roles.any(|r| r.grants.reads_metrics());
+        let scrape_key = needs_key.then(|| scrape_key(&self.secret).public());
+        Self { secret: String::new(), hash: hash(&self.secret), scrape_key, ..self }
     }
 }
 
 /// A record as agents get it, without secrets and private keys. Empty if agents do not need the
-/// record. `accessor` returns the accessor ID for a token's secret.
+/// record. `role` finds a role by its ID, and `accessor` returns the accessor ID for a token's secret.
 pub(crate) fn for_agents(
     key: &str,
     entry: &Entry,
+    role: impl Fn(&str) -> Option<Role>,
     accessor: impl Fn(&str) -> Option<String>,
 ) -> Vec<u8> {
     let kind = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split('/').next());
     match kind {
-        Some("token") => to_json(&content::<Token>(entry).for_agents()),
+        Some("token") => to_json(&content::<Token>(entry).for_agents(role)),
         Some("query") => {
             let mut query: Prepared = content(entry);
             if !query.token.is_empty() {

@@ -9,6 +9,8 @@ const VARIABLE: &str = "{{.Name}}";
 pub(crate) const SERVICE: &str = "builtin/service";
 /// The template that grants the same as a node identity.
 pub(super) const NODE: &str = "builtin/node";
+/// The templated policy that reads the metrics of all agents.
+pub(super) const METRICS: &str = "builtin/metrics";
 
 #[derive(Debug)]
 pub(crate) struct Template {
@@ -43,7 +45,7 @@ pub(crate) static TEMPLATES: [Template; 7] = [
         rules: &[READ_SERVICES, READ_NODES, READ_QUERIES],
     },
     Template {
-        name: "builtin/metrics",
+        name: METRICS,
         description: "List all agents, and read their metrics. The token must have nothing else",
         rules: &[READ_METRICS],
     },

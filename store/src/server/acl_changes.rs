@@ -14,7 +14,7 @@ use crate::{
     encoding::encode,
     replica::LogId,
     state::{
-        Answer, Changes, Entry, Key, State, floor,
+        Answer, Changes, Entry, Key, State, content, floor,
         own::{ACL_PREFIX, LAPSED_TOKENS, SWITCH, key},
     },
 };
@@ -70,8 +70,8 @@ impl AclChangeLog {
         let origin = origin(state);
         let name = if origin == 0 && log_id.recovery.0 == 0 { floor(state.own()) } else { origin };
         // Hash the protocol version too, so that agents reload all ACL records if they got them
-        // from a 0.5.0 leader, which did not send revocations.
-        let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), name);
+        // from an older leader, which did not send revocations or the keys of scrapers.
+        let hasher = SipHasher13::new_with_keys(crate::versions::SENDERS.into(), name);
         let hash = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
         // Set the highest bit once the log has its random `origin`, so that the ACL version which
         // agents see rises when that number is first written.
@@ -107,6 +107,10 @@ impl AclChangeLog {
             self.bindings.note(key);
             self.index = self.index.max(state.own().index_of(key));
             self.latest.push_back((self.index, key.clone()));
+            // Agents may have got these tokens before they needed a key for scraping.
+            for token in self.acls.scrapers_through(key) {
+                self.latest.push_back((self.index, token));
+            }
         }
         while self.latest.len() > MAX_CHANGES {
             self.since = self.latest.pop_front().map_or(self.since, |(index, _)| index);
@@ -150,11 +154,12 @@ fn records<'a>(
     keys: BTreeSet<&Key>,
     tokens: impl Fn() -> &'a AclState,
 ) -> Vec<(Key, Bytes)> {
+    let role = |id: &str| state.own().get(&key("role", id)).map(content);
     let records = keys.into_iter().map(|key| {
         let accessor = |secret: &str| tokens().accessor(secret).map(str::to_owned);
         let value = state.own().get(key).map(|entry| match key.starts_with(ACL_PREFIX) {
             _ if bindings::is_holder(key) => bindings::for_agents(&entry.value),
-            true => for_agents(key, entry, accessor),
+            true => for_agents(key, entry, role, accessor),
             false => entry.value.to_vec(),
         });
         (key.clone(), value.unwrap_or_default().into())

@@ -20,9 +20,9 @@ use crate::{
     rpc::message::{Asked, Replied},
 };
 
-/// What a server signs. It names the challenger, which could otherwise pass on the challenge of a
-/// third agent.
-fn statement(challenger: NodeId, challenge: u64) -> Vec<u8> {
+/// What is signed to answer a challenge. It names the challenger, which could otherwise pass on the
+/// challenge of a third agent.
+pub(super) fn statement(challenger: NodeId, challenge: u64) -> Vec<u8> {
     [&challenger.as_bytes()[..], &challenge.to_be_bytes()].concat()
 }
 

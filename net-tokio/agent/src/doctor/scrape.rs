@@ -1,5 +1,9 @@
 //! Fetches the metrics of any agent over its gossip port, so that monitoring needs no open HTTP
 //! port. The agent that has the metrics checks the token.
+//!
+//! Under enforcement, that agent does not get the token, because it could then read the metrics of
+//! all others. The asking agent signs a challenge with a key that follows from the token's secret.
+//! The replica of the ACLs has the public key, so this needs no server.
 
 use std::{
     io,
@@ -9,12 +13,14 @@ use std::{
 
 use quorate_base::task::BoxFuture;
 use quorate_catalog::view::Status;
-use quorate_core::Record;
+use quorate_core::{Record, signed::{Purpose, Signature}};
+use quorate_host::{clock::now_ms, random};
 use serde::{Deserialize, Serialize};
-use store::access::{Caller, Who};
+use store::access::{Caller, Who, scrape_key};
 use tokio::time::timeout;
 
 use super::{
+    clearance::statement,
     gauges::Gauges,
     wire::{Dialer, MAX_MESSAGE_BYTES, Session, SessionKind},
 };
@@ -35,7 +41,12 @@ const MAX_METRICS_BYTES: usize = 32 << 20;
 struct Request {
     token: String,
     is_open_metrics: bool,
+    /// Names the token in place of its secret. A challenge and its signature follow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    accessor: Option<String>,
 }
+
+const NO_SCRAPER: &str = "its replica of the ACLs does not let this token read them";
 
 /// The metrics, or why the agent does not give them.
 type Response = Result<String, String>;
@@ -90,23 +101,23 @@ impl Scraper {
         self.sources.get_or_init(|| sources.clone());
     }
 
-    /// Fetches the metrics of a member. That member receives `token`, so the caller must first
-    /// check that the token permits nothing but scraping.
+    /// Fetches the metrics of a member. Without enforcement that member receives `token`, so the
+    /// caller must first check that the token permits nothing but scraping.
     pub fn scrape<'a>(
         &'a self,
         node: &'a str,
         token: &str,
         format: Format,
     ) -> BoxFuture<'a, Result<String, ScrapeError>> {
-        let request =
-            Request { token: token.to_owned(), is_open_metrics: format == Format::OpenMetrics };
+        let is_open_metrics = format == Format::OpenMetrics;
+        let request = Request { token: token.to_owned(), is_open_metrics, accessor: None };
         let view = self.dialer.handle.view();
         let member = view.member_by_name(node).filter(|m| m.status != Status::Left);
         let record = member.map(|m| Arc::clone(&m.record));
         Box::pin(async move {
             let record = record.ok_or_else(|| ScrapeError::Unknown(node.into()))?;
             let response = if record.id == self.dialer.handle.info.id {
-                self.read(&request).await
+                self.read_with_token(&request).await
             } else if record.protocol.1 < SCRAPES_SINCE {
                 return Err(ScrapeError::TooOld(node.into()));
             } else {
@@ -119,23 +130,69 @@ impl Scraper {
 
     async fn ask(&self, to: &Record, request: &Request) -> Option<Response> {
         let (mut session, _) = self.dialer.open(to.id, to.addr, SessionKind::Metrics).await.ok()?;
-        session.send(request).await.ok()?;
+        if self.dialer.handle.store().enforces_hosts() {
+            self.prove_token(&mut session, to, request).await?;
+        } else {
+            session.send(request).await.ok()?;
+        }
         session.receive(MAX_METRICS_BYTES).await.ok()
     }
 
+    /// Sends `request` without its token, and answers the challenge.
+    async fn prove_token(&self, session: &mut Session, to: &Record, request: &Request) -> Option<()> {
+        let handle = &self.dialer.handle;
+        let authority = handle.store().authority()?;
+        let who = handle.access().who(&Caller::Token(request.token.clone())).await.ok()?;
+        let accessor = Some(who.accessor().to_owned());
+        session.send(&Request { token: String::new(), accessor, ..*request }).await.ok()?;
+        let challenge = session.receive(MAX_MESSAGE_BYTES).await.ok()?;
+        let key = scrape_key(&request.token);
+        let proof = key.sign(Purpose::Scrape, &authority, &statement(to.id, challenge));
+        session.send(&proof).await.ok()
+    }
+
     pub(super) async fn answer(&self, mut session: Session) -> io::Result<()> {
-        let request = session.receive(MAX_MESSAGE_BYTES).await?;
+        let request: Request = session.receive(MAX_MESSAGE_BYTES).await?;
+        let Some(accessor) = &request.accessor else {
+            return session.send(&self.read_with_token(&request).await).await;
+        };
+        let challenge = random::u64().map_err(|e| io::Error::other(e.to_string()))?;
+        session.send(&challenge).await?;
+        let proof = session.receive(MAX_MESSAGE_BYTES).await?;
+        if !self.is_scraper(accessor, challenge, &proof).await {
+            return session.send(&Response::Err(NO_SCRAPER.into())).await;
+        }
         session.send(&self.read(&request).await).await
     }
 
-    async fn read(&self, request: &Request) -> Response {
+    /// Whether the holder of a token for scraping has signed this agent's challenge.
+    async fn is_scraper(&self, accessor: &str, challenge: u64, proof: &Signature) -> bool {
+        let handle = &self.dialer.handle;
+        let find_key = || handle.access().with_book(|acls| acls.scraper(accessor, now_ms()));
+        if find_key().is_none() {
+            // The token may be newer than this agent's replica.
+            handle.access().catch_up().await;
+        }
+        let Some((key, authority)) = find_key().zip(handle.store().authority()) else {
+            return false;
+        };
+        key.verifies(Purpose::Scrape, &authority, &statement(handle.info.id, challenge), proof)
+    }
+
+    async fn read_with_token(&self, request: &Request) -> Response {
         let handle = &self.dialer.handle;
         // Use `Caller::Token` even for an empty token, because `Caller::Anybody` would give the
         // remote caller this agent's default token.
         let who = handle.access().who(&Caller::Token(request.token.clone())).await;
         if !who.map_err(|e| e.to_string())?.may_scrape() {
-            return Err("its replica of the ACLs does not let this token read them".into());
+            return Err(NO_SCRAPER.into());
         }
+        self.read(request).await
+    }
+
+    /// This agent's metrics, for a request whose token has been checked.
+    async fn read(&self, request: &Request) -> Response {
+        let handle = &self.dialer.handle;
         let sources = self.sources.get().ok_or("it has not finished its start")?;
         let stats = handle.stats().await.ok_or("it stops")?;
         let format = if request.is_open_metrics { Format::OpenMetrics } else { Format::Prometheus };

@@ -32,7 +32,7 @@ fn acls(switch: &str, policies: &[&str]) -> AclState {
     };
     // Store the token in the form that agents get, without its secret.
     let token = serde_json::to_vec(&token).unwrap();
-    let token = for_agents("acl/token/a", &entry(&token), |_| None);
+    let token = for_agents("acl/token/a", &entry(&token), |_| None, |_| None);
     assert!(!String::from_utf8(token.clone()).unwrap().contains(SECRET));
     acls.set("acl/token/a", &token);
     let anonymous = Token { accessor: ANONYMOUS.into(), ..Token::default() };
@@ -75,7 +75,7 @@ fn a_token_has_the_rights_of_its_policies_until_it_ends() {
 fn agents_get_no_secret_of_a_prepared_query() {
     let text = format!(r#"{{"ID": "q", "Name": "shop", "Token": "{SECRET}"}}"#);
     for (accessor, want) in [(Some("a"), "a"), (None, "unknown")] {
-        let sent = for_agents("acl/query/q", &entry(text.as_bytes()), |secret| {
+        let sent = for_agents("acl/query/q", &entry(text.as_bytes()), |_| None, |secret| {
             if secret == SECRET { accessor.map(str::to_owned) } else { None }
         });
         let mut acls = AclState::new("dc1");
