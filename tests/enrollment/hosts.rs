@@ -70,6 +70,8 @@ fn an_evicted_live_server_stays_out_until_it_joins_again() {
 
     assert!(s1.ok("force-leave -evict s2").contains("its disk still has the secrets"));
     assert!(has_voters(&s1, 1) && key() != old_key);
+    let repeated = s1.ok("force-leave -evict s2");
+    assert!(repeated.contains("removed before") && !repeated.contains("renamed"), "{repeated}");
     assert!(!s1.ok("members").contains("s2") && !s1.ok("catalog services").contains("db"));
     s1.ok(&format!("snapshot restore {snapshot}"));
     old.iter().for_each(|secret| is_revoked(&s1, secret));

@@ -134,6 +134,7 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let known = client.get::<Vec<HostSummary>>(&format!("{PATH}?node={}", escape(name))).await;
     let known = known.context("Error reading the host's record")?;
     let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
+    let was_evicting = read_rotation(client).await.eviction(name).is_some();
     let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
     let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await;
     // Nothing remembers a host that is newer than the snapshot of `init -restore`.
@@ -169,6 +170,11 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
         "Error: {name} is removed, but keeps the gossip key until that is rotated"
     ))?;
     let mut text = match known.is_empty() {
+        // Without a member, the eviction has succeeded only because the leader remembers the host.
+        true if !is_member || was_evicting => format!(
+            "Removed {name}, and rotated the gossip key. It had been removed before or had \
+             expired, and its tokens are revoked.\n"
+        ),
         true => format!(
             "Removed {name}, and rotated the gossip key. No enrolled host has this name any more: \
              if it was renamed or is a copy, see in 'quorate hosts' whether the host of its token \
