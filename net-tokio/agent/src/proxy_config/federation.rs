@@ -114,3 +114,46 @@ async fn ask(handle: &AgentHandle, there: &str) {
     let text = text.collect();
     handle.proxies().authorities.send_modify(|(_, all)| drop(all.insert(there.to_owned(), text)));
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        rpc::message::{Request, Response},
+        servers::tests::rig::{Peer, Reaction, client, secs, server, simulate},
+    };
+
+    /// A server that knows `dc2`, which has a CA from the time `ready` on.
+    fn relay(ready: Instant) -> Peer {
+        Peer::start(2, move |_, request| {
+            let body = match request {
+                Request::Pass(_, passed) if passed.datacenter == "dc1" => r#"["dc1", "dc2"]"#,
+                _ if Instant::now() < ready => r#"{"Roots": []}"#,
+                _ => r#"{"Roots": [{"RootCert": "CA"}]}"#,
+            };
+            let reply = Replied::Http { status: 200, headers: Vec::new(), body: body.into() };
+            Reaction::now(Response::Passed(reply))
+        })
+    }
+
+    #[test]
+    fn unknown_cas_are_requested_again_until_they_arrive_or_the_next_poll_is_due() {
+        for (ready, seconds, found) in
+            [(0, &[0][..], "CA\n"), (2, &[0, 1, 3], "CA\n"), (99, &[0, 1, 3, 7, 15], "")]
+        {
+            simulate(async |rig| {
+                let start = Instant::now();
+                rig.set([server(2)]);
+                let peer = relay(start + secs(ready));
+                let agent = rig.start(client(1));
+                cas(&agent).await;
+                sleep(2 * CA_POLL_INTERVAL).await;
+                // The first request is for the names of the datacenters.
+                let asked = peer.seen().requests.split_off(1);
+                let times = asked.iter().map(|(at, _)| (*at - start).as_secs());
+                assert_eq!(Vec::from_iter(times), seconds);
+                assert_eq!(cas(&agent).await, found);
+            });
+        }
+    }
+}
