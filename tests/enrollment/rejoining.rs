@@ -115,3 +115,29 @@ fn a_server_from_before_init_restore_joins_with_reset() {
     assert_eq!(old.ok("kv get a"), "1");
     assert!(former(old.dir.clone(), "data")[0].join("store.redb").exists());
 }
+
+#[test]
+fn a_reset_that_cannot_succeed_moves_no_file_and_uses_no_invitation() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let used = s1.invite("");
+    c1.set_up(&used).kill();
+    let old = secret(&c1, "host");
+    fs::write(c1.file("cluster/machine"), "another machine").unwrap();
+    let open = s1.invite("");
+    for (join, flag, own, why) in [
+        (&used, "-node=c2", "", "is used up"),
+        (&open, "-node=s1", "", "belongs to a live member"),
+        (&open, "-node=c/2", "", "name"),
+        (&open, "-node=c2", r#"datacenter = "dc2""#, "datacenter cannot be"),
+        (&open, "-node=c2", "acl { enabled = true }", "already has acl"),
+    ] {
+        fs::write(c1.file("own.hcl"), own).unwrap();
+        c1.fails(&format!("{join} -reset {} {flag}", c1.flags()), why);
+        assert_eq!(secret(&c1, "host"), old, "{why}");
+        assert!(c1.file("cluster.hcl").exists() && former(c1.dir.clone(), "data").is_empty());
+    }
+    fs::remove_file(c1.file("own.hcl")).unwrap();
+    assert!(c1.ok(&format!("{open} -reset {} -node=c2", c1.flags())).contains("Enrolled c2"));
+}

@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, path::Path, time::Duration};
 
 use net_tokio::{
-    base::{input::read_limited, persist::peek_state, text::decode},
+    base::{input::read_limited, persist::{peek_state, random_id}, text::decode},
     certificates::tls::{ISSUED, pem},
     enrollment::{
         Admission, Contact, EnrollError, FormerName, Grant, Installation, Invitation, Rejection,
@@ -61,12 +61,62 @@ pub(super) async fn run(p: &Parsed) -> Result {
     match set_up(p, &invitation).await {
         // Only files that stand in the way are moved, so a repeated command keeps the new ones.
         Err(SetupError::InUse { what, .. }) if p.is_on("reset") => {
-            Contact::find(&invitation).await?;
-            reset::set_aside(&Site::read(p)?, &what).await?;
+            let former = Site::read(p)?;
+            reset::check(&former, &what).await?;
+            check_new_host(p, &invitation, &former).await?;
+            reset::set_aside(&former)?;
             set_up(p, &invitation).await
         }
         done => done,
     }
+}
+
+/// Fails unless this machine could enroll without the files of its `former` host. Changes nothing.
+async fn check_new_host(p: &Parsed, invitation: &Invitation, former: &Site) -> Result {
+    let mut site = Site::after_reset(p)?;
+    site.check_settings(invitation.is_server)?;
+    if site.data_dir() != former.data_dir() {
+        site.check_data_dir()?;
+    }
+    let contact = Contact::find(invitation).await?;
+    choose_address(&mut site, &contact)?;
+    let secret = || random_id().map(|id| id.to_string());
+    let host = HostRequest {
+        node: plan_new_host(&mut site, &contact)?.name.to_string(),
+        token: secret()?,
+        management: invitation.is_server.then(secret).transpose()?,
+        invitation: Some(invitation.secret()),
+        is_returning: false,
+    };
+    contact.dry_run(host).await.map_err(|e| match e {
+        EnrollError::Unfinished(server, why) => SetupError::Invalid(format!(
+            "{server} could not check the invitation: {why}; nothing was changed. If the servers \
+             are older than version 0.7, move {} away, and repeat this command",
+            former.own_files()
+        )),
+        e => SetupError::Invalid(format!("{e}; nothing was changed")),
+    })
+}
+
+fn choose_address(site: &mut Site, contact: &Contact) -> Result {
+        let is_unset = site.settings.bind_addr.is_none() && site.settings.advertise_addr.is_none();
+        // The agent cannot choose among several or public addresses, so advertise the one from
+        // which this host has reached the server.
+        if is_unset && site.plan().is_err() {
+            site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
+        }
+    Ok(())
+}
+
+/// Adds the settings that a new host takes from its cluster, and fixes its name.
+fn plan_new_host(site: &mut Site, contact: &Contact) -> Result<AgentConfig> {
+    site.set("datacenter", &contact.info.datacenter)?;
+    let agent = site.plan()?.agent;
+    if agent.domain != contact.info.domain {
+        site.set("domain", &contact.info.domain)?;
+    }
+    site.set("node_name", agent.name.as_str())?;
+    Ok(agent)
 }
 
 async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
@@ -90,12 +140,7 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     } else {
         site.check_unused(invitation.is_server)?;
         let contact = Contact::find(invitation).await?;
-        let is_unset = site.settings.bind_addr.is_none() && site.settings.advertise_addr.is_none();
-        // The agent cannot choose among several or public addresses, so advertise the one from
-        // which this host has reached the server.
-        if is_unset && site.plan().is_err() {
-            site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
-        }
+        choose_address(&mut site, &contact)?;
         check_agent_stopped(&site.config_dir).await?;
         let (node, arrival) = enroll(&mut site, invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
@@ -241,12 +286,7 @@ async fn enroll(
     invitation: &Invitation,
     contact: &Contact,
 ) -> Result<(String, Arrival)> {
-    site.set("datacenter", &contact.info.datacenter)?;
-    let agent = site.plan()?.agent;
-    if agent.domain != contact.info.domain {
-        site.set("domain", &contact.info.domain)?;
-    }
-    site.set("node_name", agent.name.as_str())?;
+    let agent = plan_new_host(site, contact)?;
     site.prepare()?;
     let has_old_secrets = site.state() != LocalState::Blank;
     let mut host = first_request(site, &agent, invitation)?;

@@ -18,8 +18,8 @@ use crate::{
     output::print,
 };
 
-/// Moves the host's files away. `obstacle` is the reason why it cannot join with them.
-pub(super) async fn set_aside(site: &Site, obstacle: &str) -> Result {
+/// Fails if the host's files cannot move. `obstacle` is the reason why it cannot join with them.
+pub(super) async fn check(site: &Site, obstacle: &str) -> Result {
     let refuse = |step: &str| {
         Err(SetupError::Invalid(format!("{obstacle}; nothing was changed. To reset it, {step}")))
     };
@@ -30,6 +30,12 @@ pub(super) async fn set_aside(site: &Site, obstacle: &str) -> Result {
     if is_locked(data) || is_agent_active(&site.config_dir).await {
         return refuse("stop its agent, and repeat this command");
     }
+    Ok(())
+}
+
+/// Moves the host's files away, after [`check`] has passed.
+pub(super) fn set_aside(site: &Site) -> Result {
+    let data = site.data_dir();
     let suffix = format!(".former-{}", now_ms());
     let credentials = site.dir.join(CREDENTIALS);
     if site.is_enrolled() {

@@ -45,7 +45,16 @@ const FLAGS: [(&str, &str); 5] = [
 /// The files that the agent's user has to read.
 const SHARED: [&str; 6] = [CREDENTIALS, CA, ANCHOR, HOST_TOKEN, SERVERS, SETTINGS];
 
+/// Which files of the configuration directory are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Files {
+    All,
+    /// Only the operator's own files, which `join -reset` leaves in place.
+    Operators,
+}
+
 pub(super) struct Site {
+    files: Files,
     /// The directory with [`SETTINGS`], and the one with which the agent is started.
     pub(super) dir: PathBuf,
     pub(super) config_dir: PathBuf,
@@ -88,6 +97,7 @@ impl Site {
     pub(super) fn new(dir: &Path, settings: Settings) -> Result<Self> {
         let dir = absolute(dir).map_err(file_error(dir))?;
         Ok(Self {
+            files: Files::All,
             config_dir: dir.clone(),
             dir,
             is_in_data_dir: false,
@@ -103,7 +113,16 @@ impl Site {
 
     /// Reads the directory that the flags name, and adds the settings from the other flags.
     pub(super) fn open(p: &Parsed) -> Result<Self> {
-        let mut site = Self::read(p)?;
+        Self::open_files(p, Files::All)
+    }
+
+    /// Like [`Self::open`], as if `join -reset` had moved the host's settings away.
+    pub(super) fn after_reset(p: &Parsed) -> Result<Self> {
+        Self::open_files(p, Files::Operators)
+    }
+
+    fn open_files(p: &Parsed, files: Files) -> Result<Self> {
+        let mut site = Self::read_files(p, files)?;
         let is_repair = p.spec.action != Action::Init && site.is_enrolled() && !site.is_in_data_dir;
         for (flag, key) in FLAGS.into_iter().filter(|(flag, _)| *flag != "data-dir") {
             let Some(value) = p.spec.flag(flag).and_then(|_| p.given(flag)) else { continue };
@@ -128,17 +147,27 @@ impl Site {
 
     /// Whether one of the operator's own files, which `join` never edits, has a setting.
     fn is_set_in_other_file(&self, key: &str) -> Result<bool> {
+        Ok(value_of(&self.operators_settings()?, key).is_some())
+    }
+
+    fn operators_settings(&self) -> Result<Settings> {
         let mut others = Settings::default();
-        for path in fs::read_dir(&self.dir).map_err(file_error(&self.dir))? {
-            if fs::is_file(&path) && !path.ends_with(SETTINGS) {
+        let mut paths = fs::read_dir(&self.dir).map_err(file_error(&self.dir))?;
+        paths.sort();
+        for path in paths {
+            if fs::is_file(&path) && !path.ends_with(SETTINGS) && !path.ends_with(SERVERS) {
                 others.add_path(&path, None)?;
             }
         }
-        Ok(value_of(&others, key).is_some())
+        Ok(others)
     }
 
     /// Reads the directory that the flags name.
     pub(super) fn read(p: &Parsed) -> Result<Self> {
+        Self::read_files(p, Files::All)
+    }
+
+    fn read_files(p: &Parsed, files: Files) -> Result<Self> {
         let image = layout::image_data_dir();
         let data = p.given("data-dir").map(PathBuf::from).or(image.clone());
         let data = data.unwrap_or(layout::DATA_DIR.into());
@@ -148,7 +177,11 @@ impl Site {
         let dir = p.given("config-dir").or(variable.as_deref()).map_or(usual, PathBuf::from);
         let mut site = Self::new(&dir, Settings::default())?;
         site.group = user::find(AGENT_USER).map(|user| user.group);
+        site.files = files;
         site.read_config_dir()?;
+        if files == Files::Operators && site.is_enrolled() {
+            site.settings = site.operators_settings()?;
+        }
         let used = site.settings.data_dir.clone().unwrap_or_else(|| data.clone());
         let own = layout::in_data_dir(&used);
         let is_named_elsewhere = site.dir != own && site.settings.node_name.is_some();
@@ -242,12 +275,19 @@ impl Site {
 
     /// Refuses a host that has the settings or the data of a cluster.
     pub(super) fn check_unused(&self, is_server: bool) -> Result {
+        self.check_settings(is_server)?;
+        self.check_data_dir()
+    }
+
+    /// Refuses a host that has the settings of a cluster.
+    pub(super) fn check_settings(&self, is_server: bool) -> Result {
         if let Some(why) = lacks(Feature::Server).filter(|_| is_server) {
             return Err(SetupError::Invalid(why.into()));
         }
         let s = &self.settings;
         let has_tls =
             [&s.tls, &s.tls_servers].map(|t| t.cert_file.is_some() || t.ca_file.is_some());
+        let has_file = self.files == Files::All && fs::exists(self.dir.join(SETTINGS));
         let conflicts = [
             ("server", s.server && !is_server),
             ("bootstrap_expect", s.bootstrap_expect > 0 || s.bootstrap),
@@ -257,7 +297,7 @@ impl Site {
             ("auto_encrypt", s.issues_certificates || s.wants_certificate),
             ("ca_file or cert_file", has_tls.contains(&true)),
             ("connect.ca_config.private_key", s.ca.key.is_some()),
-            ("a file named cluster.hcl", fs::exists(self.dir.join(SETTINGS))),
+            ("a file named cluster.hcl", has_file),
         ];
         if let Some((key, _)) = conflicts.iter().find(|(_, is_set)| *is_set) {
             return Err(SetupError::Invalid(format!(
@@ -265,8 +305,13 @@ impl Site {
                  set the cluster up by hand"
             )));
         }
-        let mut state =
-            s.data_dir.iter().flat_map(|dir| ["node-id", "store.redb"].map(|f| dir.join(f)));
+        Ok(())
+    }
+
+    /// Refuses a data directory in which an agent has run.
+    pub(super) fn check_data_dir(&self) -> Result {
+        let dirs = self.settings.data_dir.iter();
+        let mut state = dirs.flat_map(|dir| ["node-id", "store.redb"].map(|f| dir.join(f)));
         state.try_for_each(|path| match fs::metadata(&path) {
             Ok(_) => Err(self.in_use("an agent has run on this host before")),
             Err(e) if e.kind() == NotFound => Ok(()),

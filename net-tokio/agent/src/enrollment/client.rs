@@ -283,6 +283,34 @@ impl Contact {
         host: &HostRequest,
         installation: Option<&Installation>,
     ) -> Result<Admission, Rejection> {
+        let (trusted, name) = self.trusting(cas).map_err(Rejection::Other)?;
+        let (host, installation) = (host.clone(), installation.cloned());
+        let candidate = Candidate { host, installation, cluster: None, agent: None, signs: true };
+        request_grant((&trusted, &name), &self.servers, candidate).await
+    }
+
+    /// Fails unless the leader would enroll a new host now. The invitation stays unused.
+    #[doc(hidden)]
+    pub async fn dry_run(&self, host: HostRequest) -> Result<(), EnrollError> {
+        let (trusted, name) = self.trusting(&self.info.cas)?;
+        let request = EnrollRequest::DryRun(Box::new(host));
+        let mut worst = None;
+        for server in &self.servers {
+            let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
+            let e = match call((&trusted, &name), server, &request).await.map(|(r, _)| r) {
+                Ok(EnrollResponse::Admissible) => return Ok(()),
+                Ok(EnrollResponse::Failed(400..500, why)) => return Err(EnrollError::Refused(why)),
+                Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
+                Ok(_) => unfinished("it has answered something else".into()),
+                Err(e) => e,
+            };
+            worst = worst.max(Some(e));
+        }
+        Err(worst.unwrap_or_else(no_server))
+    }
+
+    /// The TLS settings that accept only servers of `cas`, and the name of those servers.
+    fn trusting(&self, cas: &str) -> Result<(Arc<Certificates>, String), EnrollError> {
         let ClusterInfo { datacenter, domain, .. } = &self.info;
         let trusted = Certificates::new(TlsSettings {
             ca_text: Some(cas.to_owned()),
@@ -290,10 +318,7 @@ impl Contact {
             verify_server_hostname: true,
             ..TlsSettings::default()
         });
-        let trusted = trusted.map_err(|e| Rejection::Other(EnrollError::Refused(e.to_string())))?;
-        let name = format!("server.{datacenter}.{domain}");
-        let (host, installation) = (host.clone(), installation.cloned());
-        let candidate = Candidate { host, installation, cluster: None, agent: None, signs: true };
-        request_grant((&trusted, &name), &self.servers, candidate).await
+        let trusted = trusted.map_err(|e| EnrollError::Refused(e.to_string()))?;
+        Ok((trusted, format!("server.{datacenter}.{domain}")))
     }
 }

@@ -43,6 +43,8 @@ pub(crate) enum EnrollRequest {
     EarlierSuccessors(usize),
     /// Asks for the host's credential and grants. Version 0.6 closes the connection.
     Credential(Box<CredentialRequest>),
+    /// Asks whether a new host would be enrolled. Version 0.6 closes the connection.
+    DryRun(Box<HostRequest>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -86,6 +88,8 @@ pub(crate) enum EnrollResponse {
     /// The endorsements of the agent CAs, oldest first.
     Successors(Vec<Endorsement>),
     Issued(Box<Binary<Issued>>),
+    /// The host of a dry run would be enrolled.
+    Admissible,
     /// An HTTP status, and the reason.
     Failed(u16, String),
 }

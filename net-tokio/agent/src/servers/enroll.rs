@@ -221,6 +221,23 @@ impl Store {
         }
     }
 
+    /// Lets the leader check an enrollment without carrying it out. The leader looks at the obstacle
+    /// in a request last, so it answers with this one only if it would have admitted the host.
+    async fn dry_run(&self, host: &HostRequest) -> Result<(), Refusal> {
+        const OBSTACLE: &str = "this is a dry run";
+        if !self.revokes() {
+            // Such a leader would ignore the obstacle.
+            return Err(Refusal::Failed("a server has version 0.5.0".into()));
+        }
+        let mut request = evidence::collect(&self.view.load(), host, None, None, None).request;
+        request.obstacle.get_or_insert_with(|| OBSTACLE.into());
+        let answer = self.run(&Caller::Anybody, request).await;
+        match answer.map_err(|e| Refusal::Failed(e.to_string()))? {
+            Err(Refusal::Unfit(why)) if why == OBSTACLE => Ok(()),
+            answer => answer.map(drop),
+        }
+    }
+
     /// Brings the record of this server up to date. Returns whether the leader has done that.
     pub(crate) async fn confirm_server(&self, caller: &Caller, initial: Option<String>) -> bool {
         let Some(ca) = self.enrollment_ca().map(|ca| proof_of(&ca.to_pem())) else { return false };
@@ -312,6 +329,10 @@ impl Store {
             EnrollRequest::Enroll(candidate) => self.admit(*candidate, from).await,
             EnrollRequest::Credential(request) => match self.issue(*request, from.ip()).await {
                 Ok(issued) => EnrollResponse::Issued(Box::new(Binary(issued))),
+                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
+            },
+            EnrollRequest::DryRun(host) => match self.dry_run(&host).await {
+                Ok(()) => EnrollResponse::Admissible,
                 Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
             },
             EnrollRequest::Successors => EnrollResponse::Successors(self.endorsements(0).await),
