@@ -34,7 +34,7 @@ mod translate;
 pub use acl_replica::AclReplica;
 pub(crate) use acl_replica::INDEX_BITS;
 #[doc(hidden)]
-pub use acl_state::preview::{AclEdit, EditedKind};
+pub use acl_state::preview::{AclEdit, EditedKind, RecordEdit};
 pub use acl_state::{AclState, Denied, PERMISSION_DENIED, Who};
 pub use caller::{Caller, NOBODY};
 pub use records::{Switch, is_uuid, scrape_key};

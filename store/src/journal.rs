@@ -169,6 +169,13 @@ pub struct Author {
     pub host: String,
 }
 
+impl Author {
+    /// The author of an enrollment, for which an invitation takes the place of a token.
+    pub(crate) fn invitation(id: &str, host: String) -> Self {
+        Self { name: id.into(), description: "invitation".into(), host, ..Self::default() }
+    }
+}
+
 /// An object before or after a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -311,6 +318,8 @@ pub struct UndoReport {
     pub conflicts: usize,
     /// The first objects, beginning with the conflicts.
     pub steps: Vec<UndoStep>,
+    /// After a dry run: one sentence for each outage that the undo would cause.
+    pub warnings: Vec<String>,
 }
 
 /// The entries whose values a purge removes.

@@ -99,6 +99,10 @@ fn an_entry_names_its_token_and_host_after_a_restart() {
         .map(|kind| s1.ok(&format!("history -values -kind={kind}")))
         .concat();
     assert!(all.contains("enrolled host c1 was created"), "{all}");
+    let invitations = s1.ok("invite -list");
+    let id = invitations.lines().nth(1).unwrap().split(' ').next().unwrap();
+    let enrolled = s1.ok(&format!("history -kind=host -author={id}"));
+    assert!(enrolled.contains(&format!("host c1 was created with invitation {id}")), "{enrolled}");
     assert!(!all.contains(secret) && !all.contains("PRIVATE KEY"), "{all}");
 }
 
@@ -358,4 +362,35 @@ fn the_data_of_another_cluster_gets_no_old_values_unasked() {
         ok(agent, &format!("snapshot restore {}", file.display()));
         assert!(ok(agent, "operator journal").contains(&format!("KeepValues = {keeps}")));
     }
+}
+
+#[test]
+fn an_undo_warns_of_the_outage_that_it_would_cause() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let warnings = |id: &Value| run(&agent, &format!("history -undo={id} -dry-run")).stderr;
+    ok(&agent, "intention create shop db");
+    let allowed = last_id(&agent);
+    assert_eq!(warnings(&allowed), "");
+    let counts = r#"[{"source":"shop","destination":"db","is_incoming":true,"connections":1}]"#;
+    assert_eq!(ask(&agent, MANAGEMENT, "POST", "/v1/quorate/proxy/counts", counts).0, 200);
+    eventually("it is in use", SOON, || warnings(&allowed).contains("days: shop => db"));
+    ok(&agent, "intention delete shop db");
+    assert_eq!(warnings(&last_id(&agent)), "");
+
+    ok(&agent, "acl role create -name=ops -service-identity=web");
+    let created = last_id(&agent);
+    ok(&agent, "acl policy create -name=admin -rules=acl=\"read\"");
+    ok(&agent, "acl policy update -name=admin -rules=acl=\"write\"");
+    let widened = last_id(&agent);
+    let role = send(&agent, MANAGEMENT, "GET", "/v1/acl/role/name/ops", "");
+    ok(&agent, &format!("acl role update -id={} -policy-name=admin", role["ID"].as_str().unwrap()));
+    let linked = last_id(&agent);
+    let made = send(&agent, MANAGEMENT, "PUT", "/v1/acl/token", r#"{"Roles":[{"Name":"ops"}]}"#);
+    for id in [widened, linked] {
+        let path = format!("{JOURNAL}/undo/{id}?dry-run");
+        let report = send(&agent, made["SecretID"].as_str().unwrap(), "PUT", &path, "");
+        assert!(report["Warnings"].to_string().contains("loses acl:write"), "{report}");
+    }
+    assert!(warnings(&created).contains("lose the permissions of this role"));
 }

@@ -13,10 +13,15 @@ use crate::{output, text::printable};
 /// Fails if the user does not agree.
 pub(crate) fn outage(p: &Parsed, warnings: &[String]) -> Result<(), &'static str> {
     debug_assert_eq!(p.spec.action.guard(), Guard::Asks, "{} lacks -yes", p.spec.name);
+    warn(warnings);
+    if warnings.is_empty() { Ok(()) } else { at_terminal(p) }
+}
+
+/// Prints warnings about an outage.
+pub(crate) fn warn(warnings: &[String]) {
     for warning in warnings {
         output::note(&format!("Warning: {}\n", printable(warning, &[])));
     }
-    if warnings.is_empty() { Ok(()) } else { at_terminal(p) }
 }
 
 /// At a terminal, asks whether to go on with what the command has shown. A script goes on.

@@ -18,7 +18,7 @@ use quorate_catalog::{
     view::{Status, View},
 };
 use serde::{Deserialize, Serialize};
-use store::access::{Access, AclEdit, Kind, Who, Whole};
+use store::access::{Access, AclEdit, Kind, RecordEdit, Who, Whole};
 
 use crate::handle::AgentHandle;
 pub use connections::IntentionEdit;
@@ -97,6 +97,28 @@ pub async fn predict(handle: &AgentHandle, who: &Who, change: &Change) -> Vec<St
         }
         Change::RemoveGossipKey => Vec::from_iter(locked_out(handle, who)),
     }
+}
+
+/// Like [`predict`], for the records that one transaction writes.
+pub async fn predict_edits(handle: &AgentHandle, who: &Who, all: Vec<RecordEdit>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut edits = Vec::new();
+    for edit in all {
+        match edit {
+            RecordEdit::Acl(edit) => warnings.extend(access::of_edit(handle, who, &edit)),
+            RecordEdit::Intention { source, destination, allows } => edits.push(IntentionEdit {
+                source_name: source,
+                destination_name: destination,
+                action: allows.map(|allows| if allows { "allow" } else { "deny" }.into()),
+            }),
+        }
+    }
+    if !edits.is_empty() {
+        // Deletions go first, because one intention may take the place of another.
+        edits.sort_by_key(|edit| edit.action.is_some());
+        warnings.extend(predict(handle, who, &Change::Intentions { replaces: None, edits }).await);
+    }
+    warnings
 }
 
 fn quorum(handle: &AgentHandle, view: &View, who: &Who) -> Option<String> {

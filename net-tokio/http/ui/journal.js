@@ -19,7 +19,8 @@ import { clock, count } from './words.js';
  * @typedef {{ID: number, Cursor: string, Time: string, Kind: string, Action: string, Name: string,
  *   Author: Author, Text: string, Before: Version, After: Version, Undoable: boolean}} Entry
  * @typedef {{Kind: string, Name: string, Status: string, Current: Version, Restored: Version}} Step
- * @typedef {{Undone: number, Total: number, Conflicts: number, Steps: Step[]}} Plan
+ * @typedef {{Undone: number, Total: number, Conflicts: number, Steps: Step[],
+ *   Warnings: string[]}} Plan
  * @typedef {{Entries: Entry[], More: boolean, Older?: string, plan?: Plan}} Data
  * @typedef {Record<string, string>} Filters
  */
@@ -165,13 +166,14 @@ const stepRow = step => h('li', {},
   isPlanned(step) && versions(step.Current, step.Restored));
 
 /** @type {(plan: Plan, page: Page<Data>) => unknown[]} */
-const preview = ({ Total, Conflicts, Steps }, { isSaving }) => {
+const preview = ({ Total, Conflicts, Steps, Warnings }, { isSaving }) => {
   const verb = Conflicts > 0 ? 'Undo and overwrite' : 'Undo';
   const unlisted = Total - Steps.length;
   return [
     h('p', {}, `This concerns ${count(Total, 'object')}. Nothing has been undone yet.`),
     Conflicts > 0 && h('p', { class: 'conflict critical' },
       `Undoing would overwrite later changes to ${count(Conflicts, 'object')}.`),
+    ...Warnings.map(text => h('p', { class: 'warning' }, visibly(text))),
     h('ul', { class: 'list' }, Steps.map(stepRow)),
     unlisted > 0 && h('p', { class: 'warning' }, `Not shown: ${count(unlisted, 'more object')}.`),
     (Steps.some(isPlanned) || unlisted > 0) &&

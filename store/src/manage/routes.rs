@@ -30,7 +30,7 @@ use super::{
     suggest, template, token,
 };
 use crate::{
-    access::{
+    access::{RecordEdit, 
         Access::{Read, Write},
         Need, records,
     },
@@ -162,7 +162,8 @@ routes! {
     GET "/v1/quorate/journal" Token, Shows, Stays, Cluster, Here =>
         |cx, _| journal::read::plan(cx, selection).map(Step::Plan), "";
     /// Reads a page of the steps that undo a write, with the cursor of the next page.
-    PreviewUndo { selection: Selection as json } -> (Vec<UndoStep>, Option<Cursor>), Agents =
+    PreviewUndo { selection: Selection as json }
+        -> (Vec<UndoStep>, Vec<RecordEdit>, Option<Cursor>), Agents =
     GET "/v1/quorate/journal/undo" Token, Shows, Copied, Cluster, Here =>
         |cx, _| journal::undo::preview(cx, &selection), "";
     /// Undoes a write of records, by its ID and whether later changes are overwritten.
@@ -592,6 +593,11 @@ impl SignLeaf {
 }
 
 impl EnrollHost {
+    /// If `request` is an enrollment, the ID of the invitation that its `ops` redeem.
+    pub(crate) fn invitation<'a>(request: &Manage, ops: &'a [crate::state::Op]) -> Option<&'a str> {
+        if Self::ROUTE.is_for(request) { invitation::redeemed_by(ops) } else { None }
+    }
+
     /// If `request` is an enrollment that has replaced an earlier host, the name of that host. The
     /// leader signals a replacement by answering `false`. Version 0.5.0 always answers `true`.
     pub fn replaced(request: &Manage, answer: &Managed) -> Option<String> {

@@ -6,7 +6,8 @@ use super::{
 };
 use crate::{
     access::{Caller, Sender, Who},
-    manage::{self, Manage, Plan, PlanContext},
+    journal::Author,
+    manage::{self, Manage, Plan, PlanContext, ops::EnrollHost},
     replica::{Ack, Position, Refusal, Replica, Reply, Ticket},
     state::{Command, Outcome, State},
 };
@@ -261,7 +262,10 @@ impl<C> Server<C> {
                 if let Some(Attempt { name, .. }) = request.attempt {
                     ops.push(name.to_op(&serde_json::to_string(&then).unwrap_or_default()));
                 }
-                let author = self.author(&who, &client.sender);
+                let mut author = self.author(&who, &client.sender);
+                if let Some(id) = EnrollHost::invitation(&request, &ops) {
+                    author = Author::invitation(id, author.host);
+                }
                 let pending = Pending::Manage(client, caller, request, then);
                 return self.await_change(pending, &Command::Own(ops), &author);
             }

@@ -83,6 +83,7 @@ pub(in crate::client) async fn command(p: &Parsed, client: &Client, id: &str) ->
     let undo = Undo { p, client, id, keys: &keys };
     let preview = undo.preview().await?;
     let code = output::print(&describe(&preview));
+    confirm::warn(&preview.warnings);
     if p.is_on("dry-run") {
         return Ok(code);
     }

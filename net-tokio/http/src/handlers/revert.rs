@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use hyper::StatusCode;
-use quorate_agent::handle::AgentHandle;
+use quorate_agent::{handle::AgentHandle, impact::predict_edits};
 use store::{
-    access::{Access, Caller, Kind},
+    access::{Access, Caller, Kind, RecordEdit},
     journal::{KV, Selection, Status, UndoReport, UndoStep},
     manage::ops::{PreviewUndo, Refusal, UndoRecords},
     state::{Command, Key, Op, Outcome, Refused, Verb},
@@ -48,6 +48,7 @@ struct Plan {
     reported_bytes: usize,
     batches: Vec<Batch>,
     has_records: bool,
+    edits: Vec<RecordEdit>,
 }
 
 impl Plan {
@@ -104,7 +105,8 @@ async fn plan(
     let mut plan = Plan::default();
     loop {
         let preview = PreviewUndo { selection: selection.clone() };
-        let (steps, next) = ask(server, call.caller, preview).await?;
+        let (steps, edits, next) = ask(server, call.caller, preview).await?;
+        plan.edits.extend(edits);
         for mut step in steps {
             if step.kind != KV {
                 plan.has_records = true;
@@ -185,7 +187,9 @@ async fn write_keys(
 async fn carry_out(server: &ServerState, call: &Call<'_>, id: u64) -> Result<UndoReport, Failure> {
     let force = is_on(call, "force")?;
     if is_on(call, "dry-run")? {
-        return Ok(plan(server, call, id, true).await?.report);
+        let Plan { report, edits, .. } = plan(server, call, id, true).await?;
+        let warnings = predict_edits(server, &call.who().clone().unobserved(), edits).await;
+        return Ok(UndoReport { warnings, ..report });
     }
     let turn = Arc::clone(&server.undoing).lock_owned().await;
     let Plan { mut report, batches, has_records, .. } = plan(server, call, id, false).await?;

@@ -37,6 +37,22 @@ pub struct AclEdit {
     pub record: Option<Value>,
 }
 
+/// A planned write of a record that can take somebody's access away.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum RecordEdit {
+    /// A policy or role is updated or deleted.
+    Acl(AclEdit),
+    /// An intention is written or deleted.
+    Intention {
+        /// The service that connects.
+        source: String,
+        /// The service that it connects to.
+        destination: String,
+        /// `None` for a deletion.
+        allows: Option<bool>,
+    },
+}
+
 /// The fields of an update that grant permissions.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]

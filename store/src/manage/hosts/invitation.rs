@@ -195,3 +195,9 @@ pub(in crate::manage) fn redeem(
     };
     Ok((invitation.terms, op))
 }
+
+/// The ID of the invitation that the operations of an enrollment redeem.
+pub(in crate::manage) fn redeemed_by(ops: &[Op]) -> Option<&str> {
+    let prefix = key(KIND, "");
+    ops.iter().find_map(|op| op.key.strip_prefix(&*prefix))
+}

@@ -139,7 +139,8 @@ fn sentence(change: &Change, author: &Author) -> String {
     let Author { accessor, name, description, host, .. } = author;
     let label = if name.is_empty() { description } else { name };
     let by = match accessor.as_str() {
-        "" => String::new(),
+        "" if name.is_empty() => String::new(),
+        "" => format!(" with {description} {name}"),
         ANONYMOUS => " without a token".to_owned(),
         _ if label.is_empty() => format!(" by token {accessor}"),
         _ => format!(" by {label} (token {accessor})"),

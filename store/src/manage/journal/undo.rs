@@ -5,6 +5,7 @@
 //! batches.
 
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::{
     read::{cost, scan},
@@ -12,10 +13,11 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Whole,
+        Access, AclEdit, EditedKind, RecordEdit, Whole,
         records::{Policy, Role},
     },
     encoding::from_json,
+    intentions::Intention,
     journal::{Cursor, Place, Selection, Status, UndoStep},
     manage::{
         config, intention,
@@ -100,11 +102,42 @@ fn step(cx: &PlanContext<'_>, id: u64, change: &Change, has_values: bool) -> Und
     }
 }
 
-/// A page of the steps that undo the selected write, and the cursor of the next page.
+/// What the undo of a change would write, in the form from which agents predict outages.
+fn edits_of(cx: &PlanContext<'_>, change: &Change) -> Result<Vec<RecordEdit>, Managed> {
+    let id = &*change.id;
+    let acl = |kind, record| vec![RecordEdit::Acl(AclEdit { kind, id: id.into(), record })];
+    Ok(match change.kind {
+        Kind::Intention => {
+            let edit = |rule: &Intention, allows| RecordEdit::Intention {
+                source: rule.source.to_string(),
+                destination: rule.destination.to_string(),
+                allows,
+            };
+            let current = cx.record::<Intention>("intention", id).map(|rule| edit(&rule, None));
+            let restored = old::<Intention>(change)?.map(|rule| edit(&rule, Some(rule.allows)));
+            current.into_iter().chain(restored).collect()
+        }
+        Kind::Policy => {
+            let body = |old: Policy| json!({ "Rules": old.rules, "Datacenters": old.datacenters });
+            acl(EditedKind::Policy, old(change)?.map(body))
+        }
+        Kind::Role => {
+            let body = |Role { grants, .. }| {
+                let policies = Vec::from_iter(grants.policies.iter().map(|id| json!({ "ID": id })));
+                let templates = Vec::from_iter(grants.as_templates());
+                json!({ "Policies": policies, "TemplatedPolicies": templates })
+            };
+            acl(EditedKind::Role, old(change)?.map(body))
+        }
+        _ => Vec::new(),
+    })
+}
+
+/// A page of the steps that undo the selected write, their edits, and the cursor of the next page.
 pub(in crate::manage) fn preview(
     cx: &PlanContext<'_>,
     selection: &Selection,
-) -> Handled<(Vec<UndoStep>, Option<Cursor>)> {
+) -> Handled<(Vec<UndoStep>, Vec<RecordEdit>, Option<Cursor>)> {
     let id = selection.id.unwrap_or(0);
     let after = selection.after.unwrap_or_default();
     // Without this check, an undo would end early if its write is dropped between two pages.
@@ -114,15 +147,20 @@ pub(in crate::manage) fn preview(
     }
     let selection = Selection { id: Some(id), after: Some(after), ..selection.clone() };
     let mut steps = Vec::new();
+    let mut edits = Vec::new();
     let page = scan(cx.state, cx.who, &selection, |write, number, _| {
         let change = &write.changes[number];
         let step = check_undoable(id, change).map(|()| step(cx, id, change, true));
         let cost = step.as_ref().map_or(0, |s| cost(&s.name, [&s.current, &s.restored]));
+        if step.as_ref().is_ok_and(|s| matches!(s.status, Status::Ready | Status::Conflict)) {
+            // The undo itself reports an old record that cannot be read.
+            edits.extend(edits_of(cx, change).unwrap_or_default());
+        }
         steps.push(step);
         cost
     });
     let steps = steps.into_iter().collect::<Result<Vec<_>, _>>()?;
-    Ok(Step::Done(Vec::new(), (steps, page.more.then_some(page.cursor))))
+    Ok(Step::Done(Vec::new(), (steps, edits, page.more.then_some(page.cursor))))
 }
 
 /// Undoes the changes of records in the write `id`. Answers with their number.
