@@ -139,7 +139,8 @@ impl Replica {
 
     /// The stamp of a change that `author` makes now. `None` while there is no journal.
     pub(super) fn stamp(&self, author: &Author) -> Option<Stamp> {
-        self.keeps_journal().then(|| Stamp::new(self.clock.wall, author))
+        let epoch = self.state.journal().epoch();
+        self.keeps_journal().then(|| Stamp::new(self.clock.wall, author).in_epoch(epoch))
     }
 
     /// Whether writes get stamps. The journal begins once all servers are new enough for it.

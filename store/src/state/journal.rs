@@ -166,7 +166,8 @@ impl Journal {
             self.follow_purge(own);
         }
         let Some(stamp) = stamp else {
-            if !touched.keys.is_empty() || !touched.own.is_empty() || !touched.objects.is_empty() {
+            let has_records = !records::changes(own, &touched.own).is_empty();
+            if has_records || !touched.keys.is_empty() || !touched.objects.is_empty() {
                 self.interrupt(index);
             }
             return;
@@ -196,6 +197,9 @@ impl Journal {
     }
 
     fn advance(&mut self, index: u64, stamp: Stamp) {
+        // A server that ran version 0.6 when the others began their journals begins its own later.
+        // With an epoch of its own, each election that it wins or loses would void all cursors.
+        self.epoch = stamp.epoch().unwrap_or(self.epoch);
         let time = stamp.time_ms();
         let elapsed = time.saturating_sub(self.aged_until);
         // Stamps come from several clocks. Following each small step back would count their

@@ -215,3 +215,30 @@ fn two_clocks_that_take_turns_expire_nothing() {
     }
     assert_eq!(all(&state).len(), 1);
 }
+
+#[test]
+fn a_server_that_begins_its_journal_late_accepts_the_cursors_of_the_others() {
+    let mut leader = State::new(Servers::default());
+    let mut late = leader.clone();
+    write(&mut leader, "a", put("a", "1"));
+    let missed = Cursor { epoch: leader.journal().epoch(), ..Cursor::at(1) };
+    // Version 0.6 does not see the stamp.
+    late.apply(leader.index(), put("a", "1"));
+    let stamp = Stamp::new(NOW + 1, &Author::default()).in_epoch(leader.journal().epoch());
+    for state in [&mut leader, &mut late] {
+        state.apply(state.index() + 1, put("a", "2").stamped(&stamp).unwrap());
+    }
+    assert!(!has_gap(&late, all(&leader)[1].cursor, ""));
+    assert!(!has_gap(&leader, all(&late)[0].cursor, ""));
+    assert!(has_gap(&late, missed, "") && !has_gap(&leader, missed, ""));
+}
+
+#[test]
+fn the_bookkeeping_of_an_older_leader_is_no_gap() {
+    let mut state = small_journal();
+    let selection = Selection { after: Some(all(&state)[0].cursor), ..Selection::default() };
+    for (key, is_gap) in [("acl/pair/a", false), ("acl/policy/a", true)] {
+        state.apply(state.index() + 1, own(key, "{}"));
+        assert_eq!(journal_page(&state, &Who::unrestricted(), &selection).gap, is_gap, "{key}");
+    }
+}

@@ -19,8 +19,8 @@ const SEPARATOR: char = '\x1f';
 /// Each field of an author is cut to this length, because every write carries the fields.
 const MAX_AUTHOR_FIELD_BYTES: usize = 128;
 
-/// The time in milliseconds since 1970, followed by the fields of an [`Author`]. It stays encoded,
-/// because most stamps are never read.
+/// The time in milliseconds since 1970, followed by the fields of an [`Author`] and the epoch of
+/// the leader's journal. It stays encoded, because most stamps are never read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp(Arc<str>);
 
@@ -39,6 +39,16 @@ impl Stamp {
             }
         }
         Self(text.into())
+    }
+
+    /// Adds the epoch of the leader's journal to a new stamp.
+    pub(crate) fn in_epoch(self, epoch: u64) -> Self {
+        Self(format!("{}{SEPARATOR}{epoch:x}", self.0).into())
+    }
+
+    /// `None` if the leader's journal had not begun.
+    pub(super) fn epoch(&self) -> Option<u64> {
+        u64::from_str_radix(self.field(6), 16).ok().filter(|epoch| *epoch != 0)
     }
 
     fn field(&self, number: usize) -> &str {
