@@ -3,3 +3,4 @@
 pub(crate) mod doctor;
 mod history;
 mod monitoring;
+mod scrape_proofs;

@@ -11,18 +11,18 @@ use crate::{
     support::{Agent, eventually, lab},
 };
 
-const SOON: Duration = Duration::from_secs(60);
+pub(super) const SOON: Duration = Duration::from_secs(60);
 const AGENTS: &str = "/v1/prometheus/agents";
-const METRICS: &str = "-templated-policy=builtin/metrics";
+pub(super) const METRICS: &str = "-templated-policy=builtin/metrics";
 
 /// The secret and the accessor of a new token.
-fn create(server: &Host<'_>, flags: &str) -> [String; 2] {
+pub(super) fn create(server: &Host<'_>, flags: &str) -> [String; 2] {
     let made = server.ok(&format!("acl token create -format=json {flags}"));
     let made: Value = serde_json::from_str(&made).unwrap();
     ["SecretID", "AccessorID"].map(|field| made[field].as_str().unwrap().to_owned())
 }
 
-fn scrape(at: &Agent, token: &str, node: &str) -> (u16, String) {
+pub(super) fn scrape(at: &Agent, token: &str, node: &str) -> (u16, String) {
     ask(at, token, "GET", &format!("/v1/prometheus/metrics?node={node}"), "")
 }
 

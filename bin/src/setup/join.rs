@@ -3,7 +3,11 @@
 use std::{io, net::SocketAddr, path::Path, time::Duration};
 
 use net_tokio::{
-    base::{input::read_limited, persist::{peek_state, random_id}, text::decode},
+    base::{
+        input::read_limited,
+        persist::{peek_state, random_id},
+        text::decode,
+    },
     certificates::tls::{ISSUED, pem},
     enrollment::{
         Admission, Contact, EnrollError, FormerName, Grant, Installation, Invitation, Rejection,
@@ -99,12 +103,12 @@ async fn check_new_host(p: &Parsed, invitation: &Invitation, former: &Site) -> R
 }
 
 fn choose_address(site: &mut Site, contact: &Contact) -> Result {
-        let is_unset = site.settings.bind_addr.is_none() && site.settings.advertise_addr.is_none();
-        // The agent cannot choose among several or public addresses, so advertise the one from
-        // which this host has reached the server.
-        if is_unset && site.plan().is_err() {
-            site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
-        }
+    let is_unset = site.settings.bind_addr.is_none() && site.settings.advertise_addr.is_none();
+    // The agent cannot choose among several or public addresses, so advertise the one from
+    // which this host has reached the server.
+    if is_unset && site.plan().is_err() {
+        site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
+    }
     Ok(())
 }
 

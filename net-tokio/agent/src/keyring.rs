@@ -24,7 +24,9 @@ use crate::{
     servers::StoreError,
 };
 pub use delivery::update_own_wan;
-pub(crate) use delivery::{answer_prompt, copy_to_wan, follow_enforcement, follow_lan_keys, replace_keys};
+pub(crate) use delivery::{
+    answer_prompt, copy_to_wan, follow_enforcement, follow_lan_keys, replace_keys,
+};
 pub(crate) use twins::new_key;
 
 /// The pools that an operation covers.

@@ -118,7 +118,7 @@ pub(crate) struct Token {
     /// SHA-256 of the secret, in hexadecimal digits. Only agents have it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) hash: String,
-    /// The public half of the [`scrape_key`] of a token with `builtin/metrics`. Only agents have it.
+    /// The public [`scrape_key`] of a token with `builtin/metrics`. Only agents have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) scrape_key: Option<PublicKey>,
     /// A label for people. Several tokens can have the same name.
@@ -247,7 +247,8 @@ impl Token {
 }
 
 /// A record as agents get it, without secrets and private keys. Empty if agents do not need the
-/// record. `role` finds a role by its ID, and `accessor` returns the accessor ID for a token's secret.
+/// record. `role` finds a role by its ID, and `accessor` returns the accessor ID for a token's
+/// secret.
 pub(crate) fn for_agents(
     key: &str,
     entry: &Entry,

@@ -30,9 +30,9 @@ use super::{
     suggest, template, token,
 };
 use crate::{
-    access::{RecordEdit, 
+    access::{
         Access::{Read, Write},
-        Need, records,
+        Need, RecordEdit, records,
     },
     authority::{Account, AcmeLeaf},
     journal::{Cursor, Page, Selection, UndoStep},

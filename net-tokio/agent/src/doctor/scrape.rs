@@ -13,7 +13,10 @@ use std::{
 
 use quorate_base::task::BoxFuture;
 use quorate_catalog::view::Status;
-use quorate_core::{Record, signed::{Purpose, Signature}};
+use quorate_core::{
+    Record,
+    signed::{Purpose, Signature},
+};
 use quorate_host::{clock::now_ms, random};
 use serde::{Deserialize, Serialize};
 use store::access::{Caller, Who, scrape_key};
@@ -139,7 +142,12 @@ impl Scraper {
     }
 
     /// Sends `request` without its token, and answers the challenge.
-    async fn prove_token(&self, session: &mut Session, to: &Record, request: &Request) -> Option<()> {
+    async fn prove_token(
+        &self,
+        session: &mut Session,
+        to: &Record,
+        request: &Request,
+    ) -> Option<()> {
         let handle = &self.dialer.handle;
         let authority = handle.store().authority()?;
         let who = handle.access().who(&Caller::Token(request.token.clone())).await.ok()?;

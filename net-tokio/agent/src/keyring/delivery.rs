@@ -17,7 +17,10 @@ use quorate_core::{
 };
 use quorate_host::sync::Lock as _;
 use store::{access::Caller, manage::ops::FetchGossipKeys};
-use tokio::{task::JoinSet, time::{sleep, timeout}};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use super::{KeyringError, key_id, parse_key, pools_in, twins::wan_keys};
 use crate::{

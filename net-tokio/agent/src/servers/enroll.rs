@@ -221,7 +221,7 @@ impl Store {
         }
     }
 
-    /// Lets the leader check an enrollment without carrying it out. The leader looks at the obstacle
+    /// Checks an enrollment without carrying it out. The leader looks at the obstacle
     /// in a request last, so it answers with this one only if it would have admitted the host.
     async fn dry_run(&self, host: &HostRequest) -> Result<(), Refusal> {
         const OBSTACLE: &str = "this is a dry run";

@@ -75,9 +75,14 @@ fn a_token_has_the_rights_of_its_policies_until_it_ends() {
 fn agents_get_no_secret_of_a_prepared_query() {
     let text = format!(r#"{{"ID": "q", "Name": "shop", "Token": "{SECRET}"}}"#);
     for (accessor, want) in [(Some("a"), "a"), (None, "unknown")] {
-        let sent = for_agents("acl/query/q", &entry(text.as_bytes()), |_| None, |secret| {
-            if secret == SECRET { accessor.map(str::to_owned) } else { None }
-        });
+        let sent = for_agents(
+            "acl/query/q",
+            &entry(text.as_bytes()),
+            |_| None,
+            |secret| {
+                if secret == SECRET { accessor.map(str::to_owned) } else { None }
+            },
+        );
         let mut acls = AclState::new("dc1");
         acls.set("acl/query/q", &sent);
         assert_eq!(acls.queries().find("shop").unwrap().token, want);
