@@ -28,6 +28,8 @@ use crate::{
 /// most of its log without waiting for a leader.
 const WRITES_PER_COMMIT_INDEX: u64 = 64;
 const WRITE_TIMEOUT_TICKS: u64 = 60;
+/// The same limit for a write of the leader's snapshot, whose duration grows with the data.
+const INSTALL_TIMEOUT_TICKS: u64 = 1200;
 
 /// A disk write in progress, with everything that has to wait until it is durable.
 #[derive(Debug, Default)]
@@ -99,7 +101,11 @@ impl Replica {
     /// Whether a write is overdue, because the disk is full or hangs. The server then ignores Raft
     /// messages, so that it steps down if it leads, and another server takes over.
     pub(super) fn is_stuck(&self) -> bool {
-        !self.in_flight.is_empty() && self.now >= self.written_at + WRITE_TIMEOUT_TICKS
+        let waited = self.now.saturating_sub(self.written_at);
+        if self.in_flight.is_empty() || waited < WRITE_TIMEOUT_TICKS {
+            return false;
+        }
+        !self.is_installing() || waited >= INSTALL_TIMEOUT_TICKS
     }
 
     /// Whether a snapshot from the leader is still being written. The `raft` crate must get no

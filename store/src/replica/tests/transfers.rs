@@ -74,8 +74,10 @@ fn a_leader_stays_while_its_only_follower_writes_a_snapshot() {
     cluster.lost_part = None;
     cluster.run_until(|c| c.server(3).is_installing());
     cluster.cut_off(&[2]);
-    cluster.run(50);
+    cluster.run(1000);
     assert!(cluster.server(1).is_serving());
+    cluster.run(300);
+    assert!(!cluster.server(1).is_serving(), "a disk that hangs keeps no leader in office");
 }
 
 #[test]
