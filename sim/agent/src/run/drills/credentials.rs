@@ -26,19 +26,19 @@ fn restart_blank(w: &mut World, host: usize) -> Checked {
 }
 
 /// Registers a service with a token of its own, which no server gets to see for now.
-fn register_unseen(w: &mut World, host: usize, name: &str) -> Checked<String> {
+fn register_unseen(w: &mut World, host: usize, name: &str, port: u16) -> Checked<String> {
     let rules = format!(r#"service "{name}" {{ policy = "write" }}"#);
     let [_, token] = create_token(w, 0, &rules)?;
     w.pass(3000)?;
     cut_from_servers(w, host);
     let path = format!("agent/service/register?token={token}");
-    w.put(host, &path, json!({"Name": name, "Port": 3}))?;
+    w.put(host, &path, json!({"Name": name, "Port": port}))?;
     Ok(token)
 }
 
 /// A host loses its power right after a registration, and is limited while it is off.
 fn crash_after_registration(w: &mut World, host: usize) -> Checked {
-    let token = register_unseen(w, host, "early")?;
+    let token = register_unseen(w, host, "early", 3)?;
     w.power_off(host);
     w.heal();
     limit(w, host, true)?;
@@ -53,7 +53,7 @@ fn crash_after_registration(w: &mut World, host: usize) -> Checked {
 
 /// An agent without saved keys and without a server refuses a service that has no grant.
 fn start_without_servers(w: &mut World, blank: usize, limited: usize) -> Checked {
-    register_unseen(w, limited, "late")?;
+    register_unseen(w, limited, "late", 4)?;
     restart_blank(w, blank)?;
     for _ in 0..40 {
         let found = w.resolve(blank, "late.service").unwrap_or_default();
@@ -62,7 +62,7 @@ fn start_without_servers(w: &mut World, blank: usize, limited: usize) -> Checked
     }
     ensure_eq!(w.logged(blank, "announces late without permission"), 1, "warnings");
     w.heal();
-    w.within(60_000, |w| w.resolves(blank, "late.service", &[3]))
+    w.within(60_000, |w| w.resolves(blank, "late.service", &[4]))
 }
 
 /// An agent whose files name another authority finds its cluster, whether that enforces or not.
