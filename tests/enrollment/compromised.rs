@@ -62,7 +62,8 @@ fn the_switch_shows_external_services_and_ends_answers_through_tags() {
     let path = format!("/v1/catalog/register?token={}", secret(&s1, "management"));
     for body in [
         r#"{"Node":"x","Address":"127.0.0.8","Service":{"Service":"db.web","Tags":["v1"]}}"#,
-        r#"{"Node":"y","Address":"127.0.0.9","Service":{"Service":"web","Tags":["db","v1.db","eu"]}}"#,
+        r#"{"Node":"y","Address":"127.0.0.9",
+            "Service":{"Service":"web","Tags":["db","v1.db","eu"]}}"#,
     ] {
         let reply = http::request_with(server.http(), "PUT", &path, body.as_bytes()).unwrap();
         assert_eq!(reply.status, 200, "{reply:?}");

@@ -1,7 +1,7 @@
 //! The horizon: one signed statement that stands for all old tombstones of shared records.
 //!
 //! A signature never expires, so any member could replay a removed record once its tombstone is
-//! gone. An enforcing catalog therefore keeps tombstones until the Raft leader has signed a horizon,
+//! gone. An enforcing catalog therefore keeps tombstones until the leader has signed a horizon,
 //! which says: "Every version below this number is *void*, except those of the following records."
 //! Void versions are dropped, and never stored again. That check needs no server.
 //!

@@ -46,7 +46,7 @@ fn long_simulation_of_whole_agents_beside_a_blocked_link() {
 #[test]
 #[ignore = "needs much CPU time"]
 fn long_simulation_of_whole_agents_in_each_drill() {
-    for seed in 0..43 {
+    for seed in 0..44 {
         let scenario = sim_agent::generate_drills(seed);
         assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
     }
@@ -88,4 +88,14 @@ fn long_simulation_of_forged_gossip_without_enforcement() {
     {
         assert!(changes.contains(&format!("{change}\":")), "{change} is not in: {changes}");
     }
+}
+
+#[cfg(feature = "turmoil")]
+#[test]
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_a_replayed_removal_without_a_horizon() {
+    let text = "servers 1 clients 2 seed 1 invite drills trusting\nat 3s drill n1 43\n";
+    let outcome = sim_agent::run(&sim_agent::Scenario::parse(text).unwrap(), false);
+    let message = outcome.failure.unwrap().message;
+    assert!(message.contains("far.service at n2: [10, 11] instead of [10]"), "{message}");
 }

@@ -1,6 +1,6 @@
 //! The leader limits the tombstones of shared records, in the Raft log and in gossip.
 //!
-//! Under enforcement, a tombstone may go only once a [`Horizon`] stands for it. A horizon also voids
+//! Under enforcement, a tombstone goes only once a [`Horizon`] stands for it. A horizon also voids
 //! the older writes that the leader has not heard of, such as those of a server that is cut off. So
 //! the leader waits until its cluster has settled, as long as there is room for the tombstones.
 
@@ -55,7 +55,7 @@ impl Logged {
     }
 }
 
-/// Adds the valid shared records in this agent's catalog to `live`, and its tombstones to `removed`.
+/// Adds the valid shared records of this agent to `live`, and its tombstones to `removed`.
 async fn add_copies(
     handle: &AgentHandle,
     live: &mut BTreeSet<NodeId>,
