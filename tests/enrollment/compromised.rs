@@ -72,7 +72,8 @@ fn the_switch_shows_external_services_and_ends_answers_through_tags() {
         let reply = server.dig(&format!("{name}.service.consul"), RecordType::A);
         matches!(&reply.answers()[..], [only] if only.ends_with(ip))
     };
-    assert!(answers("db.web", "127.0.0.9") && answers("v1.db.web", "127.0.0.9"));
+    eventually("the tag answers", SOON, || answers("db.web", "127.0.0.9"));
+    assert!(answers("v1.db.web", "127.0.0.9"));
     eventually("it is ready", SOON, || s1.run("hosts -enforce").stdout.contains("are ready"));
     let shown = s1.ok("hosts -enforce -yes");
     assert!(shown.contains("x     service  db.web") && shown.contains("127.0.0.8"), "{shown}");
