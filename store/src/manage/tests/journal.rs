@@ -222,13 +222,14 @@ fn a_server_that_begins_its_journal_late_accepts_the_cursors_of_the_others() {
     let mut late = leader.clone();
     write(&mut leader, "a", put("a", "1"));
     let missed = Cursor { epoch: leader.journal().epoch(), ..Cursor::at(1) };
+    let seen = Cursor { epoch: missed.epoch, ..Cursor::at(leader.index()) };
     // Version 0.6 does not see the stamp.
     late.apply(leader.index(), put("a", "1"));
     let stamp = Stamp::new(NOW + 1, &Author::default()).in_epoch(leader.journal().epoch());
     for state in [&mut leader, &mut late] {
         state.apply(state.index() + 1, put("a", "2").stamped(&stamp).unwrap());
     }
-    assert!(!has_gap(&late, all(&leader)[1].cursor, ""));
+    assert!(!has_gap(&late, seen, ""));
     assert!(!has_gap(&leader, all(&late)[0].cursor, ""));
     assert!(has_gap(&late, missed, "") && !has_gap(&leader, missed, ""));
 }

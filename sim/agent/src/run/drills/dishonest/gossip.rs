@@ -118,7 +118,8 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     ensure!(said.contains(&due), "doctor says {said}");
 
     // The changed agent cannot fetch a key, so it must not get this one although it is a member.
-    let installed = gossip_key(99);
+    // The key of an earlier drill counts as known to an evicted host, and would start a rotation.
+    let installed = gossip_key(99 + rotations(w) as u8);
     let refused = w.request(client, "POST /v1/operator/keyring", &json!({"Key": installed}));
     ensure!(refused.is_err_and(|why| why.contains(&known.name)), "gossip has carried a key");
     w.pass(2000)?;
