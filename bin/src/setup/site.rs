@@ -375,11 +375,10 @@ impl Site {
         Ok(())
     }
 
-    /// Writes a file. Other users can read only the public keys. The agent's user can read its
+    /// Writes a file. Other users can read only the CA's certificate. The agent's user can read its
     /// files at once, so that an interruption leaves an agent that starts.
     pub(super) fn write(&self, name: &str, text: &str) -> Result {
-        let (is_secret, group) =
-            (![CA, ANCHOR].contains(&name), self.group.filter(|_| SHARED.contains(&name)));
+        let (is_secret, group) = (name != CA, self.group.filter(|_| SHARED.contains(&name)));
         let (dir, name) = name.rsplit_once('/').unwrap_or(("", name));
         Ok(layout::write_shared(&self.dir.join(dir), name, text, is_secret, group)?)
     }
