@@ -2,7 +2,7 @@
 //!
 //! A node that has left does not contact its saved peers, because it may be meant for another
 //! cluster now. But a client leaves at each ordinary stop, and its join addresses are usually those
-//! of the servers. If it restarted while they are down, it would answer no lookup until they return.
+//! of the servers. If it restarted while they are down, its lookups would fail until they return.
 //!
 //! An attempt to join one of the saved peers shows that the node is meant for its former cluster.
 //! If that peer does not answer, the node therefore tries the other ones. It lists none of them
@@ -48,7 +48,7 @@ impl Life {
     }
 
     /// Ends the search, because this node has got a member list. Returns whether the node goes on
-    /// as after a crash. It does if it has found former members but no server, because those members
+    /// as after a crash. It does if it has found former members but no server, because they
     /// may have just restarted too, and know nobody else.
     pub(crate) fn end_comeback(&mut self, cx: &mut Context, members: &Members) -> bool {
         let former = core::mem::take(&mut self.former_peers);
