@@ -24,7 +24,7 @@ const LISTS: [(&str, &str); 5] = [
     ("ACL tokens", "/v1/acl/tokens"),
     ("prepared queries", "/v1/query"),
     ("config entries", "/v1/config/service-defaults"),
-    ("config entries", "/v1/config/service-resolver"),
+    ("config entries", "/v1/config/proxy-defaults"),
 ];
 
 /// Warns about the outages that `change` would cause. Fails if the user then declines.
