@@ -533,7 +533,7 @@ impl Node {
                     if self.life.end_comeback(cx, members)
                         && let Some(trust) = &mut self.trust
                     {
-                        trust.await_peers(cx);
+                        trust.expect_peers(cx);
                         self.sharing.keep_records_of(self.life.unmet_peers());
                     }
                     if !id.is_accepted() {

@@ -6,7 +6,7 @@ use crate::state::{Command, Op, Query, Verb};
 
 /// Maximum number of operations or sessions in a request. An undo sends about half as many.
 const MAX_ITEMS: usize = 2048;
-/// Maximum number of reads in a transaction. Checking each of them takes a pass over all operations.
+/// Maximum number of reads in a transaction. Checking each one takes a pass over all operations.
 const MAX_READS: usize = 256;
 
 /// Why a server does not look at a request.

@@ -391,7 +391,7 @@ impl State {
         };
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
         if let Some((name, note)) = write_id {
-            // The note says what a retry may see, so only the leader's counts. Clients can send any.
+            // The note says what a retry may see, so one from a client must not count.
             self.named.add(self.index, name, if is_own { note } else { String::new() }, &outcome);
         }
         outcome

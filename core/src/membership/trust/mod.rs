@@ -326,7 +326,7 @@ impl Trust {
     }
 
     /// Gives the saved peers their time to answer again, because the search for them begins late.
-    pub(crate) fn await_peers(&mut self, cx: &mut Context) {
+    pub(crate) fn expect_peers(&mut self, cx: &mut Context) {
         self.has_listed_peers = false;
         cx.timers.set(Timer::Restart, cx.now + RETURN_TIME);
     }
