@@ -11,11 +11,6 @@ use alloc::vec::Vec;
 const MIN_COPY: usize = 4;
 /// The encoder's hash table for finding matches has 2 to the power of this many slots.
 const TABLE_BITS: u32 = 9;
-/// The hash table has only every so many positions of the template. A match that is found late is
-/// extended backwards.
-const TEMPLATE_STEP: usize = 4;
-/// The decoder copies runs up to this length as one block of constant size, which needs no call.
-pub(super) const BLOCK: usize = 32;
 
 pub(super) fn write_number(mut n: usize, out: &mut Vec<u8>) {
     while n >= 0x80 {
@@ -63,8 +58,8 @@ pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
     // A hash table from four bytes to their position. Each match is verified, so truncating a
     // position to 16 bits does no harm.
     let mut table = [0_u16; 1 << TABLE_BITS];
-    for (n, bytes) in window[..start].as_chunks::<TEMPLATE_STEP>().0.iter().enumerate() {
-        table[slot(word(bytes, 0))] = (n * TEMPLATE_STEP) as u16;
+    for (at, bytes) in window[..start].windows(MIN_COPY).enumerate() {
+        table[slot(word(bytes, 0))] = at as u16;
     }
     // Similar records mostly differ in fields of equal length. `aligned` is the position at which
     // the template continues under that assumption, and is tried besides the hint from the table.
@@ -82,17 +77,12 @@ pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
         let hint = usize::from(table[slot(next)]);
         let near = copy(aligned);
         let far = if hint == aligned { 0 } else { copy(hint) };
-        let (mut len, mut from) = if near >= far { (near, aligned) } else { (far, hint) };
+        let (len, from) = if near >= far { (near, aligned) } else { (far, hint) };
         if len < MIN_COPY {
             table[slot(next)] = at as u16;
             at += 1;
             aligned += 1;
             continue;
-        }
-        while at > literals && (1..start).contains(&from) && window[from - 1] == window[at - 1] {
-            at -= 1;
-            from -= 1;
-            len += 1;
         }
         write_number(at - literals, out);
         out.extend_from_slice(&window[literals..at]);
@@ -112,26 +102,13 @@ pub(super) fn encode_literally(text: &[u8], out: &mut Vec<u8>) {
     write_number(0, out);
 }
 
-/// Appends the first `len` bytes of `source`.
-fn append(source: &[u8], len: usize, out: &mut Vec<u8>) {
-    let end = out.len() + len;
-    match source.first_chunk::<BLOCK>() {
-        Some(block) if len <= BLOCK => {
-            out.extend_from_slice(block);
-            out.truncate(end);
-        }
-        _ => out.extend_from_slice(&source[..len]),
-    }
-}
-
 /// Consumes one delta, as [`encode`] wrote it, from the front of `deltas`, and appends the decoded
 /// bytes to `out`.
 pub(super) fn decode(template: &[u8], deltas: &mut &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     loop {
         let literals = read_number(deltas);
-        append(deltas, literals, out);
-        *deltas = &deltas[literals..];
+        out.extend_from_slice(deltas.split_off(..literals).unwrap_or_default());
         let len = read_number(deltas);
         if len == 0 {
             return;
@@ -139,7 +116,7 @@ pub(super) fn decode(template: &[u8], deltas: &mut &[u8], out: &mut Vec<u8>) {
         let from = read_number(deltas);
         match from.checked_sub(template.len()) {
             Some(from) => out.extend_from_within(start + from..start + from + len),
-            None => append(&template[from..], len, out),
+            None => out.extend_from_slice(&template[from..from + len]),
         }
     }
 }

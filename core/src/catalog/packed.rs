@@ -157,7 +157,7 @@ impl PackedRecords {
 
     /// Decodes all records.
     pub fn unpack(&self) -> UnpackedRecords {
-        let mut text = Vec::with_capacity(self.0.text_bytes + delta::BLOCK);
+        let mut text = Vec::with_capacity(self.0.text_bytes);
         let mut rest = &self.0.bytes[..];
         let mut deltas = Vec::with_capacity(self.len());
         let unpack = |template: &Template| {

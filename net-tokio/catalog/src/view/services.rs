@@ -217,6 +217,23 @@ impl Services {
         offered.into_iter().for_each(|name| touched.change(Topic::Connect(name)));
     }
 
+    /// Like [`Services::touch`] for all nodes, without reading their records. Does nothing, and
+    /// returns `false`, if there are more than `limit` services.
+    pub fn touch_all(&self, limit: usize, touched: &mut Touched) -> bool {
+        if self.services.iter().nth(limit).is_some() {
+            return false;
+        }
+        if !self.services.is_empty() {
+            touched.change(Topic::Services);
+        }
+        for (name, _) in self.services.iter() {
+            touched.change(Topic::instances(name));
+            touched.change(Topic::service(name));
+        }
+        self.secure.iter().for_each(|(name, _)| touched.change(Topic::connect(name)));
+        true
+    }
+
     /// Applies changed service and check records, and notes in `touched` which blocking queries
     /// must wake. `index` is the `ModifyIndex` of the changes, and `name` returns the name of a
     /// node.

@@ -44,6 +44,11 @@ const RECORDS_PER_STEP: usize = 256;
 /// Maximum number of such steps for one view, so that endless changes cannot keep it from readers.
 const MAX_STEPS: usize = 256;
 
+/// If this many members change at once before the first sync, a long member list is arriving.
+const MANY_MEMBERS: usize = 128;
+/// Waking the queries for this many services costs about as much as finding those of one member.
+const SERVICES_PER_MEMBER: usize = 16;
+
 /// A large catalog decodes its services and nodes on demand. The decoded form is freed after one to
 /// two such periods without a read.
 const UNPACKED_IDLE_TIME: Duration = Duration::from_secs(300);
@@ -463,7 +468,16 @@ impl Publisher {
             // copy-on-write, so keeping that reference would make the updates below copy them.
             history.records(&std::mem::take(&mut before.services), &records);
         }
+        // A restarted agent meets the owners of its whole catalog. It wakes the queries for all
+        // services at once, and sets the services aside, so that no member's records are unpacked.
+        let has_touched_all = !self.view.is_synced
+            && members.len() >= MANY_MEMBERS
+            && self.view.services.touch_all(SERVICES_PER_MEMBER * members.len(), &mut touched);
+        let set_aside = has_touched_all.then(|| std::mem::take(&mut self.view.services));
         records.extend(self.merge_members(members, next, &mut news, &mut touched));
+        if let Some(services) = set_aside {
+            self.view.services = services;
+        }
         for id in &news.nodes {
             self.merge_external_node(*id, next, &mut touched);
         }

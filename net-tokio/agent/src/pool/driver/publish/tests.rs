@@ -107,6 +107,24 @@ fn each_change_touches_only_the_answers_that_differ() {
 }
 
 #[test]
+fn a_long_member_list_touches_the_services_of_the_saved_catalog() {
+    let [at_start, later] = [false, true].map(|is_synced| {
+        let mut p = publisher();
+        p.view.is_synced = is_synced;
+        let body = ServiceRecord { name: "Web".into(), ..ServiceRecord::default() }.encode().ok();
+        let key = RecordKey::service("web").unwrap();
+        let saved = vec![RecordChange { owner: record(2, 0).id, key, body }];
+        p.merge(Changed::new(), saved, News::default(), |_| None);
+        let member = |n| (record(n as u8, 0), Status::Alive, false, true);
+        let touched = merge::<MANY_MEMBERS>(&mut p, std::array::from_fn(member));
+        assert!(p.view.services.get("web").is_some());
+        assert!(touched.0.contains(&(Topic::service("web"), true)));
+        touched.shown()
+    });
+    assert_eq!(at_start, later);
+}
+
+#[test]
 fn a_node_without_an_agent_is_hidden_while_a_member_has_its_name() {
     let mut p = publisher();
     let external = Some(Arc::new(NodeRecord { address: "box".into(), ..NodeRecord::default() }));
