@@ -61,9 +61,11 @@ pub(super) fn lost_receipt(
     }
     // A host that is newer than the snapshot has joined again, and so has another token by now.
     // If this log knows the receipt's token, it has decided what becomes of that token's grants.
-    if lost.host != host_tag(&request.token)
-        && cx.acls.accessor_by_hash(&format!("{:016x}", lost.host)).is_some()
-    {
+    let is_known = |tag: u64| {
+        cx.acls.accessor_by_hash(&format!("{tag:016x}")).is_some()
+            || cx.acls.bound_tags().contains(&tag)
+    };
+    if lost.host != host_tag(&request.token) && is_known(lost.host) {
         return None;
     }
     // The lost log may have begun with another CA than this one.

@@ -301,6 +301,19 @@ fn a_receipt_counts_only_unchanged_and_for_its_own_machine() {
 }
 
 #[test]
+fn an_expired_host_cannot_use_its_old_receipt_with_a_new_secret() {
+    let mut c = limited_host();
+    granted(&mut c, 1, &["job-a"], &[7]);
+    let last = issue(&mut c, request("web", 1)).unwrap();
+    expire(&mut c, "web");
+    let mut returning = invite(&mut c, "web", 2, false);
+    returning.host.0.is_returning = true;
+    c.run(returning).unwrap();
+    let asked = CredentialRequest { member: id(1), ..request("web", 2) };
+    assert_eq!(recovered(&mut c, asked, &last), [""; 0]);
+}
+
+#[test]
 fn a_forgotten_host_stays_out_and_a_host_that_was_off_stays_in() {
     for is_expired in [false, true] {
         let mut c = Cluster::new();
