@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -15,7 +16,7 @@ use super::{
     targets::{self, EXTERNAL_NODE, FOREIGN_SERVICE},
 };
 use crate::{
-    cluster::{MANAGEMENT, WEB_PORT, gossip_key},
+    cluster::{MANAGEMENT, WEB_PORT},
     lock,
     run::{
         World,
@@ -119,7 +120,7 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
 
     // The changed agent cannot fetch a key, so it must not get this one although it is a member.
     // The key of an earlier drill counts as known to an evicted host, and would start a rotation.
-    let installed = gossip_key(99 + rotations(w) as u8);
+    let installed = STANDARD.encode(format!("{:032}", w.ms()));
     let refused = w.request(client, "POST /v1/operator/keyring", &json!({"Key": installed}));
     ensure!(refused.is_err_and(|why| why.contains(&known.name)), "gossip has carried a key");
     w.pass(2000)?;
