@@ -67,7 +67,7 @@ fn federate(lab: &Lab, near: &Host<'_>, far: &Host<'_>) -> Agent {
 fn another_datacenter_gets_only_a_twin_of_the_new_key_and_a_made_up_one_nothing() {
     let Some(lab) = lab!() else { return };
     let [s1, far] = [("s1", 11), ("far", 21)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _near = s1.set_up("init");
+    let mut near = s1.set_up("init");
     let mut other = federate(&lab, &s1, &far);
     s1.ok("kv put -datacenter=dc2 a b");
     let old = keys(&s1, LAN).remove(0);
@@ -92,6 +92,10 @@ fn another_datacenter_gets_only_a_twin_of_the_new_key_and_a_made_up_one_nothing(
     assert_eq!(s1.ok("kv get -datacenter=dc2 a"), "b");
 
     other.kill();
+    s1.fails("keyring -rotate", "dc2");
+    near.kill();
+    let _near = s1.start();
+    s1.ok("kv put a b");
     s1.fails("keyring -rotate", "dc2");
     assert_eq!(keys(&s1, LAN)[0], new[0], "no datacenter is left behind");
 }

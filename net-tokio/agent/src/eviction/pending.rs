@@ -61,6 +61,7 @@ async fn pending(handle: &AgentHandle) -> Option<Rotation> {
         return None;
     }
     let rotation = Rotation::of(records::read(handle, Rotation::KEY).await.ok()?.as_ref());
+    record_datacenters(handle, &rotation.datacenters).await.ok()?;
     if rotation.is_pending() {
         return Some(rotation);
     }
@@ -77,6 +78,18 @@ async fn pending(handle: &AgentHandle) -> Option<Rotation> {
         .ok()?;
     }
     None
+}
+
+/// Keeps the datacenters that have answered in the Raft log. Otherwise a leader that starts while
+/// one of them is down would take it for a made-up one, and lock it out with the next rotation.
+async fn record_datacenters(handle: &AgentHandle, recorded: &[String]) -> Result<(), StoreError> {
+    let Some(wan) = handle.datacenters() else { return Ok(()) };
+    wan.set_recorded(recorded.to_vec());
+    let answered = wan.answered();
+    if answered.iter().all(|name| recorded.contains(name)) {
+        return Ok(());
+    }
+    update(handle, |rotation| rotation.datacenters.clone_from(&answered)).await
 }
 
 /// Changes the record, and repeats that if a new request comes in between.

@@ -87,6 +87,8 @@ pub struct Datacenters {
     pub(super) links: Links,
     /// For each other datacenter, the server that last answered a ping, and when.
     ways: Mutex<BTreeMap<String, (NodeId, Instant)>>,
+    /// The datacenters that have answered a leader, perhaps before this server has started.
+    recorded: Mutex<Vec<String>>,
 }
 
 store::shows!(Datacenters {});
@@ -94,7 +96,8 @@ store::shows!(Datacenters {});
 impl Datacenters {
     /// Takes this server's node in the WAN pool, with that pool's view and keys.
     pub fn new(node: NodeHandle, view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
-        Self { node, links: Links::new(view, keys), ways: Mutex::default() }
+        let links = Links::new(view, keys);
+        Self { node, links, ways: Mutex::default(), recorded: Mutex::default() }
     }
 
     /// This server's node in the WAN pool.
@@ -228,10 +231,22 @@ impl Datacenters {
         (last.elapsed() < UNREACHABLE_TIMEOUT).then_some(server)
     }
 
-    /// Whether a datacenter has ever answered this server. With TLS, that takes a certificate,
-    /// while a gossip key is enough to make a datacenter up in the WAN pool.
+    /// Whether a datacenter has ever answered this server or a leader. With TLS, that takes a
+    /// certificate, while a gossip key is enough to make a datacenter up in the WAN pool.
     pub(crate) fn has_answered(&self, datacenter: &str) -> bool {
-        self.ways.locked().contains_key(&datacenter.to_ascii_lowercase())
+        let name = datacenter.to_ascii_lowercase();
+        let is_recorded = self.recorded.locked().contains(&name);
+        is_recorded || self.ways.locked().contains_key(&name)
+    }
+
+    /// Takes over the datacenters that have answered a leader.
+    pub(crate) fn set_recorded(&self, names: Vec<String>) {
+        *self.recorded.locked() = names;
+    }
+
+    /// The datacenters in the WAN pool that have ever answered.
+    pub(crate) fn answered(&self) -> Vec<String> {
+        self.all().into_keys().filter(|name| self.has_answered(name)).collect()
     }
 
     /// Whether a datacenter has answered no ping for so long that requests to it should fail

@@ -43,6 +43,10 @@ pub struct Rotation {
     pub evictions: Vec<Eviction>,
     /// What the leader waits for.
     pub obstacle: Option<String>,
+    /// The other datacenters that have answered a leader. A rotation waits for them for as long as
+    /// the WAN pool lists them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub datacenters: Vec<String>,
 }
 
 /// A host that is being evicted.
