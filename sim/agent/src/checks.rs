@@ -168,6 +168,9 @@ pub(crate) struct Checks {
     /// The host of that leader, and when it was elected. `None` once it is asked to hand over.
     pub(crate) leader: Option<(usize, Duration)>,
     pub(crate) migration: Migration,
+    /// When each proxy last began to listen before the cluster had recovered from a fault, by the
+    /// name of its process.
+    pub(crate) listened_at: BTreeMap<String, Duration>,
     /// The hosts whose nodes an operator has ever put into maintenance mode.
     pub(crate) maintenance: BTreeMap<usize, Maintenance>,
     /// Whether the step `empty` has started the service `batch`.
@@ -259,6 +262,9 @@ impl Checks {
             self.check("quiet-log", holds, || {
                 format!("nothing is wrong, but {source} logs {line}")
             });
+        }
+        if line.starts_with("[INFO] listening on") && self.conditions.calm_since().is_none() {
+            self.listened_at.insert(source.into(), self.now());
         }
         // A leader whose gossip port is blocked serves until the others declare it failed, and then
         // hands over. Count that as a leadership transfer, because the new leader restarts TTLs.

@@ -394,11 +394,15 @@ impl Round<'_> {
     }
 
     /// Whether a sidecar's health check has run since its proxy began to listen. If the agent and
-    /// the proxy start together, the first check comes too early and fails.
+    /// the proxy start together, the first check comes too early and fails. If a full disk has
+    /// cost the agent its saved data, the proxy listens only once there is a leader.
     fn was_checked(&self, instance: usize, now: Duration) -> bool {
         let started_at = self.user.checks().conditions.started_at(instance);
+        let proxy = format!("n{}-proxy-cache", instance + 1);
+        let listened_at = self.user.checks().listened_at.get(&proxy).copied();
+        let ready_at = started_at.map(|at| at.max(listened_at.unwrap_or_default()));
         self.is_undisturbed(instance)
-            || started_at.is_none_or(|at| at + SIDECAR_CHECK_INTERVAL + AT_ONCE <= now)
+            || ready_at.is_none_or(|at| at + SIDECAR_CHECK_INTERVAL + AT_ONCE <= now)
     }
 
     /// Whether a connection that was opened at `began` must have reached an instance.
