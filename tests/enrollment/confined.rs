@@ -143,6 +143,15 @@ fn a_client_gets_from_a_server_what_only_servers_may_say() {
         eventually("its agent obeys", SOON, || !has(&second, "agent/services", "shop"));
     }
 
+    c2.ok("services register -name=shop");
+    eventually("it is registered again", SOON, || resolves(&server, "shop"));
+    put("catalog/register", &many.replace("c1", "c2"));
+    eventually("the share is used up", SOON, || has(&server, "health/node/c2", r#""256""#));
+    let path = format!("/v1/catalog/deregister?token={}", secret(&c2, "host"));
+    let shop = br#"{"Node":"c2","ServiceID":"shop"}"#;
+    let refused = http::request_with(server.http(), "PUT", &path, shop).unwrap();
+    assert!(refused.body.contains("a host token can have 256"), "{refused:?}");
+
     second.kill();
     s1.sees("c2", "failed");
     c1.sees("c2", "failed");

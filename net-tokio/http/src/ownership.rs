@@ -66,8 +66,10 @@ impl Ownership<'_> {
         self.view.services.of_node(member.record.id)
     }
 
+    /// An empty ID stands for the node in requests, so it never names an instance or a check.
     fn instance(&self, id: &str) -> Option<ServiceRecord> {
         match self.registry {
+            _ if id.is_empty() => None,
             Some(registry) => Some(registry.services().get(id)?.record.clone()),
             None => Some(self.in_catalog()?.instance(id)?.record()),
         }
@@ -76,6 +78,7 @@ impl Ownership<'_> {
     /// The ID of the instance that owns the check `id`. The result is empty for a node check.
     pub(super) fn owner_of_check(&self, id: &str) -> Option<String> {
         match self.registry {
+            _ if id.is_empty() => None,
             Some(registry) => Some(registry.checks().get(id)?.definition.service_id.clone()),
             None => Some(self.in_catalog()?.checks.get(id)?.service_id().to_owned()),
         }

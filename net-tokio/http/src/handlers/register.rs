@@ -376,6 +376,7 @@ fn renamed<'a>(view: &'a View, r: &Registration) -> Vec<&'a Member> {
 /// Plans a deregistration that has passed its ACL check. Returns the records to write, and the
 /// member to force-leave if the request removes the whole node of a failed agent.
 pub(crate) fn deletions<'a>(
+    call: &Call<'_>,
     view: &'a View,
     r: &Registration,
 ) -> Result<(Vec<Entry>, Option<&'a Member>), ApiError> {
@@ -385,7 +386,16 @@ pub(crate) fn deletions<'a>(
             Status::Failed => Ok((Vec::new(), Some(m))),
             _ => Err(ApiError::IsAlive(m.record.name.to_string())),
         },
-        Some(m) => Ok((removals(view, m, r)?, None)),
+        Some(m) => {
+            let writes = removals(view, m, r)?;
+            // A request to the owning agent takes room in the catalog until that agent obeys.
+            let requests = writes.iter().filter(|(_, body)| body.is_some()).count();
+            if requests > 0 {
+                let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+                own.check_share(requests).map_err(invalid)?;
+            }
+            Ok((writes, None))
+        }
         None => Ok((Vec::new(), None)),
     }
 }
@@ -469,7 +479,7 @@ pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<
         {
             return Err(denied.into());
         }
-        let (writes, failed) = deletions(view, &r)?;
+        let (writes, failed) = deletions(call, view, &r)?;
         Ok((writes, failed.map(|m| m.record.name.clone())))
     };
     if let Some(failed) = write(handle, call, &r, decide).await? {

@@ -254,7 +254,7 @@ impl CatalogOp {
                 register::additions(call, view, r, draft)?
             }
             "delete" | "delete-cas" => {
-                let (writes, agent) = register::deletions(view, &r)?;
+                let (writes, agent) = register::deletions(call, view, &r)?;
                 if let Some(agent) = agent.map(|m| m.record.clone()) {
                     view.set_member(agent.id, None);
                     failed.push(agent.name.clone());

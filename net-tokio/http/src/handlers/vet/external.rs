@@ -163,6 +163,7 @@ fn check_write(
             if old.is_some_and(|m| keeps_node(m, &new)) { Ok(()) } else { own.change_node() }
         }
         (About::On((_, key)) | About::Temporary((_, key)), Some(body)) => match key.kind {
+            RecordKind::SERVICE if key.id().is_empty() => return None,
             RecordKind::SERVICE => own.register_record(key.id(), &ServiceRecord::decode(body)?),
             RecordKind::CHECK => {
                 let service = CheckRecord::decode(body)?.service_id;
@@ -195,6 +196,17 @@ mod tests {
     use quorate_core::catalog::SharedRecord;
 
     use super::*;
+
+    #[test]
+    fn an_instance_needs_an_id() {
+        let view = quorate_catalog::testing::view(1);
+        let body = ServiceRecord { name: "web".into(), ..ServiceRecord::default() }.encode().ok();
+        for (id, is_valid) in [("ext\0web", true), ("ext\0", false)] {
+            let key = RecordKey::new(RecordKind::SERVICE, id).unwrap();
+            let checked = check_write(&view, &Who::unrestricted(), &key, body.as_ref());
+            assert_eq!(checked.is_some(), is_valid);
+        }
+    }
 
     #[test]
     fn a_change_may_spell_each_key_in_only_one_way() {
