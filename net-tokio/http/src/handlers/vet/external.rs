@@ -1,6 +1,6 @@
 //! Checks the caller's token for each record in a client's write of the catalog.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_agent::{external::confirm_copies, handle::AgentHandle, servers::access::AccessError};
 use quorate_catalog::{
@@ -110,11 +110,12 @@ fn check_writes(mut view: View, who: &Who, change: &Change) -> Result<(), Respon
         &mut view,
         &Vec::from_iter(copies.map(|copy| (copy.key.clone(), copy.body.clone()))),
     );
+    let seen = BTreeSet::from_iter(change.seen.iter().map(|copy| &copy.key));
     // Adjacent removals are checked together, while the service of a removed check still exists.
     for step in change.writes.chunk_by(|a, b| a.1.is_none() && b.1.is_none()) {
         for (key, body) in step {
-            let checked = check_write(&view, who, key, body.as_ref()).ok_or_else(damaged)?;
-            checked.map_err(|denied| Response::Denied(denied.to_string()))?;
+            let checked = check_write(&view, who, key, body.as_ref(), seen.contains(key));
+            checked.ok_or_else(damaged)?.map_err(|denied| Response::Denied(denied.to_string()))?;
         }
         anticipate(&mut view, step);
     }
@@ -127,17 +128,19 @@ fn node_of<'a>(view: &'a View, key: &'a RecordKey, about: &About) -> Option<&'a 
         About::Node | About::Coordinate(_) => key.id(),
         About::On(_) => key.id().split_once('\0')?.0,
         About::Removal((agent, _)) | About::Temporary((agent, _)) | About::Tags((agent, _)) => {
-            view.by_id(*agent)?.record.name.as_str()
+            view.member(*agent)?.record.name.as_str()
         }
     })
 }
 
-/// Checks one write. `None` if no agent would write such a record.
+/// Checks one write. `None` if no agent would write such a record. `is_conditional`: the log takes
+/// the write only if its record is still as `view` has it.
 fn check_write(
     view: &View,
     who: &Who,
     key: &RecordKey,
     body: Option<&Body>,
+    is_conditional: bool,
 ) -> Option<Result<(), Denied>> {
     let about = About::new(key)?;
     let node = node_of(view, key, &about)?;
@@ -152,6 +155,15 @@ fn check_write(
     {
         return Some(Err(denied));
     }
+    // The rules below depend on what the write replaces. Where that is unknown, or where a record
+    // would lie in wait for its node, only the node's owner may write.
+    let external = registered_by_name(view, node).filter(|m| m.external.is_some());
+    if is_external
+        && (!is_conditional || body.is_some() && external.is_none())
+        && let Err(denied) = own.change_node()
+    {
+        return Some(Err(denied));
+    }
     Some(match (&about, body) {
         (About::Node, Some(body)) => {
             let record = NodeRecord::decode(body)?;
@@ -159,8 +171,7 @@ fn check_write(
                 return None;
             }
             let new = Registration { node: record, ..Registration::default() };
-            let old = registered_by_name(view, node).filter(|m| m.external.is_some());
-            if old.is_some_and(|m| keeps_node(m, &new)) { Ok(()) } else { own.change_node() }
+            if external.is_some_and(|m| keeps_node(m, &new)) { Ok(()) } else { own.change_node() }
         }
         (About::On((_, key)) | About::Temporary((_, key)), Some(body)) => match key.kind {
             RecordKind::SERVICE if key.id().is_empty() => return None,
@@ -203,9 +214,31 @@ mod tests {
         let body = ServiceRecord { name: "web".into(), ..ServiceRecord::default() }.encode().ok();
         for (id, is_valid) in [("ext\0web", true), ("ext\0", false)] {
             let key = RecordKey::new(RecordKind::SERVICE, id).unwrap();
-            let checked = check_write(&view, &Who::unrestricted(), &key, body.as_ref());
+            let checked = check_write(&view, &Who::unrestricted(), &key, body.as_ref(), true);
             assert_eq!(checked.is_some(), is_valid);
         }
+    }
+
+    #[test]
+    fn only_a_node_owner_writes_blindly_or_on_an_absent_node() {
+        let mut view = quorate_catalog::testing::view(1);
+        let needs_node = |view: &View, (key, body): &(RecordKey, Option<Body>), is_conditional| {
+            let checked = check_write(view, &Who::default(), key, body.as_ref(), is_conditional);
+            checked.unwrap().is_err_and(|denied| denied.to_string().contains("node:write"))
+        };
+        let node =
+            NodeRecord { name: "ext".into(), address: "10.0.0.9".into(), ..NodeRecord::default() };
+        let node = (RecordKey::new(RecordKind::NODE, "ext").unwrap(), node.encode().ok());
+        let web = ServiceRecord { name: "web".into(), ..ServiceRecord::default() };
+        let web = (RecordKey::new(RecordKind::SERVICE, "ext\0web").unwrap(), web.encode().ok());
+        assert!(needs_node(&view, &web, true));
+        anticipate(&mut view, std::slice::from_ref(&node));
+        for write in [&node, &web] {
+            assert!(needs_node(&view, write, false) && !needs_node(&view, write, true));
+        }
+        let external = view.by_name("ext").unwrap().record.id;
+        let request = removal_key(&(external, RecordKey::service("web").unwrap())).unwrap();
+        assert!(check_write(&view, &Who::unrestricted(), &request, web.1.as_ref(), true).is_none());
     }
 
     #[test]
