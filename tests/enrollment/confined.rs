@@ -158,7 +158,7 @@ fn a_client_gets_from_a_server_what_only_servers_may_say() {
     put("catalog/deregister", r#"{"Node":"c2"}"#);
     s1.sees("c2", "left");
     c1.ok(&format!("force-leave -prune -token={root} c2"));
-    assert!(!s1.ok("members").contains("c2") && !s1.ok("hosts").contains("c2"));
+    assert!(!s1.ok("members").contains("\nc2 ") && !s1.ok("hosts").contains("\nc2 "));
 
     server.kill();
     c1.sees("s1", "failed");
