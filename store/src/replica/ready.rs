@@ -28,7 +28,8 @@ use crate::{
 /// most of its log without waiting for a leader.
 const WRITES_PER_COMMIT_INDEX: u64 = 64;
 const WRITE_TIMEOUT_TICKS: u64 = 60;
-/// The same limit for a write of the leader's snapshot, whose duration grows with the data.
+/// Ticks after which a disk that writes the leader's snapshot counts as stuck. That write gets more
+/// time than others, because its duration grows with the data.
 const INSTALL_TIMEOUT_TICKS: u64 = 1200;
 
 /// A disk write in progress, with everything that has to wait until it is durable.

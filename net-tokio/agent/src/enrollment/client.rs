@@ -284,7 +284,8 @@ impl Contact {
         installation: Option<&Installation>,
     ) -> Result<Admission, Rejection> {
         let (trusted, name) = self.trusting(cas).map_err(Rejection::Other)?;
-        let (host, installation) = (host.clone(), installation.cloned());
+        let host = host.clone();
+        let installation = installation.cloned();
         let candidate = Candidate { host, installation, cluster: None, agent: None, signs: true };
         request_grant((&trusted, &name), &self.servers, candidate).await
     }

@@ -27,7 +27,8 @@ const MAX_FORGOTTEN: usize = 4096;
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(600);
 /// In a settled cluster, a new horizon replaces the older half of this many tombstones.
 const SETTLED_LIMIT: usize = 4096;
-/// The same limit in any other cluster. Agents have room for twice as many.
+/// Number of tombstones at which even an unsettled cluster gets a new horizon. Agents have room
+/// for twice as many.
 const UNSETTLED_LIMIT: usize = MAX_TOMBSTONES / 2;
 /// A horizon passes the clock, or the last horizon, by at most this time. A number that was forged
 /// before enforcement could otherwise use up the numbers of all records.
