@@ -395,4 +395,12 @@ mod tests {
             assert_eq!((whole(&n), unsigned(&n)), (signed, positive), "{text}");
         }
     }
+
+    /// If any crate of the build enables `serde_json`'s feature `raw_value`, the string under this
+    /// key is parsed as JSON with a new limit on nesting, so that a body can overflow the stack.
+    #[test]
+    fn no_key_makes_a_string_be_parsed_again() {
+        let body = r#"{"$serde_json::private::RawValue":"[[1]]"}"#;
+        assert_eq!(json(body.as_bytes()).unwrap().to_string(), body);
+    }
 }

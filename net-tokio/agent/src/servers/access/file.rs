@@ -19,7 +19,7 @@ use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{MapAccess, Visitor},
 };
-use serde_json::value::RawValue;
+use serde_json::Value;
 use store::access::{AclReplica, AclState};
 
 pub(super) const FILE: &str = "access.json";
@@ -48,8 +48,8 @@ pub(super) struct Written(RefCell<Box<dyn Iterator<Item = (String, Vec<u8>)>>>);
 impl Serialize for Written {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.borrow_mut().by_ref().filter_map(|(key, value)| {
-            let value = String::from_utf8(value).ok()?;
-            Some((key, RawValue::from_string(value).ok()?))
+            let value: Value = serde_json::from_slice(&value).ok()?;
+            Some((key, value))
         }))
     }
 }
@@ -70,8 +70,8 @@ impl<'de> Visitor<'de> for Read {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((key, value)) = map.next_entry::<String, Box<RawValue>>()? {
-            self.0.set(&key, value.get().as_bytes());
+        while let Some((key, value)) = map.next_entry::<String, Value>()? {
+            self.0.set(&key, value.to_string().as_bytes());
         }
         Ok(self)
     }

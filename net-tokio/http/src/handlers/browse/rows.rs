@@ -9,11 +9,8 @@ use quorate_catalog::{
     view::{Member, OfNode, ServiceListing, View},
 };
 use quorate_core::BUILD_TAG;
-use serde::Serialize;
-use serde_json::{
-    Value, json,
-    value::{RawValue, to_raw_value},
-};
+use serde::{Serialize, Serializer, ser::Error as _};
+use serde_json::{Value, json};
 
 use crate::{
     budget::{ELEMENT, LOOKUP},
@@ -26,8 +23,21 @@ use crate::{
     },
 };
 
-/// A row as JSON.
-pub(super) type Row = Box<RawValue>;
+/// A row as JSON text, which takes far less memory than a [`Value`] while a long list is built.
+pub(super) struct Row(Box<str>);
+
+impl Row {
+    fn new(row: &Value) -> Option<Self> {
+        serde_json::to_string(row).ok().map(|text| Self(text.into()))
+    }
+}
+
+impl Serialize for Row {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let row: Value = serde_json::from_str(&self.0).map_err(S::Error::custom)?;
+        row.serialize(serializer)
+    }
+}
 
 #[derive(Clone, Copy, Serialize)]
 pub(super) struct Counts {
@@ -100,7 +110,7 @@ pub(super) fn service(service: ServiceListing<'_>, counts: Counts) -> Option<Row
     let name = service.name();
     let tags = service.tags();
     let status = service_status(counts);
-    to_raw_value(&json!({ "name": name, "tags": tags, "counts": counts, "status": status })).ok()
+    Row::new(&json!({ "name": name, "tags": tags, "counts": counts, "status": status }))
 }
 
 /// Builds the rows for nodes, instances and checks.
@@ -119,7 +129,7 @@ impl Rows<'_> {
 
     fn finish(self, row: &Value, checks: usize) -> Option<Row> {
         self.call.spend(checks * ELEMENT);
-        to_raw_value(row).ok()
+        Row::new(row)
     }
 
     pub(super) fn node(self, m: &Member) -> Option<Row> {
