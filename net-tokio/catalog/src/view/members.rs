@@ -84,14 +84,19 @@ fn name_key(name: impl Iterator<Item = u8>) -> u32 {
     name.fold(0x811c_9dc5, |h, b| (h ^ u32::from(b.to_ascii_lowercase())).wrapping_mul(0x0100_0193))
 }
 
-/// The hashes of all suffixes of a name that begin with a dot.
+/// Suffixes share an index key if this many of their last labels are equal. That limits the keys of
+/// a name, however many dots it has.
+const INDEXED_LABELS: usize = 8;
+
+/// The index keys of all suffixes of a name that begin with a dot.
 pub(super) fn suffix_keys(name: &str) -> impl Iterator<Item = u32> {
-    name.match_indices('.').map(|(at, _)| suffix_key(&name[at + 1..]))
+    name.rmatch_indices('.').take(INDEXED_LABELS).map(|(at, _)| suffix_key(&name[at + 1..]))
 }
 
 /// The index key for the name suffix that consists of a dot followed by `labels`.
 pub(super) fn suffix_key(labels: &str) -> u32 {
-    name_key(".".bytes().chain(labels.bytes()))
+    let start = labels.rmatch_indices('.').nth(INDEXED_LABELS - 1).map_or(0, |(at, _)| at + 1);
+    name_key(".".bytes().chain(labels[start..].bytes()))
 }
 
 /// A hash of an address.

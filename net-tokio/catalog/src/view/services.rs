@@ -142,7 +142,7 @@ pub struct Services {
     /// accept connections.
     secure: Tree<Arc<str>, Arc<Service>>,
     /// An index of the service names by the hashes of their suffixes, see [`suffix_keys`].
-    by_suffix: Tree<(u32, String), u32>,
+    by_suffix: Tree<(u32, Arc<str>), u32>,
     /// An index for reverse lookups: the number of instances with an IP address of their own, by
     /// the hash of that address and by node.
     addresses: Tree<(u32, NodeId), u32>,
@@ -385,8 +385,10 @@ impl Services {
         }
         let is_empty = service.is_empty();
         if !is_secure && is_empty != new.is_some() {
-            suffix_keys(name)
-                .for_each(|hash| self.by_suffix.count((hash, key.to_string()), !is_empty));
+            let shared = Arc::<str>::from(&*key);
+            for hash in suffix_keys(name) {
+                self.by_suffix.count((hash, Arc::clone(&shared)), !is_empty);
+            }
         }
         if is_empty {
             all.remove(&*key);

@@ -79,9 +79,9 @@ impl Services {
     /// can return other services too, and the caller must check the names.
     pub fn listings_below(&self, labels: &str) -> impl Iterator<Item = ServiceListing<'_>> {
         let hash = suffix_key(labels);
-        let all = self.by_suffix.iter_from((hash, String::new()));
+        let all = self.by_suffix.iter_from((hash, Arc::default()));
         let names = all.map_while(move |((found, name), _)| (*found == hash).then_some(name));
-        names.filter_map(|name| Some(ServiceListing(self.services.get(name.as_str())?)))
+        names.filter_map(|name| Some(ServiceListing(self.services.get(&**name)?)))
     }
 
     /// Whether a node has registered anything.

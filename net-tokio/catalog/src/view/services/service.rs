@@ -25,9 +25,8 @@ pub struct Service {
     /// The service's name, in the letter case with which its first instance was registered.
     name: String,
     instances: Instances,
-    /// The instances with each tag, sorted by tag. Most services have few tags, for which a list
-    /// takes less memory than a map.
-    tags: Vec<(Arc<str>, Instances)>,
+    /// The instances with each tag.
+    tags: Tree<Arc<str>, Instances>,
     /// Number of instances by weight.
     weights: BTreeMap<u16, usize>,
     /// Number of instances that have an IPv6 address or a host name of their own.
@@ -139,11 +138,13 @@ impl Service {
         *self.weights.entry(heavier(instance)).or_default() += 1;
         self.non_ipv4_count += usize::from(!is_ipv4(instance));
         for tag in instance.name_and_tags().1 {
-            let at = self.find(tag).unwrap_or_else(|at| {
-                self.tags.insert(at, (tag.into(), Instances::default()));
-                at
-            });
-            write(&mut self.tags[at].1, instance, Some(instance));
+            if let Some(tagged) = self.tags.get_mut(tag) {
+                write(tagged, instance, Some(instance));
+            } else {
+                let mut tagged = Instances::default();
+                write(&mut tagged, instance, Some(instance));
+                self.tags.insert(tag.into(), tagged);
+            }
         }
     }
 
@@ -159,17 +160,13 @@ impl Service {
         }
         self.non_ipv4_count -= usize::from(!is_ipv4(instance));
         for tag in instance.name_and_tags().1 {
-            if let Ok(at) = self.find(tag) {
-                write(&mut self.tags[at].1, instance, None);
-                if self.tags[at].1.is_empty() {
-                    self.tags.remove(at);
+            if let Some(tagged) = self.tags.get_mut(tag) {
+                write(tagged, instance, None);
+                if tagged.is_empty() {
+                    self.tags.remove(tag);
                 }
             }
         }
-    }
-
-    fn find(&self, tag: &str) -> Result<usize, usize> {
-        self.tags.binary_search_by(|(t, _)| (**t).cmp(tag))
     }
 }
 

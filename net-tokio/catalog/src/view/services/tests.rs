@@ -276,3 +276,16 @@ fn clients_with_certificates_find_proxies_and_native_services() {
     assert!(all.secure("db").is_none());
     assert!(all.secure("p").is_none());
 }
+
+#[test]
+fn a_name_with_many_dots_has_few_index_entries_and_is_found_below_each_suffix() {
+    let name = Vec::from_iter((0..200).map(|n| n.to_string())).join(".");
+    let mut all = Services::default();
+    apply(&mut all, 1, vec![service(NODE, "a", &name, &[])]);
+    assert_eq!(all.by_suffix.iter().count(), 8);
+    for (at, _) in name.match_indices('.') {
+        assert_eq!(all.listings_below(&name[at + 1..]).count(), 1, "{at}");
+    }
+    apply(&mut all, 2, vec![gone(service(NODE, "a", &name, &[]))]);
+    assert!(all.by_suffix.is_empty());
+}
