@@ -210,7 +210,9 @@ fn translate(value: &mut Value) {
                     text => (Some(text), None),
                 };
                 for (name, new) in [("Address", address), ("Port", port)] {
-                    if let Some(new) = new.filter(|new| **new != 0) {
+                    // A copy of a nested value would be translated too, and double at each level.
+                    let is_plain = |new: &Value| new.is_string() || new.is_number();
+                    if let Some(new) = new.filter(|new| is_plain(new) && **new != 0) {
                         fields.insert(format!("{start}{name}"), new.clone());
                     }
                 }
@@ -250,6 +252,14 @@ pub(super) fn written(headers: &HeaderMap) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn translation_copies_no_nested_values() {
+        let nested = serde_json::json!({ "TaggedAddresses": { "wan": { "Address": { "a": 1 } } } });
+        let mut translated = nested.clone();
+        translate(&mut translated);
+        assert_eq!(translated, nested);
+    }
 
     #[test]
     fn a_token_leaves_only_in_its_header() {

@@ -1,6 +1,7 @@
 //! Limits the time that a `?filter=` takes to evaluate, for all elements of a reply together.
 
 use std::{
+    io,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -19,12 +20,29 @@ const MAX_TIME: Duration = Duration::from_secs(2);
 /// Evaluation time per list element that does not count towards `MAX_TIME`, so that a cheap filter
 /// never times out, however long the list is.
 const FREE_TIME: Duration = Duration::from_micros(10);
-/// When a filter runs on the event loop instead of a worker thread, its limits on time and regex
-/// cost are divided by this number, because it delays all other requests.
+/// When a filter runs on the event loop instead of a worker thread, its limits are divided by this
+/// number, because it delays all other requests.
 const EVENT_LOOP_DIVISOR: u64 = 1000;
 /// Limit on the filter's size times the length of a text that it matches with a regular expression.
 /// A match cannot be interrupted, and its worst-case time grows with that product.
 const MAX_MATCH_COST: u64 = 16 << 30;
+/// The largest element, as JSON, that a filter evaluates. An instance can be far larger than its
+/// records, because each of its checks repeats its tags.
+const MAX_ELEMENT_BYTES: u64 = 8 << 20;
+
+/// Discards up to this many bytes, and then fails.
+struct Room(u64);
+
+impl io::Write for Room {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.0 = self.0.checked_sub(data.len() as u64).ok_or(io::ErrorKind::FileTooLarge)?;
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// A filter with its remaining evaluation time. Once the time is used up, nothing matches.
 #[derive(Debug)]
@@ -32,6 +50,7 @@ pub(crate) struct TimedFilter {
     filter: Arc<Filter>,
     bytes: usize,
     max_text_bytes: u64,
+    max_element_bytes: u64,
     nanos_left: AtomicU64,
 }
 
@@ -45,7 +64,8 @@ impl TimedFilter {
     fn with_share(filter: Arc<Filter>, bytes: usize, divisor: u64) -> Self {
         let max_text_bytes = MAX_MATCH_COST / divisor / bytes.max(1) as u64;
         let nanos_left = AtomicU64::new(MAX_TIME.as_nanos() as u64 / divisor);
-        Self { filter, bytes, max_text_bytes, nanos_left }
+        let max_element_bytes = MAX_ELEMENT_BYTES / divisor;
+        Self { filter, bytes, max_text_bytes, max_element_bytes, nanos_left }
     }
 
     /// Copies the filter and resets its time limit, for another attempt at computing the response.
@@ -68,8 +88,14 @@ impl TimedFilter {
         result == Some(true)
     }
 
-    /// Converts an element to JSON, and returns whether it matches.
+    /// Converts an element to JSON, and returns whether it matches. An element that is too large
+    /// uses up the time.
     pub(super) fn accepts(&self, element: &impl Serialize) -> bool {
+        if !self.has_time() || serde_json::to_writer(Room(self.max_element_bytes), element).is_err()
+        {
+            self.nanos_left.store(0, Relaxed);
+            return false;
+        }
         serde_json::to_value(element).is_ok_and(|element| self.matches(&element))
     }
 
@@ -80,8 +106,28 @@ impl TimedFilter {
         }
         Err(ApiError::Parameter(format!(
             "the filter is too slow for this data; the limit is {} s, so use fewer comparisons \
-             and smaller regular expressions",
-            MAX_TIME.as_secs()
+             and smaller regular expressions, on elements of at most {} MiB",
+            MAX_TIME.as_secs(),
+            MAX_ELEMENT_BYTES >> 20
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use store::text::filter::{Field, Kind};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_element_above_the_limit_fails_the_attempt() {
+        let filter = Filter::parse("Name != a", &[Field("Name", Kind::Text)]).unwrap();
+        let on_thread = TimedFilter::new(filter, 256);
+        let on_loop = on_thread.renewed(true);
+        let large = json!({ "Name": "x".repeat(10_000) });
+        assert!(on_loop.accepts(&json!({ "Name": "b" })));
+        assert!(!on_loop.accepts(&large) && on_loop.check().is_err());
+        assert!(on_thread.accepts(&large) && on_thread.check().is_ok());
     }
 }
