@@ -8,6 +8,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `cost` estimates the work of a request.
 //! - `routes` has the table of requests, and answers them.
 //! - `route` says what the columns of that table mean.
 //! - `journal` says who has changed what, and undoes changes.
@@ -46,6 +47,7 @@ mod autopilot;
 pub(crate) mod binding;
 pub(crate) mod ca;
 pub(crate) mod config;
+mod cost;
 mod external;
 mod grants;
 mod hosts;
@@ -77,6 +79,7 @@ pub use crate::state::own::HOSTS;
 #[doc(hidden)]
 pub use ca::WITH_PRIVATE_KEY;
 pub use config::check_entry;
+pub(crate) use cost::cost;
 pub(crate) use hosts::{
     bind::amend,
     enforcement::mark_enforcement,

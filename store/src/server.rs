@@ -8,6 +8,7 @@
 //! - `overload` admits requests, by the limits in `rates` and the fair queues in `backlog`.
 //! - `clients` answers requests, and `queries` those that read. `waiting` has the queries that wait
 //!   for a change.
+//! - `plans` has the management requests, and `transactions` the writes that also read.
 //! - `jobs` has the work that is too large for one step.
 //! - `journal` names the authors of writes, and holds the watchers of the journal of changes.
 //! - `deduplicate` has writes that an agent sends again.
@@ -28,6 +29,7 @@ mod jobs;
 mod journal;
 mod members;
 mod overload;
+mod plans;
 mod queries;
 mod quota;
 mod rates;
@@ -35,11 +37,13 @@ mod request;
 mod request_size;
 #[cfg(test)]
 mod tests;
+mod transactions;
 mod waiting;
 
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
+    sync::Arc,
 };
 
 use quorate_core::NodeId;
@@ -145,10 +149,10 @@ enum Pending<C> {
     Repeat(C, Box<Call>),
     /// A management request (such as for ACLs or config entries) that waits for an up-to-date
     /// state, from which its answer or its writes are computed.
-    Plan(C, Caller, Box<Manage>),
+    Plan(C, Caller, Arc<Manage>),
     /// A management request whose write is proposed to Raft. [`Then`] says how to answer once the
     /// write is applied.
-    Manage(C, Caller, Box<Manage>, Then),
+    Manage(C, Caller, Arc<Manage>, Then),
 }
 
 /// The lifecycle of the server's replica.

@@ -107,7 +107,11 @@ fn belongs(outcome: &Outcome, to: &Request) -> bool {
             Outcome::Found(found),
         ) => {
             let is_own = matches!(found.first(), Some(Found::Changed(_, e)) if e.flags == *f);
-            is_own && found.len() == ops.len()
+            let shows_write = |result: &Found| match result {
+                Found::Read(tree) => tree.iter().any(|(_, entry)| entry.flags == *f),
+                _ => true,
+            };
+            is_own && found.len() == ops.len() && found.iter().all(shows_write)
         }
         _ => false,
     }
@@ -201,6 +205,11 @@ impl World {
                         let verbs = [Verb::Set(value, flags), Verb::Expire { after_ms, now_ms: 0 }];
                         let ops = verbs.map(|verb| Op { key: key.clone(), verb });
                         Request::Write(Command::Keys(ops.into()))
+                    }
+                    15..30 if self.has_jobs => {
+                        let read = Op { key: "k".into(), verb: Verb::GetTree };
+                        let write = Op { key, verb: Verb::Set(value, flags) };
+                        Request::Write(Command::Keys(vec![write, read]))
                     }
                     0..45 => keys(&key, Verb::Set(value, flags)),
                     45..60 => keys(&key, Verb::Cas(value, flags, client.seen)),

@@ -20,7 +20,7 @@ pub enum Profile {
     ClockSteps,
     /// Like `basic`, and links also lose most of their bandwidth, and deliver late duplicates.
     Congestion,
-    /// Like `clock-steps`, and ordinary entries are applied as jobs, some of which take long.
+    /// Like `clock-steps`, and ordinary entries and requests become jobs, some of which take long.
     Jobs,
 }
 

@@ -16,6 +16,9 @@ use crate::{
     state::{Changes, Command, Outcome, State},
 };
 
+/// An entry that changes more internal records counts as replacing the state.
+const MAX_FOLLOWED_RECORDS: usize = 16_384;
+
 /// Work that would delay votes and heartbeats if the replica did it itself.
 pub(crate) struct Job {
     origin: Origin,
@@ -51,7 +54,8 @@ pub(super) enum Task {
     Decode(Vec<Bytes>),
     /// Frees states that are no longer used. Entries wait for that, because they would have to
     /// copy the collections that the current state shares with these.
-    Free(Vec<State>),
+    /// The outcome of an entry, if nobody has asked for it, can be as large.
+    Free(Vec<State>, Option<Outcome>),
     /// Does nothing, so that packets and ticks get their turn between two steps.
     Yield,
 }
@@ -64,11 +68,17 @@ enum Product {
     Nothing,
 }
 
+/// Whether an entry has changed so much that its job reads all ACLs anew. Otherwise the server parses
+/// each changed record itself.
+const fn is_replacement(changes: &Changes) -> bool {
+    changes.all || changes.own.len() > MAX_FOLLOWED_RECORDS
+}
+
 impl FinishedJob {
-    /// The state from a restore or from the leader's snapshot, if the job has made one.
+    /// The job's new state, if it is from the leader's snapshot or [counts as replaced](is_replacement).
     pub(crate) fn replacement(&self) -> Option<&State> {
         match &self.product {
-            Product::Applied { state, changes, .. } if changes.all => Some(state),
+            Product::Applied { state, changes, .. } if is_replacement(changes) => Some(state),
             Product::Decoded(Some(decoded)) => Some(&decoded.state),
             _ => None,
         }
@@ -97,8 +107,8 @@ impl Job {
             }
             Task::Encode => Product::Encoded(self.state.to_bytes().into()),
             Task::Decode(parts) => Product::Decoded(Decoded::from_parts(parts)),
-            Task::Free(replaced) => {
-                drop(replaced);
+            Task::Free(replaced, outcome) => {
+                drop((replaced, outcome));
                 Product::Nothing
             }
             Task::Yield => Product::Nothing,
@@ -225,17 +235,18 @@ impl Replica {
         }
     }
 
-    /// Notes what an entry has changed, and answers the request that proposed it.
-    fn conclude(&mut self, entry: &Entry, outcome: Outcome, changes: Changes) {
+    /// Notes what an entry has changed, and answers the request that proposed it. Returns the
+    /// outcome if no request has taken it.
+    fn conclude(&mut self, entry: &Entry, outcome: Outcome, changes: Changes) -> Option<Outcome> {
         self.must_write_commit |= !changes.own.is_empty();
         if changes.all {
             // After a snapshot restore, the log's entries contain the whole backup and are slow to
             // replay. Compact the log immediately.
             self.snapshot_after = 0;
-            self.is_replaced = true;
         }
+        self.is_replaced |= is_replacement(&changes);
         self.changes.extend(changes);
-        self.resolve(entry, Some(outcome));
+        self.resolve(entry, Some(outcome))
     }
 
     fn report_applied(&mut self) {
@@ -265,7 +276,7 @@ impl Replica {
 
     pub(super) fn free(&mut self, states: Vec<State>) {
         if self.applier.step_records.is_some() {
-            self.start_job(Task::Free(states));
+            self.start_job(Task::Free(states, None));
         }
     }
 
@@ -339,8 +350,8 @@ impl Replica {
                 let Some(entry) = self.applier.waiting.pop_front() else { return };
                 let replaced = std::mem::replace(&mut self.state, *state);
                 self.follow_clock(&entry, &timestamps);
-                self.conclude(&entry, outcome, changes);
-                self.free(vec![replaced]);
+                let unused = self.conclude(&entry, outcome, changes);
+                self.start_job(Task::Free(vec![replaced], unused));
             }
             Product::Snapshot { snapshot, bytes } => {
                 // Take the next snapshot only after the log has grown by at least the size of the

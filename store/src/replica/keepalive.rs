@@ -1,6 +1,6 @@
 //! Packets that keep the leader in office while a replica is busy.
 //!
-//! Some steps of a leader grow with the data, such as listing all tokens, and any step can be slow.
+//! Some steps of a leader grow with the data, such as checking sessions, and any step can be slow.
 //! The replica sends nothing meanwhile. If it leads, its followers would call an election, and if
 //! it follows, the leader might miss its quorum and step down.
 //!

@@ -323,21 +323,30 @@ impl Replica {
         }
     }
 
-    /// Replies to the request that proposed `entry`, now that the entry is applied.
-    pub(super) fn resolve(&mut self, entry: &Entry, outcome: Option<Outcome>) {
+    /// Replies to the request that proposed `entry`, now that the entry is applied. Returns the
+    /// outcome if no request has taken it.
+    pub(super) fn resolve(
+        &mut self,
+        entry: &Entry,
+        mut outcome: Option<Outcome>,
+    ) -> Option<Outcome> {
         while let Some(first) = self.proposals.waiting.first_entry()
             && *first.key() <= entry.index
         {
             let (index, (term, ticket)) = first.remove_entry();
-            let reply = match &outcome {
+            let is_same_term = term == entry.term;
+            let reply = if index < entry.index {
                 // A snapshot has replaced the proposal's entry, so its outcome is unknown.
-                _ if index < entry.index => Reply::Unknown,
-                Some(outcome) if term == entry.term => Reply::Applied(index, outcome.clone()),
+                Reply::Unknown
+            } else if is_same_term && let Some(outcome) = outcome.take() {
+                Reply::Applied(index, outcome)
+            } else {
                 // Another leader has overwritten the proposal's entry.
-                _ => Reply::Refused(Refusal::NotLeader),
+                Reply::Refused(Refusal::NotLeader)
             };
             self.reply(ticket, reply);
         }
+        outcome
     }
 
     /// Refuses all pending reads, because this server no longer leads.

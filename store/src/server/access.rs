@@ -1,17 +1,17 @@
 //! A server's ACL checks, and the leader's upkeep of ACL records. The server checks the token of a
 //! request itself, even if the forwarding agent has done so.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use siphasher::sip::SipHasher13;
 
 use super::{
     Call, Event, LEADERLESS_TICKS, Lifecycle, Quotas, Request, Response, Server,
-    UNKNOWN_VOTER_TICKS, acl_changes::AclChangeLog, answer_size::excess,
+    UNKNOWN_VOTER_TICKS, acl_changes::AclChangeLog,
 };
 use crate::{
     access::{
-        Access, Caller, Denied, Kind, Seen, Sender, Switch, Who, Whole, initial,
+        Access, AclState, Caller, Denied, Kind, Seen, Sender, Switch, Who, Whole, initial,
         records::{ALL_RULES, ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Token},
     },
     debug::shows,
@@ -102,10 +102,16 @@ impl<C> Server<C> {
     }
 
     pub(super) fn read_ledger(&mut self) {
-        let datacenter = &self.control.datacenter;
-        let read = |r: &Replica| AclChangeLog::read(datacenter, &r.identity().log_id, r.state());
+        let read =
+            |r: &Replica| AclChangeLog::read(self.empty_acls(), &r.identity().log_id, r.state());
         self.ledger = self.replica().map(read).unwrap_or_default();
-        self.ledger.acls.set_seen(Arc::clone(&self.control.seen));
+    }
+
+    /// ACLs with this server's settings, and without records.
+    pub(super) fn empty_acls(&self) -> AclState {
+        let mut acls = AclState::new(&self.control.datacenter);
+        acls.set_seen(Arc::clone(&self.control.seen));
+        acls
     }
 
     /// Updates the ACLs from the replica's latest changes, and keeps the changes for waking
@@ -113,9 +119,8 @@ impl<C> Server<C> {
     pub(super) fn learn(&mut self) {
         let Lifecycle::Running(replica) = &mut self.lifecycle else { return };
         let changes = replica.take_changes();
-        match replica.take_is_replaced() || self.ledger.has_new_origin(replica.state(), &changes) {
-            true => self.read_ledger(),
-            false => self.ledger.learn(replica.state(), &changes),
+        if replica.take_is_replaced() || !self.ledger.learn(replica.state(), &changes) {
+            self.read_ledger();
         }
         self.changes.extend(changes);
     }
@@ -152,11 +157,7 @@ impl<C> Server<C> {
         let Some(state) = self.state() else { return Ok(who) };
         let allowed = match &call.request {
             Request::Write(Command::Keys(ops)) => {
-                let mut refused = refused(&who, ops);
-                // Measuring the answer visits keys, which a refusal must not cost.
-                if refused.is_empty() {
-                    refused.extend(excess(&who, state, ops));
-                }
+                let refused = refused(&who, ops);
                 if !refused.is_empty() {
                     return Err(Response::Written(state.index(), Outcome::Refused(refused)));
                 }
@@ -353,9 +354,8 @@ impl<C> Server<C> {
     /// this server restarts.
     fn first_entries(&mut self) -> Vec<Op> {
         let Some(state) = self.state() else { return Vec::new() };
-        let who = Who::unrestricted();
-        let caller = Caller::Anybody;
-        let cx = self.plan_context(state, &who, &caller, const { &Sender::SERVER });
+        let planner = self.planner(Who::unrestricted(), &Caller::Anybody, &Sender::SERVER);
+        let cx = planner.context(state);
         let random = |n: u64| {
             let hasher = SipHasher13::new_with_keys(self.settings.seed, n);
             let parts = [0, 1, 2, 3_u64].map(|part| hasher.hash(&part.to_le_bytes()).to_le_bytes());
@@ -447,6 +447,7 @@ impl<C> Server<C> {
     /// The operations that delete the prepared queries whose session has ended or is in `ending`.
     pub(super) fn ended_queries(&self, ending: &[SessionId]) -> Vec<Op> {
         let Some(state) = self.state() else { return Vec::new() };
+        let ending: BTreeSet<SessionId> = ending.iter().copied().collect();
         let has_ended = |query: &&Prepared| {
             !has_session(state, query) || query.session.parse().is_ok_and(|id| ending.contains(&id))
         };

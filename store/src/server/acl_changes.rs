@@ -1,8 +1,8 @@
 //! A server's ACL state, and a log of its latest changes, from which agents update their replicas.
 
 use std::{
-    cell::LazyCell,
     collections::{BTreeSet, VecDeque},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -40,7 +40,8 @@ fn origin(state: &State) -> u64 {
 
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {
-    pub(super) acls: AclState,
+    /// A job shares these and `latest`. They change only with the state, so never during a job.
+    pub(super) acls: Arc<AclState>,
     /// The value of `index` when the leader last found that no revocation of a host token needed
     /// repair. It skips that search until `index` changes.
     pub(super) revocations_checked: u64,
@@ -54,13 +55,13 @@ pub(super) struct AclChangeLog {
     /// low [`INDEX_BITS`] bits, and this hash above them.
     log_id: u64,
     /// The index and key of each change after the index `since`, oldest first.
-    latest: VecDeque<(u64, Key)>,
+    latest: Arc<VecDeque<(u64, Key)>>,
     since: u64,
 }
 
 impl AclChangeLog {
-    pub(super) fn read(datacenter: &str, log_id: &LogId, state: &State) -> Self {
-        let mut acls = AclState::new(datacenter);
+    /// Fills the empty `acls` with the records of `state`.
+    pub(super) fn read(mut acls: AclState, log_id: &LogId, state: &State) -> Self {
         entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));
         let index = PREFIXES.iter().map(|p| state.own().index_of_tree(p)).fold(0, u64::max);
         // Agents must notice if a lost Raft log was replaced, but the new log may have the same
@@ -76,7 +77,7 @@ impl AclChangeLog {
         // Set the highest bit once the log has its random `origin`, so that the ACL version which
         // agents see rises when that number is first written.
         let log_id = (hash & (u64::MAX >> 1)) | (u64::from(origin != 0) << 63);
-        Self { acls, index, origin, log_id, since: index, ..Self::default() }
+        Self { acls: Arc::new(acls), index, origin, log_id, since: index, ..Self::default() }
     }
 
     /// The version of the ACLs as agents see it: a hash of the log's identity, and the index of the
@@ -93,70 +94,82 @@ impl AclChangeLog {
         index < self.index || index >> INDEX_BITS != 0
     }
 
-    /// Whether these changes begin another history of ACLs, which [`AclChangeLog::learn`] cannot
-    /// follow.
-    pub(super) fn has_new_origin(&self, state: &State, changes: &Changes) -> bool {
-        !changes.own.is_empty() && origin(state) != self.origin
-    }
-
-    /// Applies the changed records to the ACL state, and remembers their keys for agents.
-    pub(super) fn learn(&mut self, state: &State, changes: &Changes) {
+    /// Applies the changed records to the ACL state, and remembers their keys for agents. Returns
+    /// `false` if all records have to be read again, because another history of ACLs begins.
+    pub(super) fn learn(&mut self, state: &State, changes: &Changes) -> bool {
+        if changes.own.is_empty() {
+            return true;
+        }
+        if origin(state) != self.origin {
+            return false;
+        }
+        let Some(acls) = Arc::get_mut(&mut self.acls) else {
+            debug_assert!(false, "the state has changed while a job reads its ACLs");
+            return false;
+        };
+        let latest = Arc::make_mut(&mut self.latest);
         for key in changes.own.iter().filter(|key| PREFIXES.iter().any(|p| key.starts_with(p))) {
             let value = state.own().get(key).map(|entry| &entry.value[..]);
-            self.acls.set(key, value.unwrap_or_default());
+            acls.set(key, value.unwrap_or_default());
             self.bindings.note(key);
             self.index = self.index.max(state.own().index_of(key));
-            self.latest.push_back((self.index, key.clone()));
+            latest.push_back((self.index, key.clone()));
             // Agents may have got these tokens before they needed a key for scraping.
-            for token in self.acls.scrapers_through(key) {
-                self.latest.push_back((self.index, token));
+            for token in acls.scrapers_through(key) {
+                latest.push_back((self.index, token));
             }
         }
-        while self.latest.len() > MAX_CHANGES {
-            self.since = self.latest.pop_front().map_or(self.since, |(index, _)| index);
+        while latest.len() > MAX_CHANGES {
+            self.since = latest.pop_front().map_or(self.since, |(index, _)| index);
         }
+        true
     }
 
-    /// The changed records for an agent whose ACL replica has this version. `None` if the agent
-    /// needs [`all`] records.
-    pub(super) fn after(&self, state: &State, version: u64) -> Option<Answer> {
+    /// The update for an agent whose ACL replica has this version.
+    pub(super) fn after(&self, version: u64) -> AclUpdate {
         // A version from another log keeps high bits after the XOR, so it exceeds every index.
         let index = version ^ self.log_id;
-        if index < self.since || index > self.index {
-            return None;
+        let is_remembered = (self.since..=self.index).contains(&index);
+        AclUpdate {
+            acls: Arc::clone(&self.acls),
+            latest: Arc::clone(&self.latest),
+            known: is_remembered.then(|| self.latest.partition_point(|(at, _)| *at <= index)),
         }
-        let new = self.latest.iter().rev().take_while(|(at, _)| *at > index);
-        let records = records(state, new.map(|(_, key)| key).collect(), || &self.acls);
-        Some(Answer::Access { is_whole: false, records })
     }
 }
 
-/// All records for an agent's ACL replica.
-pub(super) fn all(state: &State) -> Answer {
-    let tokens = LazyCell::new(|| {
-        let mut acls = AclState::default();
-        state.own().tree(&key("token", "")).for_each(|(key, entry)| acls.set(key, &entry.value));
-        acls
-    });
-    let records = records(state, entries(state).map(|(key, _)| key).collect(), || &*tokens);
-    Answer::Access { is_whole: true, records }
+/// The records that an agent's ACL replica lacks.
+pub(super) struct AclUpdate {
+    acls: Arc<AclState>,
+    latest: Arc<VecDeque<(u64, Key)>>,
+    /// How many changes in `latest` the agent has. `None` if it needs all records.
+    known: Option<usize>,
 }
 
-/// The work of [`all`], in visits of a record. Counting stops above `limit`.
-pub(super) fn cost_of_all(state: &State, limit: usize) -> usize {
-    entries(state).take(limit / VISITS_PER_RECORD + 1).count() * VISITS_PER_RECORD
+impl AclUpdate {
+    /// The work of [`AclUpdate::answer`], in visits of a record. Counting stops above `limit`.
+    pub(super) fn cost(&self, state: &State, limit: usize) -> usize {
+        let count = match self.known {
+            Some(known) => self.latest.len() - known,
+            None => entries(state).take(limit / VISITS_PER_RECORD + 1).count(),
+        };
+        count * VISITS_PER_RECORD
+    }
+
+    pub(super) fn answer(&self, state: &State) -> Answer {
+        let keys = match self.known {
+            Some(known) => self.latest.range(known..).map(|(_, key)| key).collect(),
+            None => entries(state).map(|(key, _)| key).collect(),
+        };
+        Answer::Access { is_whole: self.known.is_none(), records: records(state, keys, &self.acls) }
+    }
 }
 
-/// The records with these keys as agents get them. Only a prepared query with a token needs
-/// `tokens`.
-fn records<'a>(
-    state: &State,
-    keys: BTreeSet<&Key>,
-    tokens: impl Fn() -> &'a AclState,
-) -> Vec<(Key, Bytes)> {
+/// The records with these keys as agents get them.
+fn records(state: &State, keys: BTreeSet<&Key>, acls: &AclState) -> Vec<(Key, Bytes)> {
     let role = |id: &str| state.own().get(&key("role", id)).map(content);
     let records = keys.into_iter().map(|key| {
-        let accessor = |secret: &str| tokens().accessor(secret).map(str::to_owned);
+        let accessor = |secret: &str| acls.accessor(secret).map(str::to_owned);
         let value = state.own().get(key).map(|entry| match key.starts_with(ACL_PREFIX) {
             _ if bindings::is_holder(key) => bindings::for_agents(&entry.value),
             true => for_agents(key, entry, role, accessor),

@@ -15,16 +15,24 @@ const ENTRY_BYTES: usize = 256;
 /// because a refusal would reveal that they exist.
 const MAX_OVERLAP: usize = 8;
 
+/// Skips the last operation if it only carries the ID by which retries of the write are recognized.
+/// That ID is encoded as a `get-tree` that matches no key.
+fn without_write_id(ops: &[Op]) -> &[Op] {
+    match ops.split_last() {
+        Some((last, rest)) if last.is_write_id() => rest,
+        _ => ops,
+    }
+}
+
+/// The operations that put stored values into the answer.
+pub(super) fn reads(ops: &[Op]) -> impl Iterator<Item = &Op> {
+    without_write_id(ops).iter().filter(|op| matches!(op.verb, Verb::Get | Verb::GetTree))
+}
+
 /// If a transaction would read too much, the position of the operation that exceeds a limit, and
 /// the error.
 pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refused)> {
-    // Skip the last operation if it only carries the ID by which retries of the write are
-    // recognized. That ID is encoded as a `get-tree` that matches no key.
-    let is_name = |op: &Op| op.verb == Verb::GetTree && op.key.starts_with('\0');
-    let ops = match ops.split_last() {
-        Some((last, rest)) if is_name(last) => rest,
-        _ => ops,
-    };
+    let ops = without_write_id(ops);
     let trees = || ops.iter().filter(|op| op.verb == Verb::GetTree);
     let mut total = 0;
     for (place, op) in (0..).zip(ops) {

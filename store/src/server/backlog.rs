@@ -20,7 +20,7 @@ use std::{
 use siphasher::sip::SipHasher13;
 
 use super::{Call, Request};
-use crate::encoding::encoded_size;
+use crate::{encoding::encoded_size, manage::Manage};
 
 /// Longest wait of a write in one backlog. A write passes two backlogs, and then still has to
 /// commit within the agent's `REQUEST_TIMEOUT`.
@@ -54,9 +54,16 @@ impl Call {
     pub fn weight(&self) -> Option<usize> {
         match &self.request {
             Request::Write(command) => Some(weight_of(command)),
-            Request::Manage(request) if !request.is_read() => Some(weight_of(request)),
+            Request::Manage(request) => request.weight(),
             _ => None,
         }
+    }
+}
+
+impl Manage {
+    /// See [`Call::weight`].
+    pub(super) fn weight(&self) -> Option<usize> {
+        (!self.is_read()).then(|| weight_of(self))
     }
 }
 

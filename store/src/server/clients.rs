@@ -1,13 +1,11 @@
 //! Handles the requests of clients: checks them, passes them to the replica, and answers them.
 
 use super::{
-    Attempt, Call, Client, Output, Pending, Request, Response, Server, access::hide,
-    backlog::weight_of, waiting::Waiting,
+    Call, Client, Output, Pending, Request, Response, Server, backlog::weight_of, waiting::Waiting,
 };
 use crate::{
-    access::{Caller, Sender, Who},
-    journal::Author,
-    manage::{self, Manage, Plan, PlanContext, ops::EnrollHost},
+    access::Who,
+    manage,
     replica::{Ack, Position, Refusal, Replica, Reply, Ticket},
     state::{Command, Outcome, State},
 };
@@ -60,10 +58,13 @@ impl<C> Server<C> {
     }
 
     fn carry_out_if(&mut self, permitted: Result<Who, Response>, call: Call, client: Client<C>) {
-        let who = match permitted {
-            Ok(who) => who,
-            Err(refusal) => return self.reply(client, refusal),
-        };
+        match permitted {
+            Ok(who) => self.measure(call, who, client),
+            Err(refusal) => self.reply(client, refusal),
+        }
+    }
+
+    pub(super) fn carry_out_permitted(&mut self, call: Call, who: Who, client: Client<C>) {
         match &call.request {
             Request::Write(Command::End { sessions, .. }) => {
                 // Delete the sessions' prepared queries first, so that no client finds them after
@@ -88,6 +89,10 @@ impl<C> Server<C> {
         let Request::Write(command) = request else { return Ok(()) };
         let checked = self.control.quotas.check(leader.state(), command);
         checked.map_err(|e| Response::Denied(e.to_string()))
+    }
+
+    pub(super) fn leads_in(&self, term: u64) -> bool {
+        self.replica().is_some_and(|replica| replica.is_leader() && replica.term() == term)
     }
 
     /// Whether this server leads, and its state has all writes that earlier leaders have answered.
@@ -162,7 +167,7 @@ impl<C> Server<C> {
             Request::Retire => return self.retire(client),
             Request::LogEnd => Response::LogEnd(replica.on_disk()),
             Request::Manage(request) => {
-                return self.await_read(Pending::Plan(client, caller, request), None);
+                return self.await_read(Pending::Plan(client, caller, request.into()), None);
             }
             Request::Recover if replica.term() == 0 => Response::NotLeader,
             Request::Recover if replica.is_restoring() => {
@@ -203,74 +208,8 @@ impl<C> Server<C> {
         let replica = self.running().filter(|replica| replica.is_serving());
         let leads = keeps_lead || replica.is_some_and(|replica| replica.hand_over(None));
         let is_read = |waiting: &Pending<Client<C>>| matches!(waiting, Pending::Read(_));
-        let is_needed = leads || !self.requests.values().all(is_read);
+        let is_needed = leads || self.jobs.has_writes() || !self.requests.values().all(is_read);
         self.reply(client, if is_needed { Response::Busy } else { Response::Done });
-    }
-
-    /// Handles a management request, such as one for ACLs or config entries: answers it from the
-    /// state, or proposes the writes that it needs. All earlier writes must be applied by now.
-    fn manage(&mut self, client: Client<C>, caller: Caller, request: Box<Manage>) {
-        self.learn();
-        let who = match self.who(&caller) {
-            Ok(who) => who,
-            Err(refusal) => return self.reply(client, refusal),
-        };
-        if request.is_about(manage::ops::Subject::Acls) && self.is_turning_on() {
-            let command = Command::Own(Vec::new());
-            let outdated = self.running().map(|r| r.outdated_for(&command)).unwrap_or_default();
-            // The configuration enables ACLs, but that is not in the Raft log yet. `NotLeader`
-            // makes the agent retry, and by then it usually is.
-            let response = match outdated.is_empty() {
-                true => Response::NotLeader,
-                false => Response::Upgrade(outdated),
-            };
-            return self.reply(client, response);
-        }
-        if let Some(news) = &request.news
-            && request.is_about(manage::ops::Subject::Acls)
-        {
-            self.replication.note(news, self.clock);
-        }
-        // Delete the prepared queries of ended sessions first, so that this request can reuse their
-        // names.
-        let needs_names = request.is_about(manage::ops::Subject::Queries) && !request.is_read();
-        let ended = if needs_names { self.ended_queries(&[]) } else { Vec::new() };
-        if !ended.is_empty() && self.problem.is_none() {
-            return self.await_write(Pending::Plan(client, caller, request), &Command::Own(ended));
-        }
-        let Some(state) = self.state() else { return };
-        let cx = self.plan_context(state, &who, &caller, &client.sender);
-        let is_late = request.attempt.is_some_and(|attempt| !self.counts(&attempt));
-        let response = match (manage::plan(&cx, &request), self.problem.clone()) {
-            (Plan::Answer(managed), _) => Response::Managed(state.index(), managed),
-            (Plan::Ask(question), _) => Response::Ask(question),
-            // Do not forward a retry: the primary datacenter cannot tell whether it has applied an
-            // earlier attempt.
-            (Plan::Pass(_), _) if request.attempt.is_some_and(|attempt| attempt.doubts > 0) => {
-                Response::Unknown
-            }
-            (Plan::Pass(datacenter), _) => Response::AskPrimary(datacenter),
-            (Plan::Watch(selection), _) => return self.watch(client, caller, selection),
-            (Plan::HandOver(to), _) => {
-                let index = state.index();
-                let is_begun = self.running().is_some_and(|replica| replica.hand_over(to));
-                Response::Managed(index, manage::handed_over(is_begun))
-            }
-            (Plan::Write(..), Some(problem)) => Response::Disk(problem),
-            (Plan::Write(..), None) if is_late => Response::NotLeader,
-            (Plan::Write(mut ops, then), None) => {
-                if let Some(Attempt { name, .. }) = request.attempt {
-                    ops.push(name.to_op(&serde_json::to_string(&then).unwrap_or_default()));
-                }
-                let mut author = self.author(&who, &client.sender);
-                if let Some(id) = EnrollHost::invitation(&request, &ops) {
-                    author = Author::invitation(id, author.host);
-                }
-                let pending = Pending::Manage(client, caller, request, then);
-                return self.await_change(pending, &Command::Own(ops), &author);
-            }
-        };
-        self.reply(client, response);
     }
 
     /// Submits a read or write to the replica, and keeps the request pending until
@@ -295,7 +234,7 @@ impl<C> Server<C> {
         self.await_replica(pending, |replica, ticket| replica.confirm_read(ticket, ack));
     }
 
-    fn await_write(&mut self, pending: Pending<Client<C>>, command: &Command) {
+    pub(super) fn await_write(&mut self, pending: Pending<Client<C>>, command: &Command) {
         self.await_replica(pending, |replica, ticket| replica.propose(ticket, command));
     }
 
@@ -320,7 +259,7 @@ impl<C> Server<C> {
     /// Forgets the queries of clients that no longer wait.
     pub fn forget_clients(&mut self, has_gone: impl Fn(&C) -> bool) {
         self.waiting.take_all(|waiting| has_gone(&waiting.client.handle));
-        self.jobs.forget(&has_gone);
+        self.forget_readers(&has_gone);
         self.watchers.forget(|client| has_gone(&client.handle));
     }
 
@@ -361,15 +300,12 @@ impl<C> Server<C> {
                 self.learn();
                 let Some(state) = self.state() else { return };
                 let who = self.who(&caller).unwrap_or_default();
-                let managed =
-                    manage::finish(&self.plan_context(state, &who, &caller, &client.sender), &then);
+                let planner = self.planner(who, &caller, &client.sender);
+                let managed = manage::finish(&planner.context(state), &then);
                 (client, Response::Managed(state.index(), managed))
             }
-            (Pending::Write(client, who, _), Reply::Applied(index, mut outcome)) => {
-                if let Outcome::Found(found) = &mut outcome {
-                    hide(&who, found);
-                }
-                (client, Response::Written(index, outcome))
+            (Pending::Write(client, who, _), Reply::Applied(index, outcome)) => {
+                return self.answer_write(client, who, index, outcome);
             }
             (
                 Pending::Renew(client) | Pending::Write(client, ..) | Pending::Manage(client, ..),
@@ -377,31 +313,6 @@ impl<C> Server<C> {
             ) => (client, unfinished(reply)),
         };
         self.reply(client, response);
-    }
-
-    /// Collects everything that the handler of a management request may read.
-    pub(super) fn plan_context<'a>(
-        &'a self,
-        state: &'a State,
-        who: &'a Who,
-        caller: &'a Caller,
-        sender: &'a Sender,
-    ) -> PlanContext<'a> {
-        let acls = &self.ledger.acls;
-        PlanContext {
-            state,
-            acls,
-            who,
-            secret: caller.secret(),
-            sender,
-            now: self.clock,
-            reset: self.reset,
-            primary: self.control.primary.as_deref(),
-            replication: &self.replication,
-            cluster_id: self.control.cluster_id.as_deref(),
-            has_old_server: state.is_migrating()
-                && self.replica().is_some_and(|r| !r.outdated(crate::versions::IMPORTS).is_empty()),
-        }
     }
 }
 

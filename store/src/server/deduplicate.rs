@@ -131,8 +131,8 @@ impl<C> Server<C> {
         if was_managed {
             let then: Then = serde_json::from_str(&answered.note).ok()?;
             let state = self.state()?;
-            let managed =
-                manage::finish(&self.plan_context(state, &who, &call.caller, sender), &then);
+            let planner = self.planner(who, &call.caller, sender);
+            let managed = manage::finish(&planner.context(state), &then);
             return Some(Response::Managed(state.index(), managed));
         }
         if let Outcome::Found(found) = &mut outcome {

@@ -1,29 +1,34 @@
 //! Work that is too large for one step of the server, and that the driver runs on another thread.
 //!
 //! There is one job at a time, and the state does not change while it runs. Each job has a task of
-//! the replica, such as applying a large entry, and takes the next large queries along. So entries
-//! and queries take turns, and neither can starve the other.
+//! the replica, such as applying a large entry, and takes the next large readings along. So entries
+//! and readers take turns, and neither can starve the other.
 //!
 //! A job that replaces the state also reads the new ACLs. State and ACLs then change in one step,
 //! and no request is checked by the tokens of another state.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
 
 use super::{
-    Response, Server,
+    Server,
     acl_changes::AclChangeLog,
-    queries::{Reader, Reading},
+    queries::{Finding, Reader, Reading},
 };
 use crate::{
+    access::AclState,
     debug::shows,
     replica::{self, LogId},
 };
+
+/// How many management requests one job may take. Their estimates are upper bounds, and most of them
+/// take less time than starting a job does.
+const PLANS_PER_JOB: usize = 8;
 
 /// Work that would delay votes and heartbeats if the server did it itself.
 pub struct Job {
     task: replica::Job,
     readings: Vec<Reading>,
-    datacenter: String,
+    empty_acls: AclState,
     log_id: LogId,
     unused_acls: Option<AclChangeLog>,
 }
@@ -31,7 +36,7 @@ pub struct Job {
 /// The result of a [`Job`].
 pub struct FinishedJob {
     task: replica::FinishedJob,
-    responses: Vec<Option<Response>>,
+    findings: Vec<Finding>,
     /// The ACLs of the state that replaces the server's, if the job has made one.
     acls: Option<AclChangeLog>,
 }
@@ -45,11 +50,11 @@ impl Job {
     pub fn run(self) -> FinishedJob {
         drop(self.unused_acls);
         let state = self.task.state();
-        let responses = self.readings.into_iter().map(|reading| reading.run(state)).collect();
+        let findings = self.readings.into_iter().map(|reading| reading.run(state)).collect();
         let task = self.task.run();
-        let read_acls = |state| AclChangeLog::read(&self.datacenter, &self.log_id, state);
+        let read_acls = |state| AclChangeLog::read(self.empty_acls, &self.log_id, state);
         let acls = task.replacement().map(read_acls);
-        FinishedJob { task, responses, acls }
+        FinishedJob { task, findings, acls }
     }
 }
 
@@ -59,7 +64,7 @@ pub(super) struct Jobs<C> {
     visited: usize,
     /// The readers that wait for a job.
     queued: VecDeque<Reader<C>>,
-    /// The readers of the running job, in the order of its responses.
+    /// The readers of the running job, in the order of its findings.
     running: Vec<Reader<C>>,
     /// Replaced ACLs, which the next job frees.
     unused_acls: Option<AclChangeLog>,
@@ -76,8 +81,9 @@ impl<C> Jobs<C> {
         self.visited = 0;
     }
 
-    pub(super) fn forget(&mut self, has_gone: impl Fn(&C) -> bool) {
-        self.queued.retain(|reader| !has_gone(&reader.client().handle));
+    /// Whether a write waits for a job.
+    pub(super) fn has_writes(&self) -> bool {
+        self.queued.iter().chain(&self.running).any(|reader| reader.weight().is_some())
     }
 }
 
@@ -91,8 +97,8 @@ impl<C> Server<C> {
     }
 
     /// Serves a reader now if the current step has room for that, and otherwise in a job.
-    pub(super) fn read_or_defer(&mut self, reader: Reader<C>) {
-        let reading = self.reading_for(&reader);
+    pub(super) fn read_or_defer(&mut self, mut reader: Reader<C>) {
+        let reading = self.reading_for(&mut reader);
         let Some(state) = self.state() else { return };
         let mut cost = 0;
         if let Some(limit) = self.step_records {
@@ -102,18 +108,45 @@ impl<C> Server<C> {
                 // The estimate has visited records, too. Half of the room remains, so that small
                 // queries still get their answers in this step.
                 self.jobs.visited += room / 2;
-                return self.jobs.queued.push_back(reader);
+                return self.defer(reader);
             }
         }
-        let response = reading.run(state);
+        let finding = reading.run(state);
         self.jobs.visited += cost;
-        self.finish_reading(reader, response);
+        self.finish_reading(reader, finding);
+    }
+
+    /// Lets a reader wait for a job. A write keeps its room in the backlog's window meanwhile, so
+    /// that further writes wait in the fair queues, and not here.
+    pub(super) fn defer(&mut self, reader: Reader<C>) {
+        if let Some(weight) = reader.weight() {
+            self.backlog.begin(weight);
+        }
+        self.jobs.queued.push_back(reader);
+    }
+
+    /// Gives back the room that [`Server::defer`] has taken.
+    fn release(&mut self, reader: &Reader<C>) {
+        if let Some(weight) = reader.weight() {
+            self.backlog.finish(self.uptime(), weight);
+        }
+    }
+
+    pub(super) fn forget_readers(&mut self, has_gone: impl Fn(&C) -> bool) {
+        for reader in std::mem::take(&mut self.jobs.queued) {
+            if has_gone(&reader.client().handle) {
+                self.release(&reader);
+            } else {
+                self.jobs.queued.push_back(reader);
+            }
+        }
     }
 
     /// Work that the driver should run on another thread, while it goes on giving this server
     /// inputs. Ask for it when [`Server::poll`] has returned `None`.
     pub fn take_job(&mut self) -> Option<Job> {
-        let mut room = self.step_records?.max(1);
+        let limit = self.step_records?.max(1);
+        let mut room = limit;
         let has_readers = !self.jobs.queued.is_empty();
         let replica = self.running()?;
         if has_readers {
@@ -124,26 +157,30 @@ impl<C> Server<C> {
         self.learn();
         let mut readings = Vec::new();
         while room > 0
-            && let Some(reader) = self.jobs.queued.pop_front()
+            && let Some(mut reader) = self.jobs.queued.pop_front()
         {
-            let reading = self.reading_for(&reader);
-            room = room.saturating_sub(reading.cost(task.state(), room).max(1));
+            let reading = self.reading_for(&mut reader);
+            let mut cost = reading.cost(task.state(), room);
+            if matches!(reading, Reading::Plan(..)) {
+                cost = cost.min(limit / PLANS_PER_JOB);
+            }
+            room = room.saturating_sub(cost.max(1));
             readings.push(reading);
             self.jobs.running.push(reader);
         }
-        let datacenter = self.control.datacenter.clone();
-        Some(Job { task, readings, datacenter, log_id, unused_acls: self.jobs.unused_acls.take() })
+        let empty_acls = self.empty_acls();
+        Some(Job { task, readings, empty_acls, log_id, unused_acls: self.jobs.unused_acls.take() })
     }
 
     /// Takes the result of a job.
     pub fn finish_job(&mut self, job: FinishedJob) {
-        let FinishedJob { task, responses, mut acls } = job;
+        let FinishedJob { task, findings, mut acls } = job;
         if !self.replica().is_some_and(|replica| replica.awaits(&task)) {
             return;
         }
-        for (reader, response) in std::mem::take(&mut self.jobs.running).into_iter().zip(responses)
-        {
-            self.finish_reading(reader, response);
+        for (reader, finding) in std::mem::take(&mut self.jobs.running).into_iter().zip(findings) {
+            self.release(&reader);
+            self.finish_reading(reader, finding);
         }
         let new_index = task.replacement().map(|state| state.index());
         let Some(replica) = self.running() else { return };
@@ -155,7 +192,6 @@ impl<C> Server<C> {
         {
             let changes = replica.take_changes();
             self.changes.extend(changes);
-            acls.acls.set_seen(Arc::clone(&self.control.seen));
             std::mem::swap(&mut self.ledger, acls);
         }
         self.jobs.unused_acls = acls;

@@ -5,8 +5,7 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    Call, Client, LimitMode, Pending, Request, RequestLimits, Response, Server, Turn,
-    backlog::weight_of, request_size,
+    Call, Client, LimitMode, Pending, Request, RequestLimits, Response, Server, Turn, request_size,
 };
 use crate::{
     access::Sender,
@@ -29,9 +28,7 @@ impl<C> Pending<C> {
         match self {
             Self::Write(.., weight) => Some(*weight),
             Self::Authorize(_, call) | Self::Repeat(_, call) => call.weight(),
-            Self::Plan(_, _, request) | Self::Manage(_, _, request, _) => {
-                (!request.is_read()).then(|| weight_of(request))
-            }
+            Self::Plan(_, _, request) | Self::Manage(_, _, request, _) => request.weight(),
             Self::Renew(_) | Self::Read(_) => None,
         }
     }

@@ -1,14 +1,22 @@
-//! Answers queries, in two stages. The first checks the ACLs, and needs the whole server. The
-//! second, a [`Reading`], needs only the state, so that a job can take it over if it is large.
+//! Reads the state for clients, in two stages. The first checks the ACLs, and needs the whole
+//! server. The second, a [`Reading`], needs only the state, so that a job can take it over if it is
+//! large.
 
-use std::cell::Cell;
+use std::{cell::Cell, sync::Arc};
 
 use super::{
-    Client, Response, Server, access::hide, acl_changes, answer_size::excess, waiting::Waiting,
+    Client, Response, Server,
+    access::hide,
+    acl_changes::AclUpdate,
+    answer_size::excess,
+    plans::{Planner, Unplanned},
+    transactions::{Unmeasured, keys_in},
+    waiting::Waiting,
 };
 use crate::{
     access::{Access, Kind, Sender, Who},
-    state::{Answer, Query, Servers, State, Topic},
+    manage::{self, Manage, Plan},
+    state::{Answer, Found, Op, Outcome, Query, Servers, State, Topic},
 };
 
 /// A client that reads the state.
@@ -16,17 +24,45 @@ pub(super) enum Reader<C> {
     Query(Waiting<Client<C>>),
     /// See [`Server::request_backup`].
     Backup(Client<C>),
+    Manage(Unplanned<C>),
+    Transaction(Unmeasured<C>),
+    /// An applied transaction, with its [`Reading::Hide`] until a job takes that.
+    Applied(Client<C>, Option<Box<Reading>>),
 }
 
 impl<C> Reader<C> {
     pub(super) const fn client(&self) -> &Client<C> {
         match self {
-            Self::Query(Waiting { client, .. }) | Self::Backup(client) => client,
+            Self::Query(Waiting { client, .. })
+            | Self::Backup(client)
+            | Self::Manage(Unplanned { client, .. })
+            | Self::Transaction(Unmeasured { client, .. })
+            | Self::Applied(client, _) => client,
+        }
+    }
+
+    fn into_client(self) -> Client<C> {
+        match self {
+            Self::Query(Waiting { client, .. })
+            | Self::Backup(client)
+            | Self::Manage(Unplanned { client, .. })
+            | Self::Transaction(Unmeasured { client, .. })
+            | Self::Applied(client, _) => client,
+        }
+    }
+
+    /// The room that a write takes in the window of the server's backlog. `None` for a read.
+    pub(super) fn weight(&self) -> Option<usize> {
+        match self {
+            Self::Query(_) | Self::Backup(_) => None,
+            Self::Manage(unplanned) => unplanned.request.weight(),
+            Self::Transaction(unmeasured) => unmeasured.call.weight(),
+            Self::Applied(..) => Some(0),
         }
     }
 }
 
-/// What remains to be done for a permitted query.
+/// What remains to be done for a permitted reader.
 pub(super) enum Reading {
     /// The response does not depend on the size of the data, and is ready.
     Done(Response),
@@ -36,8 +72,24 @@ pub(super) enum Reading {
     Query { query: Query, who: Who, after: u64 },
     /// Copies the state for a backup that lists these servers.
     Backup(Servers),
-    /// Collects all records for an agent's ACL replica, which then has this version.
-    Acls(u64),
+    /// Collects the records for an agent's ACL replica, which then has this version.
+    Acls(u64, AclUpdate),
+    /// Runs the handler of a management request.
+    Plan(Box<Planner>, Arc<Manage>),
+    /// Finds out whether a write transaction would read too much.
+    Measure(Who, Vec<Op>),
+    /// Filters the results of the transaction that was applied at `index`.
+    Hide { who: Who, index: u64, found: Vec<Found> },
+}
+
+/// The result of a [`Reading`].
+pub(super) enum Finding {
+    Response(Response),
+    /// The query has to wait for a change.
+    Unchanged,
+    Plan(Who, Plan),
+    /// The transaction may enter the log.
+    Fits(Who),
 }
 
 impl Reading {
@@ -47,25 +99,42 @@ impl Reading {
             Self::Done(_) | Self::Unchanged => 0,
             Self::Query { query, .. } => state.cost_of_query(query, limit),
             Self::Backup(_) => state.records(),
-            Self::Acls(_) => acl_changes::cost_of_all(state, limit),
+            Self::Acls(_, update) => update.cost(state, limit),
+            Self::Plan(_, request) => manage::cost(state, request, limit),
+            Self::Measure(_, ops) => state.cost_of_transaction(ops, limit),
+            Self::Hide { found, .. } => keys_in(found),
         }
     }
 
-    /// The response, or `None` if the query has to wait for a change.
-    pub(super) fn run(self, state: &State) -> Option<Response> {
-        match self {
-            Self::Done(response) => Some(response),
-            Self::Unchanged => None,
+    pub(super) fn run(self, state: &State) -> Finding {
+        let response = match self {
+            Self::Done(response) => response,
+            Self::Unchanged => return Finding::Unchanged,
             Self::Query { query, who, after } => {
-                let index = index_of_news(state, &query.topic(), after)?;
-                Some(visible(&who, state, &query, index))
+                match index_of_news(state, &query.topic(), after) {
+                    Some(index) => visible(&who, state, &query, index),
+                    None => return Finding::Unchanged,
+                }
             }
             Self::Backup(servers) => {
                 let copy = Box::new(state.public().with_servers(servers));
-                Some(Response::Answer(state.index_of(&Topic::All), Answer::Copy(copy)))
+                Response::Answer(state.index_of(&Topic::All), Answer::Copy(copy))
             }
-            Self::Acls(version) => Some(Response::Answer(version, acl_changes::all(state))),
-        }
+            Self::Acls(version, update) => Response::Answer(version, update.answer(state)),
+            Self::Plan(planner, request) => {
+                let plan = manage::plan(&planner.context(state), &request);
+                return Finding::Plan(planner.who, plan);
+            }
+            Self::Measure(who, ops) => match excess(&who, state, &ops) {
+                Some(excess) => Response::Written(state.index(), Outcome::Refused(vec![excess])),
+                None => return Finding::Fits(who),
+            },
+            Self::Hide { who, index, mut found } => {
+                hide(&who, &mut found);
+                Response::Written(index, Outcome::Found(found))
+            }
+        };
+        Finding::Response(response)
     }
 }
 
@@ -120,11 +189,18 @@ impl<C> Server<C> {
     }
 
     /// Decides what a reader gets. The result holds only until the state changes.
-    pub(super) fn reading_for(&mut self, reader: &Reader<C>) -> Reading {
+    pub(super) fn reading_for(&mut self, reader: &mut Reader<C>) -> Reading {
         match (reader, self.replica()) {
             (Reader::Query(waiting), _) => self.check_query(waiting).unwrap_or_else(Reading::Done),
             (Reader::Backup(_), Some(replica)) => Reading::Backup(replica.servers_with_disks()),
             (Reader::Backup(_), None) => Reading::Done(Response::NotLeader),
+            (Reader::Manage(unplanned), _) => {
+                self.check_unplanned(unplanned).unwrap_or_else(Reading::Done)
+            }
+            (Reader::Transaction(unmeasured), _) => self.check_unmeasured(unmeasured),
+            (Reader::Applied(_, reading), _) => {
+                reading.take().map_or(Reading::Done(Response::Unknown), |reading| *reading)
+            }
         }
     }
 
@@ -146,10 +222,7 @@ impl<C> Server<C> {
             // includes a higher version, which must be from a lost Raft log.
             Query::Access(_) if !is_stale && version == after => Reading::Unchanged,
             Query::Access(_) if is_stale && !self.ledger.is_newer_than(after) => Reading::Unchanged,
-            Query::Access(known) => match self.ledger.after(state, *known) {
-                Some(changed) => Reading::Done(Response::Answer(version, changed)),
-                None => Reading::Acls(version),
-            },
+            Query::Access(known) => Reading::Acls(version, self.ledger.after(*known)),
             // The client's index is ahead of this server, which may just lag. Send the client to
             // the leader. Without a leader nothing changes, so the query waits.
             _ if after > state.client_index() && !knows_all => match replica.leader() {
@@ -166,17 +239,21 @@ impl<C> Server<C> {
 
     /// Passes on the result of [`Reading::run`]. The state must still be the one that was read, or
     /// a query that begins to wait would have missed a change.
-    pub(super) fn finish_reading(&mut self, reader: Reader<C>, response: Option<Response>) {
-        match (reader, response) {
-            (Reader::Query(Waiting { client, .. }) | Reader::Backup(client), Some(response)) => {
-                self.reply(client, response);
-            }
-            (Reader::Query(waiting), None) => {
+    pub(super) fn finish_reading(&mut self, reader: Reader<C>, finding: Finding) {
+        match (reader, finding) {
+            (reader, Finding::Response(response)) => self.reply(reader.into_client(), response),
+            (Reader::Query(waiting), Finding::Unchanged) => {
                 let Some(state) = self.state() else { return };
                 let topic = state.waking_topic(&waiting.query);
                 self.waiting.add(topic, waiting);
             }
-            (Reader::Backup(_), None) => debug_assert!(false, "a backup waits for no change"),
+            (Reader::Manage(unplanned), Finding::Plan(who, plan)) => {
+                self.carry_out_plan(unplanned, &who, plan);
+            }
+            (Reader::Transaction(unmeasured), Finding::Fits(who)) => {
+                self.carry_out_measured(unmeasured, who);
+            }
+            _ => debug_assert!(false, "a reader has got the finding of another kind of reader"),
         }
     }
 }

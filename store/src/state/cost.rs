@@ -51,11 +51,16 @@ impl State {
         match query {
             Query::Tree(prefix) | Query::Names(prefix, _) => self.keys.records_below(prefix, most),
             Query::Own(prefix) => self.own.tree(prefix).take(most).count(),
-            Query::Ops(ops) => self.cost_of_ops(&self.keys, ops, most),
+            Query::Ops(ops) => self.cost_of_transaction(ops, limit),
             Query::Sessions(_) => self.sessions.iter().len(),
             Query::Snapshot | Query::Access(_) => self.records(),
             Query::Key(_) | Query::Expiry(_) | Query::Session(_) | Query::Servers => 1,
         }
+    }
+
+    /// Like [`State::cost`], for operations on KV keys.
+    pub(crate) fn cost_of_transaction(&self, ops: &[Op], limit: usize) -> usize {
+        self.cost_of_ops(&self.keys, ops, limit.saturating_add(1))
     }
 
     /// Whether `command` would delete one of the current KV keys.

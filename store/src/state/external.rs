@@ -100,7 +100,7 @@ pub(crate) fn is_change(op: &Op) -> bool {
 
 /// About how many records an encoded [`Change`] visits. A removal looks at all records of its
 /// node, of which at most `most` are counted.
-pub(super) fn cost(own: &Table, change: &[u8], most: usize) -> usize {
+pub(crate) fn cost(own: &Table, change: &[u8], most: usize) -> usize {
     let Some(change) = decode_all::<Change>(change) else { return 0 };
     let removals = change.writes.iter().filter(|(_, body)| body.is_none());
     let nodes = BTreeSet::from_iter(removals.map(|(key, _)| node_of(key)));

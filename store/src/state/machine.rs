@@ -581,7 +581,7 @@ impl State {
             servers: self.servers.clone(),
             restoring: self.restoring.clone(),
             own: self.own.share(),
-            named: self.named.clone(),
+            named: self.named.share(),
             journal: self.journal.share(),
             ..*self
         }

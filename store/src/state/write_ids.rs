@@ -11,7 +11,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::keys::{Entry, Found, Op, Outcome, Verb};
+use super::{
+    keys::{Entry, Found, Op, Outcome, Verb},
+    shareable::Shareable,
+};
 
 /// The key prefix of the operation that carries a write ID.
 const WRITE_ID_PREFIX: &str = "\0write/";
@@ -63,6 +66,13 @@ impl Name {
     }
 }
 
+impl Op {
+    /// Whether this operation is from [`Name::to_op`].
+    pub(crate) fn is_write_id(&self) -> bool {
+        Name::read(self).is_some()
+    }
+}
+
 /// An attempt at a write. An agent makes another one if it does not know what has become of the
 /// last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +118,7 @@ struct Writer {
 /// are therefore no part of the replicated state, and any two values compare as equal.
 #[derive(Clone, Debug, Default)]
 pub struct Named {
-    writers: BTreeMap<u64, Writer>,
+    writers: Shareable<BTreeMap<u64, Writer>>,
     bytes: usize,
     /// The results of writes up to this index may be missing, because they were evicted or precede
     /// the snapshot from which the state was loaded.
@@ -140,6 +150,11 @@ impl Named {
     /// For a state from a snapshot at `index`: nothing is known about the writes up to there.
     pub(super) fn since(index: u64) -> Self {
         Self { since: index, ..Self::default() }
+    }
+
+    /// An equal value, in constant time.
+    pub(super) fn share(&self) -> Self {
+        Self { writers: self.writers.share(), ..*self }
     }
 
     /// Whether a write was applied. `known` is the latest index that the agent knew before its
