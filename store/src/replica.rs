@@ -455,8 +455,8 @@ impl Replica {
         std::mem::take(&mut self.changes)
     }
 
-    /// Whether a restore, a very large entry or the leader's snapshot has replaced the state since the
-    /// last call.
+    /// Whether a restore, a very large entry or the leader's snapshot has replaced the state since
+    /// the last call.
     pub(crate) fn take_is_replaced(&mut self) -> bool {
         std::mem::take(&mut self.is_replaced)
     }

@@ -68,14 +68,14 @@ enum Product {
     Nothing,
 }
 
-/// Whether an entry has changed so much that its job reads all ACLs anew. Otherwise the server parses
-/// each changed record itself.
+/// Whether an entry has changed so much that its job reads all ACLs anew. Otherwise the server
+/// parses each changed record itself.
 const fn is_replacement(changes: &Changes) -> bool {
     changes.all || changes.own.len() > MAX_FOLLOWED_RECORDS
 }
 
 impl FinishedJob {
-    /// The job's new state, if it is from the leader's snapshot or [counts as replaced](is_replacement).
+    /// The job's new state, if it is from the leader's snapshot, a restore or a very large entry.
     pub(crate) fn replacement(&self) -> Option<&State> {
         match &self.product {
             Product::Applied { state, changes, .. } if is_replacement(changes) => Some(state),

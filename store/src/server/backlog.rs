@@ -42,11 +42,17 @@ const OVERHEAD_BYTES: usize = 512;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin(u64);
 
+impl Origin {
+    pub(super) fn new(agent: u64, secret: &str) -> Self {
+        Self(SipHasher13::new_with_keys(agent, 0).hash(secret.as_bytes()))
+    }
+}
+
 impl Call {
-    /// Whose share this request uses.
+    /// Whose share this request uses, if its agent is honest.
     pub fn origin(&self) -> Origin {
         let agent = self.attempt.map_or(0, |attempt| attempt.name.writer);
-        Origin(SipHasher13::new_with_keys(agent, 0).hash(self.caller.secret().as_bytes()))
+        Origin::new(agent, self.caller.secret())
     }
 
     /// The bytes that a write takes in a [`Backlog`]. `None` for other requests, which never wait

@@ -26,14 +26,14 @@ pub(super) struct Attempts {
     /// The highest retry count ([`Attempt::doubts`]) seen for each write, by the ID of the sending
     /// agent and its sequence number for the write.
     latest: BTreeMap<(u64, u64), u32>,
-    /// The keys of `latest`, oldest first.
-    arrivals: VecDeque<(u64, u64)>,
+    /// The keys of `latest`, oldest first, by [the agent](Server::agent_of) that has sent them.
+    arrivals: BTreeMap<u64, VecDeque<(u64, u64)>>,
 }
 
 impl Attempts {
     /// Records an attempt. Returns `false` if it was sent for another term, or a later attempt has
-    /// overtaken it.
-    fn accept(&mut self, term: u64, attempt: &Attempt) -> bool {
+    /// overtaken it. `agent` matters only for a retry.
+    fn accept(&mut self, agent: u64, term: u64, attempt: &Attempt) -> bool {
         if self.term != term {
             *self = Self { term, ..Self::default() };
         }
@@ -42,15 +42,26 @@ impl Attempts {
         let counts = attempt.term == term && attempt.doubts >= latest;
         if counts && attempt.doubts > latest {
             if self.latest.insert(name, attempt.doubts).is_none() {
-                self.arrivals.push_back(name);
+                self.arrivals.entry(agent).or_default().push_back(name);
             }
-            if self.latest.len() > MAX_REPEATED_WRITES
-                && let Some(oldest) = self.arrivals.pop_front()
-            {
-                self.latest.remove(&oldest);
+            if self.latest.len() > MAX_REPEATED_WRITES {
+                self.forget_one();
             }
         }
         counts
+    }
+
+    /// Forgets the oldest retry of the agent with the most. If one agent could displace the retries
+    /// of others, their delayed attempts would be applied a second time.
+    fn forget_one(&mut self) {
+        let most = self.arrivals.iter_mut().max_by_key(|(_, names)| names.len());
+        let Some((&agent, names)) = most else { return };
+        if let Some(oldest) = names.pop_front() {
+            self.latest.remove(&oldest);
+        }
+        if names.is_empty() {
+            self.arrivals.remove(&agent);
+        }
     }
 
     /// Whether an accepted attempt is still valid: the term is unchanged, and no later attempt has
@@ -66,7 +77,8 @@ impl<C> Server<C> {
     pub(super) fn accept(&mut self, call: Call, client: Client<C>) {
         let Some(attempt) = call.attempt else { return self.handle(call, client) };
         let term = self.replica().map_or(0, Replica::term);
-        if !self.attempts.accept(term, &attempt) || self.replica().is_none() {
+        let agent = if attempt.doubts > 0 { self.agent_of(&client.sender) } else { 0 };
+        if !self.attempts.accept(agent, term, &attempt) || self.replica().is_none() {
             return self.reply(client, Response::NotLeader);
         }
         if attempt.doubts == 0 {
@@ -86,12 +98,33 @@ impl<C> Server<C> {
     /// All entries from earlier attempts must be applied by now.
     pub(super) fn repeat(&mut self, call: Call, client: Client<C>) {
         self.learn();
+        let is_client = !client.sender.is_server();
         let response = match self.known(&call) {
+            WriteStatus::Done(_) if is_client && !self.is_author(&call, &client.sender) => None,
             WriteStatus::Done(answered) => self.answer_again(&call, &client.sender, answered),
             WriteStatus::Forgotten => None,
+            WriteStatus::Not if is_client && self.exceeds_rate(&call, &client.sender) => {
+                Some(Response::Busy)
+            }
             WriteStatus::Not => return self.handle(call, client),
         };
         self.reply(client, response.unwrap_or(Response::Unknown));
+    }
+
+    /// Whether a retry has the token of the applied write and, if clients are confined, comes from
+    /// the same host. The result can contain a secret, such as the token from a login.
+    ///
+    /// The write ID itself cannot depend on the sender: a leader of version 0.6 would not find it,
+    /// and apply the write again. Such a leader does not log authors, so its writes have none.
+    fn is_author(&mut self, call: &Call, sender: &Sender) -> bool {
+        let author = call.attempt.and_then(|attempt| self.state()?.author_of(attempt.name));
+        let Some(author) = author else { return true };
+        let who = self.who(&call.caller).unwrap_or_default();
+        // The accessor is empty if the write was applied before ACLs were enabled.
+        if !author.accessor.is_empty() && who.is_controlled() && author.accessor != who.accessor() {
+            return false;
+        }
+        !self.ledger.acls.confines(sender) || self.enrolled_name(sender) == Some(author.host)
     }
 
     fn known(&self, call: &Call) -> WriteStatus {
@@ -152,7 +185,7 @@ mod tests {
         let mut attempts = Attempts::default();
         let name = Name { writer: 1, number: 2, open: 2 };
         let mut accept =
-            |now, term, doubts| attempts.accept(now, &Attempt { name, term, doubts, known: 0 });
+            |now, term, doubts| attempts.accept(0, now, &Attempt { name, term, doubts, known: 0 });
         assert!(accept(5, 5, 0));
         assert!(!accept(5, 4, 0), "it was sent to an earlier leader");
         assert!(accept(5, 5, 1));
@@ -166,8 +199,8 @@ mod tests {
         let mut attempts = Attempts::default();
         let name = Name { writer: 1, number: 2, open: 2 };
         let [first, second] = [0, 1].map(|doubts| Attempt { name, term: 5, doubts, known: 0 });
-        assert!(attempts.accept(5, &first) && attempts.is_latest(5, &first));
-        assert!(attempts.accept(5, &second) && attempts.is_latest(5, &second));
+        assert!(attempts.accept(0, 5, &first) && attempts.is_latest(5, &first));
+        assert!(attempts.accept(0, 5, &second) && attempts.is_latest(5, &second));
         assert!(!attempts.is_latest(5, &first));
         assert!(!attempts.is_latest(6, &second));
     }
@@ -176,20 +209,26 @@ mod tests {
     fn an_attempt_for_another_term_displaces_none() {
         let mut attempts = Attempts::default();
         let attempt = |term, doubts| Attempt { name: Name::default(), term, doubts, known: 0 };
-        assert!(!attempts.accept(5, &attempt(6, 2)));
-        assert!(attempts.accept(5, &attempt(5, 1)));
+        assert!(!attempts.accept(0, 5, &attempt(6, 2)));
+        assert!(attempts.accept(0, 5, &attempt(5, 1)));
     }
 
     #[test]
-    fn the_oldest_attempts_make_room_for_new_ones() {
+    fn the_oldest_attempts_of_the_busiest_agent_make_room_for_new_ones() {
         let mut attempts = Attempts::default();
+        let name = Name { writer: 1, ..Name::default() };
+        let [delayed, retry] = [0, 1].map(|doubts| Attempt { name, term: 5, doubts, known: 0 });
+        assert!(attempts.accept(1, 5, &retry));
         for number in (0..=MAX_REPEATED_WRITES as u64).rev() {
             let name = Name { number, ..Name::default() };
-            assert!(attempts.accept(5, &Attempt { name, term: 5, doubts: 1, known: 0 }));
+            assert!(attempts.accept(0, 5, &Attempt { name, term: 5, doubts: 1, known: 0 }));
         }
         assert_eq!(attempts.latest.len(), MAX_REPEATED_WRITES);
-        assert!(
-            !attempts.accept(5, &Attempt { name: Name::default(), term: 5, doubts: 0, known: 0 })
-        );
+        assert!(!attempts.accept(1, 5, &delayed));
+        assert!(!attempts.accept(
+            0,
+            5,
+            &Attempt { name: Name::default(), term: 5, doubts: 0, known: 0 }
+        ));
     }
 }

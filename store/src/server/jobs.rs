@@ -20,8 +20,8 @@ use crate::{
     replica::{self, LogId},
 };
 
-/// How many management requests one job may take. Their estimates are upper bounds, and most of them
-/// take less time than starting a job does.
+/// How many management requests one job may take. Their estimates are upper bounds, and most of
+/// them take less time than starting a job does.
 const PLANS_PER_JOB: usize = 8;
 
 /// Work that would delay votes and heartbeats if the server did it itself.

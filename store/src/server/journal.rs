@@ -78,7 +78,7 @@ impl<C> Server<C> {
         self.await_replica(pending, |replica, ticket| replica.propose_as(ticket, command, author));
     }
 
-    fn enrolled_name(&mut self, sender: &Sender) -> Option<String> {
+    pub(super) fn enrolled_name(&mut self, sender: &Sender) -> Option<String> {
         let tag = sender.host_tag()?;
         let acl_version = self.ledger.version();
         if self.host_names.acl_version != acl_version {

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
+use siphasher::sip::SipHasher13;
 
 use super::{
-    Call, Client, LimitMode, Pending, Request, RequestLimits, Response, Server, Turn, request_size,
+    Call, Client, LimitMode, Origin, Pending, Request, RequestLimits, Response, Server, Turn,
+    request_size,
 };
 use crate::{
     access::Sender,
+    encoding::encode,
     replica::{Replica, TICK},
 };
 
@@ -55,18 +58,49 @@ impl<C> Server<C> {
                 request.random = salted.chain_update(request.random).finalize().into();
             }
         }
-        let now = self.uptime();
-        if self.rates.exceeds(now, &call) {
-            self.above_limits += 1;
-            if self.rates.limits.mode == LimitMode::Enforcing {
-                return self.reply(client, Response::Busy);
-            }
+        // Refusing a retry would leave its write in doubt. `Server::repeat` counts it instead, if
+        // it has to be carried out.
+        let is_retry = call.attempt.is_some_and(|attempt| attempt.doubts > 0);
+        if !is_retry && self.exceeds_rate(&call, &client.sender) {
+            return self.reply(client, Response::Busy);
         }
+        let now = self.uptime();
         match call.weight() {
             Some(weight) if self.backlog.must_wait(now, weight) => {
-                self.backlog.push(now, call.origin(), weight, (call, client));
+                let origin = self.origin(&call, &client.sender);
+                self.backlog.push(now, origin, weight, (call, client));
             }
             _ => self.accept(call, client),
+        }
+    }
+
+    /// Counts a request, and returns whether a rate limit refuses it.
+    pub(super) fn exceeds_rate(&mut self, call: &Call, sender: &Sender) -> bool {
+        let mode = self.rates.limits.mode;
+        if mode == LimitMode::Disabled {
+            return false;
+        }
+        let exceeds = self.rates.exceeds(self.uptime(), call, self.origin(call, sender));
+        self.above_limits += u64::from(exceeds);
+        exceeds && mode == LimitMode::Enforcing
+    }
+
+    /// Whose share a request uses. A client gains no share by making up write IDs or tokens.
+    pub(super) fn origin(&self, call: &Call, sender: &Sender) -> Origin {
+        if sender.is_server() {
+            return call.origin();
+        }
+        let agent = if call.weight().is_some() { self.agent_of(sender) } else { 0 };
+        let secret = call.caller.secret();
+        let is_token = self.ledger.acls.accessor(secret).is_some();
+        Origin::new(agent, if is_token { secret } else { "" })
+    }
+
+    /// Identifies an agent by its host token if that is valid, and otherwise by its address.
+    pub(super) fn agent_of(&self, sender: &Sender) -> u64 {
+        match sender.host_tag() {
+            Some(tag) if self.ledger.acls.host(sender).is_some() => tag,
+            _ => SipHasher13::new().hash(&encode(&sender.ip())),
         }
     }
 

@@ -1,8 +1,8 @@
 //! Management requests, such as those for ACLs or config entries.
 //!
-//! A handler reads only the state and a [`Planner`], so a job can run it. The server carries out the
-//! plan before it applies another entry. A plan from a job is therefore as fresh as one that the
-//! server has made itself, and its check-and-set conditions guard it in the same way.
+//! A handler reads only the state and a [`Planner`], so a job can run it. The server carries out
+//! the plan before it applies another entry. A plan from a job is therefore as fresh as one that
+//! the server has made itself, and its check-and-set conditions guard it in the same way.
 
 use std::sync::Arc;
 

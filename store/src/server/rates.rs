@@ -51,23 +51,22 @@ impl Rates {
     }
 
     /// Counts a request, and returns whether it exceeds a limit.
-    pub(super) fn exceeds(&mut self, now: Duration, call: &Call) -> bool {
-        if self.limits.mode == LimitMode::Disabled || is_exempt(call) {
+    pub(super) fn exceeds(&mut self, now: Duration, call: &Call, origin: Origin) -> bool {
+        if is_exempt(call) {
             return false;
         }
         let (bucket, rate) = match call.weight() {
             Some(_) => (&mut self.writes, self.limits.write_rate),
             None => (&mut self.reads, self.limits.read_rate),
         };
-        rate.is_some_and(|rate| rate >= 0.0 && !bucket.take(now, rate, call.origin()))
+        rate.is_some_and(|rate| rate >= 0.0 && !bucket.take(now, rate, origin))
     }
 }
 
 /// Whether refusing a request would do more harm than its load: a lock would be lost, a deleted
-/// token would stay valid, a write would stay in doubt, a restore would be aborted, or an operator
-/// could not repair Raft.
+/// token would stay valid, a restore would be aborted, or an operator could not repair Raft.
 fn is_exempt(call: &Call) -> bool {
-    if call.attempt.is_some_and(|attempt| attempt.doubts > 0) || call.request.stays_here() {
+    if call.request.stays_here() {
         return true;
     }
     match &call.request {
@@ -132,10 +131,7 @@ impl Bucket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        access::Caller,
-        state::{SessionId, tests::set},
-    };
+    use crate::state::{SessionId, tests::set};
 
     fn enforcing(rate: f64) -> Rates {
         let rate = Some(rate);
@@ -147,14 +143,13 @@ mod tests {
     #[test]
     fn the_rate_holds_and_a_flood_leaves_room_for_a_modest_caller() {
         let mut rates = enforcing(10.0);
-        let write =
-            |token| Call { caller: Caller::new(token), ..Request::Write(set("a", "")).into() };
+        let write = Request::Write(set("a", "")).into();
         let mut taken = 0;
         for step in 0..6000 {
             let now = Duration::from_millis(10 * step);
-            taken += u32::from(!rates.exceeds(now, &write("flood")));
+            taken += u32::from(!rates.exceeds(now, &write, Origin::new(0, "flood")));
             if step % 50 == 0 {
-                assert!(!rates.exceeds(now, &write("modest")), "{now:?}");
+                assert!(!rates.exceeds(now, &write, Origin::new(0, "modest")), "{now:?}");
                 taken += 1;
             }
         }
@@ -173,8 +168,8 @@ mod tests {
             (Request::Renew(SessionId::from_random([1; 16])), false),
             (Request::LogEnd, false),
         ] {
-            let call = request.into();
-            assert_eq!(enforcing(0.0).exceeds(time, &call), exceeds, "{call:?}");
+            let call = Call::from(request);
+            assert_eq!(enforcing(0.0).exceeds(time, &call, call.origin()), exceeds, "{call:?}");
         }
     }
 }

@@ -188,6 +188,11 @@ impl State {
         &self.named
     }
 
+    /// Who has asked for a recent write. `None` if its result is not kept, or it had no stamp.
+    pub(crate) fn author_of(&self, name: Name) -> Option<Author> {
+        Some(Stamp(self.named.stamp(name)?).author())
+    }
+
     /// Whether a server with this node ID has an enrollment record.
     pub(crate) fn is_enrolled_server(&self, id: quorate_core::NodeId) -> bool {
         self.record_of_server(id).is_some()
@@ -301,7 +306,7 @@ impl State {
         let mut touched = Touched::default();
         let mut changes = Changes::default();
         let outcome = match command {
-            Command::Keys(ops) => self.run(false, ops, &mut touched),
+            Command::Keys(ops) => self.run(false, ops, stamp.as_ref(), &mut touched),
             Command::CreateSession(session) => {
                 touched.objects.push(journal::Change::session_created(&session));
                 self.sessions.create(index, *session);
@@ -326,7 +331,7 @@ impl State {
                 outcome
             }
             Command::Own(ops) => {
-                let outcome = self.run(true, ops, &mut touched);
+                let outcome = self.run(true, ops, stamp.as_ref(), &mut touched);
                 // Do not report changes of the records that tie sessions to hosts. No blocking
                 // query watches them, and each reported internal record costs an extra disk write.
                 touched.own.retain(|old| !old.key.starts_with(ANCHORS));
@@ -383,7 +388,13 @@ impl State {
 
     /// Runs a transaction on the internal records (`is_own`) or on the KV keys. If it carries a
     /// write ID, its result is kept for retries.
-    fn run(&mut self, is_own: bool, mut ops: Vec<Op>, touched: &mut Touched) -> Outcome {
+    fn run(
+        &mut self,
+        is_own: bool,
+        mut ops: Vec<Op>,
+        stamp: Option<&Stamp>,
+        touched: &mut Touched,
+    ) -> Outcome {
         let write_id = Name::take(&mut ops);
         let result = match is_own {
             true => self.run_own(ops, &mut touched.own),
@@ -392,7 +403,8 @@ impl State {
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
         if let Some((name, note)) = write_id {
             // The note says what a retry may see, so one from a client must not count.
-            self.named.add(self.index, name, if is_own { note } else { String::new() }, &outcome);
+            let note = if is_own { note } else { String::new() };
+            self.named.add(self.index, name, note, stamp.map(|stamp| stamp.0.clone()), &outcome);
         }
         outcome
     }

@@ -7,7 +7,7 @@
 //! changes nothing, so servers of earlier versions can apply it without knowing what it means. Only
 //! leaders look up IDs, before they propose a write.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -101,10 +101,17 @@ pub struct Answered {
     pub note: String,
 }
 
+#[derive(Clone, Debug)]
+struct Kept {
+    answered: Answered,
+    /// The text of the write's stamp for the journal, which names its author.
+    stamp: Option<Arc<str>>,
+}
+
 /// The results of one agent's recent writes.
 #[derive(Clone, Debug, Default)]
 struct Writer {
-    answers: BTreeMap<u64, Answered>,
+    answers: BTreeMap<u64, Kept>,
     bytes: usize,
     /// The index at which the agent's latest write was applied.
     last: u64,
@@ -163,10 +170,14 @@ impl Named {
         let writer = self.writers.get(&name.writer);
         let is_over = writer.is_some_and(|writer| name.number < writer.open);
         match writer.and_then(|writer| writer.answers.get(&name.number)) {
-            Some(answered) => WriteStatus::Done(answered.clone()),
+            Some(kept) => WriteStatus::Done(kept.answered.clone()),
             None if is_over => WriteStatus::Forgotten,
             None => self.unknown(known),
         }
+    }
+
+    pub(super) fn stamp(&self, name: Name) -> Option<Arc<str>> {
+        self.writers.get(&name.writer)?.answers.get(&name.number)?.stamp.clone()
     }
 
     /// The status of a write without a stored result. It can only have been applied after the index
@@ -175,7 +186,14 @@ impl Named {
         if known < self.since { WriteStatus::Forgotten } else { WriteStatus::Not }
     }
 
-    pub(super) fn add(&mut self, index: u64, name: Name, note: String, outcome: &Outcome) {
+    pub(super) fn add(
+        &mut self,
+        index: u64,
+        name: Name,
+        note: String,
+        stamp: Option<Arc<str>>,
+        outcome: &Outcome,
+    ) {
         let writer = self.writers.entry(name.writer).or_default();
         writer.last = index;
         writer.open = writer.open.max(name.open);
@@ -184,11 +202,11 @@ impl Named {
             writer.bytes -= size(&old.remove());
         }
         let outcome = (outcome_size(outcome) <= MAX_ANSWER_BYTES).then(|| outcome.clone());
-        let answered = Answered { index, outcome, note };
-        writer.bytes += size(&answered);
+        let kept = Kept { answered: Answered { index, outcome, note }, stamp };
+        writer.bytes += size(&kept);
         // A write ID can occur twice in the log: if the check-and-set of a management request
         // fails, the leader proposes a new write under the same ID.
-        if let Some(old) = writer.answers.insert(name.number, answered) {
+        if let Some(old) = writer.answers.insert(name.number, kept) {
             writer.bytes -= size(&old);
         }
         debug_assert!(before <= self.bytes, "the total includes each writer's answers");
@@ -208,8 +226,9 @@ impl Named {
     }
 }
 
-fn size(answered: &Answered) -> usize {
-    answered.outcome.as_ref().map_or(0, outcome_size) + answered.note.len() + 128
+fn size(Kept { answered, stamp }: &Kept) -> usize {
+    let texts = answered.note.len() + stamp.as_deref().map_or(0, str::len);
+    answered.outcome.as_ref().map_or(0, outcome_size) + texts + 128
 }
 
 fn outcome_size(outcome: &Outcome) -> usize {

@@ -1,13 +1,22 @@
 //! Tests with requests that no honest agent sends.
 
+use serde_json::json;
+
 use super::*;
-use crate::state::Session;
+use crate::{
+    access::{HostProof, enforcement},
+    state::{Session, own::key, put},
+};
 
 impl Cluster {
     /// Sends a client agent's request without a token, as an attempt at write 1.
     fn ask_as_client(&mut self, request: Request, doubts: u32) -> Response {
+        self.ask_from(Sender::CLIENT, "", request, doubts)
+    }
+
+    fn ask_from(&mut self, sender: Sender, token: &str, request: Request, doubts: u32) -> Response {
         let attempt = Some(Attempt { name: NAME, term: self.replica().term(), doubts, known: 0 });
-        self.first().request_from(Sender::CLIENT, Call { attempt, ..request.into() }, 0);
+        self.first().request_from(sender, Call { request, caller: Caller::new(token), attempt }, 0);
         self.settle();
         self.replies.remove(&0).expect("an answer")
     }
@@ -83,4 +92,70 @@ fn replacing_a_session_counts_towards_the_quota() {
     }
     let larger = Session { name: "a".repeat(1000), ..session(1) };
     assert!(matches!(alone.ask_as_client(create(larger), 0), Response::Denied(_)));
+}
+
+/// A cluster that enforces host policies. The hosts `a` and `b` have their names as secrets.
+fn enforcing() -> Cluster {
+    let mut alone = Cluster::with_acls(1);
+    let mut records = vec![(enforcement::PREFIX.into(), json!({"is_enforced": true}))];
+    for id in ["a", "b"] {
+        let token = json!({"accessor": id, "secret": id, "policies": [id], "is_local": true});
+        records.push((key("token", id), token));
+        records.push((key("policy", id), json!({"id": id})));
+        records.push((key("host", id), json!({"node": id, "accessor": id})));
+    }
+    alone.replica().write_own(records.into_iter().map(|(key, value)| put(key, &value, None)));
+    alone.settle();
+    alone
+}
+
+/// A client that shows `secret` as its host token, and calls itself `a`.
+fn host(secret: &str, address: u8) -> Sender {
+    Sender::new(false, Some(HostProof::new(secret)), "a".into()).at([127, 0, 0, address].into())
+}
+
+#[test]
+fn only_the_author_of_a_write_gets_its_result_again() {
+    let mut alone = enforcing();
+    let request = manage("PUT", "/v1/acl/token", "{}");
+    let first = alone.ask_from(host("a", 1), SECRET, request.clone(), 0);
+    assert!(matches!(&first, Response::Managed(_, answer) if answer.status == 200), "{first:?}");
+    for (secret, token) in [("a", ""), ("b", SECRET), ("made up", SECRET)] {
+        assert_eq!(alone.ask_from(host(secret, 1), token, request.clone(), 1), Response::Unknown);
+    }
+    assert_eq!(alone.ask_from(host("a", 2), SECRET, request, 1), first);
+}
+
+#[test]
+fn rate_limits_spare_a_retry_only_if_its_write_was_applied() {
+    let none =
+        RequestLimits { mode: LimitMode::Enforcing, read_rate: Some(0.0), write_rate: Some(0.0) };
+    let write = Request::Write(Command::Keys(vec![put("a".into(), &1, None), NAME.to_op("")]));
+    let mut alone = Cluster::alone();
+    alone.first().set_request_limits(none);
+    for request in
+        [write.clone(), read(Query::Key("a".into()), None), manage("GET", "/v1/query", "")]
+    {
+        assert_eq!(alone.ask_as_client(request, 1), Response::Busy);
+    }
+    alone.first().set_request_limits(RequestLimits::default());
+    let first = alone.ask_as_client(write.clone(), 1);
+    assert!(matches!(first, Response::Written(..)), "{first:?}");
+    alone.first().set_request_limits(none);
+    assert_eq!(alone.ask_as_client(write, 2), first);
+}
+
+#[test]
+fn a_client_gains_no_share_by_what_it_makes_up() {
+    let mut alone = enforcing();
+    let mut origin = |sender, token, writer| {
+        let attempt = Some(Attempt { name: Name { writer, ..NAME }, term: 1, doubts: 0, known: 0 });
+        let call = Call { request: set("1"), caller: Caller::new(token), attempt };
+        alone.first().origin(&call, &sender)
+    };
+    assert_eq!(origin(host("a", 1), "x", 1), origin(host("a", 2), "y", 2));
+    assert_eq!(origin(host("x", 1), "x", 1), origin(host("y", 1), "y", 2));
+    assert_ne!(origin(host("a", 1), "", 1), origin(host("b", 1), "", 1));
+    assert_ne!(origin(host("x", 1), "", 1), origin(host("x", 2), "", 1));
+    assert_ne!(origin(host("a", 1), "", 1), origin(host("a", 1), SECRET, 1));
 }

@@ -206,7 +206,8 @@ fn a_job_gives_the_answer_that_the_server_would() {
         let mut cluster = limited(1);
         let last = cluster.replica().last();
         let client = cluster.send(request, 1, 0);
-        assert_eq!((cluster.replies.get(&client), cluster.replica().last()), (None, last));
+        assert_eq!(cluster.replies.get(&client), None);
+        assert_eq!(cluster.replica().last(), last);
         assert_eq!(after_jobs(&mut cluster, client), expected);
     }
 }

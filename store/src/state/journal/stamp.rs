@@ -22,7 +22,7 @@ const MAX_AUTHOR_FIELD_BYTES: usize = 128;
 /// The time in milliseconds since 1970, followed by the fields of an [`Author`] and the epoch of
 /// the leader's journal. It stays encoded, because most stamps are never read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stamp(Arc<str>);
+pub(crate) struct Stamp(pub(in crate::state) Arc<str>);
 
 impl Stamp {
     pub(crate) fn new(time_ms: u64, author: &Author) -> Self {
