@@ -11,6 +11,11 @@ use serde::{Deserialize, Serialize};
 
 /// The default for [`Settings::kv_bytes`].
 const DEFAULT_KV_BYTES: u64 = 16 << 20;
+const MIN_KV_BYTES: u64 = 16 << 10;
+/// A purge visits all entries in one step of Raft, so their size has an upper limit.
+const MAX_KV_BYTES: u64 = 128 << 20;
+const MAX_EXCLUDED_PREFIXES: usize = 64;
+const MAX_PREFIX_BYTES: usize = 512;
 
 /// The name of the kind of entries that are about KV keys.
 pub const KV: &str = "kv";
@@ -351,6 +356,23 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// Fails if a setting is beyond its limit.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if !(MIN_KV_BYTES..=MAX_KV_BYTES).contains(&self.kv_bytes) {
+            return Err(format!("KVBytes must be {MIN_KV_BYTES} to {MAX_KV_BYTES}"));
+        }
+        let prefixes = &self.excluded_prefixes;
+        if prefixes.len() > MAX_EXCLUDED_PREFIXES
+            || prefixes.iter().any(|p| p.len() > MAX_PREFIX_BYTES)
+        {
+            return Err(format!(
+                "ExcludedPrefixes can have {MAX_EXCLUDED_PREFIXES} prefixes of up to \
+                 {MAX_PREFIX_BYTES} bytes"
+            ));
+        }
+        Ok(())
+    }
+
     pub(crate) fn keeps_values_of(&self, key: &str) -> bool {
         let mut excluded = self.excluded_prefixes.iter();
         self.keep_values && !excluded.any(|prefix| key.starts_with(prefix.as_str()))

@@ -365,6 +365,39 @@ fn the_data_of_another_cluster_gets_no_old_values_unasked() {
 }
 
 #[test]
+fn a_rebuilt_cluster_has_the_settings_of_its_snapshot_until_an_operator_changes_them() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let mut server = s1.set_up("init");
+    let changes = ["", "-exclude=vault/", "-keep-values=false"];
+    let [plain, excluding, off] = std::array::from_fn(|n| {
+        s1.ok(&format!("operator journal {}", changes[n]));
+        let file = lab.path(&format!("{n}.snap")).display().to_string();
+        s1.ok(&format!("snapshot save {file}"));
+        (file, s1.ok("operator journal"))
+    });
+    server.kill();
+    for (file, is_off) in [(&off.0, true), (&plain.0, false)] {
+        std::fs::remove_dir_all(&s1.dir).unwrap();
+        let said = s1.run(&format!("init -restore={file} {}", s1.flags())).stderr;
+        assert!(said.contains("If it was federated"), "{said}");
+        assert_eq!(said.contains("Undo will be off"), is_off, "{said}");
+    }
+    let _server = s1.start();
+    s1.ok("acl token read -self");
+    for (file, settings) in [&plain, &off, &excluding] {
+        s1.ok(&format!("snapshot restore {file}"));
+        assert_eq!(s1.ok("operator journal"), *settings);
+    }
+    s1.ok("kv put a old");
+    s1.ok("kv put a new");
+    assert_eq!(s1.ok("kv revert a"), "Reverted: a");
+    s1.ok("operator journal -keep-values");
+    s1.ok(&format!("snapshot restore {}", off.0));
+    assert_eq!(s1.ok("operator journal"), excluding.1);
+}
+
+#[test]
 fn an_undo_warns_of_the_outage_that_it_would_cause() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);

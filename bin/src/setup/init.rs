@@ -32,7 +32,7 @@ use crate::{
         },
         local_state::{LocalState, Origin},
     },
-    output::print,
+    output::{note, print},
 };
 
 /// The agent CA is in the configuration, so nothing rotates it automatically.
@@ -40,6 +40,13 @@ const CA_LIFETIME: Duration = Duration::from_hours(24 * 365 * 30);
 /// The beginning of 2026. The CA is valid from 1970 until 30 years after that or later, so it stays
 /// valid when a wrong clock is corrected.
 const EARLIEST_TIME: Duration = Duration::from_hours(490_896);
+
+const NO_UNDO: &str = "Undo will be off, as in the cluster of the snapshot. To turn it on, run \
+    'sudo quorate operator journal -keep-values', with -exclude for each prefix with secrets.\n";
+/// A new gossip key keeps the former servers out, and other datacenters with them.
+const NEW_KEY: &str = "The restored cluster has a new gossip key. If it was federated, the other \
+    datacenters are cut off until you give them that key with 'quorate keyring', and run 'quorate \
+    join -wan' there (docs/reference/federation.md).\n";
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let mut site = Site::open(p)?;
@@ -108,6 +115,8 @@ struct Heritage {
     first_ca: Option<String>,
     /// If that cluster has not enforced host policies, its clients may be too old for that.
     is_enforced: bool,
+    /// Whether the journal will keep the old values that an undo needs.
+    keeps_values: bool,
 }
 
 /// Writes the files of the first server. Returns whether its cluster will enforce host policies.
@@ -117,9 +126,9 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());
         return Err(SetupError::Invalid(why));
     }
-    let Heritage { mut cas, first_ca, is_enforced } = match snapshot {
+    let Heritage { mut cas, first_ca, is_enforced, keeps_values } = match snapshot {
         Some(path) => read_snapshot(site, path)?,
-        None => Heritage { cas: Vec::new(), first_ca: None, is_enforced: true },
+        None => Heritage { cas: Vec::new(), first_ca: None, is_enforced: true, keeps_values: true },
     };
     let is_enforced = enforce.unwrap_or(is_enforced);
     let agent = site.plan()?.agent;
@@ -171,6 +180,12 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
     });
     stop_former_proxy(&site.dir).await;
     site.write(SETTINGS, &settings)?;
+    if !keeps_values {
+        note(NO_UNDO);
+    }
+    if snapshot.is_some() {
+        note(NEW_KEY);
+    }
     Ok(is_enforced)
 }
 
@@ -215,5 +230,7 @@ fn read_snapshot(site: &mut Site, path: &Path) -> Result<Heritage> {
         }
     }
     let first_ca = first_ca.filter(|first| cas.last().is_some_and(|ca| ca.to_pem() != *first));
-    Ok(Heritage { cas, first_ca, is_enforced: State::has_enforced_hosts(parts.into_iter()) })
+    let is_enforced = State::has_enforced_hosts(parts.iter().cloned());
+    let keeps_values = State::has_kept_values(parts.into_iter());
+    Ok(Heritage { cas, first_ca, is_enforced, keeps_values })
 }

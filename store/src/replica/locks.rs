@@ -3,10 +3,11 @@
 
 use super::{Replica, Ticket};
 use crate::{
+    encoding::to_json,
     journal::Settings,
     state::{
-        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, delete,
-        journal::records::SETTINGS, own::HOSTS, put, raise_floor,
+        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, Verb, delete,
+        journal::records::SETTINGS, own::HOSTS, raise_floor,
     },
     versions::WHOLE_RESTORES,
 };
@@ -14,6 +15,8 @@ use crate::{
 /// Maximum number of anchors, the records that tie sessions to hosts, that one log entry writes or
 /// deletes.
 const MAX_ANCHORS_PER_ENTRY: usize = 16_384;
+/// The flags of the journal's settings if they come from a snapshot, and not from an operator.
+const INHERITED: u64 = 1;
 
 impl Replica {
     /// Proposes the internal record that has to precede a client's command in the log. For a new
@@ -28,14 +31,15 @@ impl Replica {
                 self.write_own(Anchor::attached(session).map(|anchor| anchor.write(session.id)));
             }
             Command::Restore { offset, part, is_last: true } if self.is_leader() => {
-                let origin = self.state.origin_of_restore(*offset, part);
-                let is_known = |(index, servers): &(u64, Servers)| {
-                    *index <= self.last().index && servers.share_log(&self.servers_with_disks())
-                };
-                let is_foreign = origin.is_some_and(|origin| !is_known(&origin));
-                if is_foreign {
+                let snapshot = self.state.parts_of_restore(*offset, part).and_then(State::outline);
+                let foreign = snapshot.filter(|snapshot| {
+                    snapshot.index > self.last().index
+                        || !snapshot.servers.share_log(&self.servers_with_disks())
+                });
+                let is_foreign = foreign.is_some();
+                if let Some(snapshot) = foreign {
                     self.skip_lost_tokens(wall);
-                    self.keep_no_values_unasked();
+                    self.inherit_journal_settings(&snapshot.journal);
                 }
                 if self.state.is_import(*offset, part) {
                     self.drop_anchors();
@@ -48,13 +52,18 @@ impl Replica {
         }
     }
 
-    /// A new cluster keeps old values by default. A snapshot does not say whether its own cluster
-    /// did, so its data is treated like that of an upgraded one.
-    fn keep_no_values_unasked(&mut self) {
-        let has_values = self.state.is_unused() || self.state.journal().settings().keep_values;
-        if has_values && self.state.own().get(SETTINGS).is_none() {
-            self.write_own([put(SETTINGS.into(), &Settings::default(), None)]);
-        }
+    /// Lets a new cluster keep the same old values as the cluster whose data it gets, which may
+    /// have excluded its secrets. An operator's settings stay, and so do those of an upgraded
+    /// cluster, whose users rely on a deletion being final.
+    fn inherit_journal_settings(&mut self, settings: &Settings) {
+        let is_new = self.state.is_unused() || self.state.journal().settings().keep_values;
+        let index = match self.state.own().get(SETTINGS) {
+            Some(stored) if stored.flags == INHERITED => stored.modify_index,
+            None if is_new => 0,
+            _ => return,
+        };
+        let verb = Verb::Cas(to_json(settings).into(), INHERITED, index);
+        self.write_own([Op { key: SETTINGS.into(), verb }]);
     }
 
     /// An import replaces all sessions, but keeps the anchors. Left in place, an anchor would end

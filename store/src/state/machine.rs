@@ -25,7 +25,7 @@ use super::{
     write_ids::{Answered, Name, Named, WriteStatus},
 };
 use crate::{
-    encoding::{decode_all, encoded_size},
+    encoding::{decode_all, encoded_size, to_json},
     journal::Author,
     versions::{FORWARDING, IMPORTS, NAMES, OIDC, OWN, RELEASED, WHOLE_RESTORES},
 };
@@ -574,7 +574,13 @@ impl State {
     /// The part of the state that goes into a snapshot for clients. The values are shared, not
     /// copied. The journal stays out, because no purge could reach its old values there.
     pub(crate) fn public(&self) -> Self {
-        let own = self.own.part(is_saved);
+        let mut own = self.own.part(is_saved);
+        // No restore applies the journal's settings, but the leader of a new cluster reads them. An
+        // empty table must stay empty, because it tells a restore to keep all internal records.
+        if self.journal.has_begun() && !own.is_empty() {
+            let value = to_json(self.journal.settings()).into();
+            own.put(journal::records::SETTINGS.into(), Entry { value, ..Entry::default() });
+        }
         Self {
             own,
             restoring: Vec::new(),
@@ -603,15 +609,19 @@ impl State {
         Self { servers, ..self }
     }
 
-    /// Reads the log index and the Raft servers from the snapshot that is being restored, which
-    /// tell which Raft log it is from. `last` and `offset` are from its final command.
-    pub(crate) fn origin_of_restore(&self, offset: u64, last: &Bytes) -> Option<(u64, Servers)> {
+    /// The parts of the snapshot that is being restored. `last` and `offset` are from its final
+    /// command.
+    pub(crate) fn parts_of_restore(
+        &self,
+        offset: u64,
+        last: &Bytes,
+    ) -> Option<impl Iterator<Item = Bytes>> {
         let earlier = if offset & !restore::FLAGS > 0 { &self.restoring[..] } else { &[] };
         let mut parts = Vec::from_iter(earlier.iter().chain([last]).cloned());
         if offset & HAS_APPENDIX != 0 {
             appendix::detach(&mut parts)?;
         }
-        Self::origin(parts.into_iter())
+        Some(parts.into_iter())
     }
 
     /// Whether the restore that ends with the part `last` at `offset` is an import from Consul.

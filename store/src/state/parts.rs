@@ -10,7 +10,7 @@ use serde::de::{self, Deserialize, DeserializeOwned};
 use super::{
     expiry::Expiry,
     import::{self, IMPORT, Record},
-    journal::Journal,
+    journal::{Journal, records::SETTINGS},
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
     own::{ACL_PREFIX, ENFORCED, FIRST, Key},
@@ -19,6 +19,7 @@ use super::{
     source::Source,
     write_ids::Named,
 };
+use crate::{encoding::from_json, journal::Settings};
 
 /// What a snapshot contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,12 +31,14 @@ pub struct Contents {
 }
 
 /// A summary of a snapshot, collected without keeping its values in memory.
-struct Outline {
+pub(crate) struct Outline {
     contents: Contents,
     /// The keys of the internal records.
     own: Vec<Key>,
-    index: u64,
-    servers: Servers,
+    pub(crate) index: u64,
+    pub(crate) servers: Servers,
+    /// The settings of the journal. Without valid ones, as from version 0.6, they keep no values.
+    pub(crate) journal: Settings,
 }
 
 impl State {
@@ -90,6 +93,12 @@ impl State {
         Self::outline(parts).is_some_and(|outline| outline.own.contains(&ENFORCED.into()))
     }
 
+    /// Whether the journal keeps values in a new cluster that restores a snapshot.
+    #[doc(hidden)]
+    pub fn has_kept_values(parts: impl Iterator<Item = Bytes>) -> bool {
+        Self::outline(parts).is_some_and(|outline| outline.journal.keep_values)
+    }
+
     /// The index of a snapshot, and the servers of its log. `None` if it is damaged or has a newer
     /// format.
     #[doc(hidden)]
@@ -127,15 +136,19 @@ impl State {
     }
 
     /// Summarizes a snapshot. Each value is dropped right after it is decoded, to save memory.
-    fn outline(parts: impl Iterator<Item = Bytes>) -> Option<Outline> {
+    pub(crate) fn outline(parts: impl Iterator<Item = Bytes>) -> Option<Outline> {
         /// Has the encoding of a [`State`], but only counts the entries.
         type Counted = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
-        type Own = Keys<Vec<(Key, Skipped<Entry>)>>;
+        type Own = Keys<Vec<OwnRecord>>;
         let Sections { state, own, .. } = read::<Counted, Own, Count<(Key, u64)>>(parts)?;
         let (index, keys, sessions, servers, _) = state;
         let contents = Contents { keys: keys.0.number, sessions: sessions.iter().len() };
-        let own = own.into_iter().flat_map(|own| own.0).map(|(key, _)| key);
-        Some(Outline { contents, own: own.collect(), index, servers })
+        let records = own.map(|own| own.0).unwrap_or_default();
+        let saved =
+            records.iter().find_map(|record| from_json::<Settings>(record.settings.as_ref()?));
+        let journal = saved.filter(|settings| settings.check().is_ok()).unwrap_or_default();
+        let own = records.into_iter().map(|record| record.key).collect();
+        Some(Outline { contents, own, index, servers, journal })
     }
 }
 
@@ -143,12 +156,17 @@ impl State {
 /// tombstones.
 type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
 
-/// A value that is read and dropped.
-struct Skipped<T>(PhantomData<T>);
+/// An internal record. Its value is dropped, unless it has the settings of the journal.
+struct OwnRecord {
+    key: Key,
+    settings: Option<Bytes>,
+}
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Skipped<T> {
+impl<'de> Deserialize<'de> for OwnRecord {
     fn deserialize<D: de::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
-        T::deserialize(source).map(|_| Self(PhantomData))
+        let (key, entry) = <(Key, Entry)>::deserialize(source)?;
+        let settings = (&*key == SETTINGS).then_some(entry.value);
+        Ok(Self { key, settings })
     }
 }
 

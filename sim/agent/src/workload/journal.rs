@@ -29,7 +29,7 @@ async fn list(client: &Client, prefix: &str) -> Option<(u64, Listing)> {
     Some((response.index, keys.collect()))
 }
 
-/// Whether the journal keeps values. After a restore into a new cluster, it does not.
+/// Whether the journal keeps values. After a restore into a new cluster, it may not.
 async fn keeps_values(client: &Client) -> Option<bool> {
     let response = client.send("GET /v1/quorate/journal/settings", MANAGEMENT, "".into()).await;
     response.ok()?.json()["KeepValues"].as_bool()

@@ -16,12 +16,6 @@ use crate::{
     },
 };
 
-const MIN_KV_BYTES: u64 = 16 << 10;
-/// A purge visits all entries in one step of Raft, so their size has an upper limit.
-const MAX_KV_BYTES: u64 = 128 << 20;
-const MAX_EXCLUDED_PREFIXES: usize = 64;
-const MAX_PREFIX_BYTES: usize = 512;
-
 /// The settings that a request changes.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
@@ -53,17 +47,7 @@ pub(in crate::manage) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planne
         excluded_prefixes: update.excluded_prefixes.unwrap_or(old.excluded_prefixes),
         kv_bytes: update.kv_bytes.unwrap_or(old.kv_bytes),
     };
-    if !(MIN_KV_BYTES..=MAX_KV_BYTES).contains(&new.kv_bytes) {
-        return Err(Managed::wrong(format!("KVBytes must be {MIN_KV_BYTES} to {MAX_KV_BYTES}")));
-    }
-    let prefixes = &new.excluded_prefixes;
-    if prefixes.len() > MAX_EXCLUDED_PREFIXES || prefixes.iter().any(|p| p.len() > MAX_PREFIX_BYTES)
-    {
-        return Err(Managed::wrong(format!(
-            "ExcludedPrefixes can have {MAX_EXCLUDED_PREFIXES} prefixes of up to \
-             {MAX_PREFIX_BYTES} bytes"
-        )));
-    }
+    new.check().map_err(Managed::wrong)?;
     let op = put(SETTINGS.into(), &new, cx.state.own().get(SETTINGS));
     Ok(Plan::Write(vec![op], Then::Answer(Managed::json(&json!(new)))))
 }

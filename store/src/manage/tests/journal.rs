@@ -243,3 +243,15 @@ fn the_bookkeeping_of_an_older_leader_is_no_gap() {
         assert_eq!(journal_page(&state, &Who::unrestricted(), &selection).gap, is_gap, "{key}");
     }
 }
+
+#[test]
+fn a_saved_snapshot_has_the_settings_unless_they_are_invalid_or_its_only_record() {
+    let keeps =
+        |state: &State| State::has_kept_values([state.public().to_bytes().into()].into_iter());
+    let mut state = small_journal();
+    assert!(state.public().own().is_empty());
+    write(&mut state, "admin", own("acl/policy/a", "{}"));
+    assert!(keeps(&state));
+    write(&mut state, "admin", own(SETTINGS, r#"{"KeepValues": true, "KVBytes": 999999999999}"#));
+    assert!(!keeps(&state));
+}

@@ -225,7 +225,7 @@ fn a_restore_replaces_keys_and_external_nodes_in_one_entry_or_not_at_all() {
 
     log.apply(&part(0, first));
     let offset = first.len() as u64 | appendix::HAS_APPENDIX;
-    assert!(log.0.origin_of_restore(offset, second).is_some());
+    assert!(log.0.parts_of_restore(offset, second).and_then(State::origin).is_some());
     assert_eq!(log.apply(&part(first.len(), second)), Outcome::Done);
     assert!(log.0.keys().is_empty());
     assert_eq!(log.live(), ["old", "old/s0", "old/s1", "old/s2", "old/s3"]);
