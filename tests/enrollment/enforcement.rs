@@ -54,3 +54,20 @@ fn the_switch_names_the_refused_hosts_first_and_outlasts_a_restore() {
         !keys().contains(old.split('"').nth(1).unwrap())
     });
 }
+
+#[test]
+fn doctor_and_hosts_say_that_enforcement_is_off_without_failing() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let _server = s1.set_up("init -enforce=false");
+    eventually("doctor reminds", SOON, || {
+        s1.ok("doctor").contains("reminder hosts-not-enforced on s1")
+    });
+    let before = s1.run("hosts");
+    assert!(before.code == Some(0) && before.stderr.contains("not enforced"), "{before:?}");
+    s1.ok("hosts -enforce -yes");
+    let after = s1.run("hosts");
+    assert_eq!(after.stdout, before.stdout);
+    assert_eq!(after.stderr, "");
+    eventually("the reminder ends", SOON, || s1.ok("doctor").contains("Nothing found"));
+}

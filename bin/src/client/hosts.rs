@@ -83,12 +83,12 @@ async fn list(p: &Parsed, client: &Client) -> CommandResult {
         let id = if host.id.is_empty() { "-".into() } else { host.id };
         rows.push(vec![host.node, role.into(), state, version, services, id]);
     }
-    let text = if format == "json" {
-        format!("{:#}\n", json!(objects))
-    } else {
-        table(&rows) + &progress(&rotation)
-    };
-    Ok(output::print(&text))
+    if format == "json" {
+        return Ok(output::print(&format!("{:#}\n", json!(objects))));
+    }
+    let code = output::print(&(table(&rows) + &progress(&rotation)));
+    policies::remind(client).await;
+    Ok(code)
 }
 
 /// The leader's unfinished work. It is empty for a token without `keyring:read`, and with version

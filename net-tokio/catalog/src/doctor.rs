@@ -86,6 +86,7 @@ const SYMPTOMS: [(&str, &str); 10] = [
 pub fn reminders(survey: &Survey) -> Vec<Finding> {
     [
         setup::reminders(survey),
+        hosts::reminders(survey),
         outside::reminders(survey),
         repairs::observed(survey, Audience::Reminders),
         repairs::maintenance(&survey.view),

@@ -1,7 +1,7 @@
 //! `hosts -enforce`, which shows its effect before it asks.
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     cli::{confirm, parse::Parsed},
@@ -9,7 +9,7 @@ use crate::{
         error::{CommandResult, Context as _, refuse},
         http::Client,
     },
-    output::print,
+    output::{note, print},
     text::table,
 };
 
@@ -75,6 +75,17 @@ pub(super) fn check_unfiltered(client: &Client) -> CommandResult<()> {
         return refuse("Error: this needs a token that may read all nodes and services");
     }
     Ok(())
+}
+
+/// Says if enforcement is off. An agent of version 0.6 cannot tell, which is no error.
+pub(super) async fn remind(client: &Client) {
+    let state = client.get::<Value>(&format!("{ENFORCEMENT}?quick")).await;
+    if state.is_ok_and(|state| state["Enforced"] == false) {
+        note(
+            "Host policies are not enforced, so root on any client can announce any service. Run \
+             'quorate hosts -enforce' to see what enforcement would change.\n",
+        );
+    }
 }
 
 pub(super) async fn enforce(p: &Parsed, client: &Client, is_on: bool) -> CommandResult {

@@ -9,8 +9,8 @@ use quorate_catalog::{
         Notice, NoticeKind, Report, Snapshots, shortened,
         subject::{
             CERTIFICATE_EARLY, CERTIFICATE_NOT_LOADED, CONFIG_INVALID, CONFIG_NOT_LOADED,
-            DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, PROXY_DETACHED, RESTART_REQUIRED, RESTART_UNSAFE,
-            STARTING, TOKEN_UNREADABLE, USER_UNKNOWN,
+            DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, NOT_ENFORCED, PROXY_DETACHED, RESTART_REQUIRED,
+            RESTART_UNSAFE, STARTING, TOKEN_UNREADABLE, USER_UNKNOWN,
         },
     },
     record::{CheckStatus, HOST_PROXY},
@@ -26,7 +26,7 @@ use quorate_host::{
     system::{Feature, lacks},
     thread::spawn_blocking,
 };
-use store::access::{Access, Kind, Who};
+use store::access::{Access, AclState, Kind, Who};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{mesh, wire::OPEN_TIMEOUT};
@@ -114,6 +114,13 @@ pub(super) fn read(
     notices.extend(observed.map(|seen| seen.notice(OBSERVED)));
     if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
         notices.insert(Notice::about(STARTING, ""));
+    }
+    let is_enrolled_server = handle.store().is_enrolled() && handle.info.role.is_server();
+    if is_enrolled_server
+        && resolver.is_confirmed()
+        && !resolver.with_book(AclState::enforces_hosts)
+    {
+        notices.insert(Notice::about(NOT_ENFORCED, ""));
     }
     notices.extend(handle.view().explain_doubt().map(|text| Notice::about(IN_DOUBT, text)));
     if is_proxy_detached(handle, started) {

@@ -8,7 +8,10 @@ use super::{
     finding::{CLOCK_SKEW, Finding, blames},
     report::{
         NoticeKind, Report, Response, Survey, is_networked,
-        subject::{CERTIFICATE_EARLY, DATA_REMOVED, HOST_COPIED, KEY_EXPOSED, ROTATION_WAITING},
+        subject::{
+            CERTIFICATE_EARLY, DATA_REMOVED, HOST_COPIED, KEY_EXPOSED, NOT_ENFORCED,
+            ROTATION_WAITING,
+        },
     },
 };
 use crate::view::{Member, Status};
@@ -177,6 +180,15 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
         let finding = Finding::advice("mixed-versions", cause, upgrade).observable();
         found.push(members.into_iter().fold(finding, Finding::on));
     }
+}
+
+/// Enforcement is off after an upgrade, and may have to stay off for older hosts.
+pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
+    let cause = "host policies are not enforced, so root on any client can announce any service";
+    let fix = "upgrade all hosts, and run 'quorate hosts -limit-all' and 'quorate hosts -enforce' \
+               on a server (docs/guides/limit-hosts.md)";
+    let servers = survey.reports().filter(|(_, report)| report.notes(NOT_ENFORCED));
+    servers.map(|(m, _)| Finding::advice(NOT_ENFORCED, cause, fix).on(m)).collect()
 }
 
 fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {

@@ -173,6 +173,8 @@ pub mod subject {
     /// A server has refused a credential to the copy of a live host. The notice's detail has the
     /// copy's address, a space, and the name. `quorate doctor` shows it as `duplicate-name`.
     pub const HOST_COPIED: &str = "host-copied";
+    /// An enrolled server does not enforce the policies of hosts.
+    pub const NOT_ENFORCED: &str = "hosts-not-enforced";
     /// An enrolled agent has just started, and may still lack its certificate. This is not shown as
     /// a problem. It keeps `quorate doctor` from reporting the agent's failed TLS handshakes.
     pub const STARTING: &str = "starting";

@@ -132,9 +132,13 @@ fn kept(view: &View, call: &Call<'_>, record: &SharedRecord) -> Option<Value> {
         .then(|| json!({ "Node": node, "Kind": kind, "Name": name, "Detail": detail }))
 }
 
-/// `GET /v1/quorate/enforcement`.
+/// `GET /v1/quorate/enforcement`. With `?quick`, no host is examined.
 pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     check_cluster(handle)?;
+    if call.query.has("quick") {
+        let is_on = handle.access().with_book(|acls| acls.enforces_hosts());
+        return Ok(call.reply(&json!({ "Enforced": is_on })));
+    }
     let hosts = match handle.store().run(call.caller, ListHosts { node: None }).await? {
         Ok(all) => BTreeMap::from_iter(all.into_iter().map(|host| (host.node.clone(), host))),
         Err(refusal) => return Ok(refusal.into()),
