@@ -110,6 +110,19 @@ fn a_client_does_not_leave_if_configured() {
     assert_eq!(after(&lab, configure, Kind::Terminate), ("failed", Some(1)));
 }
 
+/// `migrate cleanup` removes this setting, and only reloads.
+#[test]
+fn a_reload_applies_leave_on_terminate() {
+    let Some(lab) = lab!() else { return };
+    let (one, mut two) = pair(&lab, |s| with_file(&lab, s, r#"{"leave_on_terminate": false}"#));
+    lab.write("signals.json", "{}");
+    assert_eq!(two.run(&["reload"]).stderr, "");
+    let found = two.run(&["doctor"]).stdout;
+    assert!(found.contains("Examined") && !found.contains("restart-required"), "{found}");
+    two.terminate();
+    one.line("member left: agent-two", SOON);
+}
+
 #[test]
 fn a_second_signal_exits_at_once() {
     let Some(lab) = lab!() else { return };

@@ -21,6 +21,10 @@ impl Plan {
         self.request_limits = new.request_limits;
         self.watches.clone_from(&new.watches);
         self.service_tokens.clone_from(&new.service_tokens);
+        // The defaults depend on the role, and a running server must not leave like a client.
+        if self.agent.role.is_server() == new.agent.role.is_server() {
+            self.leave_on = new.leave_on;
+        }
         let agent = &mut self.agent;
         let new = &new.agent;
         agent.services = new.services.clone();
@@ -104,6 +108,13 @@ mod tests {
                 assert!(running.is_same(&new), "Plan::adopt lacks {}", key.path);
             }
         }
+    }
+
+    #[test]
+    fn a_server_does_not_adopt_how_a_client_leaves() {
+        let mut running = plan(r#""server": true"#);
+        running.adopt(&plan(r#""server": false"#));
+        assert!(!running.leave_on.terminate && !running.leave_on.interrupt);
     }
 
     #[test]

@@ -317,8 +317,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .help("Newest protocol version to use with other agents, 1 to 7. Default: the newest."),
     setting("disable_coordinates", One(|s| &mut s.disable_coordinates)),
     setting("reconnect_timeout", One(|s| &mut s.agent.pool.tuning.reconnect_timeout)),
-    setting("leave_on_terminate", One(|s| &mut s.leave_on_terminate)),
-    setting("skip_leave_on_interrupt", One(|s| &mut s.skip_leave_on_interrupt)),
+    setting("leave_on_terminate", One(|s| &mut s.leave_on_terminate)).reloadable(),
+    setting("skip_leave_on_interrupt", One(|s| &mut s.skip_leave_on_interrupt)).reloadable(),
     // The log and the process.
     setting("log_level", One(|s| &mut s.log_level))
         .reloadable()
