@@ -55,6 +55,10 @@ fn root_on_a_server_gets_a_key_back_with_one_command() {
     s1.ok("kv put -base64 app/a eA==");
     is_saved("eA==");
     c1.fails("kv revert app/a", "run this as root on a server");
+    c1.fails("kv revert app/a", "Permission denied");
+    c1.fails("kv revert -recurse app/", "Use a token that may write 'app/'");
+    let token = s1.file("cluster/management-token").display().to_string();
+    c1.fails(&format!("kv revert -token-file={token} app/a"), "has no scheduled snapshots");
     assert_eq!(s1.ok("kv revert app/a"), "Reverted: app/a");
     s1.fails("kv revert app/a", "already back at an earlier value");
     let shown = s1.ok("kv get -detailed -base64 app/a");

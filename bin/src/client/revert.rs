@@ -6,7 +6,7 @@ use quorate_host::clock::now_ms;
 
 use super::{
     error::{CommandError, CommandResult, Context as _, refuse},
-    http::Client,
+    http::{Client, HttpError},
     import::{Import, write_all},
     journal,
     keys::{Entry, Keys, on_if},
@@ -98,6 +98,16 @@ impl Wanted {
     }
 }
 
+/// Fails if the token may not read a key or prefix, whose changes the journal hides without a word.
+async fn check_readable(keys: Keys<'_>, name: &str) -> CommandResult<()> {
+    match keys.read::<Entry>(name, &[], CHANGE_TIMEOUT).await {
+        Err(e @ HttpError::Status { code: 403, .. }) => Err(e).context(format!(
+            "Error! Use a token that may write '{name}', or run this as root on a server"
+        )),
+        _ => Ok(()),
+    }
+}
+
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let keys = Keys { client, flags: p };
     let is_tree = p.is_on("recurse");
@@ -107,13 +117,15 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     } else if is_tree && p.is_on("list") {
         return p.wrong_usage("-list shows one key; for a prefix, use -dry-run");
     }
-    if !saved::is_meant(p)
-        && !p.is_on("list")
-        && let Some(code) = journal::undo::revert(p, client, &name, is_tree).await?
-    {
+    let asks_journal = !saved::is_meant(p) && !p.is_on("list");
+    if asks_journal && let Some(code) = journal::undo::revert(p, client, &name, is_tree).await? {
         return Ok(code);
     }
-    let all = saved::select(p, client).await?;
+    let all = saved::select(p, client).await;
+    if all.is_err() && asks_journal {
+        check_readable(keys, &name).await?;
+    }
+    let all = all?;
     let parameters = [("recurse", on_if(is_tree))];
     let found = keys.read::<Entry>(&name, &parameters, CHANGE_TIMEOUT).await;
     let current = found.context(QUERY_FAILED)?.1.into_iter().map(|e| (e.key.clone(), e)).collect();
