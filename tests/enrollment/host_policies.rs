@@ -211,3 +211,16 @@ fn services_stay_in_dns_while_their_host_gets_new_tokens() {
     });
     assert!(has_both());
 }
+
+#[test]
+fn a_limit_names_the_services_that_have_tokens_of_their_own() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite(""));
+    c1.ok("services register -name=web");
+    assert!(!shows(&s1, "hosts -limit-all", "c1 * web\n").contains("tokens of their own"));
+    c1.ok(&format!("services register -name=job-1 -token={}", token(&lab, &s1, "jobs", JOBS)));
+    let preview = shows(&s1, "hosts -limit-all", "\n c1: job-1\n");
+    assert!(preview.contains("c1 * job-1,web\nThese services have tokens"), "{preview}");
+}

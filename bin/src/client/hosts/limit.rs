@@ -13,14 +13,22 @@ use crate::{
         http::Client,
     },
     output::print,
-    text::{escape, table},
+    text::{escape, lines, table},
 };
 
 fn describe(limits: &[HostLimit]) -> String {
     let list = |names: &[String]| if names.is_empty() { "-".into() } else { names.join(",") };
     let mut rows = vec![["Node", "Allowed now", "Allowed afterwards"].map(String::from).to_vec()];
     rows.extend(limits.iter().map(|l| vec![l.node.clone(), list(&l.before), list(&l.after)]));
-    table(&rows)
+    let mut text = table(&rows);
+    let granted = limits.iter().filter(|l| !l.granted.is_empty());
+    let granted = lines(granted.map(|l| format!("  {}: {}", l.node, list(&l.granted))));
+    if !granted.is_empty() {
+        text += "These services have tokens of their own. Their hosts may announce them without \
+                 those tokens, too, until you remove their rules from the policy host-NODE-...:\n";
+        text += &granted;
+    }
+    text
 }
 
 /// Limits the hosts with the names `nodes`, or else all clients. It sends back the services that it

@@ -37,6 +37,8 @@ pub struct HostLimit {
     pub before: Vec<String>,
     /// What the host token may write afterwards, also through further policies and roles.
     pub after: Vec<String>,
+    /// The services that the policy would allow, although a token of their own allows them, too.
+    pub granted: Vec<String>,
     /// Whether the host's policy would change.
     pub changes: bool,
     /// Why the host cannot be limited.
@@ -124,7 +126,13 @@ fn plan(
     policy.rules = narrow(own, &effective, &services);
     policy.written = None;
     let new = Rules::parse(&policy.rules).map_err(|e| Managed::wrong(e.what))?;
+    let mut granted = shown(&new);
+    granted.retain(|name| {
+        let grantor = host.binding.as_ref().and_then(|binding| binding.grants.get(name));
+        grantor.is_some_and(|accessor| accessor != id)
+    });
     let limit = HostLimit {
+        granted,
         node: host.node.clone(),
         services,
         before: shown(&effective),
