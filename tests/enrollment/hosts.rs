@@ -324,7 +324,7 @@ fn the_servers_from_before_init_restore_get_no_client_back() {
     let token = format!("-token={}", secret(&s2, "management"));
     servers.iter_mut().for_each(Agent::kill);
     fs::remove_dir_all(&s1.dir).unwrap();
-    let _server = s1.set_up(&format!("init -restore={snapshot}"));
+    let server = s1.set_up(&format!("init -restore={snapshot}"));
     let shows = |host: &Host<'_>, text: &str| {
         let found = until(text, SOON, || match host.run("doctor").stdout {
             shown if shown.contains(text) => Ok(shown),
@@ -333,6 +333,7 @@ fn the_servers_from_before_init_restore_get_no_client_back() {
         found.0
     };
     shows(&c1, "fix: after 'init -restore', keep the other servers off");
+    server.line("an enrolled host gets the current key", SOON);
     s1.ok(&format!("snapshot restore {snapshot}"));
     c1.ok(&format!("kv put {token} a new"));
     for (host, text) in [(&s1, "fault former-server on s2, s3: "), (&c1, "Examined")] {

@@ -12,7 +12,7 @@ use net_tokio::{
     catalog::{
         doctor::{
             diagnose,
-            report::{Response, Survey},
+            report::{Reach, Response, Survey},
         },
         record::{HOST_PROXY, ServiceRecord},
         view::{AgentInfo, Member, Status, View},
@@ -165,6 +165,31 @@ fn repairs_of(id: &str, role: Role, reports: &[Value]) -> Vec<String> {
     let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
     let found = diagnose(&survey, &|_| true).findings.into_iter();
     found.filter(|f| f.id == id).map(|f| f.fix).collect()
+}
+
+#[test]
+fn the_deleted_token_of_another_host_does_not_make_an_outage_a_rebuild() {
+    let server = Role::Server { port: 8300, expect: 1, bootstrap: false };
+    let all = [
+        member(1, Role::Client, Status::Alive),
+        member(2, Role::Client, Status::Alive),
+        member(3, server, Status::Failed),
+    ];
+    let report = |notices: Value| {
+        let report = json!({"is_enrolled": true, "notices": notices});
+        Response::Report(Arc::new(serde_json::from_value(report).unwrap()), (0, 0))
+    };
+    let refused = report(json!([{"kind": "ProxyToken", "subject": "host-token", "detail": ""}]));
+    for (reach, id, fix) in [
+        (Reach::Refused, "agent-down", "run 'systemctl start"),
+        (Reach::Rejected, "handshake-failed", "after 'init -restore'"),
+    ] {
+        let responses = [report(json!([])), refused.clone(), Response::Missing(reach)];
+        let responses = all.iter().map(|m| m.record.id).zip(responses).collect();
+        let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
+        let found = diagnose(&survey, &|_| true).findings;
+        assert!(found.iter().any(|f| f.id == id && f.fix.starts_with(fix)), "{found:?}");
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use store::manage::ops::HostSummary;
 use super::{
     finding::Finding,
     records::{HOST_TOKEN, removal},
-    report::{NoticeKind, Response, Survey, subject::STARTING},
+    report::{NoticeKind, Reach, Response, Survey, subject::STARTING},
 };
 use crate::{lead, view::Status};
 
@@ -95,9 +95,16 @@ fn is_founding(survey: &Survey) -> bool {
 /// Whether the cluster seems to wait for `snapshot restore`: the servers refuse a host's ACL token,
 /// and the local agent knows no Raft cluster. Servers from `init -restore` refuse all host tokens
 /// until they have their snapshot. Hosts run into that at different times, so a report from one
-/// host is enough.
+/// host is enough. But if nothing runs at the address of any server, another host's refusal is
+/// from before their outage.
 fn awaits_restore(survey: &Survey) -> bool {
-    survey.notices(NoticeKind::ProxyToken).any(|(_, notice)| notice.subject == HOST_TOKEN)
+    let is_down =
+        |r: &Response| matches!(r, Response::Missing(Reach::Refused | Reach::Unreachable));
+    let mut servers = survey.agents().filter(|(m, _)| m.record.role.is_server()).peekable();
+    let is_outage = servers.peek().is_some() && servers.all(|(_, response)| is_down(response));
+    let mut refused =
+        survey.notices(NoticeKind::ProxyToken).filter(|(_, n)| n.subject == HOST_TOKEN);
+    refused.any(|(m, _)| !is_outage || m.record.id == survey.view.local_id)
         && lead::cluster(&survey.view).is_none()
 }
 

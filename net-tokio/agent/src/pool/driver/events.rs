@@ -31,7 +31,12 @@ pub(super) fn cluster(identity: &ClusterIdentity, pool: Option<&str>) {
 /// Logs an event of the gossip node, such as a member's failure. That this agent itself is alive or
 /// has left is logged by `own_state` instead.
 pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
-    let words @ Words { member, other_key } = Words::of(pool);
+    let mut words = Words::of(pool);
+    // Only an enrolled host has a verifier.
+    if pool.is_none() && node.verifier().is_some() {
+        words.other_key = OTHER_KEY_ENROLLED;
+    }
+    let Words { member, other_key } = words;
     let subject = subject(event);
     let is_gone =
         matches!(event, Event::Suspected { .. } | Event::Failed { .. } | Event::Reaped { .. });
@@ -241,6 +246,12 @@ impl Words {
 const OTHER_KEY: &str = "that agent and this one encrypt with different keys; on the host without \
                          the cluster's current key, stop the agent, remove serf/local.keyring from \
                          its data directory, and start it with the current key in encrypt";
+
+/// Replaces [`OTHER_KEY`] in a cluster from `init`. With a key that is set by hand, an evicted host
+/// or a server from before `init -restore` would come back.
+const OTHER_KEY_ENROLLED: &str = "that agent and this one encrypt with different keys; an enrolled \
+                                  host gets the current key from a server within a minute; if \
+                                  this lasts, run 'quorate doctor' on a server";
 
 /// Advice for the log when two datacenters use different gossip keys.
 const OTHER_POOL_KEY: &str = "that datacenter and this one encrypt with different keys; run \
