@@ -71,3 +71,21 @@ fn doctor_and_hosts_say_that_enforcement_is_off_without_failing() {
     assert_eq!(after.stderr, "");
     eventually("the reminder ends", SOON, || s1.ok("doctor").contains("Nothing found"));
 }
+
+#[test]
+fn the_advice_for_a_client_that_was_configured_by_hand_is_to_join() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    let settings = fs::read_to_string(c1.file("cluster.hcl")).unwrap();
+    let keys = ["encrypt", "ca_file", "verify", "auto_encrypt"];
+    let copied = settings.lines().filter(|line| keys.iter().any(|key| line.starts_with(key)));
+    let file = lab.write("by-hand.hcl", &Vec::from_iter(copied).join("\n"));
+    let spec = lab.agent("c2", "127.0.0.13").arg("-retry-join=127.0.0.11");
+    let _client = spec.arg(format!("-config-file={}", file.display())).start();
+    server.line("this cluster admits only enrolled hosts", SOON);
+    eventually("doctor advises no eviction of an unknown name", SOON, || {
+        s1.run("doctor").stdout.contains("'quorate keyring -rotate' if it has none")
+    });
+}

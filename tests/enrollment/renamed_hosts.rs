@@ -19,6 +19,10 @@ fn under_enforcement_a_new_name_counts_only_after_join() {
     let client = c1.start();
     client.line("gossip credential refused", SOON);
     assert!(!s1.ok("members").contains("\nc2 "));
+    client.line("enforce host policies count it as failed", SOON);
+    eventually("doctor names the cause", SOON, || {
+        s1.run("doctor").stdout.contains("because its gossip is not signed")
+    });
     assert!(c1.ok(&s1.invite("")).contains("This host was enrolled as c1."));
     s1.sees("c2", "alive");
     is_revoked(&s1, &old);

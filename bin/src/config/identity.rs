@@ -75,8 +75,13 @@ pub(crate) fn warning(plan: &Plan) -> Option<String> {
     if names.is_empty() || names.iter().any(|known| known.eq_ignore_ascii_case(name)) {
         return None;
     }
+    // A server signs its own credential.
+    let gossip = match plan.agent.role.is_server() {
+        true => "",
+        false => ", and agents that enforce host policies count it as failed,",
+    };
     Some(format!(
-        "node_name has changed to {name}: this host's proxy refuses all connections unless the \
-         host is enrolled under that name (run 'quorate join' with a new invitation)"
+        "node_name has changed to {name}: this host's proxy refuses all connections{gossip} \
+         unless the host is enrolled under that name (run 'quorate join' with a new invitation)"
     ))
 }

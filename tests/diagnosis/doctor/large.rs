@@ -11,7 +11,7 @@ use net_tokio::{
     base::transport::Listener as _,
     catalog::{
         doctor::{
-            diagnose,
+            diagnose, diagnose_hosts,
             report::{Reach, Response, Survey},
         },
         record::{HOST_PROXY, ServiceRecord},
@@ -26,7 +26,7 @@ use quorate_core::{
     catalog::{RecordChange, RecordKey},
 };
 use serde_json::{Value, json};
-use store::server::Lead;
+use store::{manage::ops::HostSummary, server::Lead};
 
 use crate::support::lab;
 
@@ -189,6 +189,31 @@ fn the_deleted_token_of_another_host_does_not_make_an_outage_a_rebuild() {
         let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
         let found = diagnose(&survey, &|_| true).findings;
         assert!(found.iter().any(|f| f.id == id && f.fix.starts_with(fix)), "{found:?}");
+    }
+}
+
+#[test]
+fn only_the_leader_says_whether_a_downgraded_client_has_its_token() {
+    let server = Role::Server { port: 8300, expect: 1, bootstrap: false };
+    let all = [member(1, server, Status::Alive), member(2, Role::Client, Status::Failed)];
+    let unsigned = json!({"host": "n2", "reason": "unsigned"}).to_string();
+    let notices = [
+        json!({"kind": "Unknown", "subject": "gossip-refused", "detail": unsigned}),
+        json!({"kind": "ProxyToken", "subject": "host-token", "detail": ""}),
+    ];
+    let reports = notices.map(|notice| {
+        let report = json!({"is_enrolled": true, "notices": [notice]});
+        Response::Report(Arc::new(serde_json::from_value(report).unwrap()), (0, 0))
+    });
+    let responses = all.iter().map(|m| m.record.id).zip(reports).collect();
+    let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
+    let mut hosts =
+        ["n1", "n2"].map(|node| HostSummary { node: node.into(), ..Default::default() });
+    for is_deleted in [false, true] {
+        hosts[1].lacks.extend(is_deleted.then(|| "token".into()));
+        let found = diagnose_hosts(&survey, Some(&hosts), &|_| true).findings;
+        assert_eq!(found.iter().any(|f| f.id == "host-token"), is_deleted, "{found:?}");
+        assert!(found.iter().any(|f| f.fix.starts_with("if it was downgraded")), "{found:?}");
     }
 }
 

@@ -243,6 +243,16 @@ async fn secure(
     Ok(Some(Secured { connection, purpose: Purpose::Certificate, certified: Certified::Client }))
 }
 
+/// Corrects the advice for an agent without a certificate, if `auto_encrypt` alone would not help.
+fn advise_enrollment(store: &Store, e: io::Error) -> io::Error {
+    if e.kind() != io::ErrorKind::NotFound || !store.enforces_hosts() {
+        return e;
+    }
+    let why = "it has no certificate, and this cluster admits only enrolled hosts; if 'quorate \
+               hosts' does not list it, run 'quorate join' there with an invitation";
+    io::Error::new(e.kind(), why)
+}
+
 /// Runs the TLS and RPC handshakes. Returns `None` if the peer only wanted to join by invitation,
 /// and has already been answered.
 async fn begin(
@@ -268,7 +278,8 @@ async fn begin(
         claimed = named;
         admit(port, from, label == own, named)
     };
-    let (rd, wr, label, purpose) = link::answer(connection, &pools, purpose, admit).await?;
+    let answered = link::answer(connection, &pools, purpose, admit).await;
+    let (rd, wr, label, purpose) = answered.map_err(|e| advise_enrollment(store, e))?;
     if purpose == Purpose::Stream {
         // Allow more time, because the receiver of a snapshot stream may read slowly.
         socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;

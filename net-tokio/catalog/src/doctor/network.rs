@@ -12,6 +12,7 @@ use super::{
     observation::{self, Observation},
     obstacles::Obstacles,
     records::removal,
+    refused::unsigned_hosts,
     report::{
         NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
         subject::{CATALOG_MISSING, CERTIFICATE_EARLY, STARTING},
@@ -153,8 +154,14 @@ pub(super) fn examine(survey: &Survey, obstacles: &Obstacles<'_>, found: &mut Ve
         }
     }
     ports(survey, unexplained, &bad_links, found);
+    let unsigned = unsigned_hosts(survey);
     for (m, _) in survey.reports().filter(|(m, _)| m.status == Status::Failed) {
-        if !survey.has_failed_test(Port::Gossip) {
+        if unsigned.contains(m.record.name.as_str()) {
+            let cause = "the agent answers, but counts as failed, because its gossip is not signed";
+            let fix = "if it was downgraded, upgrade it; otherwise, as after a change of \
+                       node_name, run 'quorate join' there with a new invitation";
+            found.push(Finding::fault("member-failed", cause, fix).on(m).observable());
+        } else if !survey.has_failed_test(Port::Gossip) {
             let cause = "the agent answers, but gossip counts it as failed";
             found.push(Finding::fault("member-failed", cause, READ_LOG).on(m).observable());
         }

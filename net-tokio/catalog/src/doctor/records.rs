@@ -6,6 +6,7 @@ use store::manage::ops::HostSummary;
 
 use super::{
     finding::Finding,
+    refused::unsigned_hosts,
     report::{Survey, subject::HOST_REFUSED},
 };
 use crate::view::Status;
@@ -70,6 +71,11 @@ fn denied(host: &HostSummary) -> Finding {
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
     let view = &survey.view;
     let removal = removal(survey);
+    // A downgraded agent takes the refusal of its version for that of its token. So for a failed
+    // member that does not sign, only the leader's records below say whether a token is missing.
+    let mut unsigned = unsigned_hosts(survey);
+    unsigned.retain(|name| view.member_by_name(name).is_some_and(|m| m.status == Status::Failed));
+    found.retain(|f| f.id != HOST_TOKEN || f.nodes.is_disjoint(&unsigned));
     for host in hosts {
         match view.member_by_name(&host.node).filter(|m| m.status != Status::Left) {
             Some(m) if m.status == Status::Alive => {

@@ -1,11 +1,14 @@
 //! The finding about gossip that agents refuse because they enforce the policies of hosts.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
 use quorate_core::signed::{Refusal, Subject};
 use serde::{Deserialize, Serialize};
 
-use super::{finding::Finding, report::Notice};
+use super::{
+    finding::Finding,
+    report::{Notice, Survey},
+};
 
 /// The ID of the finding, and the subject of its notice.
 pub(super) const GOSSIP_REFUSED: &str = "gossip-refused";
@@ -47,13 +50,29 @@ impl Refused {
             "quota" => "deregister services there, or raise limits.catalog_max_size on all agents",
             _ => "see that host's log",
         };
-        let fix = format!("{repair}; if it is compromised, remove it with force-leave -evict");
+        let removal = match refused.reason.as_str() {
+            // Such an agent need not be enrolled under its name, or at all.
+            "unsigned" => {
+                "use force-leave -evict on the host in 'quorate hosts' whose token it has, or \
+                 'quorate keyring -rotate' if it has none"
+            }
+            _ => "remove it with force-leave -evict",
+        };
+        let fix = format!("{repair}; if it is compromised, {removal}");
         let finding = Finding::fault(GOSSIP_REFUSED, format!("gossip is refused: {refused}"), fix);
         Some(match &refused.service {
             Some(service) => finding.about(service),
             None => finding,
         })
     }
+}
+
+/// The hosts whose gossip a server refuses because it has no signature.
+pub(super) fn unsigned_hosts(survey: &Survey) -> BTreeSet<String> {
+    let servers = survey.reports().filter(|(m, _)| m.record.role.is_server());
+    let details = servers.flat_map(|(_, report)| report.details(GOSSIP_REFUSED));
+    let all = details.filter_map(|detail| serde_json::from_str::<Refused>(detail).ok());
+    all.filter(|refused| refused.reason == "unsigned").map(|refused| refused.host).collect()
 }
 
 impl fmt::Display for Refused {
