@@ -2,7 +2,8 @@
 //!
 //! `init` runs before there is a Raft log, so it leaves a marker in the first server's data
 //! directory. The marker stays until an operator turns enforcement off, because that server begins
-//! another Raft log if it loses the first.
+//! another Raft log if it loses the first. The switch in `cluster/gossip-authority` cannot replace
+//! the marker: the agent may not write that file, so it would outlast the operator's decision.
 
 use std::path::PathBuf;
 

@@ -120,6 +120,8 @@ pub async fn force_leave(
         remove_voter(handle, caller, id).await;
     }
     if removal == Removal::Evict {
+        // The leader waits at the same time, but only if it has recorded an eviction. It has none
+        // for a member that is not enrolled, or with version 0.6.
         await_aliases(handle, caller).await.map_err(RemovalError::Store)?;
     }
     Ok(())
