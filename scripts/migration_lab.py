@@ -145,7 +145,7 @@ def start_consul(n: int) -> None:
         verify_incoming = true verify_outgoing = true verify_server_hostname = true
         connect {{ enabled = true }} disable_update_check = true primary_datacenter = "dc1"
         performance {{ raft_multiplier = 1 }} enable_script_checks = true
-        acl {{ enabled = true default_policy = "deny" tokens {{
+        acl {{ enabled = true default_policy = "deny" policy_ttl = "1h" tokens {{
             {f'master = "{TOKEN}"' if n in SERVERS else ""} default = "{AGENT_TOKEN}" }} }}""")
     start("consul", n, "consul", "agent", f"-config-file={n}.hcl")
 
@@ -161,7 +161,8 @@ def start_cluster() -> None:
         start_consul(n)
     for n in HOSTS:
         ask(n, f"health/node/n{n}")
-        # If a server fails while a client first fetches the policy, the client denies it for good.
+        # If a server fails while a client of Consul 1.8.7 fetches the policy, the client can deny
+        # it for good. So each fetches it now, and `policy_ttl` keeps it.
         ask(n, "agent/self", token=AGENT_TOKEN)
 
 
