@@ -46,7 +46,7 @@ use crate::{
     servers::{StoreError, followed_session},
 };
 #[doc(hidden)]
-pub use confirm::confirm_copies;
+pub use confirm::{confirm_copies, current_records};
 #[doc(hidden)]
 pub use signed::announce;
 pub(crate) use signed::withdraw_requests;

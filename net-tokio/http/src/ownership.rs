@@ -3,7 +3,11 @@
 //! A registration names more than its own service: a proxy's destination, the instances and checks
 //! whose IDs it takes, and what an alias check follows. The token needs a permission for each.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use quorate_agent::{
     handle::AgentHandle,
@@ -17,9 +21,10 @@ use quorate_catalog::{
     record::{HOST_PROXY, ServiceRecord},
     view::{
         Member, OfNode, SERVER_SERVICE, Status, View,
-        shared::{host_id, keys_of, of_agent},
+        shared::{host_id, key_on, keys_of, node_key, of_agent, removal_key, temporary_key},
     },
 };
+use quorate_core::{TooLong, catalog::RecordKey};
 use quorate_host::process;
 use quorate_proxy::PortOwner;
 use serde_json::Value;
@@ -49,6 +54,9 @@ pub(super) enum RegistrationDenied {
     Port(u16, Denied),
 }
 
+/// The keys of the shared records on which a decision rests, whether these records exist or not.
+pub(super) type Consulted = RefCell<BTreeSet<RecordKey>>;
+
 /// A caller, and the node whose services and checks it wants to change.
 #[derive(Clone, Copy)]
 pub(super) struct Ownership<'a> {
@@ -58,20 +66,57 @@ pub(super) struct Ownership<'a> {
     /// This agent's services and checks. `None` for a catalog request, which is checked against
     /// `view`.
     pub(super) registry: Option<&'a Registry>,
+    /// Where the lookups of nodes, instances and checks in `view` are noted.
+    pub(super) consulted: Option<&'a Consulted>,
 }
 
-impl Ownership<'_> {
-    fn in_catalog(&self) -> Option<&OfNode> {
-        let member = registered_by_name(self.view, self.node)?;
+impl<'a> Ownership<'a> {
+    /// For a catalog request about `node`.
+    pub(super) const fn new(who: &'a Who, view: &'a View, node: &'a str) -> Self {
+        Self { who, view, node, registry: None, consulted: None }
+    }
+
+    /// A key that is too long is left out, because no record can have it.
+    fn note(&self, key: Result<RecordKey, TooLong>) {
+        if let Some(consulted) = self.consulted {
+            consulted.borrow_mut().extend(key);
+        }
+    }
+
+    /// Looks up a node, which may be a member that has left. Other members hide an external node
+    /// with their name, so they depend on no shared record.
+    fn node_named(&self, name: &str) -> Option<&'a Member> {
+        let found = self.view.by_name(name);
+        if found.is_none_or(|m| m.external.is_some() || m.status == Status::Left) {
+            self.note(node_key(name));
+        }
+        found
+    }
+
+    /// The node, if the catalog lists it.
+    pub(super) fn listed_node(&self) -> Option<&'a Member> {
+        self.node_named(self.node).filter(|m| m.status != Status::Left)
+    }
+
+    /// The services and checks of the node, for a lookup of `key` among them.
+    fn in_catalog(&self, key: RecordKey) -> Option<&OfNode> {
+        let member = self.listed_node()?;
+        if member.external.is_some() {
+            self.note(key_on(self.node, &key));
+        } else {
+            let target = (member.record.id, key);
+            self.note(temporary_key(&target));
+            self.note(removal_key(&target));
+        }
         self.view.services.of_node(member.record.id)
     }
 
     /// An empty ID stands for the node in requests, so it never names an instance or a check.
-    fn instance(&self, id: &str) -> Option<ServiceRecord> {
+    pub(super) fn instance(&self, id: &str) -> Option<ServiceRecord> {
         match self.registry {
             _ if id.is_empty() => None,
             Some(registry) => Some(registry.services().get(id)?.record.clone()),
-            None => Some(self.in_catalog()?.instance(id)?.record()),
+            None => Some(self.in_catalog(RecordKey::service(id).ok()?)?.instance(id)?.record()),
         }
     }
 
@@ -80,7 +125,10 @@ impl Ownership<'_> {
         match self.registry {
             _ if id.is_empty() => None,
             Some(registry) => Some(registry.checks().get(id)?.definition.service_id.clone()),
-            None => Some(self.in_catalog()?.checks.get(id)?.service_id().to_owned()),
+            None => {
+                let of_node = self.in_catalog(RecordKey::check(id).ok()?)?;
+                Some(of_node.checks.get(id)?.service_id().to_owned())
+            }
         }
     }
 
@@ -148,7 +196,7 @@ impl Ownership<'_> {
         for name in [record.name.as_str()].into_iter().chain(text(&proxy["DestinationServiceName"]))
         {
             self.who.check(Kind::Service, name, Access::Write)?;
-            if let Some(node) = names::host_of(name).filter(|n| self.view.by_name(n).is_some()) {
+            if let Some(node) = names::host_of(name).filter(|n| self.node_named(n).is_some()) {
                 self.who.check(Kind::Node, node, Access::Write)?;
             }
         }
@@ -408,7 +456,7 @@ pub(super) fn permit_local<E: From<Denied>>(
     let view = handle.view();
     let registry = handle.local().registry();
     let node = handle.info.name.as_str();
-    let own = Ownership { who, view: &view, node, registry: Some(&*registry) };
+    let own = Ownership { who, view: &view, node, registry: Some(&*registry), consulted: None };
     // Each enrolled host has its own token. Using another host's token here needs `node:write`.
     // This host's token is exempt, because the policy of a renamed host still has the former name.
     if handle.store().is_other_host(who, caller) {

@@ -96,6 +96,12 @@ pub struct NewTags {
 }
 
 impl NewTags {
+    /// The body of a request for these tags.
+    #[doc(hidden)]
+    pub fn encode(&self) -> Result<Body, TooLong> {
+        encode(self, &[])
+    }
+
     /// Reads the body of a request for new tags.
     #[doc(hidden)]
     pub fn decode(body: &Body) -> Option<Self> {
@@ -382,7 +388,7 @@ pub fn ask_for_tags(
         from.push(now);
     }
     let tags = NewTags { generation: agent.record.version.generation, from, to };
-    let body = encode(&tags, &[])?;
+    let body = tags.encode()?;
     Ok((tags_key(&target)?, body))
 }
 

@@ -216,7 +216,7 @@ pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Re
     if !call.who().is_controlled() {
         return Ok(());
     }
-    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    let own = Ownership::new(call.who(), view, &r.node.name);
     own.check_host()?;
     let mut new = None;
     if let Some(service) = &r.service {
@@ -248,7 +248,7 @@ pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Re
 
 /// Fails if the caller may not remove a service, a check or a node.
 pub(crate) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
-    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    let own = Ownership::new(call.who(), view, &r.node.name);
     own.check_host()?;
     match r.service_id.as_str() {
         "" => own.change_instance_or_node(&own.owner_of_check(&r.check_id).unwrap_or_default()),
@@ -322,7 +322,7 @@ pub(crate) fn additions(
             r.replaced = Some(old.record());
         }
     }
-    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    let own = Ownership::new(call.who(), view, &r.node.name);
     own.check_share(usize::from(r.service.is_some()) + r.checks.len()).map_err(invalid)?;
     let mut writes = Vec::new();
     let records = match known.filter(|m| m.external.is_none()) {
@@ -365,7 +365,7 @@ fn check_reserved(view: &View, r: &Registration) -> Result<(), ApiError> {
 
 /// The external nodes whose ID a registration gives to another name. As in Consul, they are removed
 /// with their services and checks.
-fn renamed<'a>(view: &'a View, r: &Registration) -> Vec<&'a Member> {
+pub(super) fn renamed<'a>(view: &'a View, r: &Registration) -> Vec<&'a Member> {
     let known = view.hosts.by_name(&r.node.name);
     let Ok(id) = r.node.id.parse() else { return Vec::new() };
     let holders = Vec::from_iter(view.hosts.with_given_id(id));
@@ -391,7 +391,7 @@ pub(crate) fn deletions<'a>(
             // A request to the owning agent takes room in the catalog until that agent obeys.
             let requests = writes.iter().filter(|(_, body)| body.is_some()).count();
             if requests > 0 {
-                let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+                let own = Ownership::new(call.who(), view, &r.node.name);
                 own.check_share(requests).map_err(invalid)?;
             }
             Ok((writes, None))

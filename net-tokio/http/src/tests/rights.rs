@@ -72,7 +72,13 @@ fn may_register(new: &ServiceDefinition, known: &[&ServiceDefinition]) -> bool {
     let addr = format!("{NODE_IP}:8301").parse().unwrap();
     let own = Record::of_client(id, Name::new(NODE).unwrap(), addr);
     view.set_member(id, Some(Member::new(Arc::new(own), Status::Alive)));
-    let own = Ownership { who: &who("web"), view: &view, node: NODE, registry: Some(&registry) };
+    let own = Ownership {
+        who: &who("web"),
+        view: &view,
+        node: NODE,
+        registry: Some(&registry),
+        consulted: None,
+    };
     own.register_service(new, false).is_ok()
 }
 
@@ -128,7 +134,8 @@ fn in_the_catalog_an_instance_belongs_to_its_service_until_its_node_has_left() {
     };
     view.services.apply(vec![db(11), db(13)], 30, |_| None, &mut Touched::default());
     for (node, is_allowed) in [("agent-two", false), ("gone", true), (NODE, true)] {
-        let own = Ownership { who: &who("web"), view: &view, node, registry: None };
+        let own =
+            Ownership { who: &who("web"), view: &view, node, registry: None, consulted: None };
         assert_eq!(own.change_instance("db").is_ok(), is_allowed, "{node}");
     }
 }
@@ -136,7 +143,13 @@ fn in_the_catalog_an_instance_belongs_to_its_service_until_its_node_has_left() {
 #[test]
 fn a_host_writes_only_on_its_own_node() {
     for (token, is_allowed) in [("one", true), ("two", false), ("web", true)] {
-        let own = Ownership { who: &who(token), view: &view(20), node: NODE, registry: None };
+        let own = Ownership {
+            who: &who(token),
+            view: &view(20),
+            node: NODE,
+            registry: None,
+            consulted: None,
+        };
         assert_eq!(own.check_host().is_ok(), is_allowed, "{token}");
     }
 }
