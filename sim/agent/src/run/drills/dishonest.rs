@@ -5,12 +5,14 @@
 //! - `gossip` watches the honest hosts while `impostor` takes part in gossip.
 //! - `client` sends the requests, and judges the responses.
 //! - `requests` generates them, with values from `arbitrary`.
+//! - `records` gives the client tokens of a service, with which it writes the catalog.
 //! - `targets` has what belongs to others.
 
 mod arbitrary;
 mod client;
 mod gossip;
 mod impostor;
+mod records;
 mod requests;
 mod targets;
 
@@ -89,6 +91,7 @@ pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
     }
     ensure!(gains.forbidden.is_empty(), "root on {} gets {:?}", known.name, gains.forbidden);
     ensure!(gains.has_own_leaf && gains.has_own_name, "the host lacks its own certificates");
+    records::contest(w, host, &known)?;
     set_default_token(w, "")?;
     w.put(host, "catalog/deregister", json!({"Node": EXTERNAL_NODE}))?;
     evict(w, host, &known)?;

@@ -42,7 +42,11 @@ const BATCH: usize = 64;
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Connects to a server with the host's certificate, under the node ID of the next server.
-async fn connect(known: &Knowledge, server: usize, shows_token: bool) -> io::Result<RawConnection> {
+pub(super) async fn connect(
+    known: &Knowledge,
+    server: usize,
+    shows_token: bool,
+) -> io::Result<RawConnection> {
     let settings = TlsSettings {
         issued: Some(data_path(ISSUED)),
         verify_outgoing: true,
