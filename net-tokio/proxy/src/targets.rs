@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
@@ -32,6 +33,12 @@ pub(super) struct Peer {
     /// If the address is a host-wide proxy: the hashed IDs of the instances behind it that may get
     /// the connection. Empty if any may.
     pub(super) selectors: Vec<String>,
+}
+
+/// Parses a target, unless it would name a Unix socket, as any other text than an IP address does
+/// with port 0. Other hosts choose the targets, and must not lead the proxy to a local socket.
+fn network_address(target: &str) -> Option<Address> {
+    split(target).filter(|(host, port)| *port != 0 || host.parse::<IpAddr>().is_ok())
 }
 
 /// An [`Endpoints`] value with its targets parsed, and split by whether they use TLS.
@@ -78,7 +85,7 @@ impl Targets {
         let all = all.filter_map(|(target, transport)| {
             let selectors = reach.selectors.remove(&target).unwrap_or_default();
             Some(Peer {
-                address: split(&target)?,
+                address: network_address(&target)?,
                 transport,
                 weight: reach.weight(&target),
                 selectors,
@@ -150,6 +157,24 @@ impl Targets {
             failed.remove(target);
         } else {
             failed.insert(target.clone(), Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_cannot_name_a_unix_socket() {
+        for transport in [Transport::Plain, Transport::Proxy] {
+            let given = ["/run/app.sock:0", "app.sock:0", "127.0.0.2:80", "db.example:80"];
+            let given = given.map(|target| (target.to_owned(), transport));
+            let targets = Targets::new("db".into());
+            targets.set(Endpoints { targets: given.into(), ..Endpoints::default() });
+            let known = targets.latest().unwrap();
+            let hosts = known.secure.iter().chain(&known.plain).map(|peer| &peer.address.0);
+            assert_eq!(Vec::from_iter(hosts), ["127.0.0.2", "db.example"]);
         }
     }
 }
