@@ -175,7 +175,9 @@ impl State {
         let mut names: Vec<String> = Vec::new();
         for (key, _) in self.keys.tree(prefix).filter(|(key, _)| visible(key)) {
             let rest = &key[prefix.len()..];
-            let end = if separator.is_empty() { None } else { rest.find(separator) };
+            // `find` begins by reading the whole separator, however short the key is.
+            let can_occur = (1..=rest.len()).contains(&separator.len());
+            let end = if can_occur { rest.find(separator) } else { None };
             let end = end.map_or(key.len(), |at| prefix.len() + at + separator.len());
             if names.last().is_none_or(|last| last != &key[..end]) {
                 names.push(key[..end].to_owned());
