@@ -54,7 +54,7 @@ use quorate_catalog::{
     doctor::{
         ExplainedFailures, diagnose,
         observation::{Observation, PROBED, is_observation},
-        report::{Notice, Reach, Report, Response, Survey, is_expected},
+        report::{Reach, Report, Response, Survey, is_expected},
     },
     lead::obstacle,
     view::{Member, Status},
@@ -358,7 +358,10 @@ impl Doctor {
         }
         let (mut session, ahead) =
             self.dialer.open(id, addr, SessionKind::Report).await.map_err(|e| e.reach)?;
-        let report = session.receive(wire::MAX_REPORT_BYTES).await.map_err(|_| Reach::Unknown)?;
+        let mut report =
+            session.receive(wire::MAX_REPORT_BYTES).await.map_err(|_| Reach::Unknown)?;
+        // `Report::outside` adds one notice after the sender has applied the limit.
+        limit(&mut report, MAX_SENT_ITEMS + 1);
         Ok(Response::Report(Arc::new(report), ahead))
     }
 
@@ -399,8 +402,7 @@ impl Doctor {
         let reuse = self.reuse_time().max(MIN_REPORT_REUSE);
         let report = self.own_report(reuse).await.ok_or(io::ErrorKind::Interrupted)?;
         let mut report = Report::clone(&report);
-        limit(&mut report.notices);
-        report.hidden_from_dns.truncate(MAX_SENT_ITEMS);
+        limit(&mut report, MAX_SENT_ITEMS);
         if !session.is_cleared {
             report = report.outside();
         }
@@ -408,17 +410,18 @@ impl Doctor {
     }
 }
 
-/// Shortens the notices of a report. Observations have a limit of their own, so that many of them
+/// Shortens the lists of a report. Observations have a limit of their own, so that many of them
 /// displace no other notice.
-fn limit(notices: &mut Vec<Notice>) {
+fn limit(report: &mut Report, max_items: usize) {
+    report.hidden_from_dns.truncate(max_items);
     let mut others = 0;
     let mut observed_bytes = 0;
-    notices.retain(|notice| {
+    report.notices.retain(|notice| {
         if is_observation(notice) {
             observed_bytes += notice.detail.len();
             return observed_bytes <= MAX_OBSERVED_BYTES;
         }
         others += 1;
-        others <= MAX_SENT_ITEMS
+        others <= max_items
     });
 }

@@ -34,3 +34,6 @@ pub mod testing;
 pub mod topics;
 pub mod url;
 pub mod view;
+
+#[cfg(test)]
+mod tests;

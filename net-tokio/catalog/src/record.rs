@@ -193,7 +193,10 @@ pub fn needs(kind: RecordKind, id: &str, body: &[u8]) -> Needs {
             None => Needs::Unreadable,
         };
     }
-    let names = ServiceRef::decode(body).and_then(|service| match service.with_extra {
+    // No agent registers a longer name, and readers copy the name for each check and each change.
+    let service =
+        ServiceRef::decode(body).filter(|s| s.name.len() <= store::limits::MAX_NAME_BYTES);
+    let names = service.and_then(|service| match service.with_extra {
         Some(body) => Some(ServiceRecord::decode(body)?.needed_names(id)),
         None => Some(needed_names(id, service.name, None)),
     });
@@ -543,6 +546,9 @@ mod tests {
         assert_needs(HOST_PROXY, "db", None, &["db"]);
         assert_needs("a", HOST_PROXY, None, &[HOST_PROXY]);
         assert_eq!(needs(RecordKind::SERVICE, "a", b"\x03web"), Needs::Unreadable);
+        assert_needs("a", &"x".repeat(512), None, &[&"x".repeat(512)]);
+        let long = ServiceRecord { name: "x".repeat(513), ..ServiceRecord::default() };
+        assert_eq!(needs(RecordKind::SERVICE, "a", &long.encode().unwrap()), Needs::Unreadable);
         let check = CheckRecord { service_id: "db-1".into(), ..CheckRecord::default() };
         assert_eq!(
             needs(RecordKind::CHECK, "a", &check.encode().unwrap()),

@@ -5,9 +5,13 @@ use std::sync::Arc;
 use quorate_core::{
     BootstrapState, BootstrapStatus, ClusterId, Label, Name, NodeId, Pairs, Quorum, QuorumVoter,
     Record, Role,
+    catalog::{RecordChange, RecordKey},
 };
 
-use crate::view::{AgentInfo, Member, Status, View};
+use crate::{
+    record::{CheckRecord, CheckStatus, ServiceRecord},
+    view::{AgentInfo, Member, Status, View, steps::steps},
+};
 
 /// The role of the test cluster's server.
 pub const SERVER: Role = Role::Server { port: 8300, expect: 1, bootstrap: false };
@@ -54,6 +58,36 @@ pub fn view(index: u64) -> View {
     let status = BootstrapStatus { state, expect: 1, quorum, ..BootstrapStatus::default() };
     view.set_bootstrap(BootstrapStatus { voter: true, ..status });
     view
+}
+
+/// The number of instances, and of node checks, in [`crowded`].
+pub const CROWD: usize = 200;
+/// The ID of `agent-two`.
+pub const CROWDED_NODE: NodeId = NodeId::from_bytes([11; 16]);
+
+/// The test cluster with many instances of `web` on one node, and as many node checks. The checks
+/// have long notes, and their IDs begin with `prefix`.
+pub fn crowded(prefix: &str, status: CheckStatus) -> View {
+    let tags = vec!["Blue".into(), "v1".into()];
+    let web = ServiceRecord { name: "web".into(), port: 80, tags, ..ServiceRecord::default() };
+    let check = CheckRecord { status, notes: "n".repeat(2000), ..CheckRecord::default() };
+    let mut changes = Vec::new();
+    for n in 0..CROWD {
+        let key = RecordKey::service(&format!("web-{n}")).unwrap();
+        changes.push(RecordChange { owner: CROWDED_NODE, key, body: web.encode().ok() });
+        let key = RecordKey::check(&format!("{prefix}{n}")).unwrap();
+        changes.push(RecordChange { owner: CROWDED_NODE, key, body: check.encode().ok() });
+    }
+    let mut view = view(20);
+    view.services.apply_unwatched(changes, 20);
+    view
+}
+
+/// Asserts that `work` passes over the records of [`crowded`] a few times, and not once for each.
+#[track_caller]
+pub fn assert_linear(work: impl FnOnce()) {
+    let taken = steps(work);
+    assert!(taken < 20 * CROWD, "{taken} steps");
 }
 
 /// The [`AgentInfo`] of the test cluster's server.

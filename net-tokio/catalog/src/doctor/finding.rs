@@ -92,6 +92,14 @@ impl Finding {
         Self { nodes: BTreeSet::new(), ..self.clone() }.on(m)
     }
 
+    /// About how much memory the finding takes.
+    pub(super) fn bytes(&self) -> usize {
+        /// The struct, and the first allocations of its sets.
+        const OVERHEAD: usize = 768;
+        let texts = self.nodes.iter().chain(&self.services).chain([&self.cause, &self.fix]);
+        OVERHEAD + texts.map(String::len).sum::<usize>()
+    }
+
     pub(super) fn is_about(&self, service: &str) -> bool {
         self.services.iter().any(|name| name.eq_ignore_ascii_case(service))
     }

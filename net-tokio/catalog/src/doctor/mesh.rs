@@ -7,6 +7,7 @@ use std::{
 };
 
 use quorate_core::NodeId;
+use store::names::canonical;
 
 use super::{
     finding::{CHECK_FAILING, CLOCK_SKEW, Finding},
@@ -17,6 +18,10 @@ use super::{
     report::{Notice, NoticeKind, Port, Reach, Response, Survey},
 };
 use crate::view::Member;
+
+/// Each pair of services repeats the causes at its destination. Once these copies take this much
+/// memory, further pairs get only their first cause.
+const MAX_CAUSES_BYTES: usize = 64 << 20;
 
 const MESH_FAILING: &str = "mesh-failing";
 const BEHIND_PROXY: &str = "the port of the destination's proxy is open now, so this may be over: \
@@ -97,8 +102,9 @@ impl ExplainedFailures {
                 continue;
             };
             let to = &notice.subject;
-            let destination =
-                destinations.entry(to).or_insert_with(|| Destination::examine(&known, to));
+            let destination = destinations
+                .entry(canonical(to))
+                .or_insert_with(|| Destination::examine(&known, to));
             let key = (m.record.id, notice.clone(), seen.at_ms);
             if !destination.causes.is_empty() || destination.is_cut_off(m, &obstacles) {
                 self.0.insert(key);
@@ -124,6 +130,7 @@ pub(super) fn examine(
     let known = Evidence::new(survey, found);
     let mut destinations = BTreeMap::new();
     let mut explained_pairs = BTreeSet::new();
+    let mut causes_bytes = 0;
     let mut all = Vec::new();
     // The proxies at both ends report a failure. The destination's is nearer to the cause.
     let inbound = survey.notices(NoticeKind::InboundFails);
@@ -136,12 +143,20 @@ pub(super) fn examine(
             continue;
         }
         let destination =
-            destinations.entry(to).or_insert_with(|| Destination::examine(&known, to));
+            destinations.entry(canonical(to)).or_insert_with(|| Destination::examine(&known, to));
         if destination.is_down(&known) {
             continue;
         } else if !destination.causes.is_empty() {
-            if explained_pairs.insert((to, &notice.detail)) {
-                all.extend(destination.causes.iter().map(|cause| caused_by(m, notice, cause)));
+            if !explained_pairs.insert((to, &notice.detail)) {
+                continue;
+            }
+            for cause in &destination.causes {
+                let finding = caused_by(m, notice, cause);
+                causes_bytes += finding.bytes();
+                all.push(finding);
+                if causes_bytes > MAX_CAUSES_BYTES {
+                    break;
+                }
             }
         } else if notice.kind == NoticeKind::InboundFails {
             all.push(not_accepted(&destination.route, m, notice, failure).on(m));
@@ -152,7 +167,9 @@ pub(super) fn examine(
             let ends = destination.route.instances.iter().map(|(end, _)| *end).chain([m]);
             let clocks = found.iter().filter(|f| f.id == CLOCK_SKEW);
             let skewed: BTreeSet<_> = clocks.flat_map(|f| &f.nodes).map(String::as_str).collect();
-            let skewed = Vec::from_iter(ends.filter(|e| skewed.contains(e.record.name.as_str())));
+            let mut skewed =
+                Vec::from_iter(ends.filter(|e| skewed.contains(e.record.name.as_str())));
+            skewed.dedup_by_key(|end| end.record.id);
             if skewed.is_empty() {
                 let mut finding = not_taken(notice, failure).on(m);
                 if reaches_proxies(survey, m, &destination.route) {

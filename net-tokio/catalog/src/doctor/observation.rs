@@ -189,6 +189,16 @@ impl Observation {
         matches!(self, Self::PortFiltered { id, .. } if id == instance)
     }
 
+    /// The ID of the instance, if this says that its port accepts no connections.
+    pub(super) fn unreachable_instance(&self) -> Option<&str> {
+        match self {
+            Self::NotAccepting { id, .. }
+            | Self::PortFiltered { id, .. }
+            | Self::PortClosed(ClosedPort { id, .. }) => Some(id),
+            _ => None,
+        }
+    }
+
     /// Wraps the observation for a report. `subject` is [`PROBED`] or [`OBSERVED`].
     pub fn notice(&self, subject: &str) -> Notice {
         let detail = serde_json::to_string(self).unwrap_or_default();

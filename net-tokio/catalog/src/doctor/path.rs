@@ -25,7 +25,7 @@ use super::{
 use crate::{
     record::{CheckStatus, HOST_PROXY},
     services::means_maintenance,
-    view::{Address, Instance, Member},
+    view::{Address, Check, Instance, Member},
 };
 
 /// The name of the first step, which the CLI also probes.
@@ -88,7 +88,8 @@ pub(super) struct Route<'a> {
     /// The denial that the callers would get.
     pub(super) denial: Option<&'a Denial>,
     pub(super) service: &'a str,
-    /// The instances that the callers ask for, healthy or not, each with its node.
+    /// The instances that the callers ask for, healthy or not, each with its node. Those of one
+    /// node are adjacent.
     pub(super) instances: Vec<(&'a Member, Arc<Instance>)>,
     /// Whether the path fails unless one of `instances` is healthy. That is not so if another
     /// datacenter stands in, for example.
@@ -101,15 +102,22 @@ pub(super) struct Evidence<'a> {
     /// The findings of the other rules of `doctor`.
     pub(super) found: &'a [Finding],
     observations: BTreeMap<NodeId, Vec<Observation>>,
+    /// The observations about the port of an instance, by its node and ID.
+    of_ports: BTreeMap<NodeId, BTreeMap<String, Vec<Observation>>>,
 }
 
 impl<'a> Evidence<'a> {
     pub(super) fn new(survey: &'a Survey, found: &'a [Finding]) -> Self {
         let mut observations = BTreeMap::<_, Vec<_>>::new();
+        let mut of_ports = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
         for (m, seen) in observation::all(survey) {
+            if let Some(id) = seen.unreachable_instance() {
+                let of_node = of_ports.entry(m.record.id).or_default();
+                of_node.entry(id.to_owned()).or_default().push(seen.clone());
+            }
             observations.entry(m.record.id).or_default().push(seen);
         }
-        Self { survey, found, observations }
+        Self { survey, found, observations, of_ports }
     }
 
     /// Examines all steps of a route, in the order in which a connection takes them.
@@ -132,6 +140,18 @@ impl<'a> Evidence<'a> {
         is_meant: impl Fn(&Observation) -> bool,
     ) -> Vec<Finding> {
         let meant = self.observed(m).iter().filter(|seen| is_meant(seen));
+        meant.filter_map(|seen| describe(m, seen)).collect()
+    }
+
+    /// Like [`Self::described`], but reads only the observations about the port of one instance.
+    fn at_port(
+        &self,
+        m: &Member,
+        i: &Instance,
+        is_meant: impl Fn(&Observation) -> bool,
+    ) -> Vec<Finding> {
+        let all = self.of_ports.get(&m.record.id).and_then(|of_node| of_node.get(i.id()));
+        let meant = all.into_iter().flatten().filter(|seen| is_meant(seen));
         meant.filter_map(|seen| describe(m, seen)).collect()
     }
 
@@ -199,7 +219,8 @@ fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         return Vec::new();
     }
     if !route.instances.is_empty() {
-        return route.instances.iter().flat_map(|(m, i)| unhealthy(known, service, m, i)).collect();
+        let by_node = route.instances.chunk_by(|(_, a), (_, b)| a.node == b.node);
+        return by_node.flat_map(|on_node| unhealthy(known, service, on_node)).collect();
     }
     let causes = known
         .found
@@ -227,8 +248,19 @@ fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
     found
 }
 
-/// Why an instance is critical.
-fn unhealthy(known: &Evidence<'_>, service: &str, m: &Member, i: &Instance) -> Vec<Finding> {
+/// The critical check that best explains an outage: a maintenance mode, if there is one.
+fn main_check<'a>(checks: impl Iterator<Item = &'a Arc<Check>>) -> Option<&'a Arc<Check>> {
+    let critical = checks.filter(|check| check.status == CheckStatus::Critical);
+    critical.max_by_key(|check| means_maintenance(check.id()))
+}
+
+/// Why the instances of one node are critical.
+fn unhealthy(
+    known: &Evidence<'_>,
+    service: &str,
+    on_node: &[(&Member, Arc<Instance>)],
+) -> Vec<Finding> {
+    let Some((m, _)) = on_node.first() else { return Vec::new() };
     let view = &known.survey.view;
     if !view.is_up(m) {
         let mut found = known.on(m, |f| f.severity == Severity::Fault && f.services.is_empty());
@@ -239,14 +271,19 @@ fn unhealthy(known: &Evidence<'_>, service: &str, m: &Member, i: &Instance) -> V
         }
         return found;
     }
-    let checks = view.services.own_checks(i.node).chain(i.checks());
-    let critical = checks.filter(|check| check.status == CheckStatus::Critical);
-    let main = critical.max_by_key(|check| means_maintenance(check.id()));
-    let filtered = known.described(m, |seen| seen.filters(i.id()));
-    if !filtered.is_empty() && main.is_some_and(|check| !means_maintenance(check.id())) {
-        return filtered;
+    let of_node = main_check(view.services.own_checks(m.record.id));
+    let mut reported = BTreeSet::new();
+    let mut found = Vec::new();
+    for (_, i) in on_node {
+        let Some(main) = main_check(of_node.into_iter().chain(i.checks())) else { continue };
+        let filtered = known.at_port(m, i, |seen| seen.filters(i.id()));
+        if !filtered.is_empty() && !means_maintenance(main.id()) {
+            found.extend(filtered);
+        } else if reported.insert(main.id()) {
+            found.push(repairs::critical(service, main).on(m));
+        }
     }
-    Vec::from_iter(main.map(|check| repairs::critical(service, check).on(m)))
+    found
 }
 
 fn callers_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
@@ -301,7 +338,9 @@ fn destinations_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
     }
     let mut found = Vec::new();
     let mut proxy_ports = BTreeSet::new();
-    for (m, i) in known.healthy(route) {
+    let mut nodes = known.healthy(route);
+    nodes.dedup_by_key(|(_, i)| i.node);
+    for (m, i) in nodes {
         let is_host = |name: &str| store::names::host_of(name).is_some();
         let faults = known.proxy_faults(m, |name| same(name, service) || is_host(name));
         if !faults.is_empty() {
@@ -309,15 +348,11 @@ fn destinations_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         } else if let Some(own) = sidecars.get(&i.node) {
             let down = own.iter().filter(|sidecar| sidecar.status == CheckStatus::Critical);
             for sidecar in down {
-                let filtered = known.described(m, |seen| seen.filters(sidecar.id())).pop();
+                let filtered = known.at_port(m, sidecar, |seen| seen.filters(sidecar.id())).pop();
                 found.push(filtered.unwrap_or_else(|| sidecar_down(service, sidecar).on(m)));
             }
-            found.extend(known.described(m, |seen| match seen {
-                Observation::NotAccepting { id, .. } => {
-                    own.iter().any(|sidecar| sidecar.id() == id)
-                }
-                _ => false,
-            }));
+            let is_stuck = |seen: &Observation| matches!(seen, Observation::NotAccepting { .. });
+            found.extend(own.iter().flat_map(|sidecar| known.at_port(m, sidecar, is_stuck)));
         } else if let Some(proxy) = known.host_proxy(m).filter(|proxy| !known.is_down(m, proxy)) {
             found.extend(known.on(m, |f| is_closed_to_all(f, proxy.port)));
             found.extend(known.described(m, |seen| {
@@ -346,10 +381,9 @@ fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
     let service = route.service;
     let mut found = Vec::new();
     for (m, i) in known.healthy(route) {
-        found.extend(known.described(m, |seen| match seen {
-            Observation::PortClosed(port) => port.id == i.id() && port.way == route.way,
-            Observation::NotAccepting { id, .. } => id == i.id(),
-            _ => seen.filters(i.id()),
+        found.extend(known.at_port(m, i, |seen| match seen {
+            Observation::PortClosed(port) => port.way == route.way,
+            _ => true,
         }));
         let is_loopback =
             matches!(i.address, Address::Ip(ip) if ip.is_loopback() || ip.is_unspecified());

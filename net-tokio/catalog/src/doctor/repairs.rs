@@ -1,5 +1,7 @@
 //! The cause and the repair for each observation, and for each kind of critical health check.
 
+use std::sync::Arc;
+
 use super::{
     finding::{CHECK_FAILING, Finding, Severity, listed},
     observation::{self, ClosedPort, Denial, Observation, Program},
@@ -344,6 +346,14 @@ fn unidentified(denial: &Denial, program: &Program, allow: &str) -> Finding {
     finding
 }
 
+/// One check for each kind of maintenance mode among the sorted checks of a node or an instance.
+/// Further ones would only repeat a finding.
+fn maintenance_modes<'a>(checks: impl Iterator<Item = &'a Arc<Check>>) -> Vec<&'a Arc<Check>> {
+    let mut modes = Vec::from_iter(checks.filter(|check| means_maintenance(check.id())));
+    modes.dedup_by_key(|check| check.id() == NODE_MAINTENANCE);
+    modes
+}
+
 /// Advice about the maintenance modes that leave a service without a healthy instance.
 pub(super) fn maintenance(view: &View) -> Vec<Finding> {
     let counts = view.health_counts(&|m| m.is_some());
@@ -354,9 +364,9 @@ pub(super) fn maintenance(view: &View) -> Vec<Finding> {
         if node.own_checks().any(|check| means_maintenance(check.id())) {
             node = view.services.of_node(m.record.id).unwrap_or(node);
         }
+        let of_node = maintenance_modes(node.own_checks());
         for i in node.instances.iter().filter(|i| i.id() != HOST_PROXY && is_down(i.service())) {
-            let checks = node.own_checks().chain(i.checks());
-            for check in checks.filter(|check| means_maintenance(check.id())) {
+            for check in of_node.iter().chain(&maintenance_modes(i.checks().iter())) {
                 let finding = critical(i.service(), check).on(m);
                 let cause = format!("{}, and no other instance is healthy", finding.cause);
                 found.push(Finding { severity: Severity::Advice, cause, ..finding });

@@ -9,7 +9,7 @@ use quorate_core::{
 
 use super::{Log, NodeState, What};
 use crate::{
-    topics::{Touched, index_of},
+    topics::index_of,
     view::{Member, Status, View, server_service},
 };
 
@@ -75,16 +75,12 @@ pub fn restore(now: &View, states: PastStates) -> View {
             What::Event(_) | What::Leader => {}
         }
     }
-    let nodes = view.clone();
-    let mut services = std::mem::take(&mut view.services);
-    let name = |id| nodes.by_id(id).map(|m| m.record.name.to_string());
     // Remove the records first, so that each is created again with the index of its earlier change.
     let gone = records.iter().map(|(change, _)| RecordChange { body: None, ..change.clone() });
-    services.apply(gone.collect(), now.index, name, &mut Touched::default());
+    view.services.apply_unwatched(gone.collect(), now.index);
     for (change, index) in records {
-        services.apply(vec![change], index, name, &mut Touched::default());
+        view.services.apply_unwatched(vec![change], index);
     }
-    view.services = services;
     view
 }
 

@@ -1,15 +1,23 @@
 //! How many instances of each service were healthy, over a span of time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{NodeId, catalog::RecordKind};
 use store::names::{canonical, key};
 
 use super::{Change, Key, Log, Span, What, past::restored};
-use crate::view::{Member, SERVER_SERVICE, View, server_service};
+use crate::{
+    record::{CheckRef, CheckStatus},
+    view::{InstanceOutline, Member, SERVER_SERVICE, View, server_service},
+};
 
 /// A timeline is computed from at most this many of the latest changes.
 const MAX_CHANGES: usize = 20_000;
+/// Maximum number of services and checks that a timeline visits: all those of a node, for each
+/// second in which the node has changed.
+const MAX_VISITS: usize = 100_000_000;
+/// Maximum number of instances that the changes of nodes and node checks in a timeline affect.
+const MAX_AFFECTED: usize = 2_000_000;
 
 /// The number of instances that pass, warn and fail.
 pub type Counts = [usize; 3];
@@ -26,6 +34,19 @@ type Deltas = BTreeMap<String, BTreeMap<u64, [isize; 3]>>;
 
 fn name_of(node: Option<&Member>) -> &str {
     node.map_or("", |m| m.record.name.as_str())
+}
+
+/// An instance with its health.
+type State<'a> = (InstanceOutline<'a>, CheckStatus);
+
+/// Whether `all`, which is sorted by ID, has the very same record with the same health. It is
+/// usually at the position `hint`.
+fn is_among(all: &[State<'_>], hint: usize, (instance, health): &State<'_>) -> bool {
+    let is_same = |(other, status): &State<'_>| {
+        std::ptr::eq(other.body, instance.body) && other.id == instance.id && status == health
+    };
+    let search = || all.binary_search_by(|(other, _)| other.id.cmp(instance.id));
+    all.get(hint).is_some_and(is_same) || search().is_ok_and(|at| is_same(&all[at]))
 }
 
 /// Walks backwards through the changes of one node, and adds to `all` how each one changed the
@@ -64,7 +85,10 @@ fn undo(now: &View, id: NodeId, changes: &[&(Key, Change)], sees: SeesNode<'_>, 
         for (own, other, sign) in
             [(&after, &before, isize::from(was_seen)), (&before, &after, -isize::from(is_seen))]
         {
-            let differs = |n: usize| was_seen != is_seen || other.get(n) != own.get(n);
+            if sign == 0 {
+                continue;
+            }
+            let differs = |n: usize| was_seen != is_seen || !is_among(other, n, &own[n]);
             for (_, (instance, health)) in own.iter().enumerate().filter(|(n, _)| differs(*n)) {
                 let name = instance.service();
                 let seconds = match all.get_mut(&*canonical(name)) {
@@ -95,6 +119,50 @@ impl Log {
         }
         (from, changes)
     }
+}
+
+/// Whether a change can alter the health of all instances on its node.
+fn affects_all(what: &What, change: &Change) -> bool {
+    let What::Record(key) = what else { return true };
+    let bodies = change.before.iter().chain(&change.after);
+    let mut checks = bodies.filter_map(|body| CheckRef::decode(body));
+    key.kind == RecordKind::CHECK && checks.any(|check| check.service_id.is_empty())
+}
+
+/// Drops the oldest of the `changes` from [`Log::state_changes`] if [`rows`] would need too much
+/// time or memory for them. In that case, returns the time from which the rest is complete.
+#[doc(hidden)]
+pub fn shorten(now: &View, changes: &mut Vec<(Key, Change)>) -> Option<u64> {
+    // For each node: the most records that it can have had, and its last visited second.
+    let mut nodes = BTreeMap::new();
+    let mut restored_records = BTreeSet::new();
+    let mut visits = 0;
+    let mut affected = 0;
+    let (first_dropped, _) = changes.iter().find(|(Key { at, what, node }, change)| {
+        let (totals, second) =
+            nodes.entry(*node).or_insert_with(|| (now.services.totals(*node), None));
+        if let What::Record(key) = what {
+            let count = match key.kind {
+                RecordKind::SERVICE => &mut totals.instances,
+                _ => &mut totals.checks,
+            };
+            let record = (*node, key.clone());
+            match change.before {
+                Some(_) => *count += usize::from(restored_records.insert(record)),
+                None => *count -= usize::from(restored_records.remove(&record)),
+            }
+        }
+        if second.replace(*at) != Some(*at) {
+            visits += totals.instances + totals.checks;
+        }
+        if affects_all(what, change) {
+            affected += totals.instances;
+        }
+        visits > MAX_VISITS || affected > MAX_AFFECTED
+    })?;
+    let from = first_dropped.at;
+    changes.retain(|(key, _)| key.at > from);
+    Some(from)
 }
 
 /// The health timeline of each service in a span. It is computed backwards from the current view

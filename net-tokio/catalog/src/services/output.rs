@@ -2,6 +2,8 @@
 
 /// Maximum size of the check output that is published to other agents, in bytes.
 pub(super) const SHOWN_OUTPUT: usize = 300;
+/// By how much an alias check may exceed its limit, to name the check whose output it quotes.
+pub(super) const ALIAS_PREFIX_BYTES: usize = 1024;
 /// Minimum time between two published outputs of a check whose status stays the same, in seconds.
 const MIN_UPDATE_SECONDS: u64 = 10;
 

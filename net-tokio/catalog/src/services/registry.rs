@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CheckDefinition, LocalError, Probe, ServiceDefinition,
-    output::{SHOWN_OUTPUT, abridge, is_news},
+    output::{ALIAS_PREFIX_BYTES, SHOWN_OUTPUT, abridge, is_news, shorten},
     proxy::{is_sidecar, sidecar_id},
 };
 use crate::record::{CheckRecord, CheckStatus, ServiceRecord};
@@ -406,6 +406,11 @@ impl<R: Runtime> Registry<R> {
     /// immediately if it is the first output, and otherwise at a limited rate if its wording has
     /// changed.
     pub fn report(&mut self, id: &str, mut outcome: Outcome) -> Option<StatusChange> {
+        let definition = &self.checks.get(id)?.definition;
+        // Aliases can quote each other, so their outputs would grow with each round.
+        if matches!(definition.probe, Probe::Alias { .. }) {
+            shorten(&mut outcome.output, self.output_bytes(definition) + ALIAS_PREFIX_BYTES);
+        }
         let check = self.checks.get_mut(id)?;
         if self.settings.discard_output {
             outcome.output.clear();

@@ -1,11 +1,12 @@
 //! Hashes of the data that blocking queries watch. Unlike indexes, they are equal on all agents
 //! that have the same data, because they leave out per-agent values such as `ModifyIndex`.
 
-use std::hash::Hasher as _;
+use std::{hash::Hasher as _, sync::Arc};
 
+use quorate_core::NodeId;
 use siphasher::sip::SipHasher13;
 
-use super::{Instance, Member, Status, View};
+use super::{Check, Instance, Member, Status, View};
 use crate::topics::Topic;
 
 /// A service with more instances uses the digest of the whole catalog, because hashing them would
@@ -14,12 +15,22 @@ const MAX_INSTANCES: usize = 10_000;
 
 /// A hash of several fields that is the same on every platform.
 pub(super) fn hash<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> u64 {
-    let mut hasher = SipHasher13::new();
+    extended(SipHasher13::new(), fields).finish()
+}
+
+fn extended<'a>(
+    mut hasher: SipHasher13,
+    fields: impl IntoIterator<Item = &'a [u8]>,
+) -> SipHasher13 {
     for field in fields {
         hasher.write(&(field.len() as u64).to_le_bytes());
         hasher.write(field);
     }
-    hasher.finish()
+    hasher
+}
+
+fn check_fields(check: &Arc<Check>) -> [&[u8]; 2] {
+    [check.id().as_bytes(), &check.body]
 }
 
 /// A digest of what catalog responses show of a node. A node that has left adds nothing, because
@@ -61,14 +72,21 @@ impl View {
         if instances.len() > MAX_INSTANCES {
             return whole;
         }
-        instances.iter().map(|instance| self.digest_of(instance)).fold(0, u64::wrapping_add)
+        let instances = Vec::from_iter(instances.iter());
+        let by_node = instances.chunk_by(|a, b| a.node == b.node);
+        by_node.map(|all| self.digest_on(all[0].node, all)).fold(0, u64::wrapping_add)
     }
 
-    fn digest_of(&self, instance: &Instance) -> u64 {
-        let node = self.by_id(instance.node).map_or(0, of_node).to_le_bytes();
-        let standing = self.standing(instance.node);
-        let own = [&node[..], &[standing as u8], instance.id().as_bytes(), &instance.body];
-        let checks = self.services.own_checks(instance.node).chain(instance.checks());
-        hash(checks.flat_map(|check| [check.id().as_bytes(), &check.body]).chain(own))
+    /// The sum of the digests of instances on one node, whose own checks are hashed only once.
+    fn digest_on(&self, id: NodeId, instances: &[&Arc<Instance>]) -> u64 {
+        let node = self.by_id(id).map_or(0, of_node).to_le_bytes();
+        let standing = [self.standing(id) as u8];
+        let start =
+            extended(SipHasher13::new(), self.services.own_checks(id).flat_map(check_fields));
+        let digests = instances.iter().map(|instance| {
+            let own = [&node[..], &standing, instance.id().as_bytes(), &instance.body];
+            extended(start, instance.checks().iter().flat_map(check_fields).chain(own)).finish()
+        });
+        digests.fold(0, u64::wrapping_add)
     }
 }

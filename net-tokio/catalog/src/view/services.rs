@@ -258,6 +258,26 @@ impl Services {
         packed: impl Fn(NodeId) -> Option<&'a PackedRecords>,
         touched: &mut Touched,
     ) {
+        self.write(changes, index, name, packed, Some(touched));
+    }
+
+    /// Applies changes to a private copy, on which no blocking query waits. A change of a node
+    /// check then needs no pass over the node's instances.
+    pub(crate) fn apply_unwatched(&mut self, changes: Vec<RecordChange>, index: u64) {
+        self.write(changes, index, |_| None, |_| None, None);
+    }
+
+    fn write<'a>(
+        &mut self,
+        changes: Vec<RecordChange>,
+        index: u64,
+        name: impl Fn(NodeId) -> Option<String>,
+        packed: impl Fn(NodeId) -> Option<&'a PackedRecords>,
+        touched: Option<&mut Touched>,
+    ) {
+        let is_watched = touched.is_some();
+        let mut discarded = Touched::default();
+        let touched = touched.unwrap_or(&mut discarded);
         let mut by_node: BTreeMap<NodeId, Vec<RecordChange>> = BTreeMap::new();
         for change in changes {
             by_node.entry(change.owner).or_default().push(change);
@@ -266,7 +286,13 @@ impl Services {
         let mut to_pack = Vec::new();
         for (node, changes) in by_node {
             let change = self.change_node(node, changes, index, packed(node));
+            // `None` means that a node-level check has changed, which affects the health of all
+            // services on the node.
+            let affects_all = change.concerned.contains(&None);
             self.follow(node, name(node), change, &mut moves, touched);
+            if affects_all && is_watched {
+                self.touch(node, false, touched);
+            }
             to_pack.extend(packed(node).map(|records| (node, records)));
         }
         for ((is_secure, key), (name, moves)) in moves {
@@ -341,7 +367,7 @@ impl Services {
                 for (is_secure, name) in instance.services() {
                     let key = (is_secure, name.to_ascii_lowercase());
                     let (written, moves) = moves.entry(key).or_default();
-                    (*name).clone_into(written);
+                    name.clone_into(written);
                     let instance = Arc::clone(instance);
                     moves.push(Move { instance, is_added, is_own: !same_body, is_packed });
                 }
@@ -359,11 +385,6 @@ impl Services {
         }
         if checks_changed {
             touched.change(Topic::Checks);
-        }
-        // `None` means that a node-level check has changed, which affects the health of all
-        // services on the node.
-        if concerned.contains(&None) {
-            self.touch(id, false, touched);
         }
     }
 

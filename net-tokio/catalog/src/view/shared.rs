@@ -24,10 +24,7 @@ use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 
 use super::{Instance, Member, Status, View};
-use crate::{
-    record::{NodeRecord, ServiceRecord, encode},
-    topics::Touched,
-};
+use crate::record::{NodeRecord, ServiceRecord, encode};
 
 /// A service or check, and the node that it is on.
 pub type RecordOnNode = (NodeId, RecordKey);
@@ -312,7 +309,7 @@ pub fn anticipate(view: &mut View, writes: &[(RecordKey, Option<Body>)]) {
     let changes =
         writes.iter().filter_map(|(key, body)| anticipate_one(view, key, body.clone(), index));
     let changes = changes.collect();
-    view.services.apply(changes, index, |_| None, &mut Touched::default());
+    view.services.apply_unwatched(changes, index);
 }
 
 /// Applies one write, except for its change of a service or check, which is returned.

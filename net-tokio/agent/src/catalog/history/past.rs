@@ -5,7 +5,7 @@ use quorate_catalog::{
     history::{
         Span,
         past::restore,
-        timeline::{Row, SeesNode, rows},
+        timeline::{Row, SeesNode, rows, shorten},
     },
     view::View,
 };
@@ -23,9 +23,11 @@ impl History {
     }
 
     /// The health of all services over a time span, given the current view `now`. Also returns the
-    /// actual start of the span, which is later if the history does not cover all of it.
+    /// actual start of the span, which is later if the history does not cover all of it, or has too
+    /// many changes.
     pub fn timeline(&self, now: &View, (from, to): Span, sees: SeesNode<'_>) -> (u64, Vec<Row>) {
-        let (from, changes) = self.log().state_changes(from);
+        let (from, mut changes) = self.log().state_changes(from);
+        let from = shorten(now, &mut changes).unwrap_or(from);
         (from, rows(now, (from, to), &changes, sees))
     }
 }

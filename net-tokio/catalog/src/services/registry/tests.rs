@@ -165,6 +165,21 @@ fn the_first_failure_of_a_check_is_published_with_its_reason() {
 }
 
 #[test]
+fn aliases_that_quote_each_other_stop_growing() {
+    let alias = |id: &str| CheckFields {
+        id: Some(id.to_owned()),
+        alias_service: Some("web".to_owned()),
+        ..CheckFields::default()
+    };
+    let mut registry = Registry::default();
+    registry.put_service(web(vec![alias("a"), alias("b")]), Source::Api, false).unwrap();
+    for id in ["a", "b"].repeat(200) {
+        registry.report(id, registry.aliased(id, "web"));
+    }
+    assert_eq!(registry.checks()["a"].latest.output.len(), 4096 + ALIAS_PREFIX_BYTES);
+}
+
+#[test]
 fn what_is_registered_again_no_longer_counts_as_restored() {
     let mut registry = Registry::default();
     let key = RecordKey::service("web");

@@ -1,6 +1,6 @@
 //! An instance of a service.
 
-use std::{borrow::Cow, net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use quorate_core::{
     NodeId,
@@ -57,9 +57,9 @@ pub struct Instance {
     /// Whether the record has a `lan_ipv4` or `lan_ipv6` address that differs from its main
     /// address.
     pub(super) has_versions: bool,
-    /// Whether the record's `extra` holds further registration fields, such as `Proxy` or
-    /// `Connect`.
-    pub(super) has_extra: bool,
+    /// The result of [`ServiceRecord::offers`], which parses JSON. Each change of a node check
+    /// needs it for all instances of the node.
+    pub(super) offered: Option<Arc<str>>,
     /// The worst status of the instance's own checks.
     pub status: CheckStatus,
 }
@@ -95,7 +95,7 @@ impl Instance {
             port: record.port,
             weights: (short(passing), short(warning)),
             has_versions: record.tagged_addresses.iter().any(is_other),
-            has_extra: !record.extra.is_empty(),
+            offered: record.offers().map(Into::into),
             status: old.map_or(CheckStatus::Passing, |old| old.status),
         })
     }
@@ -142,7 +142,7 @@ impl Instance {
     /// Whether this is an instance of `service` or, with `is_secure`, a mesh endpoint for it.
     pub fn is_in(&self, service: &str, is_secure: bool) -> bool {
         match is_secure {
-            true => self.offers().is_some_and(|offered| same(&offered, service)),
+            true => self.offers().is_some_and(|offered| same(offered, service)),
             false => same(self.service(), service),
         }
     }
@@ -152,24 +152,27 @@ impl Instance {
         self.name_and_tags().1.iter().any(|own| own.eq_ignore_ascii_case(tag))
     }
 
+    /// The instance's tags, read without decoding the other fields.
+    #[doc(hidden)]
+    pub fn tags(&self) -> Vec<&str> {
+        self.name_and_tags().1
+    }
+
     /// The service name and the tags, read without decoding the other fields.
     pub(super) fn name_and_tags(&self) -> (&str, Vec<&str>) {
         postcard::from_bytes(&self.body).unwrap_or_default()
     }
 
     /// The service for which this instance accepts mesh connections, if any.
-    pub(super) fn offers(&self) -> Option<String> {
-        if !self.has_extra {
-            return None;
-        }
-        self.record().offers()
+    pub(super) fn offers(&self) -> Option<&str> {
+        self.offered.as_deref()
     }
 
     /// The names under which the instance is indexed: that of its own service, paired with `false`,
     /// and that of the service for which it accepts mesh connections, paired with `true`.
-    pub(super) fn services(&self) -> impl Iterator<Item = (bool, Cow<'_, str>)> {
-        let offered = self.offers().map(|name| (true, name.into()));
-        [(false, self.name_and_tags().0.into())].into_iter().chain(offered)
+    pub(super) fn services(&self) -> impl Iterator<Item = (bool, &str)> {
+        let offered = self.offers().map(|name| (true, name));
+        [(false, self.service())].into_iter().chain(offered)
     }
 
     /// The instance's own checks, sorted by ID. The node's checks apply as well.

@@ -130,16 +130,17 @@ impl Services {
     pub(crate) fn names_on(&self, node: NodeId) -> (BTreeSet<String>, BTreeSet<String>) {
         let mut names = BTreeSet::new();
         let mut offered = BTreeSet::new();
-        let mut add = |name: &str, offers: Option<String>| {
+        let mut add = |name: &str, offers: Option<&str>| {
             names.insert(name.to_ascii_lowercase());
-            offered.extend(offers.map(|name| name.to_ascii_lowercase()));
+            offered.extend(offers.map(str::to_ascii_lowercase));
         };
         if let Some(plain) = self.nodes.get(&node) {
-            plain.instances.iter().for_each(|i| add(i.name_and_tags().0, i.offers()));
+            plain.instances.iter().for_each(|i| add(i.service(), i.offers()));
         }
         if let Some(all) = self.packed.get(&node).map(|p| p.records.unpack()) {
             let own = all.iter().filter(|r| r.kind == RecordKind::SERVICE);
-            own.filter_map(|r| ServiceRef::decode(r.body)).for_each(|s| add(s.name, s.offers()));
+            own.filter_map(|r| ServiceRef::decode(r.body))
+                .for_each(|s| add(s.name, s.offers().as_deref()));
         }
         (names, offered)
     }
@@ -232,7 +233,7 @@ impl Services {
     fn relocate(&mut self, node: &OfNode, is_packed: bool) {
         for instance in node.instances.iter() {
             for (is_secure, name) in instance.services() {
-                self.edit(is_secure, &name, |service| {
+                self.edit(is_secure, name, |service| {
                     service.write(instance, false, !is_packed);
                     service.write(instance, true, is_packed);
                 });
