@@ -202,14 +202,18 @@ impl XdsStream<'_> {
         self.resources = Resources::new(own);
         let mut old = std::mem::take(&mut self.followed);
         for to in own.sidecar.upstreams.iter().map(|upstream| &upstream.destination) {
+            // `set_destination` builds the listeners of all upstreams with this destination.
+            if self.followed.contains_key(to) {
+                continue;
+            }
             let follow = || UpstreamWatch {
                 news: feed::reach(self.handle, &self.caller, to.clone()),
                 latest: None,
                 told: String::new(),
             };
-            let entry = self.followed.entry(to.clone());
-            let followed = entry.or_insert_with(|| old.remove(to).unwrap_or_else(follow));
+            let followed = old.remove(to).unwrap_or_else(follow);
             self.resources.set_destination(own, to, followed.latest.as_deref());
+            self.followed.insert(to.clone(), followed);
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::{
 
 use quorate_base::text::escape;
 use quorate_catalog::{
-    prepared::{health, instances},
+    prepared::{Health, instances},
     record::{CheckStatus, HOST_PROXY, Weights},
     topics::Topic,
     view::{Instance, Member, View},
@@ -35,6 +35,9 @@ use crate::{
 /// When a prepared query selects only some of a host's instances, the connecting proxy names them
 /// to that host's proxy in the TLS handshake. This limits their number, as each takes 27 bytes.
 const MAX_SELECTORS: usize = 256;
+/// Maximum length of an address with its port. No host name is that long, and each instance behind
+/// a host proxy has a copy of the proxy's address.
+const MAX_TARGET_BYTES: usize = 512;
 
 /// Streams the addresses of an upstream's instances to a proxy, with an update after each change.
 pub fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Endpoints> {
@@ -351,6 +354,10 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
     let ignored = wanted.ignore_check_ids.clone().unwrap_or_default();
     let mut wanted = wanted.clone();
     wanted.ignore_check_ids.get_or_insert_default().push("serfHealth".into());
+    let ignored_with_agent = wanted.ignore_check_ids.clone().unwrap_or_default();
+    let mut health = Health::new(view, &ignored);
+    let mut health_without_agent = Health::new(view, &ignored_with_agent);
+    let mut host_proxies = BTreeMap::new();
     let proxies =
         view.services.secure(&wanted.service).into_iter().flat_map(|s| s.instances().iter());
     let mut covered = BTreeMap::<NodeId, BTreeSet<_>>::new();
@@ -366,19 +373,24 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
         for (member, instance) in instances(view, &Who::unrestricted(), &wanted) {
             let covered = covered.get(&instance.node).unwrap_or(&none);
             let record = instance.record();
-            let host_proxy = || view.services.of_node(instance.node)?.instance(HOST_PROXY);
-            let (acceptor, way) = match connect {
-                true if record.is_ordinary() => (&instance, Transport::Native),
-                true => (&instance, Transport::Proxy),
+            let host_proxy = || {
+                let proxy = view.services.of_node(instance.node)?.instance(HOST_PROXY)?;
+                Some(address(member, proxy, is_outside))
+            };
+            let own = || address(member, &instance, is_outside);
+            let (target, way) = match connect {
+                true if record.is_ordinary() => (own(), Transport::Native),
+                true => (own(), Transport::Proxy),
                 false if !record.needs_host_proxy(instance.id(), covered) => continue,
                 // An instance without a sidecar is reached through its host's proxy.
-                false if let Some(proxy) = host_proxy() => (proxy, Transport::Proxy),
-                false => (&instance, Transport::Plain),
+                false => match host_proxies.entry(instance.node).or_insert_with(host_proxy) {
+                    Some(target) => (target.clone(), Transport::Proxy),
+                    None => (own(), Transport::Plain),
+                },
             };
-            let target = address(member, acceptor, is_outside);
-            let is_healthy = health(view, member, &instance, &ignored) != CheckStatus::Critical;
-            let with_agent = wanted.ignore_check_ids.as_deref().unwrap_or_default();
-            let status = health(view, member, &instance, with_agent);
+            let Some(target) = target else { continue };
+            let is_healthy = health.of(member, &instance) != CheckStatus::Critical;
+            let status = health_without_agent.of(member, &instance);
             let weight = behind(view, &instance).unwrap_or(&instance).weight(status);
             if is_healthy || way != Transport::Plain {
                 all.push(Candidate { target, way, instance, weight, is_healthy });
@@ -399,16 +411,18 @@ fn behind<'a>(view: &'a View, proxy: &Instance) -> Option<&'a Arc<Instance>> {
     view.services.of_node(proxy.node)?.instance(settings["DestinationServiceID"].as_str()?)
 }
 
-/// The address and port of an instance. With `is_outside`, WAN addresses are preferred.
-fn address(member: &Member, instance: &Instance, is_outside: bool) -> String {
+/// The address and port of an instance. With `is_outside`, WAN addresses are preferred. `None` if
+/// the address is too long to be real.
+fn address(member: &Member, instance: &Instance, is_outside: bool) -> Option<String> {
     let record = instance.record();
     let outside = record.tagged_addresses.iter().find(|a| is_outside && a.name == "wan");
-    match (outside, member.outside()) {
+    let target = match (outside, member.outside()) {
         (Some(wan), _) => join(&wan.address, if wan.port > 0 { wan.port } else { record.port }),
         _ if !record.address.is_empty() => join(&record.address, record.port),
         (_, Some(node_wan)) if is_outside => join(node_wan, record.port),
         _ => join(&member.address(), record.port),
-    }
+    };
+    (target.len() <= MAX_TARGET_BYTES).then_some(target)
 }
 
 #[cfg(test)]
@@ -416,13 +430,29 @@ mod tests {
     use quorate_core::catalog::{RecordChange, RecordKey};
 
     use super::*;
-    use quorate_catalog::{record::ServiceRecord, testing::view, topics::Touched};
+    use quorate_catalog::{
+        record::ServiceRecord,
+        testing::{CROWD, assert_linear, crowded, view},
+        topics::Touched,
+    };
 
     fn instance(name: &str, id: &str) -> RecordChange {
         let record = ServiceRecord { name: name.into(), port: 80, ..ServiceRecord::default() };
         let owner = NodeId::from_bytes([11; 16]);
         let key = RecordKey::service(id).unwrap();
         RecordChange { owner, key, body: Some(record.encode().unwrap()) }
+    }
+
+    #[test]
+    fn the_checks_and_the_proxy_of_a_node_are_not_repeated_for_each_instance() {
+        let wanted = Wanted { service: "web".into(), ..Wanted::default() };
+        for (address, count) in [("host".to_owned(), CROWD), ("x".repeat(MAX_TARGET_BYTES), 0)] {
+            let mut view = crowded("check-", CheckStatus::Warning);
+            let record = ServiceRecord { name: HOST_PROXY.into(), address, ..Default::default() };
+            let proxy = RecordChange { body: record.encode().ok(), ..instance("", HOST_PROXY) };
+            view.services.apply(vec![proxy], 30, |_| None, &mut Touched::default());
+            assert_linear(|| assert_eq!(candidates(&view, &wanted, false).len(), count));
+        }
     }
 
     #[test]

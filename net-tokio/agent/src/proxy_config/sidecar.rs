@@ -1,6 +1,6 @@
 //! Reads the registration of a proxy, with the defaults of config entries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_catalog::record::{PROXY, ServiceRecord};
 use quorate_proxy::plan::{Address, Destination, PATIENCE_MS, Sidecar, Upstream};
@@ -23,6 +23,9 @@ const SERVICE_CONFIG: [&str; 6] = [
 /// The keys of an upstream's `Config` that Envoy reads, and that `UpstreamConfig` can provide.
 const UPSTREAM_CONFIG: [&str; 3] =
     ["limits", "passive_health_check", "balance_outbound_connections"];
+
+/// Maximum size of a central value for [`UPSTREAM_CONFIG`] as JSON. Each upstream gets a copy.
+const MAX_UPSTREAM_VALUE_BYTES: usize = 2048;
 
 fn text(value: &Value) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
@@ -65,49 +68,6 @@ impl<'a> Defaults<'a> {
     pub(super) fn number(&self, settings: &Value, name: &str) -> Option<u32> {
         let places = [&settings["Config"], self.service, setting(self.proxy, "config")];
         places.into_iter().find_map(|place| number(setting(place, name)))
-    }
-
-    /// Where an upstream's settings come from, in the order of precedence: its registration, its
-    /// override in `service-defaults`, and the defaults for all upstreams there.
-    fn upstream_sources<'b>(&'b self, upstream: &'b Value) -> [&'b Value; 3] {
-        let all = setting(self.service, "upstreamconfig");
-        let mut overrides = setting(all, "overrides").as_array().into_iter().flatten();
-        let own = overrides.find(|one| *setting(one, "name") == upstream["DestinationName"]);
-        [&upstream["Config"], own.unwrap_or(&Value::Null), setting(all, "defaults")]
-    }
-
-    /// The connect timeout for an upstream, in milliseconds.
-    fn patience(&self, upstream: &Value) -> u32 {
-        let mut sources = self.upstream_sources(upstream).into_iter();
-        sources
-            .find_map(|source| number(setting(source, "connecttimeoutms")))
-            .unwrap_or(PATIENCE_MS)
-    }
-
-    /// Fills in from `service-defaults` each key of [`UPSTREAM_CONFIG`] that an upstream does not
-    /// set.
-    fn complete_upstream(&self, upstream: &mut Value) {
-        let config = &upstream["Config"];
-        if !upstream.is_object() || !(config.is_null() || config.is_object()) {
-            return;
-        }
-        // As in Consul, `UpstreamConfig` is only for upstreams that are services.
-        if upstream["DestinationType"] == "prepared_query" {
-            return;
-        }
-        for name in UPSTREAM_CONFIG {
-            let [own, central @ ..] =
-                self.upstream_sources(upstream).map(|source| setting(source, &plain_name(name)));
-            // Skip only null and empty strings. An override whose values are all zero must still
-            // win, because that is how a default limit is turned off.
-            let central =
-                central.into_iter().find(|value| !value.is_null() && **value != "").cloned();
-            if own.is_null()
-                && let Some(value) = central
-            {
-                upstream["Config"][name] = value;
-            }
-        }
     }
 
     /// Takes each field of `AccessLogs` from `proxy-defaults`, unless the registration sets it.
@@ -158,6 +118,82 @@ impl<'a> Defaults<'a> {
     }
 }
 
+/// The `Defaults` or one of the `Overrides` in the `UpstreamConfig` of `service-defaults`.
+struct UpstreamSettings<'a> {
+    patience_ms: Option<u32>,
+    /// The values for the keys of [`UPSTREAM_CONFIG`].
+    config: [Option<&'a Value>; 3],
+}
+
+impl<'a> UpstreamSettings<'a> {
+    fn read(source: &'a Value) -> Self {
+        // An override whose values are all zero must still win, because that is how a default limit
+        // is turned off.
+        let counts = |value: &&Value| {
+            !value.is_null() && **value != "" && value.to_string().len() <= MAX_UPSTREAM_VALUE_BYTES
+        };
+        Self {
+            patience_ms: number(setting(source, "connecttimeoutms")),
+            config: UPSTREAM_CONFIG
+                .map(|name| Some(setting(source, &plain_name(name))).filter(counts)),
+        }
+    }
+}
+
+/// The `UpstreamConfig` of `service-defaults`, which is read once for all upstreams of a proxy.
+struct UpstreamDefaults<'a> {
+    overrides: BTreeMap<&'a str, UpstreamSettings<'a>>,
+    for_all: UpstreamSettings<'a>,
+}
+
+impl<'a> UpstreamDefaults<'a> {
+    fn read(service_defaults: &'a Value) -> Self {
+        let all = setting(service_defaults, "upstreamconfig");
+        let mut overrides = BTreeMap::new();
+        for one in setting(all, "overrides").as_array().into_iter().flatten() {
+            if let Some(name) = setting(one, "name").as_str() {
+                overrides.entry(name).or_insert_with(|| UpstreamSettings::read(one));
+            }
+        }
+        Self { overrides, for_all: UpstreamSettings::read(setting(all, "defaults")) }
+    }
+
+    /// A setting from an upstream's override, or else from the defaults for all upstreams.
+    fn get<T>(
+        &self,
+        upstream: &Value,
+        field: impl Fn(&UpstreamSettings<'a>) -> Option<T>,
+    ) -> Option<T> {
+        let own = self.overrides.get(upstream["DestinationName"].as_str()?);
+        own.into_iter().chain([&self.for_all]).find_map(field)
+    }
+
+    /// The connect timeout for an upstream, in milliseconds.
+    fn patience(&self, upstream: &Value) -> u32 {
+        let own = number(setting(&upstream["Config"], "connecttimeoutms"));
+        own.or_else(|| self.get(upstream, |central| central.patience_ms)).unwrap_or(PATIENCE_MS)
+    }
+
+    /// Fills in each key of [`UPSTREAM_CONFIG`] that an upstream does not set.
+    fn complete(&self, upstream: &mut Value) {
+        let config = &upstream["Config"];
+        if !upstream.is_object() || !(config.is_null() || config.is_object()) {
+            return;
+        }
+        // As in Consul, `UpstreamConfig` is only for upstreams that are services.
+        if upstream["DestinationType"] == "prepared_query" {
+            return;
+        }
+        for (at, name) in UPSTREAM_CONFIG.into_iter().enumerate() {
+            if setting(&upstream["Config"], &plain_name(name)).is_null()
+                && let Some(value) = self.get(upstream, |central| central.config[at])
+            {
+                upstream["Config"][name] = value.clone();
+            }
+        }
+    }
+}
+
 /// Fills in `Config` and `Expose` in a service's `Proxy` object (`settings`) from the
 /// `service-defaults` and `proxy-defaults` config entries.
 pub fn merge_central_config(acls: &AclState, settings: &mut Value) {
@@ -174,9 +210,10 @@ pub(super) fn read(acls: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
     let defaults = Defaults::of(acls, &service);
     defaults.complete(&mut settings);
     defaults.complete_access_logs(&mut settings);
+    let for_upstreams = UpstreamDefaults::read(defaults.service);
     if let Some(Value::Array(upstreams)) = settings.get_mut("Upstreams") {
         for upstream in upstreams {
-            defaults.complete_upstream(upstream);
+            for_upstreams.complete(upstream);
         }
     }
     let config = &settings["Config"];
@@ -196,7 +233,7 @@ pub(super) fn read(acls: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
             return None;
         }
         let listen = address(one, "LocalBind")?;
-        Some(Upstream { listen, destination, patience_ms: defaults.patience(one) })
+        Some(Upstream { listen, destination, patience_ms: for_upstreams.patience(one) })
     });
     Some(Sidecar {
         service: store::names::key(&service),
@@ -237,6 +274,15 @@ mod tests {
         let got = completed("service-defaults/web", &entry, proxy);
         let got = [0, 1, 2].map(|n| setting(&got["Upstreams"][n]["Config"], "limits").clone());
         assert_eq!(got, [1, 0, 3].map(limits));
+    }
+
+    #[test]
+    fn a_huge_default_is_not_copied_to_each_upstream() {
+        let huge = json!({"Interval": "0".repeat(MAX_UPSTREAM_VALUE_BYTES) + "1s"});
+        let entry = json!({"UpstreamConfig": {"Defaults": {"PassiveHealthCheck": huge}}});
+        let proxy = json!({"Upstreams": [{"DestinationName": "db"}]});
+        let got = completed("service-defaults/web", &entry, proxy.clone());
+        assert_eq!(got["Upstreams"], proxy["Upstreams"]);
     }
 
     #[test]
