@@ -26,6 +26,11 @@ pub(crate) const LOOKUP: usize = 4;
 /// The cost of building one element of a JSON list, in steps.
 pub(crate) const ELEMENT: usize = 32;
 
+/// What it costs in addition, in steps, to decode or search a record or text of this size.
+pub(crate) const fn steps_for(bytes: usize) -> usize {
+    bytes / 128
+}
+
 /// The steps of work that a handler may do on the event loop before it moves to a thread: about 1
 /// ms.
 const LOOP_STEPS: usize = 8000;

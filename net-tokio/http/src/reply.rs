@@ -235,6 +235,15 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazyList<I> {
     }
 }
 
+/// Like [`LazyList`], for the keys and values of an object.
+pub(super) struct LazyMap<I>(pub(super) I);
+
+impl<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)> + Clone> Serialize for LazyMap<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.clone())
+    }
+}
+
 /// Decides what happens to the bytes of a `LimitedBuffer` that has reached its limit.
 pub(super) trait Spill {
     /// Handles the bytes of a full buffer. Returns whether writing may continue.

@@ -33,19 +33,20 @@ use crate::{
     handlers::nodes::requested_by,
     reply::Reply,
 };
+pub(crate) use ranking::search_words;
 use ranking::{Ranking, Search};
 use rows::{Counts, Row, Rows, address, instance_name, node_state, service_status};
 
 /// Maximum number of rows that a client can request for one list.
 const MAX_ROWS: usize = 10_000;
 
-/// Builds the row for a node, or for its instance or check with the given ID.
-type RowOf<'a> = &'a dyn Fn(&Member, &str) -> Option<Row>;
+/// Names the row for a node, or for its instance or check with the given ID.
+type RowOf<'a> = fn(&'a Member, String) -> Row<'a>;
 
 #[derive(Serialize)]
-struct Listed {
+struct Listed<'a> {
     total: usize,
-    items: Vec<Row>,
+    items: Rows<'a>,
 }
 
 #[derive(Default, Serialize)]
@@ -57,7 +58,7 @@ struct Page<'a> {
     /// Whether the caller sees several members, of which all but one have failed.
     is_alone: bool,
     #[serde(flatten)]
-    lists: BTreeMap<&'static str, Listed>,
+    lists: BTreeMap<&'static str, Listed<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     summary: Option<Value>,
     named: Map<String, Value>,
@@ -92,21 +93,20 @@ fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
         return Ok(Reply::default());
     }
     let mut page = Page::default();
-    let rows = Rows { view, call };
     let mut browser = Browser::new(view, call, search, &mut page);
     browser.rank_records(&mut instances, &mut checks);
     page.lists.extend(services.map(|ranking| ("services", browser.list_services(ranking))));
     let nodes = nodes.map(|ranking| browser.rank_nodes(ranking));
     let kinds: [(_, _, RowOf<'_>); 3] = [
-        ("nodes", nodes, &|m, _| rows.node(m)),
-        ("instances", instances, &|m, id| rows.instance(m, id)),
-        ("checks", checks, &|m, id| rows.check(m, id)),
+        ("nodes", nodes, |m, _| Row::Node(m)),
+        ("instances", instances, Row::Instance),
+        ("checks", checks, Row::Check),
     ];
     for (name, ranking, row) in kinds {
         let Some((total, first)) = ranking.map(Ranking::finish) else { continue };
         let first = first.into_iter().take_while(|_| call.spend(ELEMENT));
-        let items = first.filter_map(|(node, id)| row(node?, &id)).collect();
-        page.lists.insert(name, Listed { total, items });
+        let rows = first.filter_map(|(node, id)| Some(row(node?, id))).collect();
+        page.lists.insert(name, Listed { total, items: Rows { view, call, rows } });
     }
     page.summary = call.query.has("summary").then(|| browser.summary());
     page.named = browser.named();
@@ -173,7 +173,7 @@ impl<'a> Browser<'a> {
             .collect()
     }
 
-    fn list_services(&mut self, mut ranking: Ranking<'a>) -> Listed {
+    fn list_services(&mut self, mut ranking: Ranking<'a>) -> Listed<'a> {
         let wanted = self.call.query.get("service");
         let steps = LOOKUP + self.search.steps();
         for (service, counts) in self.services.iter().take_while(|_| self.call.spend(steps)) {
@@ -187,7 +187,8 @@ impl<'a> Browser<'a> {
         let (total, first) = ranking.finish();
         let first = first.into_iter().take_while(|_| self.call.spend(ELEMENT));
         let first = first.filter_map(|(_, name)| self.service(&name));
-        Listed { total, items: first.filter_map(|(s, counts)| rows::service(s, counts)).collect() }
+        let rows = first.map(|(service, counts)| Row::Service(service, counts)).collect();
+        Listed { total, items: Rows { view: self.view, call: self.call, rows } }
     }
 
     fn rank_nodes(&mut self, mut ranking: Ranking<'a>) -> Ranking<'a> {
@@ -310,7 +311,7 @@ impl<'a> Browser<'a> {
             "checks": Counts::from(checks),
             "instances": self.services.iter().map(|(_, counts)| counts.sum()).sum::<usize>(),
             "states": Vec::from_iter(states),
-            "servers": Vec::from_iter(servers.filter_map(|m| Rows { view, call }.node(m))),
+            "servers": Rows { view, call, rows: servers.map(Row::Node).collect() },
         })
     }
 

@@ -5,19 +5,19 @@ use std::{borrow::Cow, sync::Arc};
 
 use quorate_agent::services::{Check as OwnCheck, Registry};
 use quorate_catalog::{
-    record::{CheckDetails, CheckRecord, CheckStatus, ServiceRecord},
+    record::{CheckDetails, CheckRecord, CheckStatus},
     view::{AgentInfo, Check, Instance, Member, OfNode, View},
 };
-use quorate_core::{Standing, catalog::Body};
+use quorate_core::Standing;
 use serde::{Serialize, Serializer};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use store::{
     access::{Access, Kind},
     shape,
 };
 
 use crate::{
-    budget::ELEMENT,
+    budget::{ELEMENT, LOOKUP, steps_for},
     call::Call,
     error::ApiError,
     handlers::{
@@ -56,18 +56,47 @@ pub(crate) const fn serf_result(m: &Member) -> (CheckStatus, &'static str) {
 #[derive(Debug)]
 enum Tags<'a> {
     List(&'a [String]),
-    /// An encoded service record, whose tags are decoded only when they are serialized.
-    Encoded(Body),
+    /// An instance, whose tags are decoded only when they are serialized.
+    Encoded(&'a Instance),
 }
 
 impl Serialize for Tags<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::List(tags) => tags.serialize(serializer),
-            Self::Encoded(body) => {
-                ServiceRecord::decode(body).unwrap_or_default().tags.serialize(serializer)
-            }
+            Self::Encoded(instance) => instance.tags().serialize(serializer),
         }
+    }
+}
+
+/// The `Definition` of a check.
+#[derive(Debug, Default)]
+enum Definition {
+    #[default]
+    Empty,
+    /// The fields that `agent/health` shows, without values.
+    Blank,
+    /// JSON from the catalog. It stays text until it is serialized, which takes far less memory.
+    Stored(String),
+}
+
+impl Serialize for Definition {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let fields = match self {
+            Self::Empty => json!({}),
+            Self::Blank => json!({
+                "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s",
+                "HTTP": "", "Header": null, "Method": "", "Body": "", "TLSSkipVerify": false,
+                "TCP": "",
+            }),
+            Self::Stored(text) => {
+                let mut fields = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
+                // Repair fields of the wrong type, which version 0.5 stored without checking.
+                shape::DEFINITION.repair("", &mut fields);
+                fields
+            }
+        };
+        serializer.collect_map(fields.as_object().into_iter().flatten())
     }
 }
 
@@ -89,7 +118,7 @@ pub(crate) struct CheckJson<'a> {
     interval: String,
     timeout: String,
     exposed_port: u16,
-    definition: Map<String, Value>,
+    definition: Definition,
     create_index: u64,
     modify_index: u64,
     /// This agent's index of the last change to any of the fields above. With `?after=INDEX`, only
@@ -100,20 +129,11 @@ pub(crate) struct CheckJson<'a> {
 
 impl<'a> CheckJson<'a> {
     /// A check of a member, or of one of its services.
-    pub(crate) fn new(m: &'a Member, check: &'a Check, service: Option<&Instance>) -> Self {
+    pub(crate) fn new(m: &'a Member, check: &'a Check, service: Option<&'a Instance>) -> Self {
         let record = check.record();
         let CheckDetails { interval, timeout, exposed_port } = record.details();
         let CheckRecord { name, notes, output, kind, definition, since, .. } = record;
-        let mut definition = serde_json::from_str(&definition).unwrap_or_else(|_| json!({}));
-        // Repair fields of the wrong type, which version 0.5 stored without checking.
-        shape::DEFINITION.repair("", &mut definition);
         let owner = m.modify_index.max(service.map_or(0, |i| i.modify_index));
-        let body = service.map(|instance| Body::clone(&instance.body));
-        let service = service.map(Instance::record).unwrap_or_default();
-        let tags = match body {
-            Some(body) if !service.tags.is_empty() => Tags::Encoded(body),
-            _ => Tags::List(&[]),
-        };
         Self {
             node: m.record.name.as_str(),
             id: check.id(),
@@ -122,13 +142,13 @@ impl<'a> CheckJson<'a> {
             notes: notes.into(),
             output: output.into(),
             service_id: check.service_id(),
-            service_name: service.name.into(),
-            service_tags: Some(tags),
+            service_name: service.map_or("", Instance::service).into(),
+            service_tags: Some(service.map_or(Tags::List(&[]), Tags::Encoded)),
             r#type: kind.into(),
             interval,
             timeout,
             exposed_port,
-            definition: serde_json::from_value(definition).unwrap_or_default(),
+            definition: Definition::Stored(definition),
             create_index: check.create_index,
             // `since`, the time of the last status change, is 0 for a check written through the
             // catalog API instead of by an agent. Such a check's index must also change with its
@@ -161,13 +181,8 @@ impl<'a> CheckJson<'a> {
 
     /// The check in the format of `agent/health`: without a type, and with an empty definition.
     pub(crate) fn in_health(self) -> Self {
-        let definition = json!({
-            "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s", "HTTP": "",
-            "Header": null, "Method": "", "Body": "", "TLSSkipVerify": false, "TCP": "",
-        });
         let service_tags = self.service_tags.filter(|tags| !matches!(tags, Tags::List([])));
-        let definition = definition.as_object().cloned().unwrap_or_default();
-        Self { service_tags, r#type: "".into(), definition, ..self }
+        Self { service_tags, r#type: "".into(), definition: Definition::Blank, ..self }
     }
 
     /// A member's `serfHealth` check. If the member has failed, the notes name the agent that
@@ -197,6 +212,11 @@ impl<'a> CheckJson<'a> {
     }
 }
 
+/// Charges the request for decoding a check. Returns whether the handler may go on.
+fn pays_for(call: &Call<'_>, check: &Check) -> bool {
+    call.spend(LOOKUP + steps_for(check.body.len()))
+}
+
 /// A node's `own` checks and `serfHealth`, sorted by ID.
 pub(crate) fn node_checks<'a>(
     view: &View,
@@ -204,6 +224,7 @@ pub(crate) fn node_checks<'a>(
     m: &'a Member,
     own: impl Iterator<Item = &'a Arc<Check>>,
 ) -> Vec<CheckJson<'a>> {
+    let own = own.take_while(|check| pays_for(call, check));
     let mut all: Vec<_> = own.map(|c| CheckJson::new(m, c, None)).collect();
     if m.external.is_none() {
         all.push(CheckJson::serf_health(view, call, m));
@@ -216,7 +237,8 @@ pub(crate) fn node_checks<'a>(
 pub(crate) fn checks_of<'a>(view: &View, call: &Call<'_>, found: Found<'a>) -> Vec<CheckJson<'a>> {
     let Found { member, instance, node_checks: own } = found;
     let mut all = node_checks(view, call, member, own.iter());
-    all.extend(instance.checks().iter().map(|c| CheckJson::new(member, c, Some(instance))));
+    let of_instance = instance.checks().iter().take_while(|check| pays_for(call, check));
+    all.extend(of_instance.map(|c| CheckJson::new(member, c, Some(instance))));
     all
 }
 

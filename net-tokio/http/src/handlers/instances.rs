@@ -11,7 +11,7 @@ use quorate_catalog::{
 use store::names::same;
 
 use crate::{
-    budget::{ELEMENT, LOOKUP},
+    budget::{ELEMENT, LOOKUP, steps_for},
     call::Call,
     handlers::nodes::NodeSelector,
 };
@@ -137,7 +137,7 @@ impl<'a> Instances<'a> {
                 node_checks = view.services.peek_own_checks(member.record.id);
             }
             for instance in plain.into_iter().chain(unpacked.iter().map(|i| &**i)) {
-                if !call.spend(1 + node_checks.len()) {
+                if !call.spend(1 + node_checks.len() + steps_for(instance.body.len())) {
                     return false;
                 }
                 if (is_secure || call.query.all("tag").all(|tag| instance.has_tag(tag)))

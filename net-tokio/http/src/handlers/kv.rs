@@ -1,6 +1,6 @@
 //! `/v1/kv`: keys and values.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
 use hyper::{StatusCode, body::Bytes};
@@ -17,10 +17,11 @@ use store::{
 
 use crate::{
     blocking::jitter,
-    budget::LOOKUP,
+    budget::{LOOKUP, steps_for},
     call::Call,
     compute::render,
     error::ApiError,
+    handlers::browse::search_words,
     reply::{Content, LazyList, ReadMeta, Reply},
     state::ServerState,
 };
@@ -116,7 +117,8 @@ pub(crate) async fn get(handle: &ServerState, call: &Call<'_>) -> Result<Reply, 
     let (answer, meta) = read(handle, call, query).await?;
     let reply = match answer {
         Answer::Names(names) if !names.is_empty() || key.is_empty() => {
-            render(handle, call, move |call| list_names(&names, call)).await?
+            let words = search_words(call.query.get("containing").unwrap_or_default())?;
+            render(handle, call, move |call| list_names(&names, &words, call)).await?
         }
         Answer::Entries(all) if is_list && !all.is_empty() => {
             render(handle, call, move |call| list_entries(&all, call)).await?
@@ -139,15 +141,14 @@ pub(crate) async fn get(handle: &ServerState, call: &Call<'_>) -> Result<Reply, 
     Ok(Reply { meta, ..reply })
 }
 
-/// The reply to `?keys`.
-fn list_names(names: &[String], call: &Call<'_>) -> Reply {
-    let wanted = call.query.get("containing").unwrap_or_default().to_lowercase();
-    let words: BTreeSet<&str> = wanted.split_whitespace().collect();
+/// The reply to `?keys`: the names that contain all `words`.
+fn list_names(names: &[String], words: &[String], call: &Call<'_>) -> Reply {
     let has_all = |name: &&String| {
         let name = name.to_lowercase();
         words.iter().all(|word| name.contains(word))
     };
-    let names = names.iter().take_while(|_| call.spend(LOOKUP));
+    let names =
+        names.iter().take_while(|name| call.spend(LOOKUP + steps_for(name.len() * words.len())));
     call.reply(&LazyList(names.filter(has_all)))
 }
 

@@ -1,7 +1,7 @@
 //! `/v1/agent/service`, `check`, `health` and `maintenance`: the services and checks of this agent.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
 };
@@ -40,7 +40,7 @@ use crate::{
         service::{AddressJson, WeightsJson, proxy},
     },
     ownership::{is_from_nomad, permit_local},
-    reply::{Content, Reply},
+    reply::{Content, LazyList, LazyMap, Reply},
 };
 
 /// The header with the URLs of the gRPC ports, which `agent/service/ID` sends for a proxy.
@@ -177,7 +177,7 @@ pub(crate) async fn services(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let registry = handle.local().registry();
     let services = registry.services().iter().filter(|(_, s)| call.sees_service(&s.record.name));
     let services = services.map(|(id, s)| (id, ServiceJson::new(handle, id, s)));
-    Ok(call.reply(&services.collect::<BTreeMap<_, _>>()))
+    Ok(call.reply(&LazyMap(services)))
 }
 
 /// The checks of this agent that the caller may see.
@@ -422,15 +422,28 @@ fn health((status, reason): (StatusCode, &str), json: &impl Serialize, call: &Ca
 }
 
 /// One entry of an `agent/health` reply: a service, its checks and their aggregated status.
-fn health_json(handle: &AgentHandle, registry: &Registry, id: &str, service: &Service) -> Value {
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct HealthJson<'a> {
+    aggregated_status: &'static str,
+    service: ServiceJson<'a>,
+    checks: Vec<CheckJson<'a>>,
+}
+
+fn health_json<'a>(
+    handle: &'a AgentHandle,
+    registry: &'a Registry,
+    id: &'a str,
+    service: &'a Service,
+) -> HealthJson<'a> {
     let node = handle.info.name.as_str();
     let checks =
         registry.checks_for(id).map(|c| CheckJson::of_agent(registry, node, c).in_health());
-    json!({
-        "AggregatedStatus": aggregate(registry.checks_for(id)).1,
-        "Service": ServiceJson::new(handle, id, service),
-        "Checks": Vec::from_iter(checks),
-    })
+    HealthJson {
+        aggregated_status: aggregate(registry.checks_for(id)).1,
+        service: ServiceJson::new(handle, id, service),
+        checks: checks.collect(),
+    }
 }
 
 /// `GET /v1/agent/health/service/name/NAME`.
@@ -440,12 +453,17 @@ pub(crate) async fn health_of_name(
 ) -> Result<Reply, ApiError> {
     let registry = handle.local().registry();
     let named = registry.services().iter().filter(|(_, s)| s.record.name == call.param);
-    let json: Vec<_> = named.clone().map(|(id, s)| health_json(handle, &registry, id, s)).collect();
-    if json.is_empty() {
+    let ids = BTreeSet::from_iter(named.clone().map(|(id, _)| id));
+    let json = LazyList(named.map(|(id, s)| health_json(handle, &registry, id, s)));
+    if ids.is_empty() {
         let reason = &format!("ServiceName {} Not Found", call.param);
         return Ok(health((StatusCode::NOT_FOUND, reason), &json, call));
     }
-    Ok(health(aggregate(named.flat_map(|(id, _)| registry.checks_for(id))), &json, call))
+    let checks = registry.checks().values().filter(|check| {
+        let id = &check.definition.service_id;
+        id.is_empty() || ids.contains(id)
+    });
+    Ok(health(aggregate(checks), &json, call))
 }
 
 /// `GET /v1/agent/health/service/id/ID`.

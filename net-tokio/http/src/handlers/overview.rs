@@ -20,15 +20,15 @@ use crate::{
         service::ServiceJson,
     },
     list::List,
-    reply::Reply,
+    reply::{LazyList, Reply},
 };
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct NodeOverview<'a> {
+struct NodeOverview<'a, S> {
     #[serde(flatten)]
     node: NodeJson<'a>,
-    services: Vec<ServiceJson<'a>>,
+    services: S,
     checks: Vec<CheckJson<'a>>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let checks = visible_checks(view, call, m, &node, None);
         list.push(&NodeOverview {
             node: NodeJson::new(view, m),
-            services: catalog::services(&node, call).into_iter().map(ServiceJson::new).collect(),
+            services: LazyList(catalog::services(&node, call).into_iter().map(ServiceJson::new)),
             checks: checks.take_while(|_| call.spend(ELEMENT)).collect(),
         });
     }

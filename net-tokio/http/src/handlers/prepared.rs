@@ -2,6 +2,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
 };
 
@@ -156,8 +157,12 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
         found.sort_by_cached_key(|_| Reverse(random::u64().unwrap_or_default()));
     }
     found.truncate(limit(call)?);
-    let own: Vec<_> = found.iter().map(|(m, _)| all.peek_own_checks(m.record.id)).collect();
-    let nodes = LazyList(found.iter().zip(&own).map(|((member, instance), node_checks)| {
+    let mut checks = BTreeMap::new();
+    for (_, instance) in &found {
+        checks.entry(instance.node).or_insert_with(|| all.peek_own_checks(instance.node));
+    }
+    let nodes = LazyList(found.iter().map(|(member, instance)| {
+        let node_checks = &checks[&instance.node];
         ServiceEntry::new(view, call, Found { member, instance, node_checks })
     }));
     // Serialize the instances once only to enforce `MAX_NODES_BYTES`. On the event loop that is

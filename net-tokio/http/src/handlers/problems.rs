@@ -27,7 +27,7 @@ use store::{
 };
 
 use crate::{
-    budget::{ELEMENT, LOOKUP},
+    budget::{ELEMENT, LOOKUP, steps_for},
     call::Call,
     handlers::doubt::LastResorts,
     list::{List, TOTAL_HEADER},
@@ -37,6 +37,8 @@ use crate::{
 
 /// Maximum length of the text that explains a problem, in characters.
 const MAX_REASON_CHARS: usize = 100;
+/// Maximum length of the reason for a maintenance mode, which each affected service repeats.
+const MAX_NOTES_CHARS: usize = 1000;
 /// For how long a service is listed as a problem after its last host has left. The entry expires
 /// because the removal may be intended.
 const RECENT_SECONDS: u64 = 3600;
@@ -70,14 +72,22 @@ impl Cause {
         Self { status: CheckStatus::Critical, since, text, is_maintenance: false }
     }
 
-    fn of_node(view: &View, past: &History, m: &Member) -> Vec<Self> {
+    /// The cause to show: maintenance, or else the worst. Of equal ones, it is the last.
+    fn main(all: &[Self]) -> Option<&Self> {
+        all.iter().max_by_key(|cause| (cause.is_maintenance, cause.status))
+    }
+
+    /// Why a node is unhealthy. Each of its instances gets a copy, so the result has only the
+    /// causes that can show in a problem.
+    fn of_node(view: &View, call: &Call<'_>, m: &Member) -> Vec<Self> {
         let own = match view.services.node_status(m.record.id) {
             CheckStatus::Passing => Vec::new(),
             _ => view.services.peek_own_checks(m.record.id),
         };
-        let own: Vec<_> = own.iter().filter_map(|check| Self::of_check(check)).collect();
+        let own = own.iter().take_while(|check| call.spend(1 + steps_for(check.body.len())));
+        let own: Vec<_> = own.filter_map(|check| Self::of_check(check)).collect();
         if !m.is_passing() {
-            let since = changed_at(past.health_index(m)).as_secs();
+            let since = changed_at(call.past.health_index(m)).as_secs();
             let text = "the node has failed";
             // A failed node in maintenance counts as maintenance, because it may be down on
             // purpose.
@@ -85,7 +95,12 @@ impl Cause {
             let planned = planned.map(|p| Self { text: format!("{}; {text}", p.text), ..p });
             return vec![planned.unwrap_or_else(|| Self::critical(since, text.to_owned()))];
         }
-        own
+        if own.len() == 1 {
+            return own;
+        }
+        let earliest = own.iter().min_by_key(|cause| cause.since);
+        let worst = own.iter().max_by_key(|cause| cause.status);
+        [earliest, worst, Self::main(&own)].into_iter().flatten().cloned().collect()
     }
 
     /// Why an instance is unhealthy according to its own checks, ignoring those of its node.
@@ -104,23 +119,27 @@ impl Cause {
         all
     }
 
-    fn of_instance(view: &View, past: &History, instance: &Instance) -> Vec<Self> {
+    /// Why an instance is unhealthy, given the causes of its node `m`.
+    fn of_instance(past: &History, instance: &Instance, m: &Member, of_node: &[Self]) -> Vec<Self> {
         let mut all = Self::of_own(past, instance);
-        let of_node = view.by_id(instance.node).map(|m| (m, Self::of_node(view, past, m)));
-        match of_node {
-            // A dead node's check results are outdated, so report the node's failure instead. If a
-            // check failed earlier than the node, date the problem from that check.
-            Some((m, mut causes)) if !m.is_passing() => {
-                let own = all.iter().filter(|cause| cause.status == CheckStatus::Critical);
-                let first = own.map(|cause| cause.since).min().unwrap_or(u64::MAX);
-                causes.iter_mut().for_each(|cause| cause.since = cause.since.min(first));
-                all.retain(|cause| cause.is_maintenance);
-                all.extend(causes);
-            }
-            Some((_, causes)) => all.extend(causes),
-            None => {}
+        let mut of_node = of_node.to_vec();
+        // A dead node's check results are outdated, so report the node's failure instead. If a
+        // check failed earlier than the node, date the problem from that check.
+        if !m.is_passing() {
+            let own = all.iter().filter(|cause| cause.status == CheckStatus::Critical);
+            let first = own.map(|cause| cause.since).min().unwrap_or(u64::MAX);
+            of_node.iter_mut().for_each(|cause| cause.since = cause.since.min(first));
+            all.retain(|cause| cause.is_maintenance);
         }
+        all.extend(of_node);
         all
+    }
+}
+
+fn cut(line: &str, max_chars: usize) -> String {
+    match line.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{} …", &line[..end]),
+        None => line.to_owned(),
     }
 }
 
@@ -139,20 +158,18 @@ fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
         "" if is_maintenance => "in maintenance mode".to_owned(),
         "" if check.kind == "ttl" => format!("no report that check '{id}' passes"),
         "" => format!("check '{id}' is {}", check.status.as_str()),
-        line if is_maintenance => format!("in maintenance mode: {line}"),
-        line if line.chars().count() > MAX_REASON_CHARS => {
-            line.chars().take(MAX_REASON_CHARS).chain(" …".chars()).collect()
-        }
-        line => line.to_owned(),
+        line if is_maintenance => format!("in maintenance mode: {}", cut(line, MAX_NOTES_CHARS)),
+        line => cut(line, MAX_REASON_CHARS),
     }
 }
 
 /// Takes each instance's main cause (maintenance, or else the worst), and counts equal ones.
 fn grouped(all: &[Vec<Cause>]) -> Vec<Reason> {
     let mut reasons: Vec<Reason> = Vec::new();
-    let weight = |cause: &&Cause| (cause.is_maintenance, cause.status);
-    for cause in all.iter().filter_map(|causes| causes.iter().max_by_key(weight)) {
-        match reasons.iter_mut().find(|reason| reason.text == cause.text) {
+    let mut places = BTreeMap::new();
+    for cause in all.iter().filter_map(|causes| Cause::main(causes)) {
+        let place = *places.entry(&cause.text).or_insert(reasons.len());
+        match reasons.get_mut(place) {
             Some(known) => known.count += 1,
             None => reasons.push(Reason { text: cause.text.clone(), count: 1 }),
         }
@@ -235,20 +252,30 @@ impl VisibleCatalog<'_> {
         all
     }
 
-    /// Why each instance of a service is not healthy.
-    fn causes(&self, service: ServiceListing<'_>) -> Vec<Vec<Cause>> {
+    /// Why each instance of a service is not healthy. `of_nodes` caches the causes of nodes.
+    fn causes(
+        &self,
+        service: ServiceListing<'_>,
+        of_nodes: &mut BTreeMap<NodeId, Vec<Cause>>,
+    ) -> Vec<Vec<Cause>> {
         let Self { view, call, .. } = *self;
         let mut all = Vec::new();
         let places = service.places().into_iter().take_while(|_| call.spend(ELEMENT));
-        for (id, plain) in places.filter(|(id, _)| view.by_id(*id).is_some_and(|m| self.has(m))) {
+        for (id, plain) in places {
+            let Some(m) = view.by_id(id).filter(|m| self.has(m)) else { continue };
+            let of_node = of_nodes.entry(id).or_insert_with(|| Cause::of_node(view, call, m));
             let is_meant = |name: &str| same(name, service.name());
             let node = match plain {
                 Some(_) => None,
-                None => view.services.peek_services(id, false, &is_meant),
+                None => {
+                    let totals = view.services.totals(id);
+                    call.spend(totals.instances + totals.checks);
+                    view.services.peek_services(id, false, &is_meant)
+                }
             };
             let packed = node.iter().flat_map(|node| node.instances.iter());
             let own = plain.into_iter().chain(packed.filter(|i| is_meant(i.service())));
-            all.extend(own.map(|i| Cause::of_instance(view, call.past, i)));
+            all.extend(own.map(|i| Cause::of_instance(call.past, i, m, of_node)));
         }
         all
     }
@@ -257,13 +284,14 @@ impl VisibleCatalog<'_> {
         let Self { view, info, call } = *self;
         let mut all = Vec::new();
         let mut failing = self.failing();
+        let mut of_nodes = BTreeMap::new();
         let counts = view.health_counts(&|m| m.is_some_and(|m| self.has(m)));
         let services = view.services.listings().take_while(|_| call.spend(LOOKUP));
         for service in services.filter(|s| call.sees_service(s.name())) {
             let failing = failing.remove(&key(service.name())).unwrap_or_default();
             let name = format!("{}.service.{}", service.name(), info.domain);
             if let Some([0, 0, (1..)]) = counts.get(&key(service.name())) {
-                let causes = self.causes(service);
+                let causes = self.causes(service, &mut of_nodes);
                 let problem = problem(Kind::Service, name, &causes);
                 let event = event(view, call, problem.since, service.name());
                 let is_last_resort =
@@ -342,7 +370,7 @@ impl VisibleCatalog<'_> {
         for m in nodes.into_iter().take_while(|_| call.spend(ELEMENT)) {
             let node = m.record.name.to_string();
             let name = format!("{node}.node.{}", info.domain);
-            let causes = Cause::of_node(view, call.past, m);
+            let causes = Cause::of_node(view, call, m);
             if !causes.is_empty() {
                 let problem = problem(Kind::Node, name, &[causes]);
                 let records = view.services.records_on(m.record.id);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use store::{shape, text::filter::parse_bool};
 
 use crate::{
-    budget::{ELEMENT, LOOKUP},
+    budget::{ELEMENT, LOOKUP, steps_for},
     call::Call,
     error::ApiError,
     handlers::{
@@ -208,7 +208,6 @@ impl<'a> ServiceEntry<'a> {
     pub(crate) fn new(view: &'a View, call: &Call<'_>, found: Found<'a>) -> Self {
         let node = NodeJson::new(view, found.member);
         let service = ServiceJson::requested(call, found.instance);
-        call.spend((found.node_checks.len() + found.instance.checks().len()) * LOOKUP);
         Self { node, service, checks: checks_of(view, call, found) }
     }
 }
@@ -240,7 +239,9 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let mut all: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for m in nodes.list(view) {
         let node = view.services.peek(m.record.id).unwrap_or_default();
-        for instance in node.instances.iter().take_while(|_| call.spend(ELEMENT / 2)) {
+        for instance in
+            node.instances.iter().take_while(|i| call.spend(ELEMENT / 2 + steps_for(i.body.len())))
+        {
             let json = || CatalogService(NodeJson::new(view, m), ServiceJson::new(instance));
             // Check ACLs before the filter, or the filtered-by-ACLs header would reveal whether a
             // hidden instance matches.

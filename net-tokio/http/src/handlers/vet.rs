@@ -3,7 +3,7 @@
 
 mod external;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_agent::{external::announce, handle::AgentHandle};
 use quorate_catalog::view::View;
@@ -131,11 +131,11 @@ async fn check_address(handle: &AgentHandle, host: &Who, service: &str) -> Resul
 fn keep_own_pairs(view: &View, host: &Who, pairs: &mut Vec<Sighting>) {
     let nodes = host.writable(Kind::Node);
     let members = nodes.iter().filter_map(|name| view.member_by_name(name));
-    let of_nodes = Vec::from_iter(members.filter_map(|m| view.services.of_node(m.record.id)));
+    let of_nodes = members.filter_map(|m| view.services.of_node(m.record.id));
+    let instances = of_nodes.flat_map(|node| node.instances.iter());
+    let running = BTreeSet::from_iter(instances.map(|i| names::canonical(i.service())));
     let is_own = |service: &str| {
-        let mut instances = of_nodes.iter().flat_map(|node| node.instances.iter());
-        host.check_identity(service).is_ok()
-            || instances.any(|instance| names::same(instance.service(), service))
+        host.check_identity(service).is_ok() || running.contains(&*names::canonical(service))
     };
     pairs.retain(|pair| is_own(&pair.source) || is_own(&pair.destination));
 }

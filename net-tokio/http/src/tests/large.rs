@@ -1,7 +1,11 @@
 //! Tests that a request does only a bounded amount of work on the event loop's thread, however
 //! large the cluster is.
 
-use quorate_catalog::{record::ServiceRecord, view::steps::steps};
+use quorate_catalog::{
+    record::{CheckStatus, ServiceRecord},
+    testing::{CROWD, assert_linear, crowded},
+    view::steps::steps,
+};
 use quorate_core::{
     Record,
     catalog::{RecordChange, RecordKey},
@@ -52,4 +56,17 @@ fn the_event_loop_looks_at_no_long_list() {
         let taken = steps(|| drop(runtime.block_on(rig.get(path))));
         assert!(taken < 100, "{path}: {taken}");
     }
+}
+
+#[test]
+fn the_checks_of_a_node_are_not_collected_for_each_instance() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let _entered = runtime.enter();
+    let rig = rig();
+    rig.view.store(Arc::new(crowded("_service_maintenance:", CheckStatus::Critical)));
+    assert_linear(|| {
+        let problems = runtime.block_on(rig.get("/v1/quorate/problems"));
+        let reason = format!("in maintenance mode: {} …", "n".repeat(1000));
+        assert!(problems.contains(&format!(r#"{reason}","Count":{CROWD}"#)), "{problems}");
+    });
 }

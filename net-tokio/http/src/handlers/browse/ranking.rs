@@ -119,6 +119,18 @@ impl Texts {
     }
 }
 
+/// The distinct words of a search, in lower case.
+pub(crate) fn search_words(text: &str) -> Result<Vec<String>, ApiError> {
+    let mut words: Vec<_> = text.split_whitespace().map(str::to_lowercase).collect();
+    words.sort();
+    words.dedup();
+    if words.len() > MAX_WORDS {
+        let why = format!("the search has too many words; the limit is {MAX_WORDS}");
+        return Err(ApiError::Parameter(why));
+    }
+    Ok(words)
+}
+
 /// Words that must all occur in a row. Case does not matter.
 pub(super) struct Search {
     words: Vec<String>,
@@ -127,14 +139,7 @@ pub(super) struct Search {
 
 impl Search {
     pub(super) fn new(text: &str) -> Result<Self, ApiError> {
-        let mut words: Vec<_> = text.split_whitespace().map(str::to_lowercase).collect();
-        words.sort();
-        words.dedup();
-        if words.len() > MAX_WORDS {
-            let why = format!("the search has too many words; the limit is {MAX_WORDS}");
-            return Err(ApiError::Parameter(why));
-        }
-        Ok(Self { words, texts: Texts::default() })
+        Ok(Self { words: search_words(text)?, texts: Texts::default() })
     }
 
     /// What searching one row costs of the request's work budget.

@@ -9,7 +9,7 @@ use quorate_catalog::{
     view::{Member, OfNode, ServiceListing, View},
 };
 use quorate_core::BUILD_TAG;
-use serde::{Serialize, Serializer, ser::Error as _};
+use serde::{Serialize, Serializer, ser::SerializeSeq};
 use serde_json::{Value, json};
 
 use crate::{
@@ -23,20 +23,24 @@ use crate::{
     },
 };
 
-/// A row as JSON text, which takes far less memory than a [`Value`] while a long list is built.
-pub(super) struct Row(Box<str>);
-
-impl Row {
-    fn new(row: &Value) -> Option<Self> {
-        serde_json::to_string(row).ok().map(|text| Self(text.into()))
-    }
+/// What a row shows. Instances and checks are given by their node and ID.
+pub(super) enum Row<'a> {
+    Service(ServiceListing<'a>, Counts),
+    Node(&'a Member),
+    Instance(&'a Member, String),
+    Check(&'a Member, String),
 }
 
-impl Serialize for Row {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let row: Value = serde_json::from_str(&self.0).map_err(S::Error::custom)?;
-        row.serialize(serializer)
-    }
+/// The row of a node or an instance. Its checks are no [`Value`], in which each of them would have
+/// a copy of the service's tags.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct WithChecks<'a> {
+    #[serde(flatten)]
+    fields: Value,
+    checks: Vec<CheckJson<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instance_count: Option<usize>,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -106,34 +110,44 @@ pub(super) fn address(m: &Member, record: &ServiceRecord) -> String {
     text
 }
 
-pub(super) fn service(service: ServiceListing<'_>, counts: Counts) -> Option<Row> {
+fn service(service: ServiceListing<'_>, counts: Counts) -> Value {
     let name = service.name();
     let tags = service.tags();
     let status = service_status(counts);
-    Row::new(&json!({ "name": name, "tags": tags, "counts": counts, "status": status }))
+    json!({ "name": name, "tags": tags, "counts": counts, "status": status })
 }
 
-/// Builds the rows for nodes, instances and checks.
-#[derive(Clone, Copy)]
+/// A list whose rows are built while it is serialized, so that only one of them is in memory.
 pub(super) struct Rows<'a> {
     pub(super) view: &'a View,
     pub(super) call: &'a Call<'a>,
+    pub(super) rows: Vec<Row<'a>>,
+}
+
+impl Serialize for Rows<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut out = serializer.serialize_seq(None)?;
+        for row in self.rows.iter().take_while(|_| self.call.goes_on()) {
+            match row {
+                Row::Service(listing, counts) => out.serialize_element(&service(*listing, *counts)),
+                Row::Node(m) => self.node(m, &mut out),
+                Row::Instance(m, id) => self.instance(m, id, &mut out),
+                Row::Check(m, id) => self.check(m, id, &mut out),
+            }?;
+        }
+        out.end()
+    }
 }
 
 impl Rows<'_> {
-    fn unpack(self, m: &Member) -> Option<Arc<OfNode>> {
+    fn unpack(&self, m: &Member) -> Option<Arc<OfNode>> {
         let totals = self.view.services.totals(m.record.id);
         let goes_on = self.call.spend((totals.instances + totals.checks) * LOOKUP);
         if goes_on { self.view.services.peek(m.record.id) } else { None }
     }
 
-    fn finish(self, row: &Value, checks: usize) -> Option<Row> {
-        self.call.spend(checks * ELEMENT);
-        Row::new(row)
-    }
-
-    pub(super) fn node(self, m: &Member) -> Option<Row> {
-        let Self { view, call } = self;
+    fn node<S: SerializeSeq>(&self, m: &Member, out: &mut S) -> Result<(), S::Error> {
+        let Self { view, call, .. } = *self;
         let node = NodeJson::new(view, m);
         let (status, state) = node_state(view, m);
         let role = match &m.external {
@@ -144,40 +158,47 @@ impl Rows<'_> {
         let all = self.unpack(m).unwrap_or_default();
         let instances = all.instances.iter().filter(|i| call.sees_service(i.service())).count();
         let checks = node_checks(view, call, m, all.own_checks());
-        let row = json!({
+        let fields = json!({
             "name": node.node, "id": node.id, "address": node.address, "meta": node.meta,
             "role": role, "version": m.record.tags.get(BUILD_TAG), "state": state, "status": status,
-            "checks": checks, "instanceCount": instances,
         });
-        self.finish(&row, checks.len())
+        call.spend(checks.len() * ELEMENT);
+        out.serialize_element(&WithChecks { fields, checks, instance_count: Some(instances) })
     }
 
-    pub(super) fn instance(self, member: &Member, id: &str) -> Option<Row> {
-        let node = self.unpack(member)?;
-        let instance = node.instance(id)?;
+    fn instance<S: SerializeSeq>(
+        &self,
+        member: &Member,
+        id: &str,
+        out: &mut S,
+    ) -> Result<(), S::Error> {
+        let node = self.unpack(member).unwrap_or_default();
+        let Some(instance) = node.instance(id) else { return Ok(()) };
         let own = Vec::from_iter(node.own_checks().cloned());
         let found = Found { member, instance, node_checks: &own };
         let record = instance.record();
         let meta = Vec::from_iter(record.meta.iter().map(|(k, v)| format!("{k}={v}")));
         let checks = checks_of(self.view, self.call, found);
-        let row = json!({
+        let fields = json!({
             "node": member.record.name.as_str(), "id": id, "name": instance_name(&record.name, id),
             "service": record.name, "address": address(member, &record), "meta": meta,
-            "tags": record.tags, "status": found.health(self.view), "checks": checks,
+            "tags": record.tags, "status": found.health(self.view),
         });
-        self.finish(&row, checks.len())
+        self.call.spend(checks.len() * ELEMENT);
+        out.serialize_element(&WithChecks { fields, checks, instance_count: None })
     }
 
-    pub(super) fn check(self, m: &Member, id: &str) -> Option<Row> {
+    fn check<S: SerializeSeq>(&self, m: &Member, id: &str, out: &mut S) -> Result<(), S::Error> {
+        self.call.spend(ELEMENT);
         if id == SERF_HEALTH && m.external.is_none() {
-            return self.finish(&json!(CheckJson::serf_health(self.view, self.call, m)), 1);
+            return out.serialize_element(&CheckJson::serf_health(self.view, self.call, m));
         }
-        let node = self.unpack(m)?;
-        let check = node.checks.get(id)?;
+        let node = self.unpack(m).unwrap_or_default();
+        let Some(check) = node.checks.get(id) else { return Ok(()) };
         let instance = node.instance(check.service_id()).map(|i| &**i);
         let mut row = json!(CheckJson::new(m, check, instance));
         // On a failed node, the check shows its last result from before the failure.
         row["isOld"] = (!m.is_passing()).into();
-        self.finish(&row, 1)
+        out.serialize_element(&row)
     }
 }
