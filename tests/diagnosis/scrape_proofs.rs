@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::monitoring::{METRICS, SOON, create, scrape};
 use crate::{
+    acl::tokens::ask,
     enrollment::joining::Host,
     support::{eventually, lab},
 };
@@ -78,6 +79,23 @@ fn pass_on(stream: TcpStream, key: &Key, server: &Value) -> Option<[Value; 2]> {
     let challenge = third.ask(&request)?;
     let answer = third.ask(&asker.ask(&challenge)?)?;
     Some([request, answer])
+}
+
+#[test]
+fn a_token_whose_secret_is_no_uuid_scrapes_too() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let client = c1.set_up(&s1.invite(""));
+    let [operator, _] = create(&s1, "-policy-name=global-management");
+    assert_eq!(ask(&server, &operator, "PUT", "/v1/acl/create", r#"{"ID": "chosen"}"#).0, 200);
+    let token = server.get("/v1/acl/token/self?token=chosen").json();
+    let path = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
+    let metrics = r#"{"TemplatedPolicies": [{"TemplateName": "builtin/metrics"}]}"#;
+    assert_eq!(ask(&server, &operator, "PUT", &path, metrics).0, 200);
+    for (at, node) in [(&server, "c1"), (&client, "s1")] {
+        eventually(node, SOON, || scrape(at, "chosen", node).0 == 200);
+    }
 }
 
 #[test]

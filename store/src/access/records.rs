@@ -91,6 +91,11 @@ impl Grants {
         self.templates.iter().any(|policy| policy.template_name == templates::METRICS)
     }
 
+    fn exceeds_metrics(&self) -> bool {
+        !self.policies.is_empty()
+            || self.as_templates().any(|policy| policy.template_name != templates::METRICS)
+    }
+
     /// The templated policies, and the identities as templated policies that grant the same.
     pub(crate) fn as_templates(&self) -> impl Iterator<Item = TemplatedPolicy> {
         let policy = |template: &str, name: &str, datacenters| TemplatedPolicy {
@@ -235,14 +240,20 @@ impl Token {
     /// The token as agents get it, with a hash instead of the secret. A secret that is not a UUID
     /// could be guessed from its hash, so agents get neither, and have to ask a server.
     fn for_agents(self, role: impl Fn(&str) -> Option<Role>) -> Self {
-        if !is_uuid(&self.secret) {
-            return Self { secret: String::new(), hash: String::new(), ..self };
+        let scrape_key = self.has_scrape_key(role).then(|| scrape_key(&self.secret).public());
+        let hash = if is_uuid(&self.secret) { hash(&self.secret) } else { String::new() };
+        Self { secret: String::new(), hash, scrape_key, ..self }
+    }
+
+    /// Whether agents get the public [`scrape_key`], which is too slow to derive for all tokens.
+    /// A secret that is not a UUID could be guessed from that key, so it must open nothing else.
+    fn has_scrape_key(&self, role: impl Fn(&str) -> Option<Role>) -> bool {
+        let roles = Vec::from_iter(self.roles.iter().filter_map(|id| role(id)));
+        let all = || roles.iter().map(|role| &role.grants).chain([&self.grants]);
+        if !all().any(Grants::reads_metrics) {
+            return false;
         }
-        // Deriving a key is too slow to do for all tokens.
-        let mut roles = self.roles.iter().filter_map(|id| role(id));
-        let needs_key = self.grants.reads_metrics() || roles.any(|r| r.grants.reads_metrics());
-        let scrape_key = needs_key.then(|| scrape_key(&self.secret).public());
-        Self { secret: String::new(), hash: hash(&self.secret), scrape_key, ..self }
+        is_uuid(&self.secret) || self.rules.is_empty() && !all().any(Grants::exceeds_metrics)
     }
 }
 

@@ -72,6 +72,25 @@ fn a_token_has_the_rights_of_its_policies_until_it_ends() {
 }
 
 #[test]
+fn a_chosen_secret_has_a_scrape_key_only_if_it_opens_nothing_else() {
+    let operators = |_: &str| Some(Role { grants: Grants::only("p"), ..Role::default() });
+    for (more, has_key) in [
+        (r#""roles": []"#, true),
+        (r#""roles": ["operators"]"#, false),
+        (r#""policies": ["p"]"#, false),
+        (r#""services": [{"ServiceName": "web"}]"#, false),
+        (r#""rules": "operator = \"read\"""#, false),
+    ] {
+        let metrics = r#""templates": [{"TemplateName": "builtin/metrics"}]"#;
+        let token = format!(r#"{{"secret": "chosen", {metrics}, {more}}}"#);
+        let sent = for_agents("acl/token/a", &entry(token.as_bytes()), operators, |_| None);
+        let sent: Token = serde_json::from_slice(&sent).unwrap();
+        assert!(sent.grants.reads_metrics() && sent.secret.is_empty() && sent.hash.is_empty());
+        assert_eq!(sent.scrape_key.is_some(), has_key, "{more}");
+    }
+}
+
+#[test]
 fn agents_get_no_secret_of_a_prepared_query() {
     let text = format!(r#"{{"ID": "q", "Name": "shop", "Token": "{SECRET}"}}"#);
     for (accessor, want) in [(Some("a"), "a"), (None, "unknown")] {
