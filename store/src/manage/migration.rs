@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{
     operation::{Handled, Step, commit},
     request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
+    route::SERVERS_ONLY,
 };
 use crate::{
     access::{Access, Kind},
@@ -129,6 +130,11 @@ fn begin(cx: &PlanContext<'_>, token: &str, is_stalled: bool) -> Result<Vec<Op>,
 /// `migrate start` comes with a management token that only Consul knows, as happens if the old
 /// token was deleted and copying has stopped.
 pub(super) fn replace_token(cx: &PlanContext<'_>, secret: &[u8]) -> Handled<bool> {
+    // Only the sender has checked that token. After the restore of a snapshot from Consul, this
+    // request would let a client start a migration, which stops all writes of keys and ACLs.
+    if cx.acls.confines(cx.sender) {
+        return Err(Managed::denied(SERVERS_ONLY));
+    }
     let token = String::from_utf8_lossy(secret);
     if has_abandoned_copy(cx) {
         return commit(begin(cx, &token, true)?);

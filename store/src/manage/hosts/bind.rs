@@ -173,9 +173,11 @@ fn bind_client(
     Ok(new)
 }
 
-/// Serial numbers follow the clock, because `init -restore` forgets the latest ones.
+/// Serial numbers follow the clock, because `init -restore` forgets the latest ones. They count
+/// microseconds, so that no host can outrun the clock by changing its binding over and over. It
+/// would then have a credential to which the amendments of the restored cluster do not apply.
 fn next_serial(last: u64, now_ms: u64) -> u64 {
-    last.saturating_add(1).max(now_ms / 1000)
+    last.saturating_add(1).max(now_ms.saturating_mul(1000))
 }
 
 /// Gives `new` the serial number of `old`, or a higher one if something that is signed is outdated.

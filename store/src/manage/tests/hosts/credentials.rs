@@ -10,9 +10,10 @@ use serde_json::json;
 
 use super::*;
 use crate::{
-    access::bindings,
+    access::{HostProof, Sender, bindings},
     manage::ops::{BindHost, CredentialRequest, Issued, Rivals, authority_of, self_issue},
     server::amendments::BindingReview,
+    state::own::FIRST,
 };
 
 fn authority() -> SecretKey {
@@ -118,6 +119,38 @@ fn a_host_gets_only_its_own_name_and_a_free_node_id() {
     assert_eq!(issue(&mut c, heir.clone()), Err(409));
     remove(&mut c, "web");
     assert!(issue(&mut c, heir).is_ok());
+}
+
+#[test]
+fn a_restored_cluster_can_limit_a_host_that_has_changed_its_binding_very_often() {
+    let mut lost = limited_host();
+    for n in 2..100 {
+        issue(&mut lost, CredentialRequest { member: id(n), ..request("web", 1) }).unwrap();
+    }
+    let held = issue(&mut lost, request("web", 1)).unwrap().credential.terms;
+
+    let mut restored = limited_host();
+    issue(&mut restored, request("web", 1)).unwrap();
+    assert!(verifier(&restored).allows(&held, "web"));
+    let own = accessor(&restored, 1);
+    allow(&mut restored, &own, r#"service "other""#);
+    restored.apply(BindingReview::default().run(&restored.state, &restored.acls, NOW + 1000));
+    assert!(!verifier(&restored).allows(&held, "web"));
+}
+
+#[test]
+fn a_confined_host_starts_no_migration_after_a_snapshot_from_consul() {
+    let mut c = limited_host();
+    c.apply(vec![set(FIRST.into(), r#""consul""#)]);
+    let sender = &Sender::new(false, Some(HostProof::new(&secret(1))), String::new());
+    let request = ops::Operation::encode(ops::ReplaceMigrationToken { secret: vec![1] }, [0; 32]);
+    let nobody = Who::default();
+    for is_on in [false, true] {
+        c.run(ops::SetEnforcement { is_on }).unwrap();
+        assert!(c.acls.host(sender).is_some());
+        let planned = plan(&PlanContext { sender, ..c.plan_context(&nobody, "") }, &request);
+        assert_eq!(matches!(planned, Plan::Write(..)), !is_on);
+    }
 }
 
 #[test]
