@@ -116,9 +116,12 @@ pub(crate) const CONFIG_ENTRY: Shape = Object(&[
     ("EnvoyExtensions", List(&EXTENSION)),
 ]);
 
+/// An error has at most this many characters of a field's name.
+const SHOWN_NAME_CHARS: usize = 128;
+
 /// A field of the wrong type.
 #[derive(Debug, thiserror::Error)]
-#[error("Request decode failed: {name:.128} must be {expected}")]
+#[error("Request decode failed: {name} must be {expected}")]
 pub struct Mismatch {
     name: String,
     expected: &'static str,
@@ -172,7 +175,9 @@ impl Shape {
             }
             (Map(_) | Object(_), _) => ("an object", None),
         };
-        let found = Mismatch { name: name.into(), expected, is_converted: converted.is_some() };
+        // A list makes a copy of the name for each wrong element.
+        let name = name.chars().take(SHOWN_NAME_CHARS).collect();
+        let found = Mismatch { name, expected, is_converted: converted.is_some() };
         // Go's client cannot read `null` as a duration.
         let nothing = if matches!(self, Duration) { "0s".into() } else { Value::Null };
         *value = converted.unwrap_or(nothing);
@@ -220,6 +225,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_mismatch_copies_only_the_beginning_of_a_long_name() {
+        let found = List(&Text).repair(&"ä".repeat(1000), &mut json!([1, 2])).unwrap();
+        assert_eq!(found.name, "ä".repeat(128));
+    }
 
     #[test]
     fn a_stored_field_gets_its_type_or_becomes_null() {
