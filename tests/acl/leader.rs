@@ -82,7 +82,7 @@ fn with_acls_set_up_by_hand_the_leader_checks_the_requests_of_a_client() {
     let mut ask = |request| runtime.block_on(connection.ask(&[request])).unwrap().remove(0);
     let asked = Asked::Http {
         method: "GET".into(),
-        target: "/v1/kv/a".into(),
+        target: "/v1/operator/keyring".into(),
         headers: Vec::new(),
         body: Vec::new().into(),
     };

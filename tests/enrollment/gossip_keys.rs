@@ -13,10 +13,10 @@ use crate::{
     support::{Agent, Lab, eventually, lab},
 };
 
-const LAN: &str = "serf/local.keyring";
+pub(super) const LAN: &str = "serf/local.keyring";
 const WAN: &str = "wan/serf/local.keyring";
 
-fn keys(host: &Host<'_>, file: &str) -> Vec<String> {
+pub(super) fn keys(host: &Host<'_>, file: &str) -> Vec<String> {
     serde_json::from_slice(&fs::read(host.dir.join("data").join(file)).unwrap()).unwrap()
 }
 
@@ -42,7 +42,7 @@ fn a_key_is_replaced_step_by_step_at_any_host() {
 }
 
 /// Starts a server of `dc2` on the host `far`, with a certificate from the agent CA of `near`.
-fn federate(lab: &Lab, near: &Host<'_>, far: &Host<'_>) -> Agent {
+pub(super) fn federate(lab: &Lab, near: &Host<'_>, far: &Host<'_>) -> Agent {
     let settings = fs::read_to_string(near.file("cluster.hcl")).unwrap();
     let parts = Vec::from_iter(settings.split("END_OF_PEM"));
     let ca = Authority::read(parts[1], parts[3]).unwrap();

@@ -4,6 +4,7 @@ mod compromised;
 mod confined;
 mod dead_ends;
 mod enforcement;
+mod forwarding;
 mod gossip_keys;
 mod host_policies;
 pub(crate) mod hosts;

@@ -128,6 +128,29 @@ fn a_token_travels_along_and_nobody_gets_another_one() {
 }
 
 #[test]
+fn a_forwarded_dns_query_fails_over_with_its_own_token() {
+    const SECRET: &str = "2b8e1f5c-9d0a-4c3e-8f77-6a1d5e0c4b92";
+    let Some(lab) = lab!() else { return };
+    let tokens = format!(r#"tokens {{ initial_management = "{SECRET}" default = "{SECRET}" }}"#);
+    let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}"#);
+    let here = spec(&lab, "dc1", 11).arg(acl.clone()).start();
+    let there = spec(&lab, "dc2", 21).arg(acl).arg("-retry-join-wan=127.0.0.11").start();
+    let anonymous = spec(&lab, "dc1", 12).start();
+    let service = r#"{"Service": "web", "Failover": {"Datacenters": ["dc1"]}}"#;
+    let query = format!(r#"{{"Name": "back", "Service": {service}}}"#);
+    eventually("the query", SOON, || ask(&there, "POST", "/v1/query", &query).0 == 200);
+    let web = r#"{"Name": "web"}"#;
+    eventually("web", SOON, || ask(&here, "PUT", "/v1/agent/service/register", web).0 == 200);
+    let dig = |agent: &Agent| agent.dig("back.query.dc2.consul", RecordType::A);
+    eventually("a token finds web", SOON, || dig(&here).answers().len() == 1);
+    eventually("the client is ready", SOON, || {
+        ask(&anonymous, "GET", "/v1/status/leader?dc=dc2", "").0 == 200
+            && dig(&anonymous).code() != ResponseCode::ServFail
+    });
+    assert_eq!(dig(&anonymous).code(), ResponseCode::NXDomain);
+}
+
+#[test]
 fn tokens_of_another_datacenter_work_without_it() {
     let Some(lab) = lab!() else { return };
     let first = "aaaaaaaa-1111-4222-8333-444444444444";
@@ -153,7 +176,7 @@ fn tokens_of_another_datacenter_work_without_it() {
     eventually("the token is copied", SOON, || ask(&two, "GET", &own, "").0 == 200);
     // An ACL write in the secondary datacenter goes to the primary, and is replicated back.
     let policy = r#"{"Name": "a", "Rules": "key \"a\" { policy = \"write\" }"}"#;
-    let path = format!("/v1/acl/policy?token={first}");
+    let path = format!("/v1/acl/policy?datacenter=dc2&token={first}");
     assert_eq!(ask(&two, "PUT", &path, policy).0, 200);
     let path = format!("/v1/acl/policy/name/a?token={first}");
     assert_eq!(ask(&one, "GET", &path, "").0, 200);

@@ -233,6 +233,11 @@ impl Api {
         };
         tenancy::check(route, &query, headers)?;
         if let Some(dc) = router::datacenter(self.info.label.as_str(), route, &query, body) {
+            // A forwarded request has reached its datacenter, unless it is a snapshot stream.
+            // Otherwise it could circle, or return to its origin as that of another datacenter.
+            if self.is_for_agents && upload.is_none() {
+                return Err(ApiError::Datacenter);
+            }
             let request = forward::RemoteRequest { method, uri: &plain_uri(uri), headers, body };
             let reply = Box::pin(snapshot::pass(self, caller, &dc, request, upload)).await?;
             return match route.has(Flag::Addresses) {

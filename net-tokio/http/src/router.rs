@@ -8,7 +8,7 @@ use crate::{
     forward,
     path::without_empty_parts,
     query::{Query, percent_decode},
-    routes::{ROUTES, Route, Scope},
+    routes::{Flag, ROUTES, Route, Scope},
 };
 
 /// Paths of Consul that quorate does not support. They return 501, because clients of Consul
@@ -127,6 +127,11 @@ pub(crate) fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
 pub(crate) fn may_be_passed(method: &Method, path: &str) -> bool {
     let is_private = |route: &Route| matches!(route.scope, Scope::Host | Scope::Proxy);
     path.starts_with("/v1/") && !route_of(method, path).is_some_and(is_private)
+}
+
+/// Whether the route of a request has [`Flag::ForClients`].
+pub(crate) fn is_for_clients(method: &Method, path: &str) -> bool {
+    route_of(method, path).is_some_and(|route| route.has(Flag::ForClients))
 }
 
 /// The datacenter to which a request must be forwarded, or `None` if the local datacenter (`own`)

@@ -110,7 +110,8 @@ pub(crate) enum Flag {
     ForReaders,
     /// The body has the caller's credentials, so it is read even without a token.
     SecretsInBody,
-    /// Under enforcement, a server takes the request from other agents despite the scope `Host`.
+    /// A server takes the request from the agents of its own datacenter; with the scope `Host`,
+    /// only under enforcement. The handler then acts as a server, so it must check all permissions.
     ForClients,
 }
 
@@ -286,10 +287,11 @@ routes! {
         [Addresses] => run!(register::register),
         "register a node without an agent, with a service and checks";
     PUT "/v1/catalog/deregister" HandlerChecks, Changes, Catalog, DcInBody
-        [Addresses] => run!(register::deregister),
+        [Addresses, ForClients] => run!(register::deregister),
         "remove such a node, or a service or check of any node, even if its agent is down";
-    GET "/v1/catalog/datacenters" Public, Shows, Stays, Global [NoNamespaces, Addresses] =>
-        run!(datacenters::names), "the datacenters, the nearest first";
+    GET "/v1/catalog/datacenters" Public, Shows, Stays, Global
+        [NoNamespaces, Addresses, ForClients] => run!(datacenters::names),
+        "the datacenters, the nearest first";
     GET "/v1/catalog/nodes" Filtered, Shows, Stays, Dc [NoNamespaces, Addresses] =>
         Handler::Blocking(catalog::nodes, |_| Topic::Nodes), filter list(fields::NODE),
         "members that have not left; `?node-meta=k:v`";
@@ -310,8 +312,8 @@ routes! {
         Handler::Blocking(service::secure_nodes, Topic::connect),
         filter list(fields::CATALOG_SERVICE),
         "the instances to which clients of a service connect with certificates";
-    PUT "/v1/event/fire/{*name}" Item(Event, Write), Changes, Stays, Dc [RawBody, NoNamespaces] =>
-        shared!(event::fire),
+    PUT "/v1/event/fire/{*name}" Item(Event, Write), Changes, Stays, Dc
+        [RawBody, NoNamespaces, ForClients] => shared!(event::fire),
         "send an event to all members, with the body as payload; filters: `?node=&service=&tag=`";
     GET "/v1/event/list" Filtered, Shows, Stays, Dc [NoNamespaces] => run!(event::list),
         "the last 256 events whose filters match this agent; `?name=`, blocking";
@@ -320,14 +322,14 @@ routes! {
         "the instances that a prepared query finds, by ID or name; `?near=NODE`, `?limit=`";
     POST "/v1/query/execute" HandlerResolves, Changes, Stays, Dc [Addresses, ForReaders] =>
         shared!(prepared::execute), "the instances that the prepared query in the body finds here";
-    GET "/v1/coordinate/datacenters" Public, Shows, Stays, Global [NoNamespaces] =>
+    GET "/v1/coordinate/datacenters" Public, Shows, Stays, Global [NoNamespaces, ForClients] =>
         run!(datacenters::coordinates), "the network coordinates of the servers";
     GET "/v1/coordinate/nodes" Filtered, Shows, Stays, Dc [NoNamespaces] =>
         shared!(coordinate::nodes), "the network coordinates that this agent knows";
     GET "/v1/coordinate/node/{*node}" Item(Node, Read), Shows, Stays, Dc [NoNamespaces] =>
         shared!(coordinate::nodes), "the network coordinate of one member";
     PUT "/v1/coordinate/update" HandlerChecks, Changes, Stays, Dc
-        [NoNamespaces] => run!(coordinate::update),
+        [NoNamespaces, ForClients] => run!(coordinate::update),
         "the network coordinate of a node without an agent";
     GET "/v1/health/node/{*node}" Filtered, Shows, Stays, Dc [Addresses] =>
         Handler::Blocking(health::node, Topic::node_checks), filter list(fields::CHECK),
@@ -426,7 +428,7 @@ routes! {
     GET "/v1/quorate/problems" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(problems::list, |_| Topic::AllInstances),
         "what is wrong now, the worst first; `?limit=`; blocking";
-    GET "/v1/quorate/doctor" HandlerChecks, Shows, Stays, Dc => run!(doctor::examine),
+    GET "/v1/quorate/doctor" HandlerChecks, Shows, Stays, Dc [ForClients] => run!(doctor::examine),
         "asks all agents, and lists faults and unsafe settings with their repairs";
     GET "/v1/quorate/path/{*name}" HandlerChecks, Shows, Stays, Host => run!(doctor::path),
         "the steps from a program to a service or DNS name, and which of them fail";
@@ -453,17 +455,21 @@ routes! {
         "how many instances of each service were healthy; `?since=`, `?until=`, `?limit=`";
     GET "/v1/operator/bootstrap" Whole(Operator, Read), Shows, Stays, Dc [NoNamespaces] =>
         Handler::Plain(bootstrap::status), "the state of the bootstrap quorum";
-    GET "/v1/operator/keyring" Whole(Keyring, Read), ShowsSecret, Stays, Dc [NoNamespaces] =>
-        shared!(keyring::run, Verb::List), "list the encryption keys";
-    POST "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
-        shared!(keyring::run, Verb::Install), "add a key on all members: `{\"Key\": ...}`";
-    PUT "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
-        shared!(keyring::run, Verb::Use), "encrypt with a key on all members";
-    DELETE "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
-        shared!(keyring::run, Verb::Remove), "remove a key on all members";
+    GET "/v1/operator/keyring" Whole(Keyring, Read), ShowsSecret, Stays, Dc
+        [NoNamespaces, ForClients] => shared!(keyring::run, Verb::List),
+        "list the encryption keys";
+    POST "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc
+        [NoNamespaces, ForClients] => shared!(keyring::run, Verb::Install),
+        "add a key on all members: `{\"Key\": ...}`";
+    PUT "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc
+        [NoNamespaces, ForClients] => shared!(keyring::run, Verb::Use),
+        "encrypt with a key on all members";
+    DELETE "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc
+        [NoNamespaces, ForClients] => shared!(keyring::run, Verb::Remove),
+        "remove a key on all members";
     PUT "/v1/operator/keyring/rotate" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
         shared!(rotation::rotate), "replace all keys by a new one, which the answer has";
-    PUT "/v1/quorate/invitation" Whole(Acl, Write), Changes, Stays, Dc =>
+    PUT "/v1/quorate/invitation" Whole(Acl, Write), Changes, Stays, Dc [ForClients] =>
         shared!(invitation::create),
         "create an invitation: `Server`, `TTL`, `Uses` (-1: unlimited), `Services`, `Addresses`";
     GET "/v1/quorate/enforcement" Whole(Operator, Read), Shows, Stays, Dc =>

@@ -53,8 +53,8 @@ use crate::{
     path::without_empty_parts,
     readers::ENDS,
     reply::{MAX_JSON_BYTES, Reply, too_large},
-    router::{may_be_passed, route_of, without_secrets},
-    routes::{Flag, Scope},
+    router::{is_for_clients, may_be_passed, route_of, without_secrets},
+    routes::Scope,
     socket::{Accepted, Acceptor, Listener},
     state::until_stopped,
     stream_body::StreamBody,
@@ -174,10 +174,18 @@ impl HttpStreams {
         Box::pin(crate::handlers::vet::check(&self.api.handle, &self.api.orders, sender, call))
     }
 
+    /// Whether an agent of this datacenter may forward this request here.
+    #[doc(hidden)]
+    pub fn is_for_clients(&self, method: &str, target: &str, body: &[u8]) -> bool {
+        let Ok(method) = method.parse() else { return false };
+        let Ok(uri) = target.parse::<Uri>() else { return false };
+        body.len() <= self.api.config.body_bytes && is_for_clients(&method, uri.path())
+    }
+
     /// Whether another agent may forward this request here.
     fn takes(&self, method: &hyper::Method, path: &str) -> bool {
-        let is_for_clients = route_of(method, path).is_some_and(|r| r.has(Flag::ForClients));
-        may_be_passed(method, path) || is_for_clients && self.api.store().enforces_hosts()
+        may_be_passed(method, path)
+            || is_for_clients(method, path) && self.api.store().enforces_hosts()
     }
 
     /// Answers an HTTP request that another agent has forwarded over RPC.

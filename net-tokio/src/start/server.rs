@@ -131,6 +131,11 @@ impl Answers for ForwardedRequests {
         })
     }
 
+    fn is_for_clients(&self, asked: &Asked) -> bool {
+        let Asked::Http { method, target, body, .. } = asked else { return false };
+        self.http.is_for_clients(method, target, body)
+    }
+
     fn vet<'a>(
         &'a self,
         sender: &'a Sender,

@@ -14,7 +14,7 @@ use quorate_catalog::dns::{
 };
 use quorate_host::sync::Lock as _;
 use serde_json::{Value, json};
-use store::prepared::Prepared;
+use store::{access::Caller, prepared::Prepared};
 use tokio::time::{Instant, timeout};
 
 use super::responder::forwarded;
@@ -33,8 +33,19 @@ const CAPACITY: Capacity = Capacity {
     consequence: "further names fail while their datacenter is unreachable",
 };
 
-/// The cache key: the datacenter, the queried name in lower case, and the record type.
-type Key = (String, String, RecordType);
+/// The cache key: the datacenter, the queried name in lower case, the record type, and the token of
+/// a [`Lookup::caller`].
+type Key = (String, String, RecordType, Option<String>);
+
+/// A DNS query that other datacenters may have to answer.
+#[derive(Clone, Copy)]
+pub(super) struct Lookup<'a> {
+    pub(super) zone: &'a Zone,
+    pub(super) request: &'a Request,
+    /// The caller of a query that was forwarded to this agent. It must get neither this agent's DNS
+    /// token, nor the cached answers of other callers.
+    pub(super) caller: Option<&'a Caller>,
+}
 
 /// Time for which the list of datacenters is cached.
 const DATACENTERS_TTL: Duration = Duration::from_secs(10);
@@ -91,28 +102,31 @@ impl RemoteDatacenters {
     pub(super) async fn ask(
         &self,
         handle: &AgentHandle,
-        request: &Request,
+        Lookup { zone, request, caller }: Lookup<'_>,
         datacenter: &str,
         prepared: Option<&Prepared>,
-        zone: &Zone,
     ) -> Option<(Answer, bool)> {
         let max_age = zone.config.max_age();
         let query = request.queries.queries().first()?.original();
-        let key =
-            (datacenter.to_owned(), query.name().to_lowercase().to_ascii(), query.query_type());
+        let name = query.name().to_lowercase().to_ascii();
+        let token = caller.map(|caller| caller.secret().to_owned());
+        let token_bytes = token.as_ref().map_or(0, String::len);
+        let key = (datacenter.to_owned(), name, query.query_type(), token);
         let is_tcp = request.protocol() != Protocol::Udp;
         let prepared = details(prepared, zone);
         let query = request.as_slice().to_vec().into();
         let is_outside = handle.info.translates;
         let asked = Asked::Dns { query, is_tcp, prepared, is_outside };
-        let caller = handle.access().elsewhere(&handle.access().dns_caller()).await;
+        let caller = caller.cloned().unwrap_or_else(|| handle.access().dns_caller());
+        let caller = handle.access().elsewhere(&caller).await;
         let known = || self.answers.locked();
         let failed = || Answer::bare(ResponseCode::ServFail);
         match handle.store().pass(&caller, datacenter, asked).await {
             Ok(Replied::Dns(packet)) => {
                 let answer = Message::from_vec(&packet).ok().map_or_else(failed, forwarded);
                 if answer.code != ResponseCode::ServFail && !max_age.is_zero() {
-                    known().insert(key, (Instant::now(), answer.clone()), packet.len());
+                    let bytes = packet.len() + token_bytes;
+                    known().insert(key, (Instant::now(), answer.clone()), bytes);
                 }
                 Some((answer, false))
             }
@@ -131,7 +145,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn up_to_4096_answers_and_16_mib_are_kept_until_they_are_idle() {
-        let key = |n: usize| ("dc2".to_owned(), n.to_string(), RecordType::A);
+        let key = |n: usize| ("dc2".to_owned(), n.to_string(), RecordType::A, None);
         let answer = || (Instant::now(), Answer::bare(ResponseCode::NoError));
         for (count, bytes) in [(4096, 100), (512, 32 << 10)] {
             let mut answers = RemoteDatacenters::default().answers.into_inner().unwrap();

@@ -44,7 +44,7 @@ use tracing::debug;
 
 use super::{
     encode::encode,
-    federation::{RemoteDatacenters, settings_in},
+    federation::{Lookup, RemoteDatacenters, settings_in},
     truncate::{fit, limit_bytes},
 };
 use crate::{
@@ -222,10 +222,13 @@ impl Responder {
             None => return Answer::bare(ResponseCode::ServFail),
         };
         let prepared = other.and_then(|other| other.prepared.as_ref());
+        let lookup = Lookup { zone, request, caller: other.map(|other| &other.caller) };
         // The futures that wait for other servers are boxed, because they are large. Otherwise
         // every query would allocate and copy room for them.
         match answer(zone, &view, question, cx, &who, prepared) {
             Outcome::Reply(reply) => reply,
+            // Recursors are only for those who reach this agent's DNS port.
+            Outcome::Forward if other.is_some() => Answer::bare(ResponseCode::Refused),
             Outcome::Forward => {
                 let reply = Box::pin(configured.forwarder.forward(request.as_slice(), query)).await;
                 reply.map_or_else(|| Answer::bare(ResponseCode::ServFail), forwarded)
@@ -241,19 +244,17 @@ impl Responder {
             // A query from another datacenter is never forwarded again.
             Outcome::Pass(_, reply) | Outcome::FallBack(reply) if other.is_some() => reply,
             Outcome::Pass(datacenter, unknown) => {
-                let asked = self.elsewhere.ask(&self.handle, request, &datacenter, None, zone);
+                let asked = self.elsewhere.ask(&self.handle, lookup, &datacenter, None);
                 Box::pin(asked).await.map_or(unknown, |(answer, _)| answer)
             }
             Outcome::Prepared(name, unknown) => {
-                let found = self.prepared(zone, request, question, cx, who, &name);
+                let found = self.prepared(lookup, question, cx, who, &name);
                 Box::pin(found).await.unwrap_or(unknown)
             }
             Outcome::Virtual(name, unknown) => {
                 Box::pin(self.virtual_address(question, &name, unknown)).await
             }
-            Outcome::FallBack(reply) => {
-                Box::pin(self.fall_back(zone, request)).await.unwrap_or(reply)
-            }
+            Outcome::FallBack(reply) => Box::pin(self.fall_back(lookup)).await.unwrap_or(reply),
         }
     }
 
@@ -261,13 +262,13 @@ impl Responder {
     /// datacenters. Returns `None` if the query does not exist or finds no instance.
     async fn prepared(
         &self,
-        zone: &Zone,
-        request: &Request,
+        lookup: Lookup<'_>,
         question: Question<'_>,
         cx: Context,
         client: Who,
         name: &str,
     ) -> Option<Answer> {
+        let Lookup { zone, request, .. } = lookup;
         let access = self.handle.access();
         let mut query = match access.prepared(name).await {
             Ok(query) => query,
@@ -307,7 +308,7 @@ impl Responder {
             _ => return None,
         };
         let others = self.handle.store().datacenters_for(&query.service.failover).await;
-        self.first_of(zone, request, others, Some(&query)).await.or(last_resort)
+        self.first_of(lookup, others, Some(&query)).await.or(last_resort)
     }
 
     /// Answers with a service's virtual IP, which stays assigned even after its last instance is
@@ -328,9 +329,9 @@ impl Responder {
     }
 
     /// The answer of the nearest datacenter that has a healthy instance.
-    async fn fall_back(&self, zone: &Zone, request: &Request) -> Option<Answer> {
-        let all = &zone.config.fallback_datacenters;
-        self.first_of(zone, request, self.handle.store().nearest_first(all).await, None).await
+    async fn fall_back(&self, lookup: Lookup<'_>) -> Option<Answer> {
+        let all = &lookup.zone.config.fallback_datacenters;
+        self.first_of(lookup, self.handle.store().nearest_first(all).await, None).await
     }
 
     /// Asks `datacenters` in order, and returns the first NOERROR answer, even if it has no
@@ -338,14 +339,13 @@ impl Responder {
     /// has one.
     async fn first_of(
         &self,
-        zone: &Zone,
-        request: &Request,
+        lookup: Lookup<'_>,
         datacenters: Vec<String>,
         prepared: Option<&Prepared>,
     ) -> Option<Answer> {
         let mut old = None;
         for datacenter in datacenters {
-            match self.elsewhere.ask(&self.handle, request, &datacenter, prepared, zone).await {
+            match self.elsewhere.ask(&self.handle, lookup, &datacenter, prepared).await {
                 Some((answer, _)) if answer.code != ResponseCode::NoError => {}
                 Some((answer, false)) => return Some(answer),
                 found => old = old.or(found),

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_certificates::issuer::Application;
-use quorate_core::NodeId;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use quorate_core::{BoundedVec, NodeId};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use store::{
     access::{Caller, HostProof, NOBODY, Sender},
     replica::Packet,
@@ -43,6 +43,14 @@ const REMEMBERED: u32 = 15;
 
 /// The first protocol version with the `Sign`, `Pass` and `History` requests.
 pub(crate) const SINCE: u8 = 3;
+
+/// Maximum number of headers in a forwarded request. Agents send two.
+const MAX_HEADERS: usize = 32;
+/// Maximum size of a forwarded request without its HTTP body.
+const MAX_HEAD_BYTES: usize = 1 << 20;
+/// Maximum size of a forwarded HTTP body: the highest value of `limits.kv_max_value_size`. The
+/// setting itself applies at the agent that has received the request from its caller.
+const MAX_BODY_BYTES: usize = 16 << 20;
 
 /// What an agent asks a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +115,7 @@ pub enum Asked {
         /// The path with its parameters.
         target: String,
         /// The names and values of the request's headers.
+        #[serde(deserialize_with = "few_headers")]
         headers: Vec<(String, String)>,
         /// The body.
         body: Bytes,
@@ -122,6 +131,11 @@ pub enum Asked {
         /// Whether the answer should use WAN addresses.
         is_outside: bool,
     },
+}
+
+/// Counts while decoding, because an empty header takes far more memory than room in a message.
+fn few_headers<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<(String, String)>, D::Error> {
+    Ok(BoundedVec::<(String, String), MAX_HEADERS>::deserialize(from)?.to_vec())
 }
 
 /// The answer to [`Asked`].
@@ -149,6 +163,23 @@ impl Asked {
     pub fn http_as(caller: &Caller, method: String, target: String, body: Bytes) -> Self {
         let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
         Self::Http { method, target, headers: vec![("x-consul-token".into(), token.into())], body }
+    }
+
+    /// Whether this request exceeds what an agent takes at its own HTTP or DNS port.
+    pub(crate) fn is_too_large(&self) -> bool {
+        match self {
+            Self::Ping => false,
+            Self::Http { method, target, headers, body } => {
+                let headers: usize = headers.iter().map(|(name, v)| name.len() + v.len()).sum();
+                // Version 0.3.0 has no streams for snapshots.
+                let is_snapshot = target.split('?').next() == Some("/v1/snapshot");
+                method.len() + target.len() + headers > MAX_HEAD_BYTES
+                    || body.len() > MAX_BODY_BYTES && !is_snapshot
+            }
+            Self::Dns { query, prepared, .. } => {
+                query.len() > usize::from(u16::MAX) || prepared.len() > MAX_HEAD_BYTES
+            }
+        }
     }
 
     /// Whether this request is safe to retry if its response is lost.

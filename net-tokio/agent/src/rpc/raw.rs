@@ -28,9 +28,20 @@ impl RawConnection {
         label: &Label,
         node: NodeId,
     ) -> io::Result<Self> {
+        Self::open_in(label.as_str(), to, keys, label, node).await
+    }
+
+    /// Like [`Self::open`], for a pool whose `label` is not the name of the server's datacenter.
+    pub async fn open_in(
+        datacenter: &str,
+        to: SocketAddr,
+        keys: &Keys,
+        label: &Label,
+        node: NodeId,
+    ) -> io::Result<Self> {
         let purpose = Purpose::Everything;
         let stream = TcpStream::connect(to).await?;
-        let connection = link::open(stream, keys.tls(), label.as_str(), purpose).await?;
+        let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
         let ring = keys.get();
         let (rd, mut wr) =
             link::begin(connection, label, ring.as_ref(), purpose, Some(node)).await?;

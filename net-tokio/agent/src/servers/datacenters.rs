@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Delivery, Store, StoreError, other_servers};
+use super::{Delivery, Store, StoreError, other_servers, replication::is_from_replica};
 use crate::{
     pool::node::NodeHandle,
     rpc::{
@@ -55,6 +55,11 @@ type Answer<'a> = BoxFuture<'a, Replied>;
 pub trait Answers: fmt::Debug + Send + Sync {
     /// Answers a forwarded request with the permissions of `caller`.
     fn answer<'a>(&'a self, caller: &'a Caller, asked: Asked) -> Answer<'a>;
+
+    /// Whether an agent of this datacenter may have `answer` called for this request.
+    fn is_for_clients(&self, _asked: &Asked) -> bool {
+        false
+    }
 
     /// Serves HTTP requests for snapshots on `stream`. `is_near` says whether the forwarding agent
     /// is in this datacenter.
@@ -310,13 +315,20 @@ const fn refused() -> Response {
     Response::Store(server::Response::NotLeader)
 }
 
+/// The response to a request that no agent of this version would forward.
+fn forbidden() -> Response {
+    let why = "Permission denied: servers take no request of this kind or size from another agent";
+    Response::Store(server::Response::Denied(why.into()))
+}
+
 impl Store {
     /// The WAN pool. `None` if this agent is not a server in it.
     pub const fn datacenters(&self) -> Option<&Arc<Datacenters>> {
         self.datacenters.as_ref()
     }
 
-    /// Forwards a request to a server of `datacenter`, which may be the local datacenter.
+    /// Forwards a request to a server of `datacenter`, which may be the local datacenter if
+    /// [`Answers::is_for_clients`] allows the request.
     pub async fn pass(
         &self,
         caller: &Caller,
@@ -360,6 +372,7 @@ impl Store {
         match self.pass_to_server(caller, passed, servers).await {
             Response::Passed(reply) => Ok(reply),
             Response::Store(server::Response::Unknown) => Err(StoreError::Unknown),
+            Response::Store(server::Response::Denied(why)) => Err(StoreError::Denied(why)),
             _ => Err(StoreError::NoLeader(
                 "this cluster enforces host policies, so this request needs a server, and none \
                  answers"
@@ -474,13 +487,22 @@ impl Store {
 
     /// Answers a request that another agent has forwarded. Only an agent in this datacenter
     /// (`is_near`) may have its request forwarded again, to another datacenter.
+    ///
+    /// A handler checks the caller's token, but the store takes the handler's requests for this
+    /// server's own. They escape the limits for clients, and the journal names this server. So
+    /// within a datacenter, an agent may forward only what it cannot ask of the store itself.
     pub(super) async fn answer(
         &self,
         answers: &Weak<dyn Answers>,
+        sender: &Sender,
         caller: &Caller,
         passed: Passed,
         is_near: bool,
     ) -> Response {
+        let is_client = is_near && !sender.is_server();
+        if passed.asked.is_too_large() || is_client && is_from_replica(&passed.asked) {
+            return forbidden();
+        }
         let own = self.view.load().label.clone();
         if !passed.datacenter.eq_ignore_ascii_case(own.as_str()) {
             if !is_near {
@@ -491,6 +513,7 @@ impl Store {
         }
         match (passed.asked, answers.upgrade()) {
             (Asked::Ping, _) => Response::Passed(Replied::Pong),
+            (asked, Some(answers)) if is_near && !answers.is_for_clients(&asked) => forbidden(),
             (asked, Some(answers)) => Response::Passed(match self.answer_replica(&asked).await {
                 Some(reply) => reply,
                 None => answers.answer(caller, asked).await,

@@ -110,7 +110,7 @@ impl Store {
         }
         let request = if self.links.knows(leader, SENDERS) {
             Request::Relayed(sender, call)
-        } else if self.with_acls(|acls| acls.confines(&sender)) {
+        } else if self.confines(&sender) {
             // The leader would take the request for one of this server.
             return Response::NoPath(false);
         } else {

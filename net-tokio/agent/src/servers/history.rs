@@ -165,7 +165,7 @@ impl Store {
     /// Reduces a confined client's offer to past changes of which the client is a witness, up to
     /// its host's share. Empties an offer in the name of another member.
     pub(super) fn vet_history(&self, sender: &Sender, question: Bytes) -> Bytes {
-        if !self.with_acls(|acls| acls.confines(sender)) {
+        if !self.confines(sender) {
             return question;
         }
         let Ok((SyncRequest::Offer(agent, mut changes), _)) = postcard::take_from_bytes(&question)

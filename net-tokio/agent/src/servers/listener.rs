@@ -197,6 +197,7 @@ struct Secured {
     connection: Connection,
     purpose: Purpose,
     certified: Certified,
+    certificate: Option<PeerCertificate>,
 }
 
 /// Accepts TLS where it is configured. If the peer is a host that wants to join by invitation,
@@ -214,13 +215,13 @@ async fn secure(
     let Some(tls) = keys.tls().filter(|tls| tls.is_enrolled) else {
         let (connection, purpose, peer) =
             link::accept(stream, keys.tls(), keys.get().is_some()).await?;
-        let certified = match keys.tls().zip(peer) {
+        let certified = match keys.tls().zip(peer.as_ref()) {
             Some((tls, peer)) if tls.certificates.current().verify_server_hostname => {
-                role_in(tls, &peer)
+                role_in(tls, peer)
             }
             _ => Certified::Nothing,
         };
-        return Ok(Some(Secured { connection, purpose, certified }));
+        return Ok(Some(Secured { connection, purpose, certified, certificate: peer }));
     };
     let _ = stream.set_silence_timeout(link::DEAD_PEER_TIMEOUT);
     let (stream, peer) = tls.certificates.accept_peer(stream).await?;
@@ -233,6 +234,7 @@ async fn secure(
             connection: Connection::Tls(stream),
             purpose: Purpose::Everything,
             certified,
+            certificate: Some(peer),
         }));
     }
     let mut stream = BufReader::new(stream);
@@ -240,7 +242,20 @@ async fn secure(
         return Box::pin(port.store.serve_enrollment(&mut stream, from)).await.map(|()| None);
     }
     let connection = Connection::Tls(Box::new(stream));
-    Ok(Some(Secured { connection, purpose: Purpose::Certificate, certified: Certified::Client }))
+    Ok(Some(Secured {
+        connection,
+        purpose: Purpose::Certificate,
+        certified: Certified::Client,
+        certificate: None,
+    }))
+}
+
+/// Whether `certificate` is that of a server in the datacenter of the WAN member `named`.
+fn is_remote_server(store: &Store, certificate: &PeerCertificate, named: Option<NodeId>) -> bool {
+    let Some((tls, wan)) = store.keys().tls().zip(store.datacenters()) else { return false };
+    let view = wan.node().view();
+    let mut claimed = view.members().filter(|m| named.is_none_or(|id| id == m.record.id));
+    claimed.any(|m| tls.certificates.is_server(certificate, &tls.server_name(view.datacenter(m))))
 }
 
 /// Corrects the advice for an agent without a certificate, if `auto_encrypt` alone would not help.
@@ -265,9 +280,8 @@ async fn begin(
     // Members of the WAN pool connect with that pool's label and keys.
     let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
     let socket = stream.options()?;
-    let Some(Secured { connection, purpose, certified }) = secure(port, stream, from).await? else {
-        return Ok(None);
-    };
+    let Some(secured) = secure(port, stream, from).await? else { return Ok(None) };
+    let Secured { connection, purpose, mut certified, certificate } = secured;
     let own = &node.info.label;
     let mut pools = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
     if let Some((view, keys)) = &others {
@@ -285,6 +299,9 @@ async fn begin(
         socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
     }
     let is_near = label == own;
+    if !is_near && certificate.is_some_and(|shown| is_remote_server(store, &shown, claimed)) {
+        certified = Certified::RemoteServer;
+    }
     let ip = from.ip().to_canonical();
     let peer = Peer { ip, named: claimed, is_near, certified, host: None, keys: keys.clone() };
     Ok(Some(Accepted { rd, wr, purpose, peer }))
@@ -319,8 +336,8 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
     });
     let is_client = peer.certified == Certified::Client;
     let result = loop {
-        let is_confined = is_client && port.store.enforces_hosts();
-        let limit = if is_confined { link::MAX_CLIENT_BYTES } else { link::MAX_BYTES };
+        let is_limited = (is_client || !is_near) && port.store.enforces_hosts();
+        let limit = if is_limited { link::MAX_CLIENT_BYTES } else { link::MAX_BYTES };
         let message = match rd.receive_up_to(limit).await {
             Ok(bytes) => decode_message(&bytes),
             Err(e) => break Err(e),
@@ -332,6 +349,10 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
         }
         if !is_near && !is_allowed_over_wan(&message) {
             break Err(invalid("other datacenters may only ask questions"));
+        }
+        // Clients may know the key of the WAN pool, and other datacenters may forward far more.
+        if !is_near && is_client && !is_application && port.store.enforces_hosts() {
+            break Err(invalid("it acts as another datacenter, but has no server's certificate"));
         }
         match message {
             Received::Host(proof) => peer.host = Some(proof),
@@ -408,9 +429,8 @@ async fn respond(
             answer_call(port, original, call).await
         }
         Request::Relayed(..) => server::Response::NotLeader.into(),
-        // Any agent may pass on a request, because the HTTP API and DNS check its token.
         Request::Pass(caller, passed) => {
-            store.answer(&port.answers, &caller, *passed, is_near).await
+            store.answer(&port.answers, &sender, &caller, *passed, is_near).await
         }
         Request::History(question) => {
             store.answer_about_history(&store.vet_history(&sender, question))

@@ -12,6 +12,8 @@ use super::Store;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Certified {
     Server,
+    /// A server of another datacenter.
+    RemoteServer,
     Client,
     /// The cluster does not verify the names of servers, so gossip says who is one.
     Nothing,
@@ -39,7 +41,7 @@ impl Peer {
         };
         match self.certified {
             Certified::Server => self.is_near,
-            Certified::Client => false,
+            Certified::RemoteServer | Certified::Client => false,
             Certified::Nothing => self.is_near && is_listed(),
         }
     }
@@ -66,6 +68,15 @@ impl Peer {
 }
 
 impl Store {
+    /// Whether `sender` is limited to what its host may do. A new server answers before it has a
+    /// replica of the ACLs, and meanwhile goes by what it has learned at its enrollment.
+    pub(super) fn confines(&self, sender: &Sender) -> bool {
+        if self.with_acls(AclState::enforcement).is_none() {
+            return !sender.is_server() && self.enforces_hosts();
+        }
+        self.with_acls(|acls| acls.confines(sender))
+    }
+
     /// Reads this agent's replica of the ACLs.
     pub(super) fn with_acls<T>(&self, read: impl FnOnce(&AclState) -> T) -> T {
         match self.resolver.get().and_then(std::sync::Weak::upgrade) {

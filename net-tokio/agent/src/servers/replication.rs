@@ -31,8 +31,14 @@ const PRIMARY_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The parameters that select what a read of tokens, policies or roles returns.
 const READ_PARAMETERS: [&str; 5] = ["policy", "role", "authmethod", "servicename", "expanded"];
 /// The HTTP header that marks a [`CompareUsedAcls`] request as coming from a secondary datacenter's
-/// server. Clients cannot forge it, because agents do not forward it. Version 0.5 ignores it.
+/// server. Servers refuse it from their clients. Version 0.5 ignores it.
 const REPLICA_HEADER: &str = "x-quorate-replica";
+
+/// Whether a request claims to come from the server of a secondary datacenter.
+pub(super) fn is_from_replica(asked: &Asked) -> bool {
+    let Asked::Http { headers, .. } = asked else { return false };
+    headers.iter().any(|(name, _)| name == REPLICA_HEADER)
+}
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ReplicationError {
@@ -174,8 +180,8 @@ impl Store {
     /// Answers a secondary datacenter that replicates only the tokens in use there. Returns `None`
     /// to leave the request to the HTTP API, if it is of another kind or the leader is too old.
     pub(super) async fn answer_replica(&self, asked: &Asked) -> Option<Replied> {
-        let Asked::Http { headers, body, .. } = asked else { return None };
-        if headers.iter().all(|(name, _)| name != REPLICA_HEADER) {
+        let Asked::Http { body, .. } = asked else { return None };
+        if !is_from_replica(asked) {
             return None;
         }
         let request = Manage { body: body.to_vec(), ..CompareLinkedAcls::ROUTE.request([0; 32]) };
@@ -220,7 +226,8 @@ impl Store {
     /// Sends a management request to the HTTP API of the primary datacenter.
     async fn ask_primary(&self, caller: &Caller, datacenter: &str, request: &Manage) -> Managed {
         let mut target = request.path.replace("{}", &escape(&request.item).replace("%2F", "/"));
-        for (name, value) in request.query.iter().filter(|(name, _)| name != "dc") {
+        let is_kept = |name: &str| !matches!(name, "dc" | "datacenter");
+        for (name, value) in request.query.iter().filter(|(name, _)| is_kept(name)) {
             target.push(if target.contains('?') { '&' } else { '?' });
             target += &format!("{}={}", escape(name), escape(value));
         }

@@ -113,7 +113,7 @@ impl Store {
         from: IpAddr,
         application: &mut Application,
     ) {
-        if !self.with_acls(|acls| acls.confines(sender)) {
+        if !self.confines(sender) {
             return;
         }
         let host = self.with_acls(|acls| acls.host(sender)).unwrap_or_default();

@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{Answers, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, Store, StoreError, other_servers};
 use crate::rpc::{
-    link::{Purpose, Reader, Writer},
+    link::{FRAME_BYTES, Purpose, Reader, Writer},
     remote::{Links, Route},
 };
 
@@ -46,7 +46,7 @@ async fn send(mut from: ReadHalf<DuplexStream>, wr: &mut Writer) -> io::Result<(
 /// Writes the bytes of each received RPC message to `to`, until the connection ends.
 async fn receive(rd: &mut Reader, mut to: WriteHalf<DuplexStream>) -> io::Result<()> {
     loop {
-        let part = rd.receive().await?;
+        let part = rd.receive_up_to(FRAME_BYTES).await?;
         // Ignore errors: once the handler has responded, it no longer reads the request.
         let _ = to.write_all(&part).await;
     }

@@ -111,8 +111,13 @@ impl Reader {
     fn new(handle: &AgentHandle, call: &Call<'_>) -> Result<Self, ApiError> {
         let query = call.query;
         // A stream cannot be forwarded to another datacenter.
-        let exclusive =
-            [("after", "before"), ("follow", "before"), ("follow", "limit"), ("follow", "dc")];
+        let exclusive = [
+            ("after", "before"),
+            ("follow", "before"),
+            ("follow", "limit"),
+            ("follow", "dc"),
+            ("follow", "datacenter"),
+        ];
         if let Some((a, b)) = exclusive.into_iter().find(|(a, b)| query.has(a) && query.has(b)) {
             return Err(ApiError::Exclusive(a, b));
         }

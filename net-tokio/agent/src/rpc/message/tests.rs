@@ -245,6 +245,34 @@ fn who_asks_and_an_attempt_follow_what_older_versions_read() {
 }
 
 #[test]
+fn each_part_of_a_passed_request_has_a_limit() {
+    let http = |target: &str, headers: usize, bytes: usize| Asked::Http {
+        method: String::new(),
+        target: target.into(),
+        headers: vec![Default::default(); headers],
+        body: vec![0; bytes].into(),
+    };
+    let dns = |query: usize, prepared: usize| Asked::Dns {
+        query: vec![0; query].into(),
+        is_tcp: true,
+        prepared: " ".repeat(prepared),
+        is_outside: false,
+    };
+    for excess in [0, 1] {
+        let all = [
+            http("/v1/kv/a", 0, MAX_BODY_BYTES + excess),
+            http(&"/".repeat(MAX_HEAD_BYTES + excess), 0, 0),
+            dns(65_535 + excess, 0),
+            dns(0, MAX_HEAD_BYTES + excess),
+        ];
+        assert_eq!(all.map(|asked| asked.is_too_large()), [excess > 0; 4]);
+        let bytes = encode(&http("/", MAX_HEADERS + excess, 0));
+        assert_eq!(decode::<Asked>(&bytes).is_none(), excess > 0);
+    }
+    assert!(!http("/v1/snapshot?dc=dc2", 0, MAX_BODY_BYTES + 1).is_too_large());
+}
+
+#[test]
 fn a_forwarded_request_keeps_its_encoding_and_its_caller() {
     let call = Call { caller: Caller::new("secret"), ..server::Request::LogEnd.into() };
     let forwarded = Request::Forward(NodeId::from_bytes([9; 16]), call.clone());

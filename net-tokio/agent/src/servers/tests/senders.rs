@@ -1,10 +1,14 @@
 //! What a server does not believe if a client says it.
 
 use quorate_catalog::view::Status;
-use quorate_core::Name;
+use quorate_core::{
+    Name,
+    signed::{SecretKey, Verifier},
+};
 use quorate_fixtures::TestHost;
+use serde_json::json;
 use store::{
-    access::Caller,
+    access::{Caller, Sender},
     manage::ops::{RemoveHost, ResolveAlias},
     replica::Ack,
     server::Request,
@@ -15,7 +19,7 @@ use super::rig::{client, id, secs, server, simulate};
 use crate::{
     eviction::{Removal, force_leave},
     rpc::message,
-    servers::access::tests::agent::{self, Agent, authority, managed, server_tls},
+    servers::access::tests::agent::{self, Agent, Setup, authority, managed, server_tls},
 };
 
 #[test]
@@ -38,6 +42,19 @@ fn only_a_server_can_confirm_a_read() {
             assert_eq!(leader.calls().pop().unwrap().request, read(believed));
         }
     });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_server_confines_clients_before_it_has_the_acls() {
+    let _host = TestHost::install();
+    let agent = Agent::start(Setup::default());
+    let store = agent.handle.store();
+    assert!(!store.confines(&Sender::CLIENT));
+    let verifier = Verifier::new(SecretKey::from_seed([1; 32]).public(), true);
+    store.host.signing.trust.send_modify(|trust| trust.verifier = Some(verifier));
+    assert!(store.confines(&Sender::CLIENT) && !store.confines(&Sender::SERVER));
+    agent.know(&[agent::switch(true), ("enforcement/".into(), json!({"is_enforced": false}))]);
+    assert!(!store.confines(&Sender::CLIENT));
 }
 
 #[tokio::test(start_paused = true)]
