@@ -17,7 +17,7 @@ use crate::{Result, host};
 const AGENT_ID: &str = "11111111-1111-4111-8111-111111111111";
 const AGENT_NAME: &str = "real";
 /// The serial number of all credentials. Real ones are the time of their issue.
-const SERIAL: u64 = 1_780_000_000;
+const SERIAL: u64 = 1_780_000_000_000_000;
 
 pub(crate) struct Authority {
     secret: SecretKey,
