@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::{
     operation::{Handled, Step},
-    request::PlanContext,
+    request::{Managed, PlanContext},
 };
 use crate::{
     encoding::{decode, encode},
@@ -49,6 +49,7 @@ pub(super) fn unsigned(_: &[RecordKey]) -> Handled<Binary<Vec<Records>>> {
 }
 
 pub(super) fn read(cx: &PlanContext<'_>, keys: &[RecordKey]) -> Handled<Binary<Vec<SharedRecord>>> {
-    let records = keys.iter().map(|key| external::stored(cx.state.own(), key));
-    Ok(Step::Done(Vec::new(), Binary(records.collect())))
+    let records = external::read(cx.state.own(), keys)
+        .ok_or_else(|| Managed::denied("these records are too large to read at once"))?;
+    Ok(Step::Done(Vec::new(), Binary(records)))
 }

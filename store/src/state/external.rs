@@ -41,6 +41,9 @@ pub const GUARDS: &str = "external-guard/";
 /// Approximate size limit, in bytes, of the records that the leader sends to an agent in one
 /// response: a page of a listing, or a [`Verdict::Outdated`].
 pub const PAGE_BYTES: usize = 256 << 10;
+/// Maximum size of the records that the leader reads at once to check a client's change. An honest
+/// client sends copies of these records, and its request cannot be larger.
+const MAX_READ_BYTES: usize = 64 << 20;
 /// A [`Change`] travels among KV operations as a `Set` with these flags and an empty key, which no
 /// client can write.
 const CHANGE_FLAGS: u64 = u64::MAX;
@@ -133,7 +136,7 @@ pub(super) fn record(place: &str, entry: &Entry) -> Option<SharedRecord> {
     Some(SharedRecord { key, number: entry.flags, body: decode(&entry.value)? })
 }
 
-pub(crate) fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
+fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
     let place = place(key);
     let found = own.get(&place).and_then(|entry| record(&place, entry));
     found.unwrap_or_else(|| SharedRecord { key: key.clone(), number: 0, body: None })
@@ -151,6 +154,11 @@ pub(crate) fn has_removed<'a>(
     node: &str,
     checks: impl Iterator<Item = &'a String>,
 ) -> bool {
+    // No record has a longer ID, and the leader asks too often to copy long texts.
+    if node.len() > RecordKey::MAX_ID {
+        return false;
+    }
+    let checks = checks.filter(|id| id.len() <= RecordKey::MAX_ID);
     let node = node.to_ascii_lowercase();
     let checks = checks.map(|id| RecordKey::new(RecordKind::CHECK, &format!("{node}\0{id}")));
     let mut all = checks.chain([RecordKey::new(RecordKind::NODE, &node)]).flatten();
@@ -173,6 +181,18 @@ fn limited(all: impl Iterator<Item = SharedRecord>) -> Vec<SharedRecord> {
 pub(crate) fn page(own: &Table, after: Option<&RecordKey>) -> Vec<SharedRecord> {
     let all = own.behind(after.map_or_else(|| RECORDS.into(), place));
     limited(all.map_while(|(place, entry)| record(place, entry)))
+}
+
+/// The records with these keys. `None` if their bodies exceed [`MAX_READ_BYTES`].
+pub(crate) fn read(own: &Table, keys: &[RecordKey]) -> Option<Vec<SharedRecord>> {
+    let mut room = MAX_READ_BYTES;
+    let mut records = Vec::new();
+    for key in keys {
+        let record = stored(own, key);
+        room = room.checked_sub(record.body.as_deref().map_or(0, <[u8]>::len))?;
+        records.push(record);
+    }
+    Some(records)
 }
 
 /// The ID that an encoded record has as its second field: a node's node ID, or a check's service
@@ -208,7 +228,10 @@ struct Overlay<'a> {
     /// The keys on which the change depends. Its transaction fails if one of them is modified
     /// before the transaction is applied.
     read: BTreeSet<Key>,
-    outdated: Vec<SharedRecord>,
+    /// The records of which the agent has an outdated copy.
+    outdated: Vec<RecordKey>,
+    /// The node IDs that the writes take, in order.
+    claimed: Vec<String>,
     /// What a removal may take along, by node. Without this index, a change that removes each
     /// service of a node would scan the node once per service.
     dependents: BTreeMap<String, Dependents>,
@@ -244,6 +267,7 @@ impl<'a> Overlay<'a> {
             written: BTreeMap::new(),
             read: BTreeSet::new(),
             outdated: Vec::new(),
+            claimed: Vec::new(),
             dependents: BTreeMap::new(),
         }
     }
@@ -275,19 +299,30 @@ impl<'a> Overlay<'a> {
             self.adopted.insert(copy.key.clone(), copy.clone());
             self.dependents_of(node_of(&copy.key)).add(&copy.key, copy.body.as_ref());
         } else if copy.body != stored.body {
-            self.outdated.push(stored);
+            self.outdated.push(stored.key);
         }
     }
 
-    /// Checks that the agent has seen all nodes that have the node ID `id`, because the node that
-    /// takes this ID replaces them. Any other goes into `outdated`, so that the change is refused.
-    fn claim(&mut self, id: &str, seen: &[SharedRecord]) {
-        self.read.insert(guard(id));
-        let prefix = format!("{NODE_IDS}{id}/");
-        let names = self.own.tree(&prefix).map(|(place, _)| &place[prefix.len()..]);
-        let holders = names.filter_map(|name| RecordKey::new(RecordKind::NODE, name).ok());
-        let unseen = holders.filter(|key| seen.iter().all(|copy| copy.key != *key));
-        self.outdated.extend(unseen.map(|key| stored(self.own, &key)));
+    fn claim(&mut self, id: String) {
+        self.read.insert(guard(&id));
+        self.claimed.push(id);
+    }
+
+    /// The first page of the records that the agent has missed. Besides outdated copies, these are
+    /// the unseen nodes with a claimed ID, because the node that takes an ID replaces them.
+    ///
+    /// A change can claim one ID many times, so only the records of that page are loaded.
+    fn missed(&self, seen: &[SharedRecord]) -> Vec<SharedRecord> {
+        let seen = BTreeSet::from_iter(seen.iter().map(|copy| &copy.key));
+        let mut unseen = BTreeMap::new();
+        for id in BTreeSet::from_iter(&self.claimed) {
+            let prefix = format!("{NODE_IDS}{id}/");
+            let names = self.own.tree(&prefix).map(|(place, _)| &place[prefix.len()..]);
+            let holders = names.filter_map(|name| RecordKey::new(RecordKind::NODE, name).ok());
+            unseen.insert(id, Vec::from_iter(holders.filter(|key| !seen.contains(key))));
+        }
+        let holders = self.claimed.iter().flat_map(|id| &unseen[id]);
+        limited(self.outdated.iter().chain(holders).map(|key| stored(self.own, key)))
     }
 
     /// Removes the services and checks of a node, or the checks of a service. They are looked up
@@ -336,12 +371,13 @@ pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
         if let Some(id) = node_id(key, body.as_ref())
             && node_id(key, all.body(key).as_ref()).as_ref() != Some(&id)
         {
-            all.claim(&id, &change.seen);
+            all.claim(id);
         }
         all.write(key, body.as_ref());
     }
-    if !all.outdated.is_empty() {
-        return (Vec::new(), Verdict::Outdated(limited(all.outdated.into_iter())));
+    let missed = all.missed(&change.seen);
+    if !missed.is_empty() {
+        return (Vec::new(), Verdict::Outdated(missed));
     }
     conclude(all, change)
 }

@@ -231,3 +231,30 @@ fn a_restore_replaces_keys_and_external_nodes_in_one_entry_or_not_at_all() {
     assert_eq!(log.live(), ["old", "old/s0", "old/s1", "old/s2", "old/s3"]);
     assert!(stored(log.0.own(), &before.key).supersedes(&before), "gossip follows the restore");
 }
+
+/// A log whose node `a` has the ID `x` and a body of 60 KB.
+fn log_with_a_large_node() -> Log {
+    let body = Body::new(encode(&("a", "x", "-".repeat(60_000))));
+    Log::new(vec![(key(NODE, "a"), body.ok())])
+}
+
+/// The verdict keeps its repeats, because servers of version 0.6 compute it too.
+#[test]
+fn repeated_claims_of_a_node_id_get_one_page() {
+    let mut log = log_with_a_large_node();
+    let writes = ["y", "x"].iter().cycle().take(2000).map(|id| set(NODE, "a", id)).collect();
+    let node = stored(log.0.own(), &key(NODE, "a"));
+    let count = PAGE_BYTES.div_ceil(node.size());
+    assert_eq!(
+        log.run(&Change { writes, ..Change::default() }),
+        Verdict::Outdated(vec![node; count])
+    );
+}
+
+#[test]
+fn a_read_of_records_has_a_limit() {
+    let log = log_with_a_large_node();
+    let keys = vec![key(NODE, "a"); MAX_READ_BYTES / 60_000 + 1];
+    assert_eq!(read(log.0.own(), &keys[..2]).map(|all| all.len()), Some(2));
+    assert!(read(log.0.own(), &keys).is_none());
+}

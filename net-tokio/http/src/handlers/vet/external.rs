@@ -30,12 +30,17 @@ use store::{
     versions::SENDERS,
 };
 
-use super::damaged;
+use super::{damaged, denied};
 use crate::ownership::Consulted;
 
 /// Maximum number of times that one change is judged. A pinned record can lead to another one, as
 /// a check does to its service. Honest clients pin what they have read, and mostly need one round.
 const MAX_ROUNDS: usize = 8;
+/// Maximum number of records that one change adds or replaces. Removals have no limit, because a
+/// node goes with all its services and checks.
+const MAX_ADDED: usize = 65_536;
+/// Maximum number of writes whose key an earlier write of the change has. A transaction has a few.
+const MAX_REPEATS: usize = 1024;
 
 pub(super) async fn check(
     handle: &AgentHandle,
@@ -45,6 +50,9 @@ pub(super) async fn check(
 ) -> Result<(), Response> {
     if !has_canonical_keys(change) {
         return Err(damaged());
+    }
+    if has_too_many_writes(change) {
+        return Err(denied("the request writes too many catalog records; split it"));
     }
     // Only the leader knows which tombstones are still needed.
     change.forget.clear();
@@ -59,6 +67,14 @@ pub(super) async fn check(
     // The client's replica of the ACLs may be a moment ahead of this agent's.
     handle.access().catch_up().await;
     check_token(handle, caller, change).await
+}
+
+/// A write of a few bytes can make the servers decode a large record, so the size of the request
+/// does not limit their work.
+fn has_too_many_writes(change: &Change) -> bool {
+    let keys = BTreeSet::from_iter(change.writes.iter().map(|(key, _)| key));
+    let added = change.writes.iter().filter(|(_, body)| body.is_some());
+    added.count() > MAX_ADDED || change.writes.len() - keys.len() > MAX_REPEATS
 }
 
 /// Whether each key is spelled as agents write it. The log keeps two spellings apart, but a view

@@ -54,7 +54,6 @@ pub(super) fn judge(
     let copies = change.seen.iter().map(|copy| (copy.key.clone(), copy.body.clone()));
     lay_over(&mut view, &Vec::from_iter(copies));
     let mut allowed = Vec::new();
-    let mut refusal = None;
     // Adjacent removals are checked together, while the service of a removed check still exists.
     for step in change.writes.chunk_by(|a, b| a.1.is_none() && b.1.is_none()) {
         let start = allowed.len();
@@ -67,17 +66,13 @@ pub(super) fn judge(
                 // stored, because it could differ in ways that the comparison ignores.
                 Ok(()) if key.kind == RecordKind::NODE && own.change_node().is_err() => {}
                 Ok(()) => allowed.push(write.clone()),
-                // Go on, so that one round finds the records that all writes consult.
-                Err(why) => refusal = refusal.or(Some(why)),
+                Err(Refusal::Damaged) => return Err(damaged()),
+                Err(Refusal::Denied(denied)) => return Err(Response::Denied(denied.to_string())),
             }
         }
         lay_over(&mut view, &allowed[start..]);
     }
-    match refusal {
-        None => Ok(allowed),
-        Some(Refusal::Damaged) => Err(damaged()),
-        Some(Refusal::Denied(denied)) => Err(Response::Denied(denied.to_string())),
-    }
+    Ok(allowed)
 }
 
 fn check_shares(view: &View, who: &Who, change: &Change) -> Result<(), String> {

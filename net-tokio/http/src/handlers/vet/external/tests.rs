@@ -299,3 +299,13 @@ fn a_change_may_spell_each_key_in_only_one_way() {
         }
     }
 }
+
+#[test]
+fn a_change_has_limits_for_new_and_for_repeated_records() {
+    let repeated = vec![node("ext", ""); MAX_REPEATS + 2];
+    let added = Vec::from_iter((0..=MAX_ADDED).map(|n| EXT.check(&n.to_string(), "")));
+    for writes in [repeated, added] {
+        assert!(has_too_many_writes(&blind(&writes)));
+        assert!(!has_too_many_writes(&blind(&writes[1..])));
+    }
+}

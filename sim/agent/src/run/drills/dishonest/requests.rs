@@ -209,6 +209,14 @@ fn kinds(known: &Knowledge, call: Call) -> impl Iterator<Item = Request> {
 pub(super) fn all(known: &Knowledge, source: &mut Arbitrary, is_for_leader: bool) -> Vec<Request> {
     let own = Caller::new(&known.token);
     let mut all = Vec::from_iter(kinds(known, server::Request::LogEnd.into()));
+    // Unlike the KV store, this route is one that clients may pass on to a server.
+    let asked = Asked::Http {
+        method: "PUT".into(),
+        target: "/v1/catalog/deregister".into(),
+        headers: Vec::new(),
+        body: json!({"Node": EXTERNAL_NODE}).to_string().into(),
+    };
+    all.push(Request::Pass(Caller::Anybody, Box::new(Passed { datacenter: "dc1".into(), asked })));
     for request in aimed(known, source) {
         all.extend(kinds(known, Call { request, caller: own.clone(), attempt: None }).take(3));
     }
