@@ -17,6 +17,7 @@
 //! - `keys` has keys with their entries.
 //! - `expiry` has the times at which keys are deleted.
 //! - `sessions` hold locks.
+//! - `delays` has the lock delays.
 //! - `servers` keep the log.
 //! - `source` joins the parts of a snapshot.
 //! - `sized` counts the bytes of keys and sessions.
@@ -27,6 +28,7 @@
 #[doc(hidden)]
 pub mod appendix;
 mod cost;
+mod delays;
 mod expiry;
 #[doc(hidden)]
 pub mod external;
@@ -50,6 +52,7 @@ mod source;
 pub(crate) mod tests;
 mod write_ids;
 
+pub(crate) use delays::{Delay, Delays};
 pub use expiry::Expiry;
 pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
 pub(crate) use keys::{content, delete, entry_bytes, put, set};

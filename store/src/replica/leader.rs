@@ -25,8 +25,8 @@ use crate::{
     encoding::encode,
     journal::Author,
     state::{
-        Anchor, Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, State, Verb,
-        external,
+        Anchor, Command, Delay, Delays, Key, Op, QuotaSize as _, ServerChange, Servers, Session,
+        SessionId, State, Verb, external,
     },
 };
 
@@ -45,6 +45,8 @@ const ENROLLED_SERVER_TICKS: u64 = 72 * 60 * UNKNOWN_SERVER_TICKS;
 const LOCK_DELAY_WAIT_TICKS: u64 = 20;
 /// A longer lock delay ends after this time, because no request can end it.
 const LONGEST_LOCK_DELAY: Duration = Duration::from_secs(24 * 3600);
+/// A log entry ends no further lock delays once it has this many bytes of them.
+const ENDED_DELAYS_BYTES: u64 = 256 << 10;
 /// Ticks without a new part after which an unfinished snapshot restore is dropped, because the
 /// agent that was uploading it must be gone.
 const ABANDONED_RESTORE_TICKS: u64 = 12_000;
@@ -84,8 +86,7 @@ pub(super) struct Leader {
     /// Sessions for which this leader has seen all health checks in the catalog. If such a check is
     /// missing later, it was deregistered and is not merely delayed, so the session ends.
     complete: BTreeSet<SessionId>,
-    /// When each lock delay ends, by the key and the log index at which the delay began.
-    delays: BTreeMap<(Key, u64), u64>,
+    delays: DelayTimers,
     /// The tick since which gossip has not listed each server as alive, by Raft ID.
     pub(super) absent: BTreeMap<u64, u64>,
     /// The servers in `absent` that gossip has reported as failed. If one of them then vanishes
@@ -211,20 +212,51 @@ impl Leader {
         }
         restoring > 0 && now >= self.restoring_since + ABANDONED_RESTORE_TICKS
     }
+}
 
-    /// Starts a timer for each new lock delay, and returns the delays whose timer has expired.
-    fn ended_delays(&mut self, now: u64, sessions: &Sessions) -> Vec<(Key, u64)> {
-        let mut delays = BTreeMap::new();
-        for (key, delay) in sessions.delays() {
-            let name = (key.clone(), delay.since);
+/// A leader's timers for lock delays. A tick visits only the new and the expired delays.
+#[derive(Debug, Default)]
+struct DelayTimers {
+    /// The tick at which each delay ends.
+    ends: BTreeMap<Delay, u64>,
+    /// The same timers, in the order in which they end.
+    queue: BTreeSet<(u64, Delay)>,
+    /// The delays that began before this index have a timer.
+    next_index: u64,
+}
+
+impl DelayTimers {
+    fn start_new(&mut self, now: u64, delays: &Delays) {
+        for delay in delays.begun_from(self.next_index) {
             let length = Duration::from_nanos(delay.length_ns).min(LONGEST_LOCK_DELAY);
             let end = now.saturating_add(ticks(length.as_nanos()));
-            let end = self.delays.get(&name).copied().unwrap_or(end);
-            delays.insert(name, end);
+            let end = *self.ends.entry(delay).or_insert(end);
+            self.queue.insert((end, delay));
+            self.next_index = delay.since.saturating_add(1);
         }
-        self.delays = delays;
-        let ended = self.delays.iter().filter(|(_, end)| **end <= now);
-        ended.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// As many expired delays as fit into one log entry. A timer stays until its delay has left the
+    /// state, because that entry may be lost.
+    fn expired(&mut self, now: u64, delays: &Delays) -> Vec<(Key, u64)> {
+        while let Some(&(_, delay)) = self.queue.first()
+            && delays.keys(delay).next().is_none()
+        {
+            self.queue.pop_first();
+            self.ends.remove(&delay);
+        }
+        let mut expired = Vec::new();
+        let mut bytes = 0;
+        for &(_, delay) in self.queue.iter().take_while(|(end, _)| *end <= now) {
+            for key in delays.keys(delay) {
+                expired.push((key.clone(), delay.since));
+                bytes += delay.quota_bytes(key);
+                if bytes >= ENDED_DELAYS_BYTES {
+                    return expired;
+                }
+            }
+        }
+        expired
     }
 }
 
@@ -275,8 +307,9 @@ impl Replica {
         }
         let is_due = self.now.is_multiple_of(REVIEW_TICKS);
         let Some(leader) = &mut self.leader else { return };
-        let all = self.state.sessions();
-        let delays = leader.ended_delays(self.now, all);
+        let all = self.state.sessions().delays();
+        leader.delays.start_new(self.now, all);
+        let delays = leader.delays.expired(self.now, all);
         let (sessions, anchors) = if is_due {
             leader.ended_sessions(self.now, &self.state, judge)
         } else {
@@ -329,8 +362,7 @@ impl Replica {
         let now = self.now;
         let delays = self.state.sessions().delays();
         let is_soon = |key: &Key| {
-            let name = delays.get(key).map(|delay| (key.clone(), delay.since));
-            let end = name.and_then(|name| leader.delays.get(&name));
+            let end = delays.get(key).and_then(|delay| leader.delays.ends.get(&delay));
             end.is_some_and(|end| (now + 1..=now + LOCK_DELAY_WAIT_TICKS).contains(end))
         };
         ops.iter().any(|op| matches!(op.verb, Verb::Lock(..)) && is_soon(&op.key))

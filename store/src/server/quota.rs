@@ -45,9 +45,11 @@ impl Quotas {
         match command {
             Command::Keys(ops) => {
                 let growth = growth(state.keys(), ops)?;
-                let quota =
-                    Quota { what: "KV keys", setting: "kv_max_total_size", limit: self.kv_bytes };
-                quota.check(state.keys().quota_bytes(), growth)
+                // A lock delay keeps its key in memory, even if the key is deleted.
+                let delayed = state.sessions().delays().quota_bytes();
+                let what = if delayed == 0 { "KV keys" } else { "KV keys and lock delays" };
+                let quota = Quota { what, setting: "kv_max_total_size", limit: self.kv_bytes };
+                quota.check(state.keys().quota_bytes() + delayed, growth)
             }
             Command::CreateSession(new) => {
                 // A retry after a lost reply replaces the session, and needs no more room.

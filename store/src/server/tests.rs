@@ -4,6 +4,7 @@ mod batches;
 mod dishonest;
 mod initial;
 mod jobs;
+mod limits;
 mod records;
 mod starts;
 

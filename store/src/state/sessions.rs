@@ -1,13 +1,13 @@
 //! Sessions hold locks, and lose them when they end.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{fmt, str::FromStr};
 
 use quorate_core::{NodeId, NodeIdError};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    delays::{Delay, Delays},
     own::Key,
-    shareable::Shareable,
     sized::{QuotaSize, SizedMap},
 };
 
@@ -92,20 +92,11 @@ impl QuotaSize<SessionId> for Session {
     }
 }
 
-/// A lock delay: a time in which nobody can acquire a lock, because its last holder may not know
-/// yet that its session has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Delay {
-    pub(crate) length_ns: u64,
-    /// The index at which the lock delay began.
-    pub(crate) since: u64,
-}
-
 /// All sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sessions {
     all: SizedMap<SessionId, Session>,
-    delays: Shareable<BTreeMap<Key, Delay>>,
+    delays: Delays,
     /// The index at which a session was last created or ended.
     changed: u64,
 }
@@ -137,10 +128,10 @@ impl Sessions {
 
     /// Whether a lock delay currently prevents locking the key.
     pub fn is_delayed(&self, key: &str) -> bool {
-        self.delays.contains_key(key)
+        self.delays.get(key).is_some()
     }
 
-    pub(crate) fn delays(&self) -> &BTreeMap<Key, Delay> {
+    pub(crate) const fn delays(&self) -> &Delays {
         &self.delays
     }
 
@@ -159,14 +150,14 @@ impl Sessions {
     pub(super) fn delay(&mut self, index: u64, session: &Session, keys: &[Key]) {
         if session.lock_delay_ns >= SHORTEST_DELAY_NS {
             let delay = Delay { length_ns: session.lock_delay_ns, since: index };
-            self.delays.extend(keys.iter().map(|key| (key.clone(), delay)));
+            keys.iter().for_each(|key| self.delays.insert(key.clone(), delay));
         }
     }
 
     /// Starts the default lock delay for `keys` as a precaution after an import, because Consul's
     /// snapshots do not say which keys are in a lock delay.
     pub(super) fn assume_delays(&mut self, since: u64, keys: impl Iterator<Item = Key>) {
-        self.delays.extend(keys.map(|key| (key, Delay { length_ns: DEFAULT_DELAY_NS, since })));
+        keys.for_each(|key| self.delays.insert(key, Delay { length_ns: DEFAULT_DELAY_NS, since }));
     }
 
     pub(super) fn end_delay(&mut self, key: &Key, since: u64) {
@@ -188,8 +179,6 @@ impl Sessions {
     pub(super) fn replace(&mut self, index: u64, old: Self) {
         *self = Self { changed: index, ..old };
         self.all.change_all(|_, session| session.create_index = index);
-        for delay in self.delays.values_mut() {
-            delay.since = index;
-        }
+        self.delays.restart(index);
     }
 }
