@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::{
     operation::{Handled, commit},
-    request::{Managed, PlanContext, content, delete, put},
+    request::{Managed, PlanContext, content, put},
 };
 use crate::{
     access::records::{Token, hash, is_uuid},
@@ -108,18 +108,18 @@ fn evict(
     is_revocation: bool,
     own: &str,
     is_useless: impl Fn(&Account) -> bool,
-) -> Result<Option<Op>, Managed> {
+) -> Result<Vec<Op>, Managed> {
     let limit = if is_revocation { MAX_REVOCATIONS } else { MAX_ACCOUNTS };
     let what = if is_revocation { "revoked certificates" } else { "ACME accounts" };
     let all = cx.acls.accounts().iter();
     let all = all.filter(|(id, _)| id.starts_with(REVOCATION_PREFIX) == is_revocation);
     let is_full = cx.acls.accounts().len() >= limit && all.clone().count() >= limit;
     if !is_full && !is_revocation {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     let useless = all.clone().find(|(_, record)| is_useless(record));
     if useless.is_some() || !is_full {
-        return Ok(useless.map(|(id, _)| delete(key(KIND, id))));
+        return Ok(useless.map(|(id, _)| cx.evict(KIND, id)).unwrap_or_default());
     }
     let mut counts = BTreeMap::<&str, usize>::new();
     all.clone().for_each(|(_, record)| *counts.entry(&record.accessor).or_default() += 1);
@@ -128,5 +128,5 @@ fn evict(
     let of_largest = all.filter(|(_, r)| largest.is_some_and(|(token, _)| r.accessor == token));
     let oldest = of_largest.min_by_key(|(_, record)| record.created);
     let body = format!("the cluster has its limit of {limit} {what}; delete unused tokens");
-    oldest.map(|(id, _)| Some(delete(key(KIND, id)))).ok_or(Managed { status: 429, body })
+    oldest.map(|(id, _)| cx.evict(KIND, id)).ok_or(Managed { status: 429, body })
 }

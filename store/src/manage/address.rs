@@ -2,7 +2,7 @@
 
 use super::{
     operation::{Handled, commit},
-    request::{Managed, PlanContext, delete, put},
+    request::{Managed, PlanContext, put},
 };
 use crate::state::own::{ADDRESS_GUARD, key};
 
@@ -25,7 +25,9 @@ pub(super) fn give(cx: &PlanContext<'_>, service: &str) -> Handled<bool> {
     let mut ops = vec![put(key("address", &name), &address, None), guard];
     if known.all().len() >= MAX_ADDRESSES {
         let age = |name: &&String| cx.entry("address", name).map(|entry| entry.create_index);
-        ops.extend(known.all().keys().min_by_key(age).map(|name| delete(key("address", name))));
+        if let Some(oldest) = known.all().keys().min_by_key(age) {
+            ops.extend(cx.evict("address", oldest));
+        }
     }
     commit(ops)
 }

@@ -4,6 +4,8 @@
 //! Only growth is refused. A record that an earlier version has stored above a limit can be read,
 //! changed and deleted.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::request::{Manage, Managed, Plan, PlanContext, Planned, Question, Then, content};
@@ -13,6 +15,10 @@ use crate::{
     },
     state::{Entry, Op, Verb, own::ACL_PREFIX},
 };
+
+/// Maximum length of the key of a new record of any kind. No quota counts keys. The longest valid
+/// ones have two service names.
+const MAX_KEY_BYTES: usize = 2048;
 
 /// A field of a record: its name in the Raft log and in the API, and its maximum length in bytes.
 type FieldLimit = (&'static str, &'static str, usize);
@@ -25,7 +31,7 @@ const BIND_NAME: FieldLimit = ("name", "BindName", MAX_NAME_BYTES);
 
 /// The limits for each kind of record, as: its name in store keys, its name in error messages, the
 /// quota for all its records in MiB, and its fields of limited length.
-const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
+const KINDS: [(&str, &str, usize, &[FieldLimit]); 9] = [
     ("token", "tokens", 128, &[DESCRIPTION, TOKEN_NAME]),
     ("policy", "policies", 64, &[DESCRIPTION]),
     ("role", "roles", 16, &[DESCRIPTION]),
@@ -34,6 +40,7 @@ const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
     ("query", "prepared queries", 16, &[("Name", "Name", MAX_NAME_BYTES)]),
     ("intention", "intentions", 128, &[]),
     ("config", "config entries", 64, &[]),
+    ("acme", "ACME accounts", 32, &[("accessor", "AccessorID", MAX_NAME_BYTES)]),
 ];
 
 /// Returns `plan` unchanged, or an error if its writes exceed a field limit or a quota.
@@ -56,6 +63,35 @@ fn check_question(question: &Question) -> Result<(), LimitError> {
     let Some(leaf) = &order.leaf else { return Ok(()) };
     check_certificate_names(&leaf.names)?;
     check_length("the service name", &leaf.service, MAX_NAME_BYTES)
+}
+
+/// Refuses a new key that is too long, and a check-and-set of a key that an earlier operation has
+/// written. Such a check-and-set would fail however often the request is planned again.
+fn check_keys(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), Managed> {
+    let mut written = BTreeSet::new();
+    for Op { key, verb } in ops {
+        match verb {
+            Verb::Cas(..) if written.contains(key) => {
+                return Err(Managed::wrong(format!(
+                    "the request writes the record {key} twice; remove one of two names that \
+                     differ only in case"
+                )));
+            }
+            Verb::Set(value, flags) | Verb::Cas(value, flags, _) => {
+                let old = cx.state.own().get(key);
+                if old.is_none() {
+                    check_length("the record's key", key, MAX_KEY_BYTES).map_err(Managed::wrong)?;
+                }
+                // A write that changes nothing keeps the index of the record.
+                if old.is_none_or(|old| old.value != *value || old.flags != *flags) {
+                    written.insert(key);
+                }
+            }
+            Verb::Delete | Verb::DeleteCas(_) => _ = written.remove(key),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), Managed> {
@@ -81,7 +117,7 @@ fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), Managed> {
             )));
         }
     }
-    Ok(())
+    check_keys(cx, ops)
 }
 
 /// Checks the lengths of the fields in the JSON record `new`. Fields that have the same value as in

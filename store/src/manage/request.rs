@@ -16,7 +16,7 @@ use crate::{
     journal::Selection,
     login,
     state::{
-        Attempt, Entry, Key, Op, SessionId, State,
+        Attempt, Entry, Key, Op, SessionId, State, Verb,
         own::{REPLICATED_PREFIX, key},
     },
     text::reader::{BodyError, is_empty},
@@ -282,6 +282,14 @@ impl<'a> PlanContext<'a> {
     /// The operation that writes a record. It fails if another write changes the record first.
     pub(super) fn put(&self, kind: &str, id: &str, value: &impl Serialize) -> Op {
         put(key(kind, id), value, self.entry(kind, id))
+    }
+
+    /// The operations that delete a record to make room for another. They fail if it is gone, or
+    /// concurrent writes would all take the same room, and exceed the limit further each time.
+    pub(super) fn evict(&self, kind: &str, id: &str) -> Vec<Op> {
+        let Some(entry) = self.entry(kind, id) else { return Vec::new() };
+        let exists = Op { key: key(kind, id), verb: Verb::CheckIndex(entry.modify_index) };
+        vec![exists, delete(key(kind, id))]
     }
 
     pub(super) fn entries(&self, kind: &str) -> impl Iterator<Item = &'a Entry> + use<'a> {

@@ -6,8 +6,9 @@ use serde_json::json;
 use super::{Cluster, key, put};
 use crate::{
     access::{Who, initial, records::Role},
+    authority::Account,
     manage::{Manage, Plan, limits::check, ops, plan, request::done},
-    state::AGENT_CAS,
+    state::{AGENT_CAS, Command, Outcome, delete},
 };
 
 const ID: &str = "11111111-1111-1111-1111-111111111111";
@@ -48,6 +49,7 @@ fn each_quota_is_exact() {
         ("query", 16),
         ("intention", 128),
         ("config", 64),
+        ("acme", 32),
     ] {
         let usage = &mut cluster.acls.usage;
         usage.set(kind, "others", (mib << 20) - usage.of(kind) - "100".len());
@@ -100,4 +102,57 @@ fn the_oldest_of_20001_virtual_addresses_is_released() {
     };
     assert!((0..20_000).all(|n| give(format!("s{n}"))));
     assert!(!give("one-more".into()));
+
+    let concurrent = ["a", "b"].map(|item| {
+        let request = Manage { item: item.into(), ..ops::AssignAddress::ROUTE.request([0; 32]) };
+        plan(&cluster.plan_context(&who, ""), &request)
+    });
+    let [Plan::Write(first, _), Plan::Write(second, _)] = concurrent else { panic!("no writes") };
+    cluster.apply(first);
+    let (outcome, _) = cluster.state.apply(cluster.index + 1, Command::Own(second));
+    assert!(matches!(outcome, Outcome::Refused(_)), "both have released the same address");
+}
+
+#[test]
+fn only_a_stored_record_can_have_a_long_key() {
+    let mut cluster = Cluster::new();
+    let root = cluster.first();
+    let accessor = cluster.acls.accessor(&root).unwrap().to_owned();
+    let jwk = json!({ "crv": "Ed25519", "kty": "OKP", "x": "a" });
+    let account = Account { key: jwk, accessor, created: 0 };
+    let long = "a".repeat(2048);
+    let write = || ops::PutAcmeAccount { id: long.clone(), account: account.clone(), signer: None };
+    for refused in [
+        cluster.run(write()),
+        cluster.run(ops::RevokeAcmeLeaf { serial: long.clone(), record: account.clone() }),
+        cluster.run(ops::AssignAddress { service: long.clone() }),
+    ] {
+        assert!(refused.unwrap_err().to_string().ends_with("the limit is 2048"));
+    }
+    cluster.apply(vec![put(key("acme", &long), &account, None)]);
+    assert_eq!(cluster.run(write()), Ok(true));
+}
+
+#[test]
+fn a_check_and_set_that_its_own_write_defeats_is_refused() {
+    let mut cluster = Cluster::new();
+    let sources = ["É", "é"].map(|name| json!({ "Name": name, "Action": "allow" }));
+    let entry = json!({ "Kind": "service-intentions", "Name": "db", "Sources": sources });
+    let write = ops::WriteConfigEntry { entry: entry.to_string().into_bytes(), cas: None };
+    assert!(cluster.run(write).unwrap_err().to_string().contains("twice"));
+
+    cluster.apply(vec![put("a".into(), &0, None)]);
+    let who = Who::unrestricted();
+    let write = |value: u8| put("a".into(), &value, cluster.state.own().get("a"));
+    for (ops, is_possible) in [
+        (vec![write(1), write(1)], false),
+        (vec![write(0), write(1)], true),
+        (vec![write(1), delete("a".into()), put("a".into(), &2, None)], true),
+    ] {
+        let plan = done(ops.clone()).unwrap();
+        let checked = check(&cluster.plan_context(&who, ""), &Manage::default(), plan);
+        assert_eq!(checked.is_ok(), is_possible, "{ops:?}");
+        let (outcome, _) = cluster.state.clone().apply(cluster.index + 1, Command::Own(ops));
+        assert_eq!(matches!(outcome, Outcome::Found(_)), is_possible);
+    }
 }
