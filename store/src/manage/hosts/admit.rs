@@ -150,7 +150,7 @@ fn protected_owner(
         return Some(owner.into());
     }
     let is_member = old_restores::is_displaced_server(evidence, terms);
-    if is_alive && name.state == HostState::Active && is_other && !is_member {
+    if is_alive && name.proof_hash.is_some() && is_other && !is_member {
         let owner = "another host now; to take it back, stop the agents with that name, and repeat \
                      (after a restore, that can be this host's own agent). If you rename this \
                      host, choose another name";

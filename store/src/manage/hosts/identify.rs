@@ -129,8 +129,10 @@ pub(crate) fn identify<'a>(
     let is_set_up = evidence.proof.is_some();
     let needs_repair = is_set_up && !name.record.lacks(cx).is_empty();
     let is_rival = evidence.member.is_some() && evidence.member == name.record.rival;
-    // Nobody can prove a deleted token, so its record goes to whoever is invited.
-    let owns = |claimed: &Registration<'_>| proven.is_some() || claimed.state != HostState::Active;
+    // A name whose token nobody can prove goes to whoever is invited.
+    let shown = evidence.proof.as_deref().map(hash);
+    let owns =
+        |claimed: &Registration<'_>| claimed.proof_hash.is_none() || claimed.proof_hash == shown;
     let applicant = if let Some(reason) = revocation {
         Applicant::Revoked(reason)
     } else if has_secrets_of(cx, &name.record, host) && !needs_repair {

@@ -46,6 +46,9 @@ pub(crate) struct Registration<'a> {
     pub(super) record: EnrolledHost,
     /// The host token of the record.
     pub(super) token: Option<Token>,
+    /// The hash of the [`proof_of`] that token, even if it is deleted. `None` if nobody can prove to
+    /// be the host of the record.
+    pub(super) proof_hash: Option<String>,
     /// The unrevoked tokens of earlier hosts with this name, with their accessors.
     pub(super) lapsed: Vec<(String, LapsedToken)>,
 }
@@ -65,7 +68,12 @@ impl<'a> Registration<'a> {
             None if latest_revocation(cx.acls, &node).is_some() => HostState::Revoked,
             None => HostState::Unknown,
         };
-        Self { node, state, entry, record, token, lapsed }
+        let revocation = cx.acls.revoked().by_accessor.get(&record.accessor);
+        let proof_hash = match &token {
+            Some(token) => Some(hash(&proof_of(&token.secret))),
+            None => revocation.and_then(|deleted| deleted.proof_hash.clone()),
+        };
+        Self { node, state, entry, record, token, proof_hash, lapsed }
     }
 }
 
@@ -162,12 +170,18 @@ impl EnrolledHost {
         reason: Reason,
     ) -> Revocation {
         let revoked = acls.revoked();
-        let hash = match state.own().get(&key("token", accessor)) {
-            Some(token) => hash(&content::<Token>(token).secret),
+        let token = state.own().get(&key("token", accessor)).map(content::<Token>);
+        let proof_hash = match &token {
+            Some(token) if reason == Reason::Deleted => Some(hash(&proof_of(&token.secret))),
+            _ => None,
+        };
+        let hash = match token {
+            Some(token) => hash(&token.secret),
             None => revoked.by_accessor.get(accessor).cloned().unwrap_or_default().hash,
         };
         Revocation {
             hash,
+            proof_hash,
             node: self.node.clone(),
             node_id: self.node_id.clone(),
             reason,

@@ -150,3 +150,33 @@ fn only_the_founder_gets_a_record_without_an_invitation() {
         }
     }
 }
+
+#[test]
+fn only_its_owner_ends_a_live_host_whose_token_is_deleted() {
+    for (node, renamed) in [("web", None), ("new", Some("web"))] {
+        for (proved, is_old_deletion, ends) in [
+            (Some(OWNER), false, true),
+            (Some(OTHER), false, false),
+            (None, false, false),
+            (Some(OWNER), true, true),
+        ] {
+            let mut c = Cluster::new();
+            let root = c.first();
+            prepare(&mut c, &root, HostState::TokenDeleted);
+            if is_old_deletion {
+                let (id, new) = c.acls.revoked().by_accessor.first_key_value().unwrap();
+                let old = crate::encoding::to_json(&Revocation { proof_hash: None, ..new.clone() });
+                let ops = revocations::keys(id).map(|key| set(key, old.clone()));
+                c.apply(ops.into());
+            }
+            let mut request = invite(&mut c, node, FRESH, false);
+            request.host.0.is_returning = true;
+            request.host.1 = (node == "web").then_some(true);
+            request.former = proved.map(|n| proof_of(&secret(n)));
+            request.renamed = renamed.map(String::from);
+            assert_eq!(c.run(request).is_ok(), ends || node == "new", "{node} {proved:?}");
+            let reason = if ends { Reason::Removed } else { Reason::Deleted };
+            assert_eq!(c.acls.revoked().reason(&secret(OWNER)), Some(reason), "{node} {proved:?}");
+        }
+    }
+}
