@@ -185,6 +185,11 @@ pub(super) fn host(cx: &PlanContext<'_>, node: &str, has_moved: bool) -> Handled
 /// Also changes the migration record, so that a pending handover (the final import of Consul's
 /// data) starts over and notices the host.
 pub(super) fn lose_host(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
+    let is_own =
+        cx.acls.host(cx.sender).is_some_and(|host| host.may(Kind::Node, node, Access::Write));
+    if cx.acls.confines(cx.sender) && !is_own {
+        return Err(Managed::denied("Permission denied: a host may report only its own node"));
+    }
     let (mut migration, entry) = running(cx)?;
     migration.begun += 1;
     commit(vec![put(RECORD.into(), &migration, Some(entry)), delete(host_key(node))])

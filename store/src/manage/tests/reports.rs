@@ -90,3 +90,32 @@ fn observed_accesses_have_a_quota_for_each_token_and_for_all() {
     assert_eq!(report(&mut cluster, "a", many("b", 400)), 0);
     assert_eq!(report(&mut cluster, "a", many("b", 100)), 1);
 }
+
+#[test]
+fn a_confined_host_speaks_only_for_itself_in_a_migration() {
+    use ops::Operation as _;
+
+    let mut cluster = Cluster::new();
+    let root = cluster.first();
+    assert_eq!(cluster.send(&root, "PUT", "/v1/quorate/migration/start", "", "").0, 200);
+    let policy = json!({"id": "a", "rules": r#"node "a" { policy = "write" }"#});
+    let token = json!({"accessor": "a", "secret": "a", "policies": ["a"], "is_local": true});
+    cluster
+        .apply(vec![put(key("policy", "a"), &policy, None), put(key("token", "a"), &token, None)]);
+    let requests = [
+        ops::ReportLostRedirect { node: "a".into() }.encode([0; 32]),
+        ops::ReportLostRedirect { node: "b".into() }.encode([0; 32]),
+        ops::ReplaceMigrationToken { secret: b"other".into() }.encode([0; 32]),
+    ];
+    for (is_enforced, is_server, expected) in
+        [(true, false, [true, false, false]), (true, true, [true; 3]), (false, false, [true; 3])]
+    {
+        let switch = json!({"is_enforced": is_enforced}).to_string();
+        cluster.acls.set(enforcement::PREFIX, switch.as_bytes());
+        let sender = Sender::new(is_server, Some(HostProof::new("a")), String::new());
+        let who = cluster.acls.who("", NOW).unwrap();
+        let cx = PlanContext { sender: &sender, ..cluster.plan_context(&who, "") };
+        let writes = requests.each_ref().map(|r| matches!(plan(&cx, r), Plan::Write(..)));
+        assert_eq!(writes, expected, "{is_enforced} {is_server}");
+    }
+}
