@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use postcard::de_flavors::{Flavor, Slice};
+use serde::de::DeserializeOwned;
 use siphasher::sip::SipHasher13;
 
 /// Maximum length of a text for people, such as a description, in bytes.
@@ -10,6 +12,13 @@ pub const MAX_DESCRIPTION_BYTES: usize = 4096;
 pub const MAX_NAME_BYTES: usize = 512;
 /// Maximum number of datacenters that one request or prepared query can fail over to.
 pub const MAX_FAILOVER_DATACENTERS: usize = 256;
+/// The highest value of `limits.kv_max_value_size`, which limits the body of an HTTP request.
+pub const MAX_BODY_BYTES: usize = 16 << 20;
+/// Maximum size of a body on a route that needs no token, such as a login.
+pub const PUBLIC_BODY_BYTES: usize = 128 << 10;
+/// Maximum size of the numbers, tags and lengths in an agent's request, which is all of it except
+/// for the content of texts and byte strings. Each such byte can become a hundred in memory.
+const MAX_STRUCTURE_BYTES: usize = 512 << 10;
 /// Maximum length of a DNS name (RFC 1035).
 const MAX_DNS_NAME_BYTES: usize = 253;
 /// Maximum length of all names in a certificate. TLS libraries refuse large handshakes.
@@ -71,6 +80,46 @@ pub fn check_certificate_names(names: &[String]) -> Result<(), LimitError> {
     match names.iter().map(String::len).sum() {
         bytes if bytes > MAX_CERTIFICATE_NAMES_BYTES => Err(LimitError::TooManyNames(bytes)),
         _ => Ok(()),
+    }
+}
+
+/// Decodes a part of an agent's request, and returns the bytes that follow it. `None` if it is
+/// damaged, or if its lists are so long that decoding them could exhaust the memory.
+#[doc(hidden)]
+pub fn decode_limited<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
+    let input = LimitedInput { bytes: Slice::new(bytes), structure_left: MAX_STRUCTURE_BYTES };
+    let mut decoder = postcard::Deserializer::from_flavor(input);
+    let value = T::deserialize(&mut decoder).ok()?;
+    Some((value, decoder.finalize().ok()?))
+}
+
+/// Input that ends after [`MAX_STRUCTURE_BYTES`]. Postcard reads these bytes one by one, whereas it
+/// takes a text or a byte string as a whole.
+struct LimitedInput<'de> {
+    bytes: Slice<'de>,
+    structure_left: usize,
+}
+
+impl<'de> Flavor<'de> for LimitedInput<'de> {
+    type Remainder = &'de [u8];
+    type Source = &'de [u8];
+
+    fn pop(&mut self) -> postcard::Result<u8> {
+        let left = self.structure_left.checked_sub(1);
+        self.structure_left = left.ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+        self.bytes.pop()
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.bytes.size_hint()
+    }
+
+    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
+        self.bytes.try_take_n(count)
+    }
+
+    fn finalize(self) -> postcard::Result<&'de [u8]> {
+        self.bytes.finalize()
     }
 }
 

@@ -8,6 +8,7 @@ use hyper::Method;
 use quorate_agent::{handle::AgentHandle, servers::StoreError};
 use store::{
     access::{Access, Caller},
+    limits::PUBLIC_BODY_BYTES,
     manage::Right,
 };
 
@@ -19,8 +20,6 @@ use crate::{
 
 /// A body above this size is not parsed just to tell the caller which permission is missing.
 pub(crate) const CHEAP_BODY_BYTES: usize = 64 << 10;
-/// Maximum size of a body on a route that needs no token, such as a login.
-const PUBLIC_BODY_BYTES: usize = 128 << 10;
 
 /// The access that the sender of a large body must have to at least one resource.
 fn needed_access(route: &Route) -> Option<Access> {

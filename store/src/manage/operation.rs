@@ -7,7 +7,8 @@ use serde_json::json;
 
 use super::request::{Manage, Managed, News, Plan, Then};
 use crate::{
-    encoding::{decode_all, encode, to_json},
+    encoding::{encode, to_json},
+    limits::decode_limited,
     state::Op,
 };
 
@@ -156,7 +157,10 @@ pub(super) fn json<T: Serialize + DeserializeOwned>() -> Place<T> {
 pub(super) fn binary<T: Serialize + DeserializeOwned>() -> Place<T> {
     Place {
         write: |to, _, value| to.body = encode(&value),
-        read: |from, name| decode_all(&from.body).ok_or_else(|| undecodable(name, "it is damaged")),
+        read: |from, name| match decode_limited(&from.body) {
+            Some((value, [])) => Ok(value),
+            _ => Err(undecodable(name, "it is damaged or too large")),
+        },
     }
 }
 

@@ -56,6 +56,7 @@ pub struct Manage {
     /// The query parameters of the URL.
     pub query: Vec<(String, String)>,
     /// The body, which is JSON.
+    #[serde(deserialize_with = "byte_string")]
     pub body: Vec<u8>,
     /// Random bytes, for new IDs and secrets.
     pub random: [u8; 32],
@@ -71,6 +72,12 @@ pub struct Manage {
     /// sent outside this struct, and the receiving server fills them in.
     #[serde(skip)]
     pub attempt: Option<Attempt>,
+}
+
+/// Reads a list of bytes as one byte string, which has the same encoding, so that the limit on the
+/// lists in a request does not apply.
+fn byte_string<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+    bytes::Bytes::deserialize(from).map(Vec::from)
 }
 
 // `Debug` omits the fields that can contain secrets.

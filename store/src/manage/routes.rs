@@ -570,6 +570,11 @@ impl Manage {
         self.route().is_some_and(|route| route.senders == Senders::Vetted)
     }
 
+    /// Whether the request needs no token.
+    pub(crate) fn is_public(&self) -> bool {
+        self.route().is_some_and(|route| route.right == Public)
+    }
+
     /// Whether the request reads tokens, policies or roles.
     #[doc(hidden)]
     pub fn reads_global_acls(&self) -> bool {

@@ -26,7 +26,10 @@ use super::{
     own::Key,
     write_ids::Name,
 };
-use crate::encoding::{decode, decode_all, encode};
+use crate::{
+    encoding::{decode, decode_all, encode},
+    limits::decode_limited,
+};
 
 /// The key prefix of the records. The ID of a service or check begins with its node's name, so all
 /// records of a node are adjacent.
@@ -84,7 +87,8 @@ impl Change {
     pub fn find(ops: &[Op]) -> Option<(usize, Self)> {
         let mut before = ops.to_vec();
         Name::take(&mut before);
-        let change = Self::take(&mut before)??;
+        let Verb::Set(bytes, _) = before.pop_if(|op| is_change(op))?.verb else { return None };
+        let (change, []) = decode_limited::<Self>(&bytes)? else { return None };
         if before.iter().any(is_change) { None } else { Some((before.len(), change)) }
     }
 

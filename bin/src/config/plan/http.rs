@@ -13,7 +13,7 @@ use crate::config::{settings::Settings, value::is_plain_name};
 pub(super) const UNIX: &str = "unix://";
 
 /// Upper bound of `limits.kv_max_value_size`. A KV value passes through the Raft log in one entry.
-const MAX_VALUE_BYTES: usize = 16 << 20;
+const MAX_VALUE_BYTES: usize = store::limits::MAX_BODY_BYTES;
 
 /// Checks the settings of the HTTP server. Removes its Unix sockets from `addresses.http`, so that
 /// only IP addresses remain there.

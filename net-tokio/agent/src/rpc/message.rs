@@ -17,6 +17,7 @@ use quorate_core::{BoundedVec, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use store::{
     access::{Caller, HostProof, NOBODY, Sender},
+    limits::decode_limited,
     replica::Packet,
     server::{self, Call},
 };
@@ -303,24 +304,24 @@ fn decode_caller(bytes: &[u8]) -> Option<(Caller, &[u8])> {
 }
 
 fn decode_request(bytes: &[u8]) -> Option<Request> {
-    let (kind, rest) = decode(bytes)?;
+    let (kind, rest) = decode_limited(bytes)?;
     Some(match kind {
-        SIGN => Request::Sign(decode(rest)?.0),
+        SIGN => Request::Sign(decode_limited(rest)?.0),
         PASS => {
-            let (passed, rest) = decode(rest)?;
+            let (passed, rest) = decode_limited(rest)?;
             Request::Pass(decode_caller(rest)?.0, passed)
         }
-        HISTORY => Request::History(decode(rest)?.0),
+        HISTORY => Request::History(decode_limited(rest)?.0),
         FORWARD_HISTORY => {
-            let ((leader, question), _) = decode(rest)?;
+            let ((leader, question), _) = decode_limited(rest)?;
             Request::ForwardHistory(leader, question)
         }
         FORWARD => {
-            let (leader, rest) = decode(rest)?;
+            let (leader, rest) = decode_limited(rest)?;
             Request::Forward(leader, decode_call(rest)?)
         }
         RELAYED => {
-            let (sender, rest) = decode(rest)?;
+            let (sender, rest) = decode_limited(rest)?;
             Request::Relayed(sender, decode_call(rest)?)
         }
         _ => Request::Store(decode_call(bytes)?),
@@ -328,9 +329,9 @@ fn decode_request(bytes: &[u8]) -> Option<Request> {
 }
 
 fn decode_call(bytes: &[u8]) -> Option<Call> {
-    let (request, rest) = decode(bytes)?;
+    let (request, rest) = decode_limited(bytes)?;
     let (caller, rest) = decode_caller(rest)?;
-    Some(Call { request, caller, attempt: decode(rest).map(|(attempt, _)| attempt) })
+    Some(Call { request, caller, attempt: decode_limited(rest).map(|(attempt, _)| attempt) })
 }
 
 /// Encodes the answer to the request with this number.

@@ -62,6 +62,8 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 /// Time between reports to the leader of requests that no ACL rule covers, and of mesh traffic.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of accesses in one report, which keeps it within the size that servers accept.
+const MAX_NEEDS_PER_REQUEST: usize = 4096;
 /// Time for which the agent caches which token a user-chosen (non-UUID) secret belongs to.
 const SECRET_CACHE_TTL: Duration = Duration::from_secs(30);
 
@@ -600,12 +602,11 @@ impl AclResolver {
                      ones (apply its policies, then restart this agent)"
                 );
             }
-            let new = self.seen.take();
-            if new.is_empty() {
-                continue;
-            }
-            if self.store.run(&Caller::Anybody, ReportNeeds { seen: new.clone() }).await.is_err() {
-                self.seen.add_all(new);
+            for new in self.seen.take().chunks(MAX_NEEDS_PER_REQUEST) {
+                let report = ReportNeeds { seen: new.to_vec() };
+                if self.store.run(&Caller::Anybody, report).await.is_err() {
+                    self.seen.add_all(new.to_vec());
+                }
             }
         }
     }

@@ -456,6 +456,10 @@ async fn respond(
 async fn answer_call(port: &ServerPort, sender: Sender, mut call: Call) -> Response {
     let store = &port.store;
     if !sender.is_server() && call.request.needs_vetting() {
+        // Vetting parses the request before the store has checked its size.
+        if let Some(why) = call.request.excess() {
+            return server::Response::Denied(why).into();
+        }
         let Some(answers) = port.answers.upgrade() else {
             return server::Response::NotLeader.into();
         };

@@ -50,3 +50,24 @@ fn lock_delays_end_in_small_entries_and_in_the_order_of_their_ends() {
     counts.dedup();
     assert_eq!(counts, [11, 7, 3, 1, 0]);
 }
+
+#[test]
+fn a_client_cannot_send_more_than_the_http_api_takes() {
+    let mut alone = Cluster::alone();
+    let mut is_refused = |request: Request| {
+        alone.first().request_from(Sender::CLIENT, request.into(), 0);
+        alone.settle();
+        let response = alone.replies.remove(&0).expect("an answer");
+        matches!(response, Response::Denied(why) if why.contains("the limit is"))
+    };
+    for (path, text, limit) in [
+        ("/v1/query", "a", 16 << 20),
+        ("/v1/query", ",", 512 << 10),
+        ("/v1/acl/login", "a", 128 << 10),
+    ] {
+        assert!(!is_refused(manage("POST", path, &text.repeat(limit))), "{path} {text}");
+        assert!(is_refused(manage("POST", path, &text.repeat(limit + 1))), "{path} {text}");
+    }
+    let query = vec![("signed".into(), "a".repeat(1 << 20))];
+    assert!(is_refused(Request::Manage(Box::new(Manage { query, ..Manage::default() }))));
+}

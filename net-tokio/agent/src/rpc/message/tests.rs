@@ -292,3 +292,29 @@ fn the_host_of_a_connection_and_of_a_relayed_request_keep_their_encoding() {
     );
     assert_eq!(decode_message(&encode_request(7, &of_host)), Received::Request(7, of_host));
 }
+
+#[test]
+fn a_request_may_have_a_large_body_but_no_huge_list() {
+    use store::{
+        manage::Manage,
+        state::{Command, Op, Verb},
+    };
+
+    let store = |request: server::Request| Request::Store(request.into());
+    let manage = |request| store(server::Request::Manage(Box::new(request)));
+    let op = Op { key: "".into(), verb: Verb::Delete };
+    let deletes = |count| store(server::Request::Write(Command::Keys(vec![op.clone(); count])));
+    let names = vec![String::new(); 600_000];
+    for (request, is_decoded) in [
+        (manage(Manage { body: vec![200; 1 << 20], ..Manage::default() }), true),
+        (deletes(10_000), true),
+        (deletes(300_000), false),
+        (manage(Manage { query: vec![Default::default(); 300_000], ..Manage::default() }), false),
+        (Request::Sign(Application { names, ..Application::for_authorities() }), false),
+    ] {
+        let received = decode_message(&encode_request(1, &request));
+        let expected =
+            if is_decoded { Received::Request(1, request) } else { Received::UnknownRequest(1) };
+        assert!(received == expected, "{is_decoded}");
+    }
+}
