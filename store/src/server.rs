@@ -133,6 +133,8 @@ struct Client<C> {
     /// The handle by which the driver routes the reply.
     handle: C,
     sender: Sender,
+    /// How often the client's management request has been planned.
+    plans: u32,
 }
 
 /// A client's request that waits for Raft to apply a write or to confirm a linearizable read.

@@ -10,6 +10,10 @@ use crate::{
     state::{Command, Outcome, State},
 };
 
+/// Maximum number of times that one management request is planned. It is high because only one of
+/// the writers of a record succeeds in each round, as when many hosts redeem one invitation.
+const MAX_PLANS: u32 = 1024;
+
 impl<C> Server<C> {
     pub(super) fn reply(&mut self, client: Client<C>, mut response: Response) {
         // Convert the Raft index to the index that clients see, which is higher after an import
@@ -284,11 +288,17 @@ impl<C> Server<C> {
             (Pending::Repeat(client, call), Reply::Current) => return self.repeat(*call, client),
             // The state is now up to date, so evaluate the management request. If its write was
             // refused, evaluate it again: a concurrent write has changed a record that it had read.
-            (Pending::Plan(client, caller, request), Reply::Current | Reply::Applied(..))
+            (Pending::Plan(mut client, caller, request), Reply::Current | Reply::Applied(..))
             | (
-                Pending::Manage(client, caller, request, _),
+                Pending::Manage(mut client, caller, request, _),
                 Reply::Applied(_, Outcome::Refused(_)),
-            ) => return self.manage(client, caller, request),
+            ) => {
+                if client.plans < MAX_PLANS {
+                    client.plans += 1;
+                    return self.manage(client, caller, request);
+                }
+                (client, Response::Busy)
+            }
             (
                 Pending::Read(Waiting { client, .. })
                 | Pending::Authorize(client, _)

@@ -1,7 +1,10 @@
 //! Tests of the limits on what a request can cost a server.
 
 use super::*;
-use crate::state::{Behavior, Session};
+use crate::{
+    replica::Reply,
+    state::{Behavior, Session},
+};
 
 /// Locks `keys` with the session `n` and ends it, which deletes them and starts their lock delay.
 fn delay(alone: &mut Cluster, n: u8, seconds: u64, keys: impl IntoIterator<Item = String>) {
@@ -70,4 +73,21 @@ fn a_client_cannot_send_more_than_the_http_api_takes() {
     }
     let query = vec![("signed".into(), "a".repeat(1 << 20))];
     assert!(is_refused(Request::Manage(Box::new(Manage { query, ..Manage::default() }))));
+}
+
+#[test]
+fn a_write_that_is_always_refused_is_given_up() {
+    let mut alone = Cluster::alone();
+    let server = alone.first();
+    server.request(
+        manage("POST", "/v1/query", r#"{"Name":"a","Service":{"Service":"a"}}"#).into(),
+        7,
+    );
+    let refusals = std::iter::repeat_with(|| Reply::Applied(1, Outcome::Refused(Vec::new())));
+    for reply in [Reply::Current].into_iter().chain(refusals.take(1024)) {
+        let ticket = *server.requests.keys().next().expect("the request is pending");
+        server.on_reply(ticket, reply);
+    }
+    assert!(server.requests.is_empty());
+    assert!(matches!(server.outputs.back(), Some(Output::Reply(7, Response::Busy))));
 }
