@@ -201,7 +201,7 @@ impl Named {
         while let Some(old) = writer.answers.first_entry().filter(|old| *old.key() < writer.open) {
             writer.bytes -= size(&old.remove());
         }
-        let outcome = (outcome_size(outcome) <= MAX_ANSWER_BYTES).then(|| outcome.clone());
+        let outcome = (entries_size(outcome) <= MAX_ANSWER_BYTES).then(|| outcome.clone());
         let kept = Kept { answered: Answered { index, outcome, note }, stamp };
         writer.bytes += size(&kept);
         // A write ID can occur twice in the log: if the check-and-set of a management request
@@ -232,6 +232,16 @@ fn size(Kept { answered, stamp }: &Kept) -> usize {
 }
 
 fn outcome_size(outcome: &Outcome) -> usize {
+    // Even an operation that returns no entry has a place in the list.
+    let list = match outcome {
+        Outcome::Found(found) => found.len(),
+        Outcome::Refused(refused) => refused.len(),
+        Outcome::Done | Outcome::BadSnapshot => 0,
+    };
+    list * 128 + entries_size(outcome)
+}
+
+fn entries_size(outcome: &Outcome) -> usize {
     let Outcome::Found(found) = outcome else { return 0 };
     let size = |key: &str, entry: &Entry| key.len() + entry.value.len() + 128;
     let read = |found: &Found| match found {
@@ -305,5 +315,20 @@ mod tests {
         assert_eq!(named.find(name(2, 1, 1), 1), WriteStatus::Forgotten);
         let last = 3 * MAX_WRITERS as u64 - 1;
         assert!(matches!(named.find(name(last, 1, 1), 1), WriteStatus::Done(_)));
+    }
+
+    #[test]
+    fn empty_and_refused_results_count_towards_the_limit() {
+        for verb in [Verb::Delete, Verb::GetTree, Verb::Get] {
+            let mut state = State::new(Servers::default());
+            for number in 2..140 {
+                let mut ops = vec![Op { key: "missing".into(), verb: verb.clone() }; 1024];
+                ops.push(name(1, number, 0).to_op(""));
+                state.apply(number, Command::Keys(ops));
+            }
+            let find = |number| state.named().find(name(1, number, 0), 1);
+            assert_eq!(find(2), WriteStatus::Forgotten, "{verb:?}");
+            assert!(matches!(find(139), WriteStatus::Done(Answered { outcome: Some(_), .. })));
+        }
     }
 }
