@@ -37,7 +37,7 @@ pub(crate) struct Revocation {
     /// The hash of the token's secret. Empty if the secret is unknown, because a server of version
     /// 0.5.0 deleted the token before the revocation was recorded.
     pub(crate) hash: String,
-    /// For a token that an operator has deleted: the hash of the proof with which its host can still
+    /// For a token that an operator has deleted: the hash of the proof with which its host can
     /// show that the token was its own. `None` if version 0.6 or older has deleted the token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) proof_hash: Option<String>,

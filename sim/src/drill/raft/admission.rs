@@ -126,7 +126,7 @@ struct Claim {
 
 impl Claim {
     fn is_same_host(&self) -> bool {
-        self.has_proof.is_some_and(|is_right| is_right || self.is_deleted)
+        self.has_proof == Some(true)
     }
 
     /// Text that the leader's refusal must contain, or `None` if the enrollment must succeed.
@@ -142,7 +142,7 @@ impl Claim {
         let is_wider = services(old).iter().any(|name| !services(new).contains(name));
         let reasons = [
             (is_alive && !self.is_returning, "a live member"),
-            (is_alive && is_held && !is_trusted, "another host now"),
+            (is_alive && is_other && !is_trusted, "another host now"),
             (self.is_alive.is_none() && is_held && self.is_young, "has just enrolled"),
             (old.is_server && !new.is_server, "belongs to a server"),
             (is_other && is_limited && is_wider && !is_group, "other services"),

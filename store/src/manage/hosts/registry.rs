@@ -46,8 +46,8 @@ pub(crate) struct Registration<'a> {
     pub(super) record: EnrolledHost,
     /// The host token of the record.
     pub(super) token: Option<Token>,
-    /// The hash of the [`proof_of`] that token, even if it is deleted. `None` if nobody can prove to
-    /// be the host of the record.
+    /// The hash of the [`proof_of`] that token, even if it is deleted. `None` if nobody can prove
+    /// to be the host of the record.
     pub(super) proof_hash: Option<String>,
     /// The unrevoked tokens of earlier hosts with this name, with their accessors.
     pub(super) lapsed: Vec<(String, LapsedToken)>,
