@@ -50,6 +50,8 @@ pub(crate) struct Stream {
     pub(super) key: Option<(KeyId, Salt)>,
     pub(super) connected: bool,
     pub(super) hedges: u32,
+    /// Number of bytes that this side has written since it last received any.
+    pub(super) answered_bytes: usize,
     /// What the side that opened the stream has said about its cluster.
     pub(super) cluster: Option<Box<ClusterHello>>,
 }
@@ -68,6 +70,7 @@ impl Stream {
             key: None,
             connected: false,
             hedges: 0,
+            answered_bytes: 0,
             cluster: None,
         }
     }

@@ -23,6 +23,10 @@ use crate::{
     wire::{self, Ack, Brief, HeadError, Hello, Message, Purpose, Reject, Seal, Welcome},
 };
 
+/// Maximum size of the answers to one piece of stream data, on top of the member list and the
+/// catalog.
+const MAX_ANSWER_BYTES: usize = 16 << 20;
+
 impl Node {
     // ---- datagrams ----
 
@@ -326,6 +330,10 @@ impl Node {
     /// Handles everything that has arrived on a stream.
     pub(super) fn read_stream(&mut self, id: StreamId) {
         loop {
+            if self.has_answered_too_much(id) {
+                self.fail_stream(id, JoinError::Unavailable);
+                return self.run_actions();
+            }
             match self.cx.next_received(id) {
                 Ok(None) => return,
                 Ok(Some(Received::Ready)) => self.greet(id),
@@ -339,6 +347,13 @@ impl Node {
             }
             self.run_actions();
         }
+    }
+
+    /// Whether the other side has asked for more than this node knows. A few kilobytes of repeated
+    /// requests would otherwise queue gigabytes before the driver sees the first answer.
+    fn has_answered_too_much(&self, id: StreamId) -> bool {
+        let limit = MAX_ANSWER_BYTES + self.members.bytes() + self.sharing.catalog.bytes();
+        self.cx.streams.get(&id).is_some_and(|s| s.answered_bytes > limit)
     }
 
     /// Handles a message on a stream. Returns whether the stream is finished and should be closed.

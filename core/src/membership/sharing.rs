@@ -98,6 +98,14 @@ const PATIENCE_PER_OWNER: Duration = Duration::from_millis(100);
 /// agents start at once, the rest then get the catalog from each other.
 const MAX_SERVED: usize = 16;
 
+/// Maximum number of owners that this node notes on another member's word, in order to fetch their
+/// records. Anybody can make up the IDs of shared records. A comparison finds those left out.
+const MAX_OFFERED: usize = 65_536;
+
+/// Under enforcement, maximum number of streams from other members that have an unfinished set of
+/// records. Its signature comes last, so until then each can fill a quota with anything.
+const MAX_UNFINISHED: usize = 4;
+
 /// Work on the whole catalog visits this many owners at a time. Probes are answered in between.
 const OWNERS_PER_STEP: usize = 2048;
 /// Time between two such steps.
@@ -206,6 +214,11 @@ impl Session {
             deadline: None,
             vouchers: Vec::new(),
         }
+    }
+
+    /// The owner of whose records only the first parts have arrived.
+    fn unfinished(&self) -> Option<NodeId> {
+        self.asked.iter().find(|(_, parts)| !parts.is_empty()).map(|(owner, _)| *owner)
     }
 
     fn has_asked(&self, owner: NodeId) -> bool {
@@ -318,7 +331,7 @@ impl Sharing {
                     cx.act(Action::SpreadRecords(owner, message));
                 }
             }
-            Learned::Incomplete => {
+            Learned::Incomplete if !is_shared(owner) || self.announced.len() < MAX_OFFERED => {
                 self.announced.insert(owner, from);
                 if !self.has_asked(owner) {
                     self.fetch(cx);
@@ -645,6 +658,19 @@ impl Sharing {
         cx.authority_secret().is_some() && BTreeSet::from_iter(hosts).len() > MAX_SERVED
     }
 
+    /// Whether a stream may keep a part of an owner's records until the rest arrives. Agents send
+    /// the records of one owner after the other.
+    fn may_buffer(&self, id: StreamId, owner: NodeId) -> bool {
+        if let Some(begun) = self.sessions.get(&id).and_then(Session::unfinished) {
+            return begun == owner;
+        }
+        if !id.is_accepted() || !self.catalog.is_enforced() {
+            return true;
+        }
+        let accepted = self.sessions.iter().filter(|(id, _)| id.is_accepted());
+        accepted.filter_map(|(_, s)| s.unfinished()).count() < MAX_UNFINISHED
+    }
+
     /// A message arrived. Returns whether the exchange is complete.
     pub(crate) fn on_message(
         &mut self,
@@ -654,6 +680,8 @@ impl Sharing {
         m: Message,
     ) -> Result<bool, JoinError> {
         let is_crowded = matches!(m, Message::Buckets(_)) && self.is_crowded(cx);
+        let lacks_room =
+            matches!(&m, Message::Records(r) if r.more && !self.may_buffer(id, r.owner));
         let Some(s) = self.sessions.get_mut(&id) else { return Err(JoinError::NotQuorate) };
         if s.deadline.is_some_and(|deadline| cx.now > deadline) {
             self.audits.wants_server = true;
@@ -680,6 +708,9 @@ impl Sharing {
             }
             Message::Tops(t) => self.on_tops(cx, members, id, &t),
             Message::WantRecords(all) => self.send_records(cx, id, &all),
+            Message::Records(_) if lacks_room => {
+                return Err(JoinError::Unavailable);
+            }
             Message::Records(r) => self.on_records(cx, members, id, r),
             Message::Done(()) if !id.is_accepted() => return Ok(true),
             Message::Done(()) => s.done = true,
@@ -696,7 +727,8 @@ impl Sharing {
         if wanted.len() > 1 && settings(cx).authority_secret().is_some() {
             vouchers.extend(wanted.iter().filter_map(|(owner, _)| self.catalog.voucher(*owner)));
         }
-        for (owner, after) in wanted {
+        let mut sent = BTreeSet::new();
+        for (owner, after) in wanted.iter().filter(|(owner, _)| sent.insert(*owner)) {
             let mut parts = self.catalog.tell(*owner, *after).into_iter().map(Message::Records);
             if !vouchers.is_empty()
                 && let Some(first) = parts.next()
@@ -722,7 +754,8 @@ impl Sharing {
             if *top <= known || self.catalog.is_spare(*owner, *top) {
                 continue;
             }
-            let is_skipped = only_known && !self.catalog.has_owner(*owner);
+            let has_enough = id.is_accepted() && s.wanted.len() >= MAX_OFFERED;
+            let is_skipped = has_enough || only_known && !self.catalog.has_owner(*owner);
             // A top has no signature, so under enforcement this agent asks to see its own records.
             if *owner == members.my_id() && cx.enforced().is_none() {
                 self.catalog.learn(*owner, *top, false, Vec::new(), usize::MAX);

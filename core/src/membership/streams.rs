@@ -151,6 +151,7 @@ impl Context {
         self.stats.add(Counter::StreamBytesIn, bytes.len() as u64);
         let Some(s) = self.streams.get_mut(&id) else { return true };
         s.reader.push(bytes);
+        s.answered_bytes = 0;
         !s.paused || s.reader.buffered() <= PAUSED_BYTES
     }
 
@@ -234,6 +235,9 @@ impl Context {
 
     fn write(&mut self, id: StreamId, bytes: Vec<u8>) {
         self.stats.add(Counter::StreamBytesOut, bytes.len() as u64);
+        if let Some(s) = self.streams.get_mut(&id) {
+            s.answered_bytes = s.answered_bytes.saturating_add(bytes.len());
+        }
         self.stream_actions.push_back(StreamAction::Write { id, bytes });
     }
 

@@ -27,6 +27,9 @@ use crate::{
 /// How long a member must have been failed before an enforcing node reaps it on a client's word.
 const MIN_ABSENCE: Duration = Duration::from_secs(600);
 
+/// Number of members that the other side may list, even if this node has room for fewer.
+const MAX_SUMMARIES: usize = 1 << 20;
+
 /// The state of a comparison, on the side that has opened the stream.
 #[derive(Debug, Default)]
 pub(crate) struct Difference {
@@ -112,6 +115,11 @@ fn is_replaced(members: &Members, old: &Record) -> bool {
 }
 
 impl Difference {
+    /// Whether the other side has listed more members than any cluster has.
+    pub(crate) fn is_too_long(&self, cx: &Context) -> bool {
+        self.known_there.len() > MAX_SUMMARIES.max(cx.config.limits.members)
+    }
+
     pub(crate) const fn on_mismatch(&mut self, m: &Mismatch) {
         self.buckets = m.bits;
     }
@@ -137,7 +145,10 @@ impl Difference {
     }
 
     fn compare(&mut self, members: &Members, s: &Summary) {
-        self.known_there.insert(s.id);
+        // Each repetition of a member would add its whole record to the reply.
+        if !self.known_there.insert(s.id) {
+            return;
+        }
         let theirs = (s.version, s.state);
         match (members.claim(s.id), members.tombstone(s.id)) {
             (Some(c), _) => match compare(c.rank(), theirs) {

@@ -318,7 +318,7 @@ impl Exchange {
                 return Ok(true);
             }
             (Kind::Differences(d), Message::Mismatch(m)) => d.on_mismatch(&m),
-            (Kind::Differences(d), Message::Summaries(theirs)) => {
+            (Kind::Differences(d), Message::Summaries(theirs)) if !d.is_too_long(cx) => {
                 let say = d.on_summaries(members, &theirs);
                 vouch::say(cx, members, id, &say);
             }

@@ -1,6 +1,7 @@
 //! The catalog in a cluster with signatures. Host 0 is a server, host 1 may announce `db`, and the
 //! others `web`. Host 3 is the one that lies.
 
+use super::super::{MAX_OFFERED, MAX_UNFINISHED};
 use crate::{
     catalog::{
         Body, Catalog, CatalogDecoder, Entry, Grant, HORIZON_OWNER, Horizon, MAX_ENTRIES,
@@ -11,7 +12,7 @@ use crate::{
         Amendment, Credential, Reason, SecretKey, ServiceRule, ServiceRules, Signer, Subject,
         Terms, Verifier,
     },
-    wire::{CatalogDigest, Hello, Purpose, Seal, Tops},
+    wire::{CatalogDigest, Hello, Purpose, Seal, Tops, Want},
 };
 
 const NOTHING: [&str; 0] = [];
@@ -597,4 +598,74 @@ fn a_client_cannot_keep_a_comparison_open_without_sending_records() {
         node.sharing.on_message(&mut node.cx, &node.members, stream, nothing).is_ok()
     });
     assert_eq!(survived.count(), 10);
+}
+
+/// Host 3 opens the stream `n` to host 2, and says everything at once. Returns the number of bytes
+/// in the answers.
+fn say_at_once(w: &mut World, n: u64, purpose: Purpose, messages: &[Message]) -> u64 {
+    let record = w.hosts[3].node.members.me_on_wire();
+    let mut bytes = wire::stream_head(&config(0).label);
+    wire::append_frame(&Message::Hello(Hello { purpose, record }), &mut bytes);
+    messages.iter().for_each(|message| wire::append_frame(message, &mut bytes));
+    let before = w.count(2, Counter::StreamBytesOut);
+    for event in [StreamEvent::Accepted { from: addr(3) }, StreamEvent::Data(&bytes)] {
+        w.hosts[2].node.handle_stream(w.now, StreamId::accepted(9000 + n), event);
+    }
+    w.count(2, Counter::StreamBytesOut) - before
+}
+
+fn tops_of(owners: &[NodeId]) -> Message {
+    let items = owners.iter().map(|owner| (*owner, Top { number: u64::MAX, hash: 1 })).collect();
+    Message::Tops(Tops { bits: [0; 4], items: BoundedVec::truncated(items), last: true })
+}
+
+#[test]
+fn repeated_requests_get_a_limited_answer() {
+    let mut w = cluster(true);
+    write(&mut w, 3, vec![entry(RecordKind::META, "", &"x".repeat(60_000))]);
+    let records = Message::WantRecords(BoundedVec::truncated(vec![(id(3), 0); 64]));
+    let once = say_at_once(&mut w, 0, Purpose::Catalog, core::slice::from_ref(&records));
+    assert!((60_000..61_000).contains(&once), "{once}");
+    let members = Message::Want(Want { ids: BoundedVec::truncated(vec![id(3); 256]) });
+    for (n, purpose, request) in [(1, Purpose::Catalog, records), (2, Purpose::Sync, members)] {
+        let answered = say_at_once(&mut w, n, purpose, &vec![request; 400]);
+        assert_eq!(answered >> 20, 16, "{purpose:?}");
+    }
+}
+
+#[test]
+fn few_unfinished_sets_of_records_are_kept() {
+    let mut w = cluster(true);
+    let part =
+        |i| Message::Records(Records { more: true, ..unsigned(id(i), 9, vec![service("a")]) });
+    let kept = |w: &World| {
+        let sessions = w.hosts[2].node.sharing.sessions.values();
+        sessions.flat_map(|s| s.asked.values().flatten()).count()
+    };
+    say_at_once(&mut w, 0, Purpose::Catalog, &[tops_of(&[id(0), id(1)]), part(0), part(1)]);
+    assert_eq!(kept(&w), 0);
+    for n in 1..10 {
+        say_at_once(&mut w, n, Purpose::Catalog, &[tops_of(&[id(1)]), part(1)]);
+    }
+    assert_eq!(kept(&w), MAX_UNFINISHED);
+    // The host still fetches what it lacks.
+    let large = |id| entry(RecordKind::META, id, &"x".repeat(60_000));
+    write(&mut w, 1, vec![large("a"), large("b")]);
+    assert_eq!(shown(&w, 2, 1), ["a", "b"]);
+}
+
+#[test]
+fn made_up_shared_records_fill_no_list() {
+    let mut w = cluster(true);
+    let owner = |n| shared_owner(&service(&format!("{n}")).0);
+    let owners = Vec::from_iter((0..MAX_OFFERED + 1024).map(owner));
+    say_at_once(&mut w, 0, Purpose::Catalog, &Vec::from_iter(owners.chunks(1024).map(tops_of)));
+    let change = Records { whole: false, ..signed_by_liar(owners[0], 9, Vec::new()) };
+    let node = &mut w.hosts[2].node;
+    for owner in owners {
+        let change = Records { owner, top: Top { number: 9, hash: 1 }, ..change.clone() };
+        node.sharing.on_gossip(&mut node.cx, &node.members, addr(3), change);
+    }
+    assert_eq!(node.sharing.sessions.values().map(|s| s.wanted.len()).max(), Some(MAX_OFFERED));
+    assert_eq!(node.sharing.announced.len(), MAX_OFFERED);
 }
