@@ -21,6 +21,33 @@ pub const fn quota(catalog_bytes: usize) -> usize {
     catalog_bytes / 8
 }
 
+/// Number of tags that the instances of one agent may have together, unless the limit of the
+/// catalog is raised. A tag takes two bytes of the [`quota`], but a hundred times as much in the
+/// index of every agent.
+const MAX_TAGS: usize = 65_536;
+
+/// A raised [`quota`] allows one tag for this many bytes.
+const BYTES_PER_TAG: usize = 512;
+
+fn tag_quota(catalog_bytes: usize) -> usize {
+    MAX_TAGS.max(quota(catalog_bytes) / BYTES_PER_TAG)
+}
+
+/// What a record counts against the [`tag_quota`]. An instance begins with its service's name and
+/// its list of tags.
+fn tag_count(record: &RecordRef<'_>) -> usize {
+    if record.kind != RecordKind::SERVICE {
+        return 0;
+    }
+    let (_name, tags): (&[u8], usize) = postcard::from_bytes(record.body).unwrap_or_default();
+    tags.min(record.body.len())
+}
+
+/// Whether `all` records of an agent have more tags than lookups show under enforcement.
+pub(super) fn has_too_many_tags(all: &[RecordRef<'_>], catalog_bytes: usize) -> bool {
+    all.iter().map(tag_count).sum::<usize>() > tag_quota(catalog_bytes)
+}
+
 /// What an agent needs in order to announce a service instance or a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -155,11 +182,19 @@ impl<'a> Announced<'a> {
     }
 
     /// The records that the agent may not announce, with the checks of such instances.
-    pub(super) fn withheld(&self, verifier: &Verifier, reader: Reader) -> Withheld {
+    pub(super) fn withheld(&self, verifier: &Verifier, reader: Reader, limit: usize) -> Withheld {
+        let mut tags_left = tag_quota(limit);
         let mut withheld = Withheld::default();
         // Instances sort before checks, so those that are withheld are known in time.
         for record in self.all {
-            if let Some(cause) = self.objection(verifier, reader, *record) {
+            let mut cause = self.objection(verifier, reader, *record);
+            if cause.is_none() {
+                match tags_left.checked_sub(tag_count(record)) {
+                    Some(left) => tags_left = left,
+                    None => cause = Some((Subject::Records, Reason::Quota)),
+                }
+            }
+            if let Some(cause) = cause {
                 withheld.keys.insert(record.to_key());
                 if withheld.causes.len() < MAX_REPORTED {
                     withheld.causes.insert(cause);

@@ -7,8 +7,8 @@
 use alloc::vec::Vec;
 
 use super::{
-    Catalog, Entry, Learned, RecordRef, Replica, Top, is_shared,
-    permission::{Announced, Withheld},
+    Catalog, Entry, Learned, RecordKind, RecordRef, Replica, Top, is_shared,
+    permission::{Announced, Withheld, has_too_many_tags, quota},
     proofs::{Checked, Proof, Settings},
     set::hash_of,
     signature::{self, Content, Hash},
@@ -204,14 +204,20 @@ impl Catalog {
             let stays_allowed = base.is_some_and(|base| base.is_all_allowed(verifier))
                 && !entries.iter().any(|(key, _)| key.kind.is_permit())
                 && written().all(|new| announced.objection(verifier, self.reader, new).is_none());
-            if !stays_allowed {
-                withheld = announced.withheld(verifier, self.reader);
+            let has_instances = written().any(|new| new.kind == RecordKind::SERVICE);
+            if !stays_allowed || has_instances && has_too_many_tags(&all, limit) {
+                withheld = announced.withheld(verifier, self.reader, limit);
             }
             if withheld.keys.is_empty() {
                 proof.allowed = Some(Checked::new(verifier, announced.terms().host));
             }
         }
         Ok(Accepted { proof, withheld, is_stored: top == self.top(owner) && all == old })
+    }
+
+    /// Whether an agent has more bytes or tags than its share of a catalog with this `limit`.
+    pub fn exceeds_quota(&self, owner: NodeId, limit: usize) -> bool {
+        self.bytes_of(owner) > quota(limit) || self.read(owner, |all| has_too_many_tags(all, limit))
     }
 
     /// Whether [`Catalog::review`] may find anything to do.
@@ -255,7 +261,7 @@ impl Catalog {
                 announced.check_issuer(&verifier.authority, &[])?;
             }
             announced.check_storable(verifier, settings.limit)?;
-            Ok((announced.terms().host, announced.withheld(verifier, self.reader)))
+            Ok((announced.terms().host, announced.withheld(verifier, self.reader, settings.limit)))
         });
         match checked {
             Ok((host, withheld)) => {

@@ -19,7 +19,9 @@ use quorate_base::{
     task::Task,
 };
 use quorate_catalog::view::{ALL_DATACENTERS, AgentInfo, Member, Status};
-use quorate_core::{BUILD_TAG, Config, KeySharing, Label, Name, NodeId, Pairs, Role, Tuning};
+use quorate_core::{
+    BUILD_TAG, Config, KeySharing, Label, Limits, Name, NodeId, Pairs, Role, Tuning,
+};
 use quorate_host::{fs, thread::EventLoop};
 use tokio::time::sleep;
 
@@ -114,6 +116,8 @@ impl Wan {
             meta: Pairs::default(),
             durable: stored.durable.clone(),
             tuning: Arc::new(tuning(&wan.tuning)),
+            // The pool has no services, and no signatures that would keep made-up ones out.
+            limits: Arc::new(Limits { catalog_bytes: 0, ..Limits::clone(&own.limits) }),
             ..own
         };
         let keys = keys.with_own_ring();

@@ -1,6 +1,6 @@
 //! Asks the gossip node which members it would refuse under enforcement.
 
-use quorate_core::{Node, NodeId, catalog::quota};
+use quorate_core::{Node, NodeId};
 
 use crate::handle::AgentHandle;
 
@@ -20,7 +20,7 @@ fn flaw(node: &Node, id: NodeId) -> Option<Flaw> {
     if node.check_member(id)?.is_err() {
         return Some(Flaw::Unsigned);
     }
-    (node.catalog().bytes_of(id) > quota(node.limits().catalog_bytes)).then_some(Flaw::OverQuota)
+    node.catalog().exceeds_quota(id, node.limits().catalog_bytes).then_some(Flaw::OverQuota)
 }
 
 /// Those of `members` that have a flaw. An agent finds none until it knows the authority's key.

@@ -31,7 +31,9 @@ const MAX_HIDDEN: usize = 64;
 /// The number of all refusals, and the current ones. Hidden services come from the catalog, where
 /// no other refusal can displace them.
 fn read(node: &mut Node, now: Instant) -> (u64, Vec<Refusal>) {
-    let services = node.catalog().objections().filter(|(_, (subject, _))| is_service(subject));
+    let objections = node.catalog().objections();
+    let services =
+        objections.filter(|(_, (subject, reason))| is_service(subject) || *reason == Reason::Quota);
     let hidden = services.take(MAX_HIDDEN).map(|(owner, (subject, reason))| Refusal {
         node: Some(owner),
         name: None,

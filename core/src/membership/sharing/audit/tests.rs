@@ -669,3 +669,20 @@ fn made_up_shared_records_fill_no_list() {
     assert_eq!(node.sharing.sessions.values().map(|s| s.wanted.len()).max(), Some(MAX_OFFERED));
     assert_eq!(node.sharing.announced.len(), MAX_OFFERED);
 }
+
+#[test]
+fn instances_beyond_the_quota_of_tags_are_withheld() {
+    let mut w = cluster(true);
+    let tagged = |id, tags| entry(RecordKind::SERVICE, id, &("web", vec![""; tags]));
+    let full = vec![tagged("a", 32_768), tagged("b", 32_768), tagged("d", 0)];
+    let limit = config(0).limits.catalog_bytes;
+    write(&mut w, 3, full.clone());
+    assert!(!catalog(&w, 1).exceeds_quota(id(3), limit));
+    write(&mut w, 3, [full, vec![tagged("c", 1), check("c")]].concat());
+    for at in [1, 2] {
+        assert_eq!(shown(&w, at, 3), ["a", "b", "d"]);
+        let causes = Vec::from_iter(catalog(&w, at).objections());
+        assert_eq!(causes, [(id(3), &(Subject::Records, Reason::Quota))]);
+    }
+    assert_eq!([1, 2].map(|n| catalog(&w, 1).exceeds_quota(id(3), n * limit)), [true, false]);
+}
