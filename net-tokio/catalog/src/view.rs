@@ -488,6 +488,19 @@ mod tests {
     }
 
     #[test]
+    fn a_tag_does_not_take_the_address_of_a_live_member() {
+        let tags = Pairs::new([(version_tag(true), "127.0.0.5")]).unwrap();
+        let claiming = Record { tags, ..Record::clone(&member(2, 0, Status::Alive).record) };
+        let claiming = Member::new(Arc::new(claiming), Status::Alive);
+        for (status, expected) in [(Status::Alive, 5), (Status::Left, 2)] {
+            let members = vec![claiming.clone(), member(5, 0, status)];
+            let view = View::new(1, claiming.record.id, Label::new("dc1").unwrap(), members);
+            let found = view.by_ip([127, 0, 0, 5].into()).unwrap();
+            assert_eq!(found.record.id, NodeId::from_bytes([expected; 16]));
+        }
+    }
+
+    #[test]
     fn a_name_belongs_to_the_live_member_that_has_used_it_for_longest() {
         let found = |members: &[Member]| {
             let id = NodeId::from_bytes([9; 16]);

@@ -164,9 +164,12 @@ impl Members {
         ids.filter_map(|id| self.get(id)).map(|m| &**m)
     }
 
-    /// The member with this IP address.
+    /// The member with this IP address. A host can put any address into its tags, so a live member
+    /// that gossips from the address comes first.
     pub(super) fn by_ip(&self, ip: IpAddr) -> Option<&Member> {
-        self.best(candidates(&self.by_ip, ip_key(ip)), |m| m.ips().any(|own| own == ip))
+        let ids = || candidates(&self.by_ip, ip_key(ip));
+        let holder = self.best(ids(), |m| m.status == Status::Alive && m.ip() == Some(ip));
+        holder.or_else(|| self.best(ids(), |m| m.ips().any(|own| own == ip)))
     }
 
     /// Whether any member has an IPv6 address.
