@@ -120,8 +120,13 @@ fn a_federation_with_a_twin_takes_new_servers_and_all_keyring_commands() {
     let local = rotate();
     let _others = [federate(&lab, &s1, &far), s2.set_up(&s1.invite("-server"))];
     s2.ok("kv put -datacenter=dc2 a b");
-    eventually("all pools list it", SOON, || s1.ok("keyring -list").matches(&local).count() == 3);
-    for name in [&local, &keys(&far, LAN)[0]] {
+    let twin = keys(&far, LAN).remove(0);
+    eventually("each pool lists its own key", SOON, || {
+        let listed = s1.ok("keyring -list");
+        let pools = [("WAN", &twin), ("dc1 (LAN)", &local), ("dc2 (LAN)", &twin)];
+        pools.iter().all(|(pool, key)| listed.contains(&format!("{pool}:\n  {key} ")))
+    });
+    for name in [&local, &twin] {
         s1.fails(&format!("keyring -remove={name}"), "dc2 still uses this key");
     }
 
@@ -137,4 +142,24 @@ fn a_federation_with_a_twin_takes_new_servers_and_all_keyring_commands() {
     assert_eq!(s1.ok("kv get -datacenter=dc2 a"), "b");
     rotate();
     agree();
+}
+
+#[test]
+fn a_restarted_follower_leaves_no_datacenter_behind() {
+    let Some(lab) = lab!() else { return };
+    let hosts = [("s1", 11), ("s2", 12), ("s3", 13), ("far", 21)];
+    let [s1, s2, s3, far] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
+    let _leader = s1.set_up("init");
+    let mut other = federate(&lab, &s1, &far);
+    s1.ok("kv put -datacenter=dc2 a b");
+    let [mut follower, _third] = [&s2, &s3].map(|host| host.set_up(&s1.invite("-server")));
+    let new = s1.ok("keygen");
+    s2.ok(&format!("keyring -install={new}"));
+
+    other.kill();
+    follower.kill();
+    let _follower = s2.start();
+    s2.ok("kv put a b");
+    s2.fails(&format!("keyring -use={new}"), "dc2");
+    assert_ne!(keys(&s1, LAN)[0], new);
 }

@@ -15,13 +15,13 @@ use quorate_core::{
     wire::{Key, KeyOp},
 };
 use serde_json::{Value, json};
-use store::access::Caller;
+use store::{access::Caller, client::REQUEST_TIMEOUT, manage::ops::Rotation};
 
 use crate::{
     handle::AgentHandle,
     pool::node::{NodeHandle, RequestError},
     rpc::message::{Asked, Replied},
-    servers::StoreError,
+    servers::{Datacenters, StoreError},
 };
 pub use delivery::update_own_wan;
 pub(crate) use delivery::{
@@ -78,7 +78,7 @@ pub enum PoolReport {
 
 impl PoolReport {
     /// Replaces the twins in the report by their local keys.
-    fn inward(mut self, handle: &AgentHandle) -> Self {
+    pub(crate) fn inward(mut self, handle: &AgentHandle) -> Self {
         let rename = |text: String| match parse_key(&text) {
             Some(key) => STANDARD.encode(twins::inward(handle, &key).reveal()),
             None => text,
@@ -168,7 +168,9 @@ pub async fn run(
     if let Some(reply) = delegate(handle, caller, op, scope).await? {
         return pools_in(reply);
     }
-    others.retain(|name| all.is_some_and(|all| all.has_answered(name)));
+    if let Some(all) = all {
+        drop_made_up(handle, all, &mut others).await;
+    }
     match op {
         KeyOp::List if scope == Scope::All => return run_in(handle, caller, op, wan, others).await,
         KeyOp::List => return run_in(handle, caller, op, None, others).await,
@@ -181,8 +183,22 @@ pub async fn run(
     Ok(pools)
 }
 
+/// Leaves out the datacenters that have never answered this server or a leader. If the Raft log
+/// cannot tell, all stay, so that a change fails instead of locking out one that is down.
+async fn drop_made_up(handle: &AgentHandle, wan: &Datacenters, names: &mut Vec<String>) {
+    if names.iter().all(|name| wan.has_answered(name)) {
+        return;
+    }
+    let entries = handle.store().own_entries(Rotation::KEY, true, REQUEST_TIMEOUT).await;
+    let Some(entries) = entries else { return };
+    let entry = entries.iter().find(|(key, _)| **key == *Rotation::KEY);
+    wan.set_recorded(Rotation::of(entry.map(|(_, entry)| entry)).datacenters);
+    names.retain(|name| wan.has_answered(name));
+}
+
 /// Passes the operation on, if this agent cannot run it under enforcement: members obey only
-/// servers, and fetch keys only from the leader.
+/// servers, and fetch keys only from the leader. A change of all pools needs the leader, too,
+/// because a follower that has just started may not know all datacenters.
 async fn delegate(
     handle: &AgentHandle,
     caller: &Caller,
@@ -196,6 +212,9 @@ async fn delegate(
             handle.store().pass_to_own_server(caller, asked, None).await.map(Some)
         }
         KeyOp::Install(_) => handle.store().pass_to_leader(caller, asked).await,
+        KeyOp::Use(_) | KeyOp::Remove(_) if scope == Scope::All => {
+            handle.store().pass_to_leader(caller, asked).await
+        }
         KeyOp::List | KeyOp::Use(_) | KeyOp::Remove(_) => Ok(None),
     }
 }
@@ -211,7 +230,7 @@ async fn run_in(
     let is_list = matches!(op, KeyOp::List);
     let can_split = matches!(op, KeyOp::Use(_) | KeyOp::Remove(_));
     if can_split {
-        keep_together(handle, caller, &others, op).await?;
+        keep_together(handle, caller, &others, &twins::outward(handle, op)).await?;
     }
     let mut pools = Vec::new();
     let mut problems = Vec::new();
@@ -238,7 +257,7 @@ async fn run_in(
             }
         }
         let place = if wan { 0 } else { pools.len() };
-        pools.insert(place, PoolReport::Own { is_wan: wan, report }.inward(handle));
+        pools.insert(place, PoolReport::Own { is_wan: wan, report });
     }
     for datacenter in others {
         match forward(handle, caller, op, Some(&datacenter)).await {
@@ -297,8 +316,7 @@ pub(crate) async fn forward(
     let caller = handle.access().elsewhere(caller).await;
     let asked = request(&caller, &twins::outward(handle, op), datacenter);
     let datacenter = datacenter.unwrap_or(handle.info.label.as_str());
-    let pools = pools_in(handle.store().pass(&caller, datacenter, asked).await?)?;
-    Ok(pools.into_iter().map(|pool| pool.inward(handle)).collect())
+    pools_in(handle.store().pass(&caller, datacenter, asked).await?)
 }
 
 /// The HTTP request for an operation in the LAN pool of `datacenter`, or else in all pools.

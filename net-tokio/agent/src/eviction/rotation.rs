@@ -126,6 +126,7 @@ impl<'a> Rotator<'a> {
     async fn attempt(&mut self) -> Result<Option<Key>, KeyringError> {
         let new = keyring::new_key(self.handle).map_err(incomplete)?;
         let pools = self.step(&KeyOp::List).await?;
+        let pools = Vec::from_iter(pools.into_iter().map(|pool| pool.inward(self.handle)));
         for op in plan(&pools, &new) {
             self.step(&op).await?;
             if self.await_evicted().await? {

@@ -6,7 +6,7 @@
 //! each server can do that by itself, and no client can.
 //!
 //! Any other key is its own twin, so a federation keeps the keys with which it was set up.
-//! Operators see one key: commands and listings name a twin by its local key.
+//! A listing shows the keys that each pool really has. A command for either key applies to both.
 
 use std::io;
 
