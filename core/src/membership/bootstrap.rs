@@ -288,7 +288,9 @@ impl Bootstrap {
             }
             return;
         }
-        if self.peers.contains_key(&id) {
+        // A server that has restarted may have lost its disk, so a client drops its last answer.
+        let is_outdated = c.restarted() && !members.me().role.is_server();
+        if self.peers.contains_key(&id) && !is_outdated {
             return;
         }
         self.peers.insert(id, Peer::default());
@@ -350,7 +352,9 @@ impl Bootstrap {
             let answers = self.is_fresh(&r);
             if let Some(peer) = self.peers.get_mut(&id) {
                 peer.cookie = r.cookie;
-                if answers {
+                // A client keeps asking new servers until they have agreed.
+                let has_quorum = matches!(r.memory.stage, Stage::Final { .. });
+                if answers && (has_quorum || members.me().role.is_server()) {
                     peer.answered = Some(cx.now);
                 }
             }

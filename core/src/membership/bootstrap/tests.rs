@@ -217,3 +217,33 @@ fn servers_agree_although_a_write_takes_longer_than_the_stall_timeout() {
         assert!((0..3).all(|i| voters(&w, i) == [0, 1, 2]), "{times:?}");
     }
 }
+
+#[test]
+fn a_client_follows_new_servers_that_it_has_met_before_their_agreement() {
+    let mut w = servers(&[1]);
+    add(&mut w, config(1), 0);
+    w.run(secs(3));
+    assert_eq!(voters(&w, 1), [0]);
+    w.kill(0);
+    w.run(secs(3));
+    add(&mut w, server(2, 2), 1);
+    w.run(secs(2));
+    add(&mut w, server(3, 2), 1);
+    w.run(secs(4));
+    assert_eq!(voters(&w, 1), [2, 3]);
+}
+
+#[test]
+fn a_client_follows_a_server_that_returns_at_once_with_another_quorum() {
+    let mut w = servers(&[1]);
+    add(&mut w, config(1), 0);
+    w.run(secs(3));
+    let old = quorum(&w, 1);
+    w.kill(0);
+    let durable = Durable { generation: 9, ..Durable::new(id(0)) };
+    w.restart(0, Config { durable, ..server(0, 1) });
+    w.join(0, 1).unwrap();
+    w.run(secs(3));
+    assert_ne!(quorum(&w, 0), old);
+    assert_eq!(quorum(&w, 1), quorum(&w, 0));
+}
