@@ -30,7 +30,7 @@ use crate::{
     stats::Counter,
     stream::StreamId,
     time::Instant,
-    wire::{Key, KeyError, KeyId, KeyOp, KeyReply, Message, Reject},
+    wire::{Encryptor, Key, KeyError, KeyId, KeyOp, KeyReply, Message, Reject},
 };
 
 /// A key counts as in use for this long after a member encrypted its last datagram with it. Every
@@ -147,7 +147,7 @@ impl Keyrings {
                 {
                     return Err(KeyError::InUse(by).into());
                 }
-                self.removed.push(key.id());
+                self.note_removal(encryptor, key);
             }
         }
         if ring == *encryptor.ring() {
@@ -166,13 +166,22 @@ impl Keyrings {
         Ok(Some(cx.persist()))
     }
 
+    /// Ends what the holders of a removed key have begun: their streams and, under enforcement,
+    /// their influence on the replay windows.
+    fn note_removal(&mut self, encryptor: &mut Encryptor, key: &Key) {
+        self.removed.push(key.id());
+        if self.sharing != KeySharing::Open {
+            encryptor.forget_senders();
+        }
+    }
+
     /// Removes a key, even if members still encrypt with it.
     pub(super) fn discard(&mut self, cx: &mut Context, key: &Key) -> Result<(), CommandError> {
         let encryptor = cx.envelope.encryptor_mut().ok_or(CommandError::NotEncrypted)?;
         let mut ring = encryptor.ring().clone();
         ring.remove(key)?;
         encryptor.set_ring(ring);
-        self.removed.push(key.id());
+        self.note_removal(encryptor, key);
         cx.durable.keys_proven = true;
         cx.persist();
         Ok(())

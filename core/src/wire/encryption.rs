@@ -381,6 +381,13 @@ impl Encryptor {
         self.ring = ring;
     }
 
+    /// Forgets all replay windows, as a restart does. Whoever has a gossip key can use up the
+    /// counters of another sender, and that must end when the key is removed.
+    pub(crate) fn forget_senders(&mut self) {
+        self.peers.clear();
+        self.quiet.clear();
+    }
+
     /// Sets the arrival time and the source address of the datagram that is decrypted next.
     pub(crate) const fn set_arrival(&mut self, now: Instant, from: SocketAddr) {
         self.arrival = (now, from);

@@ -251,3 +251,30 @@ fn keys_are_never_printed() {
     let all = format!("{op:?} {report:?} {:?}", Message::KeyRequest(op.clone()));
     assert!(!all.contains("abab") && !all.contains("171, 171"), "{all}");
 }
+
+#[test]
+fn counters_that_an_evicted_host_has_used_up_work_again_without_its_key() {
+    // Both senders use the same boot ID.
+    let sender = |k| {
+        let encryptor = wire::Encryptor::new(wire::Keyring::new(key(k)), [7; 16], 1);
+        wire::Envelope::new(config(0).label, Some(encryptor))
+    };
+    let send = |w: &mut World, from: &mut wire::Envelope| {
+        let mut bytes = Vec::new();
+        from.begin(&mut bytes);
+        from.finish(&mut bytes);
+        w.hosts[0].node.handle_datagram(w.now, addr(1), &bytes);
+        w.count(0, Counter::DropReplay)
+    };
+    let mut w = World::of([encrypted(0, 1)]);
+    w.hosts[0].node.set_key_sharing(crate::KeySharing::Concealed);
+    w.command(0, Command::InstallKey(key(2))).unwrap();
+    w.command(0, Command::UseKey(key(2))).unwrap();
+    let [mut evicted, mut honest] = [1, 2].map(sender);
+    for _ in 0..5 {
+        send(&mut w, &mut evicted);
+    }
+    assert_eq!(send(&mut w, &mut honest), 1);
+    w.command(0, Command::RemoveKey(key(1))).unwrap();
+    assert_eq!(send(&mut w, &mut honest), 1);
+}
