@@ -50,6 +50,47 @@ fn entry() -> impl Strategy<Value = (RecordKey, Option<Body>)> {
     })
 }
 
+/// A record that a host can sign, but that no registration would produce.
+fn odd_entry() -> impl Strategy<Value = (RecordKey, Option<Body>)> {
+    use prop::{collection::vec, sample::select};
+    let text = || select(&["", ".", "web", "WEB", "a..db", "\0", "\u{130}", "::ffff:10.0.0.1"][..]);
+    let field = select(&["Kind", "Proxy", "Connect", "Ports"][..]);
+    let json = select(
+        &[
+            "",
+            "[]",
+            r#""connect-proxy""#,
+            r#"{"Native":true}"#,
+            r#"{"DestinationServiceName":"web"}"#,
+        ][..],
+    );
+    let fields = (text(), vec(text(), 0..3), text(), vec((field, json), 0..5));
+    let odd_service = fields.prop_map(|(name, tags, address, extra)| {
+        let record = ServiceRecord {
+            name: name.into(),
+            tags: tags.into_iter().map(String::from).collect(),
+            address: address.into(),
+            extra: extra.into_iter().map(|(name, json)| (name.into(), json.into())).collect(),
+            ..ServiceRecord::default()
+        };
+        (RecordKey::service("s0").unwrap(), record.encode().unwrap())
+    });
+    let record = prop_oneof![odd_service, service(), check()];
+    (record, 0..10, 0..40_usize, any::<u8>()).prop_map(|((key, body), how, at, new)| {
+        let mut bytes = body.to_vec();
+        if let Some(byte) = bytes.get_mut(at) {
+            *byte = new;
+        }
+        let body = Body::new(bytes).ok();
+        match how {
+            0 => (key, None),
+            1 => (RecordKey::new(RecordKind(new % 16), key.id()).unwrap(), body),
+            2 | 3 => (RecordKey::new(key.kind, "").unwrap(), body),
+            _ => (key, body),
+        }
+    })
+}
+
 /// Runs the lookups selected by `kind` and formats their results. Each kind decompresses a
 /// different part of the index.
 fn read(all: &Services, kind: u8) -> String {
@@ -82,6 +123,42 @@ fn read(all: &Services, kind: u8) -> String {
 }
 
 proptest! {
+    #[test]
+    fn odd_records_affect_no_other_node_and_leave_no_trace(
+        honest in service(),
+        steps in prop::collection::vec(
+            (prop::collection::vec(odd_entry(), 1..5), any::<bool>(), 0u8..10), 1..12,
+        ),
+    ) {
+        let mut all = Services::default();
+        let touched = &mut Touched::default();
+        let honest = RecordChange { owner: node(0), key: honest.0, body: Some(honest.1) };
+        all.apply(vec![honest], 1, |_| None, touched);
+        let before = Vec::from_iter((0..10).map(|kind| read(&all, kind)));
+        let owner = node(1);
+        let mut set = BTreeMap::new();
+        for (entries, is_packed, reader) in steps {
+            let changes = BTreeMap::from_iter(entries).into_iter().map(|(key, body)| {
+                set.remove(&key);
+                set.extend(body.clone().map(|body| (key.clone(), body)));
+                RecordChange { owner, key, body }
+            });
+            let changes = changes.collect();
+            let records = PackedRecords::from(&set);
+            let mut bulk = BulkLoad::default();
+            if is_packed && !all.has_node(owner) && bulk.add(owner, &records, 2) {
+                bulk.finish(&mut all, touched);
+            } else {
+                all.apply_packed(changes, 2, |_| None, |_| is_packed.then_some(&records), touched);
+            }
+            read(&all, reader);
+        }
+        let removals = set.into_keys().map(|key| RecordChange { owner, key, body: None });
+        all.apply(removals.collect(), 3, |_| None, touched);
+        prop_assert_eq!(Vec::from_iter((0..10).map(|kind| read(&all, kind))), before);
+        prop_assert!(all.by_suffix.is_empty());
+    }
+
     #[test]
     fn answers_indexes_and_topics_are_the_same(
         steps in prop::collection::vec(
