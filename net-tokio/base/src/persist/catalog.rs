@@ -37,6 +37,9 @@ const INTERVAL_PER_MB: Duration = Duration::from_secs(4);
 /// The delay of an urgent save, per megabyte of the catalog, rounded up. A save is urgent if the
 /// catalog file is the only place on disk for a change, such as a newly registered external node.
 const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
+/// How long a save waits after the catalog has grown by another megabyte. An urgent save of such a
+/// catalog may take as long anyway.
+const GROWTH_PAUSE: Duration = Duration::from_secs(2);
 /// Time after a failed save until the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of owners whose records are copied at a time. Gossip answers probes in between.
@@ -80,8 +83,8 @@ pub(super) struct CatalogFile {
     saved: Option<u64>,
     /// When the next copy may be saved.
     next: Instant,
-    /// Whether [`Self::note_start`] has run.
-    has_started: bool,
+    /// The largest size that [`Self::note_size`] has seen, in megabytes.
+    largest: Option<u32>,
     /// The minimum pause after the next save. It doubles while the catalog keeps changing.
     interval: Duration,
     /// The earliest time for another attempt after a failed save, even if the save is urgent.
@@ -99,7 +102,7 @@ impl CatalogFile {
             dir,
             saved: None,
             next: Instant::ZERO,
-            has_started: false,
+            largest: None,
             interval: FIRST_INTERVAL,
             retry: Instant::ZERO,
             copying: None,
@@ -113,10 +116,17 @@ impl CatalogFile {
 
     /// At the first call, the catalog has just been loaded from the file. So the start counts as a
     /// save, and a large catalog is not written back while the agent is busiest.
-    pub(super) fn note_start(&mut self, now: Instant, catalog: &Catalog) {
-        if !std::mem::replace(&mut self.has_started, true) {
-            self.next = now + INTERVAL_PER_MB * megabytes(catalog);
+    ///
+    /// Nor is a catalog saved while it grows quickly, as when a new agent fetches it. The partial
+    /// copy would be useless, and the pause after it would delay the complete one by minutes.
+    pub(super) fn note_size(&mut self, now: Instant, catalog: &Catalog) {
+        let size = megabytes(catalog);
+        match self.largest {
+            None => self.next = now + INTERVAL_PER_MB * size,
+            Some(largest) if size > largest => self.next = self.next.max(now + GROWTH_PAUSE),
+            Some(_) => return,
         }
+        self.largest = Some(size);
     }
 
     pub(super) fn save(&mut self, now: Instant, catalog: &Catalog) {

@@ -364,6 +364,25 @@ async fn a_large_catalog_is_not_written_back_at_the_start() {
     }
 }
 
+#[tokio::test]
+async fn a_large_catalog_is_saved_once_it_has_stopped_growing() {
+    let tmp = tempfile::tempdir().unwrap();
+    let (dir, state) = DataDir::open(tmp.path(), None).unwrap();
+    let mut node = node(state);
+    let key = |n: u32| RecordKey::new(RecordKind::NODE, &n.to_string()).unwrap();
+    let mut writer = Writer::start(dir);
+    for second in 0..=5 {
+        let now = Instant::from_nanos(u64::from(second) * 1_000_000_000);
+        if (1..=3).contains(&second) {
+            let entry = |n| (key(1000 * second + n), Body::new(vec![1; 1000]).ok());
+            let entries = (0..1000).map(entry).collect();
+            node.command(now, Command::SetShared { entries }).unwrap();
+        }
+        writer.save_catalog(now, node.catalog(), false);
+        assert_eq!(writer.is_copying_catalog(), second == 5, "after {second} s");
+    }
+}
+
 mod versions;
 mod writes;
 

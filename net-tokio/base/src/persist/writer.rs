@@ -57,7 +57,7 @@ impl Writer {
     /// `has_shared` says that records which belong to no agent, such as external nodes, have
     /// changed. They are in no other file, so the save then happens sooner.
     pub fn save_catalog(&mut self, now: Instant, catalog: &Catalog, has_shared: bool) {
-        self.catalog.note_start(now, catalog);
+        self.catalog.note_size(now, catalog);
         if has_shared {
             self.catalog.hurry(now, catalog);
         }
