@@ -3,6 +3,7 @@
 End-to-end tests use tests/support instead.
 """
 
+import base64
 import contextlib
 import ctypes
 import email.message
@@ -11,11 +12,13 @@ import json
 import os
 import signal
 import socket
+import ssl
 import struct
 import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -248,6 +251,23 @@ class Endpoint:
                 if not (length := stream.read(2)):
                     raise ConnectionError("no DNS reply")
                 return _dns_reply(stream.read(int.from_bytes(length, "big")))
+
+
+def enroll(server: str, tls: ssl.SSLContext, invitation: str, node: str) -> None:
+    """Enrolls a host at a server's port, as `quorate join` does, but keeps nothing."""
+    # The secret comes before a checksum of four bytes.
+    secret = base64.urlsafe_b64decode(invitation.removeprefix("qrt1_") + "==")[-20:-4]
+    text = base64.urlsafe_b64encode(secret).decode().rstrip("=")
+    host = {"node": node, "token": str(uuid.uuid4()), "invitation": text, "signs": True}
+    request = json.dumps({"Enroll": host}).encode()
+    plain = socket.create_connection((server, 8300), 30, (server, 0))
+    plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with tls.wrap_socket(plain, server_hostname="server.dc1.consul") as stream:
+        stream.sendall(b"E" + len(request).to_bytes(2, "big") + request)
+        reader = stream.makefile("rb")
+        response = json.loads(reader.read(int.from_bytes(reader.read(3)[1:], "big")))
+    if "Granted" not in response:
+        sys.exit(f"{node} is not enrolled: {response}")
 
 
 class Lan:

@@ -11,7 +11,7 @@ use std::{
 
 use quorate_core::{
     BoundedVec, Claim, Config, Durable, Evidence, Instant, Label, Limits, Node, NodeId, Place,
-    Record, Role, Statement, StreamAction, StreamEvent, StreamId, Tuning,
+    Record, Statement, StreamAction, StreamEvent, StreamId, Tuning,
     catalog::{Entry, Records, Top},
     signed::Signer,
     wire::{self, Brief, Encryptor, Envelope, Key, Keyring, Message, Purpose},
@@ -43,6 +43,13 @@ const MAX_FAILING: usize = 1000;
 /// stops answering gossip.
 const PAUSE_COOKIE: u64 = 1;
 
+/// A real agent, with the latest digests that it has sent.
+struct Agent {
+    id: NodeId,
+    member_digest: u64,
+    catalog_digest: u64,
+}
+
 pub(crate) struct Cluster {
     pub(crate) label: Label,
     pub(crate) key: Key,
@@ -52,12 +59,8 @@ pub(crate) struct Cluster {
     node: Node,
     started: tokio::time::Instant,
     socket: Rc<DatagramSocket>,
-    /// The gossip address of the real agent, once it has sent a ping.
-    agent: Option<SocketAddr>,
-    /// The agent's latest digest of the member list.
-    member_digest: u64,
-    /// The agent's latest digest of the catalog.
-    catalog_digest: u64,
+    /// The real agents that have sent a ping, by gossip address.
+    agents: HashMap<SocketAddr, Agent>,
     envelopes: HashMap<u32, Envelope>,
     live: Vec<u32>,
     gone: HashSet<u32>,
@@ -69,8 +72,6 @@ pub(crate) struct Cluster {
     counter: u64,
     /// Brief claims of the agent, which the next datagram sends back to it.
     briefs: Vec<Brief>,
-    /// The agent's node ID.
-    agent_id: Option<NodeId>,
     /// When the real agent last answered one of the pings that measure its stalls, and the longest
     /// gap between two answers.
     pause: (tokio::time::Instant, Duration),
@@ -90,13 +91,12 @@ impl Cluster {
         let lateness = Duration::from_secs(1 << 20);
         let tuning = Tuning { lateness, refused_grace: Duration::ZERO, ..Tuning::default() };
         let limits = Limits { members: usize::MAX, catalog_bytes: usize::MAX, ..Limits::default() };
-        let server = Role::Server { port: 8300, expect: 0, bootstrap: false };
         let config = Config {
             name: own.name,
             addr: own.addr,
             label: label.clone(),
             keys: None,
-            role: if authority.is_some() { server } else { own.role },
+            role: own.role,
             tags: own.tags,
             meta: own.meta,
             durable: Durable::new(own.id),
@@ -112,9 +112,7 @@ impl Cluster {
             node: Node::new(config, [0; 32], Instant::ZERO)?,
             started: tokio::time::Instant::now(),
             socket,
-            agent: None,
-            member_digest: 0,
-            catalog_digest: 0,
+            agents: HashMap::new(),
             envelopes: HashMap::new(),
             live: vec![0],
             gone: HashSet::new(),
@@ -123,7 +121,6 @@ impl Cluster {
             failing: VecDeque::new(),
             counter: 0,
             briefs: Vec::new(),
-            agent_id: None,
             pause: (tokio::time::Instant::now(), Duration::ZERO),
         };
         cluster.node.set_signer(Instant::ZERO, cluster.signer(0)?)?;
@@ -179,8 +176,11 @@ impl Cluster {
     }
 
     pub(crate) fn agrees(&self) -> bool {
-        self.member_digest == self.node.digest()
-            && self.catalog_digest == self.node.catalog().digest()
+        let agrees = |agent: &Agent| {
+            agent.member_digest == self.node.digest()
+                && agent.catalog_digest == self.node.catalog().digest()
+        };
+        !self.agents.is_empty() && self.agents.values().all(agrees)
     }
 
     pub(crate) fn ack(&self, host: u32, cookie: u64) -> wire::Ack {
@@ -242,8 +242,14 @@ impl Cluster {
 
     /// Sends a datagram from the simulated member `from` to the real agent. `is_stamped` adds the
     /// cluster ID, which real members leave out of bare acks and heartbeats.
-    fn send(&mut self, from: u32, delay_ms: u32, messages: &[Message], is_stamped: bool) {
-        let Some(agent) = self.agent else { return };
+    fn send(
+        &mut self,
+        agent: SocketAddr,
+        from: u32,
+        delay_ms: u32,
+        messages: &[Message],
+        is_stamped: bool,
+    ) {
         let envelope = self.envelopes.entry(from).or_insert_with(|| {
             let ring = Keyring::new(self.key.clone());
             let salt = *host::sender(from).id.as_bytes();
@@ -276,10 +282,10 @@ impl Cluster {
 
     /// Gossips to the agent. Two thirds of the datagrams come from four fixed hosts, which stand
     /// for the few fixed neighbours from which a real member gets most of its gossip.
-    fn gossip(&mut self, delay_ms: u32, messages: &[Message]) {
+    fn gossip(&mut self, agent: SocketAddr, delay_ms: u32, messages: &[Message]) {
         let from = if self.below(3) > 0 { 1 + self.below(4) } else { self.random_host() };
         let delay_ms = delay_ms + self.below(SPREAD_MS);
-        self.send(from, delay_ms, messages, true);
+        self.send(agent, from, delay_ms, messages, true);
     }
 
     /// Handles a datagram that the real agent has sent to the simulated member `to`.
@@ -293,20 +299,22 @@ impl Cluster {
         for message in wire::messages(&body).flatten().flatten() {
             match message {
                 Message::Ping(ping) => {
-                    if self.agent.replace(agent).is_none() {
-                        self.send_unsigned_member();
-                    }
-                    self.member_digest = ping.root;
-                    self.agent_id = Some(ping.from.id);
+                    self.note_ping(agent, &ping);
                     let ack = self.ack(to, ping.cookie);
                     let place = Place::from(&self.node.coordinate());
                     let answer = Message::PlacedAck(wire::PlacedAck { ack, place });
-                    self.send(to, 0, &[answer, self.catalog_digest(to)], false);
+                    self.send(agent, to, 0, &[answer, self.catalog_digest(to)], false);
                     let other = self.random_host();
                     let target = wire::Mark::new(ping.cookie, ping.from.id);
                     let ping =
                         wire::Ping { from: host::sender(other), target, root: ack.root, ..ping };
-                    self.send(other, 5, &[Message::Ping(ping), self.catalog_digest(other)], true);
+                    self.send(
+                        agent,
+                        other,
+                        5,
+                        &[Message::Ping(ping), self.catalog_digest(other)],
+                        true,
+                    );
                 }
                 Message::Heartbeat(beat) => {
                     let beat = wire::Heartbeat {
@@ -314,14 +322,22 @@ impl Cluster {
                         root: self.node.digest(),
                         ..beat
                     };
-                    self.send(to, 5, &[Message::Heartbeat(beat), self.catalog_digest(to)], false);
+                    self.send(
+                        agent,
+                        to,
+                        5,
+                        &[Message::Heartbeat(beat), self.catalog_digest(to)],
+                        false,
+                    );
                 }
                 Message::Ack(ack) | Message::PlacedAck(wire::PlacedAck { ack, .. })
                     if ack.cookie == PAUSE_COOKIE =>
                 {
                     self.pause.1 = self.take_pause();
                 }
-                Message::CatalogDigest(digest) => self.catalog_digest = digest.root,
+                Message::CatalogDigest(digest) => {
+                    self.agents.entry(agent).and_modify(|known| known.catalog_digest = digest.root);
+                }
                 Message::Claim(_) | Message::Records(_) => {
                     self.learn(&message);
                     updates.push(message);
@@ -332,30 +348,40 @@ impl Cluster {
         let briefs = wire::bodies(&body).flatten().filter(|(tag, _)| *tag == Brief::TAG);
         self.briefs = briefs.flat_map(|(_, body)| Brief::decode(body)).collect();
         if !updates.is_empty() || !self.briefs.is_empty() {
-            self.gossip(0, &updates);
+            self.gossip(agent, 0, &updates);
+        }
+    }
+
+    fn note_ping(&mut self, agent: SocketAddr, ping: &wire::Ping) {
+        match self.agents.get_mut(&agent) {
+            Some(known) if known.id == ping.from.id => known.member_digest = ping.root,
+            _ => {
+                let new = Agent { id: ping.from.id, member_digest: ping.root, catalog_digest: 0 };
+                self.agents.insert(agent, new);
+                self.send_unsigned_member(agent);
+            }
         }
     }
 
     /// Makes sure that no agent is measured that should enforce and does not: it would list this
     /// member, and so never agree with the others.
-    fn send_unsigned_member(&mut self) {
+    fn send_unsigned_member(&mut self, agent: SocketAddr) {
         if self.authority.is_some()
             && let Ok(record) = host::record(UNSIGNED_HOST)
         {
             let claim = Claim { record: Arc::new(record), statement: Statement::Alive };
-            self.gossip(0, &[Message::Claim(claim)]);
+            self.gossip(agent, 0, &[Message::Claim(claim)]);
         }
     }
 
-    /// Pings the real agent. The gaps between its acks show how long its gossip stalls.
+    /// Pings the only real agent. The gaps between its acks show how long its gossip stalls.
     pub(crate) fn ping(&mut self) {
-        let Some(target) = self.agent_id.map(|id| wire::Mark::new(PAUSE_COOKIE, id)) else {
-            return;
-        };
+        let Some((&agent, known)) = self.agents.iter().next() else { return };
+        let target = wire::Mark::new(PAUSE_COOKIE, known.id);
         let cookie = PAUSE_COOKIE;
         let from = host::sender(1);
         let root = self.node.digest();
-        self.send(1, 0, &[Message::Ping(wire::Ping { cookie, from, target, root })], true);
+        self.send(agent, 1, 0, &[Message::Ping(wire::Ping { cookie, from, target, root })], true);
     }
 
     /// The longest time without an ack for [`Self::ping`] since the last call.
@@ -377,8 +403,10 @@ impl Cluster {
                 all.entries = BoundedVec::truncated(signature.cloned().collect());
             }
         }
-        if self.below(MISSED_ONE_IN) > 0 {
-            self.gossip(delay_ms, &[message]);
+        for agent in Vec::from_iter(self.agents.keys().copied()) {
+            if self.below(MISSED_ONE_IN) > 0 {
+                self.gossip(agent, delay_ms, std::slice::from_ref(&message));
+            }
         }
     }
 

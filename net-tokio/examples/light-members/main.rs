@@ -7,12 +7,12 @@
 //! receives on average as much as it sends. So for each ping, heartbeat, gossip datagram and
 //! anti-entropy request of the agent, a simulated member sends one back.
 //!
-//! Given the real agent's data directory, the cluster enforces signatures: the program puts a
-//! credential there, the members sign, and the shared node is a server.
+//! A real server can join, too, and is treated like the agent. Given that server's data directory,
+//! the members sign with credentials of its authority, and enforce signatures.
 //!
 //! The program prints a line with node names and one with service names. Then it answers each line
 //! of its input. `hosts` keeps replacing hosts, `checks` keeps flipping checks, and `rest` stops
-//! either. `agrees` prints whether the agent has the same members and catalog. After `pause`, a
+//! either. `agrees` prints whether each agent has the same members and catalog. After `pause`, a
 //! member pings the agent every 5 ms. Each further `pause` prints the longest time without an ack
 //! since the one before, in milliseconds.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "measures real processes")]
@@ -62,7 +62,7 @@ async fn run(members: u32, instances: u32) -> Result {
     let listener = TcpListener::bind(any).await?;
     let mut authority = None;
     if let Some(data_dir) = std::env::args().nth(3) {
-        authority.insert(Authority::new(instances)).enroll_agent(Path::new(&data_dir))?;
+        authority = Some(Authority::of_server(Path::new(&data_dir), instances)?);
     }
     let cluster = Cluster::new(Rc::clone(&socket), members, instances, authority)?;
     let cluster = Rc::new(RefCell::new(cluster));

@@ -114,6 +114,9 @@ async fn serve(cluster: &Shared, socket: TcpStream, id: StreamId) -> Result {
     let is_churning = cluster.borrow().is_churning;
     loop {
         let message = connection.next().await?;
+        if let Some(seal) = connection.reader.take_seal() {
+            seal.append_frame(None, &mut input);
+        }
         wire::append_frame(&message, &mut input);
         match message {
             Message::Hello(Hello { purpose: Purpose::Liveness { .. }, .. }) => {
