@@ -355,7 +355,9 @@ fn the_data_of_another_cluster_gets_no_old_values_unasked() {
     let first = start(&lab);
     let second = lab.agent("n12", "127.0.0.12").server().start();
     let file = lab.path("backup");
+    ok(&first, "operator journal -keep-values=false");
     ok(&first, &format!("snapshot save {}", file.display()));
+    ok(&first, "operator journal -keep-values");
     eventually("a leader", SOON, || run(&second, "kv put a b").code == Some(0));
     for (agent, keeps) in [(&first, true), (&second, false)] {
         assert!(ok(agent, "operator journal").contains("KeepValues = true"));
