@@ -292,13 +292,18 @@ impl World {
     }
 
     pub(super) fn on_worked(&mut self, n: usize, boot: u32, job: Job) {
-        let host = &mut self.hosts[n];
-        if host.boot == boot
-            && let Some(server) = &mut host.server
-        {
-            server.finish_job(job.run());
-            self.drain(n);
+        if self.hosts[n].boot != boot {
+            return;
         }
+        let mut job = job.run();
+        // Each reply is checked against the server's state, so send the job's replies before the
+        // server applies the entries that have waited for the job.
+        let Some(server) = &mut self.hosts[n].server else { return };
+        server.finish_readings(&mut job);
+        self.drain(n);
+        let Some(server) = &mut self.hosts[n].server else { return };
+        server.finish_job(job);
+        self.drain(n);
     }
 
     fn begin_write(&mut self, n: usize) {

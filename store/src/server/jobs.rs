@@ -172,15 +172,26 @@ impl<C> Server<C> {
         Some(Job { task, readings, empty_acls, log_id, unused_acls: self.jobs.unused_acls.take() })
     }
 
-    /// Takes the result of a job.
-    pub fn finish_job(&mut self, job: FinishedJob) {
-        let FinishedJob { task, findings, mut acls } = job;
-        if !self.replica().is_some_and(|replica| replica.awaits(&task)) {
+    /// The first half of [`Server::finish_job`], which leaves the state as the job has read it. The
+    /// simulator calls it beforehand, to compare the replies with that state.
+    #[doc(hidden)]
+    pub fn finish_readings(&mut self, job: &mut FinishedJob) {
+        if !self.replica().is_some_and(|replica| replica.awaits(&job.task)) {
             return;
         }
-        for (reader, finding) in std::mem::take(&mut self.jobs.running).into_iter().zip(findings) {
+        let readers = std::mem::take(&mut self.jobs.running);
+        for (reader, finding) in readers.into_iter().zip(job.findings.drain(..)) {
             self.release(&reader);
             self.finish_reading(reader, finding);
+        }
+    }
+
+    /// Takes the result of a job.
+    pub fn finish_job(&mut self, mut job: FinishedJob) {
+        self.finish_readings(&mut job);
+        let FinishedJob { task, mut acls, .. } = job;
+        if !self.replica().is_some_and(|replica| replica.awaits(&task)) {
+            return;
         }
         let new_index = task.replacement().map(|state| state.index());
         let Some(replica) = self.running() else { return };
