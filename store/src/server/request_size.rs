@@ -3,7 +3,7 @@
 
 use super::Request;
 use crate::{
-    limits::{MAX_BODY_BYTES, PUBLIC_BODY_BYTES},
+    limits::{MAX_BODY_BYTES, MAX_NAME_BYTES, PUBLIC_BODY_BYTES},
     manage::{Manage, ops::WriteExternal},
     state::{Command, Op, Query, Verb},
 };
@@ -44,7 +44,12 @@ pub(super) fn check(request: &Request) -> Result<(), TooMany> {
         }
         Request::Write(Command::CreateSession(session)) => {
             let lists = [&session.checks, &session.node_checks, &session.service_checks];
-            at_most(MAX_ITEMS, lists.map(Vec::len).iter().sum(), "checks")
+            at_most(MAX_ITEMS, lists.map(Vec::len).iter().sum(), "checks")?;
+            // The leader looks these names up in each review of the sessions. A check's ID can be
+            // derived from that of its service, and so be a little longer than a name.
+            let names = lists.into_iter().flatten().chain([&session.node]);
+            let longest = names.map(String::len).max().unwrap_or(0);
+            at_most(2 * MAX_NAME_BYTES, longest, "bytes in the name of a node or check")
         }
         Request::Manage(request) => check_management(request),
         _ => Ok(()),

@@ -73,6 +73,7 @@ fn long_lists_are_refused_before_they_reach_the_log() {
         read(Query::Ops(ops(500, Verb::Get)), None),
         Request::Write(Command::End { sessions: vec![session(1).id; 5000], delays: Vec::new() }),
         create(Session { checks: vec![String::new(); 5000], ..session(1) }),
+        create(Session { node: "a".repeat(5000), ..session(1) }),
     ] {
         let response = alone.ask_as_client(request, 0);
         assert!(
