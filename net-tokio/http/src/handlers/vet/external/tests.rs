@@ -178,7 +178,7 @@ proptest! {
 
     /// A rule that consults a record without pinning it fails this test, whatever the rule says.
     #[test]
-    fn a_verdict_depends_only_on_pinned_records(log in logs(), other in logs(), writes in writes()) {
+    fn a_verdict_rests_only_on_pinned_records(log in logs(), other in logs(), writes in writes()) {
         let vetted = vet(&other, &log, blind(&writes));
         prop_assert_eq!(vetted.is_some(), vet(&log, &log, blind(&writes)).is_some());
         if let Some(change) = vetted {
