@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use super::{
     operation::{Handled, Step, commit},
     request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
-    route::SERVERS_ONLY,
 };
 use crate::{
     access::{Access, Kind},
@@ -133,7 +132,7 @@ pub(super) fn replace_token(cx: &PlanContext<'_>, secret: &[u8]) -> Handled<bool
     // Only the sender has checked that token. After the restore of a snapshot from Consul, this
     // request would let a client start a migration, which stops all writes of keys and ACLs.
     if cx.acls.confines(cx.sender) {
-        return Err(Managed::denied(SERVERS_ONLY));
+        return Err(Managed::denied("Permission denied: only servers may send this request"));
     }
     let token = String::from_utf8_lossy(secret);
     if has_abandoned_copy(cx) {
