@@ -201,13 +201,14 @@ impl Journal {
         // With an epoch of its own, each election that it wins or loses would void all cursors.
         self.epoch = stamp.epoch().unwrap_or(self.epoch);
         let time = stamp.time_ms();
-        let elapsed = time.saturating_sub(self.aged_until);
-        // Stamps come from several clocks. Following each small step back would count their
-        // difference again and again.
-        if elapsed > 0 || self.aged_until - time > DAY_MS {
-            self.aged_until = time;
-        }
-        self.age = self.age.saturating_add(elapsed.min(2 * DAY_MS));
+        // Stamps come from several clocks. Steps back count too, so that clocks which take turns
+        // cancel each other out.
+        let step = time.abs_diff(self.aged_until).min(2 * DAY_MS);
+        self.age = match time < self.aged_until {
+            true => self.age.saturating_sub(step),
+            false => self.age.saturating_add(step),
+        };
+        self.aged_until = time;
         self.latest = (index, stamp);
     }
 

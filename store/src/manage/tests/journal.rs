@@ -209,11 +209,13 @@ fn a_purge_of_a_write_leaves_its_value_in_no_later_entry() {
 
 #[test]
 fn two_clocks_that_take_turns_expire_nothing() {
-    let mut state = small_journal();
-    for n in 0..200 {
-        write_at(&mut state, NOW + n % 2 * DAY_MS / 2, "", Command::Keys(Vec::new()));
+    for difference in [DAY_MS / 2, 3 * DAY_MS / 2, 3650 * DAY_MS] {
+        let mut state = small_journal();
+        for n in 0..200 {
+            write_at(&mut state, NOW + n % 2 * difference, "", Command::Keys(Vec::new()));
+        }
+        assert_eq!(all(&state).len(), 1, "{difference}");
     }
-    assert_eq!(all(&state).len(), 1);
 }
 
 #[test]
