@@ -36,6 +36,8 @@ pub(crate) use acl_replica::INDEX_BITS;
 #[doc(hidden)]
 pub use acl_state::preview::{AclEdit, EditedKind, RecordEdit};
 pub use acl_state::{AclState, Denied, PERMISSION_DENIED, Who};
+#[doc(hidden)]
+pub use bindings::Room;
 pub use caller::{Caller, NOBODY};
 pub use records::{Switch, is_uuid, scrape_key};
 pub use rules::{Access, Kind, Rules, Whole};

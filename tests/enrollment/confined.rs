@@ -164,3 +164,16 @@ fn a_client_gets_from_a_server_what_only_servers_may_say() {
     c1.sees("s1", "failed");
     assert!(send("event/fire/deploy", "").body.contains("needs a server"));
 }
+
+#[test]
+fn grants_of_deregistered_services_make_room_for_new_ones() {
+    let Some(lab) = lab!() else { return };
+    let ([s1, c1, _], _agents) = cluster(&lab);
+    let jobs = token(&lab, &s1, "jobs", r#"service_prefix "job-" { policy = "write" }"#);
+    // A host has room for the grants of 24 such names.
+    for n in 0..27 {
+        let name = format!("job-{n:0500}");
+        c1.ok(&format!("services register -id=job -name={name} -token={jobs}"));
+        eventually("the server accepts it", SOON, || s1.ok("catalog services").contains(&name));
+    }
+}

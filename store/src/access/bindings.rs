@@ -26,14 +26,16 @@ const _: () = assert!(Credential::MAX_RULE_BYTES + MAX_GRANTED_BYTES <= ServiceR
 const RULE_BYTES: usize = 4;
 
 /// The room that is left for rules, or for grants.
-pub(crate) struct Room(usize);
+#[derive(Debug)]
+pub struct Room(usize);
 
 impl Room {
     const FOR_RULES: Self = Self(Credential::MAX_RULE_BYTES);
-    pub(crate) const FOR_GRANTS: Self = Self(MAX_GRANTED_BYTES);
+    /// The room for the grants of one host.
+    pub const FOR_GRANTS: Self = Self(MAX_GRANTED_BYTES);
 
     /// Takes the room for `name`. Returns false if there is not enough.
-    pub(crate) fn take(&mut self, name: &str) -> bool {
+    pub fn take(&mut self, name: &str) -> bool {
         let Some(rest) = self.0.checked_sub(name.len() + RULE_BYTES) else { return false };
         self.0 = rest;
         true

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::catalog::MAX_GRANTS;
 use quorate_host::sync::Lock as _;
-use store::access::{Access, Caller, Kind, Who};
+use store::access::{Access, Caller, Kind, Room, Who};
 use tokio::time::{Instant, timeout};
 
 use super::{has_leader, install};
@@ -159,10 +159,11 @@ pub(super) fn review(handle: &AgentHandle, announced: &Announced) -> Wishes {
         (is_gone, trust.covers(name), !trust.has_grant(name))
     });
     let mut bytes = 0;
+    let mut room = Room::FOR_GRANTS;
     for (name, claim) in ranked.into_iter().take(MAX_GRANTS) {
         let token = claim.token.as_ref().or_else(|| grantor(name));
         bytes += name.len() + token.map_or(0, |token| name.len() + token.len());
-        if bytes > MAX_WISH_BYTES {
+        if bytes > MAX_WISH_BYTES || !room.take(name) {
             break;
         }
         wishes.services.insert(name.clone());
