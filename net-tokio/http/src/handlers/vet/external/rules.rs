@@ -164,7 +164,8 @@ fn check_node(own: &Ownership<'_>, body: &Body) -> Result<(), Refusal> {
 
 fn check_registration(own: &Ownership<'_>, key: &RecordKey, body: &Body) -> Result<(), Refusal> {
     match key.kind {
-        RecordKind::SERVICE if !key.id().is_empty() => {
+        _ if key.id().is_empty() => Err(Refusal::Damaged),
+        RecordKind::SERVICE => {
             let record = ServiceRecord::decode(body).ok_or(Refusal::Damaged)?;
             Ok(own.register_record(key.id(), &record)?)
         }

@@ -228,9 +228,10 @@ fn new_tags_hide_no_service_with_a_dotted_name() {
 }
 
 #[test]
-fn an_instance_needs_an_id() {
+fn an_instance_or_check_needs_an_id() {
     for (id, is_valid) in [("web", true), ("", false)] {
         assert_eq!(allows(&[node("ext", "")], &[EXT.service(id, "web")]), is_valid);
+        assert_eq!(allows(&[], &[Place::Agent(AGENT).check(id, "web")]), is_valid);
     }
 }
 
