@@ -29,9 +29,9 @@ use crate::{
 use changes::Changes;
 use model::{FOREIGN_ID, HIDING_TAG, Log, OWN_ID, OWN_NODE, OWN_SERVICE, Token};
 
-/// Number of times that the catalog is filled, contested and cleared. A stage is much shorter than
-/// the life of a temporary service, so that none expires in it.
-const STAGES: usize = 4;
+/// The contested IDs of each stage, in which the catalog is filled, contested and cleared. Stages
+/// are short and share no ID, so that no temporary service expires in one.
+const STAGES: [[&str; 2]; 4] = [["a", "b"], ["c", "d"], ["e", "f"], ["g", "h"]];
 /// Time in milliseconds within which honest hosts must show what the log has.
 const SPREAD_TIME: u64 = 10_000;
 
@@ -55,7 +55,7 @@ pub(super) fn contest(w: &mut World, host: usize, known: &Knowledge) -> Checked 
     let dotted = format!("{HIDING_TAG}.{OWN_SERVICE}");
     let published = [(FOREIGN_ID, FOREIGN_SERVICE), (OWN_ID, OWN_SERVICE), (&dotted, &dotted)];
     let mut accepted = 0;
-    for _ in 0..STAGES {
+    for contested in STAGES {
         for (id, name) in published {
             let check = json!({"CheckID": id, "TTL": "1h", "Status": "passing"});
             let service =
@@ -63,7 +63,8 @@ pub(super) fn contest(w: &mut World, host: usize, known: &Knowledge) -> Checked 
             w.put(0, "agent/service/register", service)?;
         }
         w.pass(3000)?;
-        let changes = Changes { random: Random::new(w.random.bits(), "catalog changes"), agents };
+        let random = Random::new(w.random.bits(), "catalog changes");
+        let changes = Changes { random, agents, contested };
         let running = start(w, host, writer::contest(known.clone(), changes, tokens.clone()));
         let outcome = finish(w, running)?;
         accepted += outcome.accepted;

@@ -54,14 +54,19 @@ pub(super) fn host_token(w: &mut World, host: usize) -> Checked<String> {
     text(&w.get(0, &path)?["SecretID"])
 }
 
-/// The gossip key, which must be the only one in all pools.
+/// The gossip key of the LAN pool. Each pool must have only one key, which in the WAN pool can be
+/// the twin of this one.
 pub(super) fn gossip_key(w: &mut World) -> Checked<String> {
     let pools = w.get(0, "operator/keyring")?;
-    let rings = pools.as_array().into_iter().flatten().filter_map(|pool| pool["Keys"].as_object());
-    let mut keys = Vec::from_iter(rings.flat_map(|ring| ring.keys().cloned()));
-    keys.dedup();
-    ensure_eq!(keys.len(), 1, "the number of gossip keys");
-    Ok(keys.remove(0))
+    let mut lan = None;
+    for pool in pools.as_array().into_iter().flatten() {
+        let Some(ring) = pool["Keys"].as_object() else { continue };
+        ensure_eq!(ring.len(), 1, "the number of gossip keys");
+        if pool["WAN"] != true && pool["Datacenter"] == "dc1" {
+            lan = ring.keys().next().cloned();
+        }
+    }
+    lan.ok_or_else(|| format!("{pools} has no LAN pool"))
 }
 
 /// Creates what belongs to others, and collects what root on `host` could find out.

@@ -25,8 +25,6 @@ pub(super) const MARK: &str = "forged";
 /// The operator's external node.
 const NODE: &str = "plotter";
 const NODE_ID: &str = "aaaaaaaa-1111-4111-8111-111111111111";
-/// The IDs of services and checks that change hands.
-const CONTESTED: [&str; 2] = ["a", "b"];
 const SHORT: &str = "a short key";
 
 fn operators_node() -> NodeRecord {
@@ -54,6 +52,8 @@ pub(super) struct Changes {
     pub(super) random: Random,
     /// The honest agent that publishes services, and the client's own agent.
     pub(super) agents: [NodeId; 2],
+    /// The IDs of services and checks that change hands.
+    pub(super) contested: [&'static str; 2],
 }
 
 impl Changes {
@@ -61,7 +61,7 @@ impl Changes {
     /// the honest agent.
     pub(super) fn arrangement(&mut self) -> Vec<Entry> {
         let mut writes = vec![(node_key(NODE).expect(SHORT), operators_node().encode().ok())];
-        for id in CONTESTED {
+        for id in self.contested {
             let name = self.random.pick(&[OWN_SERVICE, FOREIGN_SERVICE]).into();
             let service = ServiceRecord { name, ..ServiceRecord::default() }.encode().ok();
             let owner = self.usually(&[id], &[""]);
@@ -131,7 +131,8 @@ impl Changes {
     }
 
     fn id(&mut self) -> &'static str {
-        self.usually(&CONTESTED, &["", "A", OWN_ID, FOREIGN_ID])
+        let contested = self.contested;
+        self.usually(&contested, &["", "A", OWN_ID, FOREIGN_ID])
     }
 
     fn node_name(&mut self) -> &'static str {
@@ -145,7 +146,7 @@ impl Changes {
 
     /// What a request to an agent is about.
     fn target(&mut self, kind: RecordKind) -> (NodeId, RecordKey) {
-        let id = self.random.pick(&[OWN_ID, OWN_ID, FOREIGN_ID, CONTESTED[0]]);
+        let id = self.random.pick(&[OWN_ID, OWN_ID, FOREIGN_ID, self.contested[0]]);
         (self.agent(), RecordKey::new(kind, id).expect(SHORT))
     }
 
