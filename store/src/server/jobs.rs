@@ -62,8 +62,11 @@ impl Job {
 pub(super) struct Jobs<C> {
     /// How many records queries have visited in the current step.
     visited: usize,
-    /// The readers that wait for a job.
+    /// The readers that wait for a job, except for management requests.
     queued: VecDeque<Reader<C>>,
+    /// The management requests that wait for a job. They have their own queue, so that a login does
+    /// not wait behind hundreds of large queries.
+    plans: VecDeque<Reader<C>>,
     /// The readers of the running job, in the order of its findings.
     running: Vec<Reader<C>>,
     /// Replaced ACLs, which the next job frees.
@@ -72,7 +75,13 @@ pub(super) struct Jobs<C> {
 
 impl<C> Default for Jobs<C> {
     fn default() -> Self {
-        Self { visited: 0, queued: VecDeque::new(), running: Vec::new(), unused_acls: None }
+        Self {
+            visited: 0,
+            queued: VecDeque::new(),
+            plans: VecDeque::new(),
+            running: Vec::new(),
+            unused_acls: None,
+        }
     }
 }
 
@@ -81,9 +90,17 @@ impl<C> Jobs<C> {
         self.visited = 0;
     }
 
+    fn enqueue(&mut self, reader: Reader<C>) {
+        match reader {
+            Reader::Manage(_) => self.plans.push_back(reader),
+            _ => self.queued.push_back(reader),
+        }
+    }
+
     /// Whether a write waits for a job.
     pub(super) fn has_writes(&self) -> bool {
-        self.queued.iter().chain(&self.running).any(|reader| reader.weight().is_some())
+        let mut all = self.queued.iter().chain(&self.plans).chain(&self.running);
+        all.any(|reader| reader.weight().is_some())
     }
 }
 
@@ -122,7 +139,7 @@ impl<C> Server<C> {
         if let Some(weight) = reader.weight() {
             self.backlog.begin(weight);
         }
-        self.jobs.queued.push_back(reader);
+        self.jobs.enqueue(reader);
     }
 
     /// Gives back the room that [`Server::defer`] has taken.
@@ -133,11 +150,12 @@ impl<C> Server<C> {
     }
 
     pub(super) fn forget_readers(&mut self, has_gone: impl Fn(&C) -> bool) {
-        for reader in std::mem::take(&mut self.jobs.queued) {
+        let queues = [&mut self.jobs.queued, &mut self.jobs.plans].map(std::mem::take);
+        for reader in queues.into_iter().flatten() {
             if has_gone(&reader.client().handle) {
                 self.release(&reader);
             } else {
-                self.jobs.queued.push_back(reader);
+                self.jobs.enqueue(reader);
             }
         }
     }
@@ -145,9 +163,8 @@ impl<C> Server<C> {
     /// Work that the driver should run on another thread, while it goes on giving this server
     /// inputs. Ask for it when [`Server::poll`] has returned `None`.
     pub fn take_job(&mut self) -> Option<Job> {
-        let limit = self.step_records?.max(1);
-        let mut room = limit;
-        let has_readers = !self.jobs.queued.is_empty();
+        let mut room = self.step_records?.max(1);
+        let has_readers = !self.jobs.queued.is_empty() || !self.jobs.plans.is_empty();
         let replica = self.running()?;
         if has_readers {
             replica.ensure_job();
@@ -156,15 +173,17 @@ impl<C> Server<C> {
         let log_id = replica.identity().log_id;
         self.learn();
         let mut readings = Vec::new();
+        while readings.len() < PLANS_PER_JOB
+            && let Some(mut reader) = self.jobs.plans.pop_front()
+        {
+            readings.push(self.reading_for(&mut reader));
+            self.jobs.running.push(reader);
+        }
         while room > 0
             && let Some(mut reader) = self.jobs.queued.pop_front()
         {
             let reading = self.reading_for(&mut reader);
-            let mut cost = reading.cost(task.state(), room);
-            if matches!(reading, Reading::Plan(..)) {
-                cost = cost.min(limit / PLANS_PER_JOB);
-            }
-            room = room.saturating_sub(cost.max(1));
+            room = room.saturating_sub(reading.cost(task.state(), room).max(1));
             readings.push(reading);
             self.jobs.running.push(reader);
         }

@@ -320,3 +320,15 @@ fn jobs_parse_and_send_many_changed_acl_records() {
         assert_eq!(records.iter().filter(|(key, _)| key.starts_with("acl/role/")).count(), count);
     }
 }
+
+#[test]
+fn a_management_request_does_not_wait_behind_large_queries() {
+    let mut cluster = limited(1);
+    (1..=20).for_each(|client| cluster.first().request(stale(tree(), None), client));
+    cluster.first().request(call(new_policy()), 21);
+    cluster.settle();
+    while !cluster.replies.contains_key(&21) {
+        assert!(run_job(&mut cluster));
+    }
+    assert!(!cluster.replies.contains_key(&20));
+}
