@@ -347,6 +347,7 @@ impl Store {
             Response::Passed(reply) => Ok(reply),
             Response::NoPath(false) => Err(StoreError::NoDatacenter),
             Response::Store(server::Response::Unknown) => Err(StoreError::Unknown),
+            Response::Store(server::Response::Denied(why)) => Err(StoreError::Denied(why)),
             Response::NoPath(true) => Err(StoreError::CutOff(datacenter.to_owned())),
             _ => Err(StoreError::NoServer(datacenter.to_owned())),
         }
