@@ -19,6 +19,9 @@ pub const PUBLIC_BODY_BYTES: usize = 128 << 10;
 /// Maximum size of the numbers, tags and lengths in an agent's request, which is all of it except
 /// for the content of texts and byte strings. Each such byte can become a hundred in memory.
 const MAX_STRUCTURE_BYTES: usize = 512 << 10;
+/// The same for a change of external records, because the removal of a node lists all its records.
+/// Each takes about 17 such bytes.
+const MAX_CHANGE_STRUCTURE_BYTES: usize = 2 << 20;
 /// Maximum length of a DNS name (RFC 1035).
 const MAX_DNS_NAME_BYTES: usize = 253;
 /// Maximum length of all names in a certificate. TLS libraries refuse large handshakes.
@@ -87,13 +90,23 @@ pub fn check_certificate_names(names: &[String]) -> Result<(), LimitError> {
 /// damaged, or if its lists are so long that decoding them could exhaust the memory.
 #[doc(hidden)]
 pub fn decode_limited<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
-    let input = LimitedInput { bytes: Slice::new(bytes), structure_left: MAX_STRUCTURE_BYTES };
+    decode_within(bytes, MAX_STRUCTURE_BYTES)
+}
+
+/// Like [`decode_limited`], for a request about external records, after which no bytes may follow.
+pub(crate) fn decode_external<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (value, rest) = decode_within(bytes, MAX_CHANGE_STRUCTURE_BYTES)?;
+    rest.is_empty().then_some(value)
+}
+
+fn decode_within<T: DeserializeOwned>(bytes: &[u8], structure_left: usize) -> Option<(T, &[u8])> {
+    let input = LimitedInput { bytes: Slice::new(bytes), structure_left };
     let mut decoder = postcard::Deserializer::from_flavor(input);
     let value = T::deserialize(&mut decoder).ok()?;
     Some((value, decoder.finalize().ok()?))
 }
 
-/// Input that ends after [`MAX_STRUCTURE_BYTES`]. Postcard reads these bytes one by one, whereas it
+/// Input that ends after a number of structure bytes. Postcard reads these one by one, whereas it
 /// takes a text or a byte string as a whole.
 struct LimitedInput<'de> {
     bytes: Slice<'de>,

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::request::{Manage, Managed, News, Plan, Then};
 use crate::{
     encoding::{encode, to_json},
-    limits::decode_limited,
+    limits::decode_external,
     state::Op,
 };
 
@@ -157,9 +157,9 @@ pub(super) fn json<T: Serialize + DeserializeOwned>() -> Place<T> {
 pub(super) fn binary<T: Serialize + DeserializeOwned>() -> Place<T> {
     Place {
         write: |to, _, value| to.body = encode(&value),
-        read: |from, name| match decode_limited(&from.body) {
-            Some((value, [])) => Ok(value),
-            _ => Err(undecodable(name, "it is damaged or too large")),
+        read: |from, name| {
+            decode_external(&from.body)
+                .ok_or_else(|| undecodable(name, "it is damaged or too large"))
         },
     }
 }

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     encoding::{decode, decode_all, encode},
-    limits::decode_limited,
+    limits::decode_external,
 };
 
 /// The key prefix of the records. The ID of a service or check begins with its node's name, so all
@@ -88,7 +88,7 @@ impl Change {
         let mut before = ops.to_vec();
         Name::take(&mut before);
         let Verb::Set(bytes, _) = before.pop_if(|op| is_change(op))?.verb else { return None };
-        let (change, []) = decode_limited::<Self>(&bytes)? else { return None };
+        let change = decode_external(&bytes)?;
         if before.iter().any(is_change) { None } else { Some((before.len(), change)) }
     }
 
