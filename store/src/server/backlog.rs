@@ -152,10 +152,7 @@ impl<T> Backlog<T> {
 
     /// Gives back the room that [`Backlog::begin`] has taken.
     pub fn finish(&mut self, now: Duration, weight: usize) {
-        let window = &mut self.class(weight).window;
-        window.advance(now);
-        window.used -= weight;
-        window.finished = window.finished.saturating_add(weight);
+        self.class(weight).window.finish(now, weight);
     }
 
     /// The weight of all waiting writes.
@@ -165,6 +162,10 @@ impl<T> Backlog<T> {
 }
 
 /// Limits the bytes in progress.
+///
+/// A slow disk finishes a whole window at once, after several periods. Such a batch counts only
+/// with its share for one period. Otherwise the window would never shrink, and the write that
+/// overshoots it would make each batch larger and slower than the one before.
 #[derive(Debug, Default)]
 struct Window {
     used: usize,
@@ -176,16 +177,32 @@ struct Window {
     finished: usize,
     /// The bytes that were finished in the period before.
     finished_before: usize,
+    /// The last period in which a write was finished, or none was in progress.
+    last_progress: u128,
+    /// The number of whole periods without progress directly before the current one.
+    silent_periods: u128,
 }
 
 impl Window {
     const fn advance(&mut self, now: Duration) {
         let period = now.as_millis() / WINDOW_TIME.as_millis();
+        if self.used == 0 {
+            self.last_progress = period;
+        }
         if period != self.period {
+            self.silent_periods = period.saturating_sub(self.last_progress + 1);
             self.finished_before = if period == self.period + 1 { self.finished } else { 0 };
             self.finished = 0;
             self.period = period;
         }
+    }
+
+    fn finish(&mut self, now: Duration, weight: usize) {
+        self.advance(now);
+        self.used -= weight;
+        self.last_progress = self.period;
+        let periods = usize::try_from(self.silent_periods + 1).unwrap_or(usize::MAX);
+        self.finished = self.finished.saturating_add(weight / periods);
     }
 
     fn has_room(&mut self, now: Duration) -> bool {

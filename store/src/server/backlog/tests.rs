@@ -66,6 +66,24 @@ fn the_window_follows_the_throughput() {
 }
 
 #[test]
+fn a_slow_disk_that_finishes_whole_batches_does_not_widen_the_window() {
+    let mut backlog = Backlog::<()>::default();
+    let mut now = NOW;
+    // Slightly smaller writes leave a gap in a window that has the size of the last batch.
+    let batch = |weight: usize| {
+        let mut count = 0;
+        while !backlog.must_wait(now, weight) {
+            backlog.begin(weight);
+            count += 1;
+        }
+        now += Duration::from_millis(400) * count;
+        (0..count).for_each(|_| backlog.finish(now, weight));
+        count
+    };
+    assert_eq!([500_003, 500_002, 500_001, 500_000].map(batch), [3_u32; 4]);
+}
+
+#[test]
 fn more_followers_do_not_put_more_bytes_on_the_link() {
     for followers in [2, 4, 8] {
         for weight in [SMALL_BYTES, 8 * SMALL_BYTES] {
