@@ -41,6 +41,7 @@ use crate::{
         history,
         join::is_wan,
         leader, snapshot, ui,
+        vet::Admitted,
     },
     large_bodies::{self, CHEAP_BODY_BYTES},
     login_queue::LoginQueue,
@@ -84,6 +85,8 @@ pub(crate) struct Api {
     pub(super) logins: LoginQueue,
     /// The certificate orders and nonces of ACME clients.
     pub(super) orders: Orders,
+    /// What this server has let host tokens write to the catalog.
+    pub(super) admitted: Admitted,
     /// Whether this API serves only the agent's own watches.
     pub(super) is_for_watches: bool,
     /// Whether this API serves other agents, which must not get this agent's default token.
@@ -121,6 +124,7 @@ impl Api {
             http2_requests,
             logins: LoginQueue::new(),
             orders: Orders::default(),
+            admitted: Admitted::default(),
             is_for_watches: false,
             is_for_agents: false,
         }

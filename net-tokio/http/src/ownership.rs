@@ -166,13 +166,7 @@ impl<'a> Ownership<'a> {
                 + of_agent(&view.removals, agent).count()
                 + of_agent(&view.tags, agent).count();
         }
-        if count <= MAX_HOST_RECORDS {
-            return Ok(());
-        }
-        Err(format!(
-            "a host token can have {MAX_HOST_RECORDS} services and checks through the catalog API; \
-             use /v1/agent/service/register"
-        ))
+        check_host_records(count)
     }
 
     /// Fails if the caller may not change the instance with this ID. Succeeds if there is none.
@@ -388,6 +382,17 @@ impl<'a> Ownership<'a> {
     fn node_ip(&self) -> Option<IpAddr> {
         Some(self.view.by_name(self.node)?.record.addr.ip())
     }
+}
+
+/// Fails if `count` records on one node are more than a host token may have.
+pub(super) fn check_host_records(count: usize) -> Result<(), String> {
+    if count <= MAX_HOST_RECORDS {
+        return Ok(());
+    }
+    Err(format!(
+        "a host token can have {MAX_HOST_RECORDS} services and checks through the catalog API; \
+         use /v1/agent/service/register"
+    ))
 }
 
 /// Whether the caller's token comes from one of Nomad's auth methods. Anybody can imitate Nomad's

@@ -171,7 +171,8 @@ impl HttpStreams {
         sender: &'a Sender,
         call: &'a mut rpc::Call,
     ) -> BoxFuture<'a, Result<(), rpc::Response>> {
-        Box::pin(crate::handlers::vet::check(&self.api.handle, &self.api.orders, sender, call))
+        let api = &self.api;
+        Box::pin(crate::handlers::vet::check(&api.handle, &api.orders, &api.admitted, sender, call))
     }
 
     /// Whether an agent of this datacenter may forward this request here.

@@ -76,6 +76,21 @@ pub enum Verdict {
 }
 
 impl Change {
+    /// A change that the log answers with [`Verdict::Outdated`] and its records with these `keys`.
+    ///
+    /// Its copies have an empty body, which no valid record has. If the log forgets a tombstone
+    /// before it gets the change, it adopts any copy of that record. The change therefore also
+    /// removes its keys, so that at most the tombstone comes back.
+    #[doc(hidden)]
+    pub fn outdated(keys: Vec<RecordKey>, now_ms: u64) -> Self {
+        let body = Body::new(Vec::new()).ok();
+        let copy =
+            |key: &RecordKey| SharedRecord { key: key.clone(), number: 0, body: body.clone() };
+        let seen = keys.iter().map(copy).collect();
+        let writes = keys.into_iter().map(|key| (key, None)).collect();
+        Self { seen, writes, now_ms, forget: Vec::new() }
+    }
+
     /// Encodes the change as an operation, to be appended to those of a KV transaction.
     pub fn to_op(&self) -> Op {
         Op { key: Key::default(), verb: Verb::Set(encode(self).into(), CHANGE_FLAGS) }

@@ -16,22 +16,28 @@ use tokio::time::{Instant, sleep};
 use super::{CONFIRM_TIMEOUT, WriteError, copies, now_ms, tombstones::earliest_ms};
 use crate::handle::AgentHandle;
 
-/// On the leader, replaces the copies in a client's change by the servers' own records. A copy
-/// that is older than the log stays, so that the change is refused as usual.
+/// On the leader, replaces the copies in a client's change by the servers' own records. Returns
+/// the keys of the copies that are older than the log. Nobody vouches for their content, so they
+/// must not reach the log.
 ///
 /// # Errors
 /// Fails if a copy is newer than all that the leader knows, even after a wait for gossip.
-pub async fn confirm_copies(handle: &AgentHandle, change: &mut Change) -> Result<(), WriteError> {
+pub async fn confirm_copies(
+    handle: &AgentHandle,
+    change: &mut Change,
+) -> Result<Vec<RecordKey>, WriteError> {
     // The number of a record follows from this time, and a huge one could never be exceeded.
     change.now_ms = change.now_ms.min(now_ms()).max(earliest_ms(handle).await?);
     let end = Instant::now() + CONFIRM_TIMEOUT;
-    while !replace_known(handle, change).await? {
+    loop {
+        if let Some(outdated) = replace_known(handle, change).await? {
+            return Ok(outdated);
+        }
         if Instant::now() >= end {
             return Err(WriteError::Contended);
         }
         sleep(LEADER_POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// On the leader, reads the records with these keys, as copies that the log takes for current.
@@ -62,17 +68,23 @@ fn newer(gossiped: SharedRecord, stored: SharedRecord) -> SharedRecord {
     if gossiped.number > stored.number || gossiped.supersedes(&stored) { gossiped } else { stored }
 }
 
-/// Returns whether no copy is left that only the client vouches for.
-async fn replace_known(handle: &AgentHandle, change: &mut Change) -> Result<bool, WriteError> {
+/// Returns the keys of the outdated copies. `None` if a copy is newer than all that this agent has.
+async fn replace_known(
+    handle: &AgentHandle,
+    change: &mut Change,
+) -> Result<Option<Vec<RecordKey>>, WriteError> {
     let keys = Vec::from_iter(change.seen.iter().map(|copy| copy.key.clone()));
+    let mut outdated = Vec::new();
     for (copy, (gossiped, stored)) in change.seen.iter_mut().zip(versions(handle, keys).await?) {
         if copy.body == stored.body {
             *copy = newer(gossiped, stored);
-        } else if copy.body == gossiped.body {
+        } else if copy.body == gossiped.body && gossiped.supersedes(&stored) {
             *copy = gossiped;
-        } else if copy.supersedes(&stored) {
-            return Ok(false);
+        } else if copy.body != gossiped.body && copy.supersedes(&stored) {
+            return Ok(None);
+        } else {
+            outdated.push(stored.key);
         }
     }
-    Ok(true)
+    Ok(Some(outdated))
 }

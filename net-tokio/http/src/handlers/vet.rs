@@ -24,6 +24,7 @@ use store::{
 use tokio::time::{Instant, sleep};
 
 use crate::handlers::acme::{self, Orders};
+pub(crate) use external::Admitted;
 
 /// How long a request for a virtual IP waits for gossip to bring its service to the leader.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,6 +45,7 @@ fn damaged() -> Response {
 pub(crate) async fn check(
     handle: &AgentHandle,
     orders: &Orders,
+    admitted: &Admitted,
     sender: &Sender,
     call: &mut Call,
 ) -> Result<(), Response> {
@@ -56,10 +58,12 @@ pub(crate) async fn check(
     }
     let Call { request, caller, .. } = call;
     match request {
-        Request::Manage(request) => check_operation(handle, orders, sender, caller, request).await,
+        Request::Manage(request) => {
+            check_operation(handle, orders, admitted, sender, caller, request).await
+        }
         Request::Write(Command::Keys(ops)) => {
             let (at, mut change) = Change::find(ops).ok_or_else(damaged)?;
-            external::check(handle, sender, caller, &mut change).await?;
+            external::check(handle, admitted, sender, caller, &mut change).await?;
             ops[at] = change.to_op();
             Ok(())
         }
@@ -70,13 +74,14 @@ pub(crate) async fn check(
 async fn check_operation(
     handle: &AgentHandle,
     orders: &Orders,
+    admitted: &Admitted,
     sender: &Sender,
     caller: &Caller,
     request: &mut Manage,
 ) -> Result<(), Response> {
     if WriteExternal::ROUTE.is_for(request) {
         let WriteExternal { mut change } = WriteExternal::decode(request).ok_or_else(damaged)?;
-        external::check(handle, sender, caller, &mut change).await?;
+        external::check(handle, admitted, sender, caller, &mut change).await?;
         *request = WriteExternal { change }.encode(request.random);
         return Ok(());
     }

@@ -258,3 +258,16 @@ fn a_read_of_records_has_a_limit() {
     assert_eq!(read(log.0.own(), &keys[..2]).map(|all| all.len()), Some(2));
     assert!(read(log.0.own(), &keys).is_none());
 }
+
+#[test]
+fn an_outdated_change_adds_no_record_even_after_its_tombstone_is_forgotten() {
+    let mut log = Log::new(vec![set(NODE, "a", "")]);
+    let outdated = Change::outdated(vec![key(NODE, "a")], 0);
+    assert_eq!(log.run(&outdated), Verdict::Outdated(page(log.0.own(), None)));
+    assert_eq!(log.live(), ["a"]);
+    log.run(&log.change(vec![(key(NODE, "a"), None)]));
+    assert_eq!(log.run(&outdated), Verdict::Outdated(page(log.0.own(), None)));
+    log.run(&Change { forget: vec![key(NODE, "a")], ..Change::default() });
+    log.run(&outdated);
+    assert!(log.live().is_empty());
+}

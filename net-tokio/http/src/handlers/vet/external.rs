@@ -6,6 +6,7 @@
 //! only while all its copies are current. A client therefore gains nothing by false copies, and the
 //! leader itself adds those that the client has left out.
 
+mod admitted;
 mod overlay;
 mod rules;
 #[cfg(test)]
@@ -29,9 +30,11 @@ use store::{
     state::external::Change,
     versions::SENDERS,
 };
+use tokio::time::Instant;
 
 use super::{damaged, denied};
 use crate::ownership::Consulted;
+pub(crate) use admitted::Admitted;
 
 /// Maximum number of times that one change is judged. A pinned record can lead to another one, as
 /// a check does to its service. Honest clients pin what they have read, and mostly need one round.
@@ -44,6 +47,7 @@ const MAX_REPEATS: usize = 1024;
 
 pub(super) async fn check(
     handle: &AgentHandle,
+    admitted: &Admitted,
     sender: &Sender,
     caller: &Caller,
     change: &mut Change,
@@ -57,16 +61,22 @@ pub(super) async fn check(
     // Only the leader knows which tombstones are still needed.
     change.forget.clear();
     if handle.access().with_book(|acls| acls.confines(sender)) {
-        confirm_copies(handle, change).await.map_err(|_| Response::Busy)?;
+        let outdated = confirm_copies(handle, change).await.map_err(|_| Response::Busy)?;
+        if !outdated.is_empty() {
+            // The store must answer, because only it knows whether this is the retry of a change
+            // that it has applied.
+            *change = Change::outdated(outdated, change.now_ms);
+            return Ok(());
+        }
     } else if caller.secret().is_empty() && is_upgrading(&handle.view()) {
         return Ok(());
     }
-    if change.writes.is_empty() || check_token(handle, caller, change).await.is_ok() {
+    if change.writes.is_empty() || check_token(handle, admitted, caller, change).await.is_ok() {
         return Ok(());
     }
     // The client's replica of the ACLs may be a moment ahead of this agent's.
     handle.access().catch_up().await;
-    check_token(handle, caller, change).await
+    check_token(handle, admitted, caller, change).await
 }
 
 /// A write of a few bytes can make the servers decode a large record, so the size of the request
@@ -109,6 +119,7 @@ fn is_upgrading(view: &View) -> bool {
 
 async fn check_token(
     handle: &AgentHandle,
+    admitted: &Admitted,
     caller: &Caller,
     change: &mut Change,
 ) -> Result<(), Response> {
@@ -118,7 +129,13 @@ async fn check_token(
         Ok(who) => {
             let view = || View::clone(&handle.view());
             let read = |keys| async move { current_records(handle, keys).await.ok() };
-            pin_and_judge(&who.unobserved(), change, view, read).await
+            let who = who.unobserved();
+            pin_and_judge(&who, change, view, read).await?;
+            let view = handle.view();
+            if who.is_host() && view.is_enforced {
+                admitted.add(&view, &change.writes, Instant::now()).map_err(Response::Denied)?;
+            }
+            Ok(())
         }
         Err(AccessError::NoCopy(_)) => Err(Response::NotLeader),
         Err(e) => Err(Response::Denied(e.to_string())),

@@ -101,6 +101,7 @@ fn check_write(own: &Ownership<'_>, about: &About, body: Option<&Body>) -> Resul
         own.check_external()?;
     }
     match (about, body) {
+        (About::Removal(_), Some(body)) if !is_generation(body) => return Err(Refusal::Damaged),
         (About::Node, Some(body)) => check_node(own, body)?,
         (About::On((_, key)) | About::Temporary((_, key)), Some(body)) => {
             check_registration(own, key, body)?;
@@ -122,6 +123,11 @@ fn check_write(own: &Ownership<'_>, about: &About, body: Option<&Body>) -> Resul
         own.change_node()?;
     }
     Ok(())
+}
+
+/// Whether `body` is one number, which is all that a removal has.
+fn is_generation(body: &Body) -> bool {
+    postcard::take_from_bytes::<u64>(body).is_ok_and(|(_, rest)| rest.is_empty())
 }
 
 /// Whether a record is meant for something that the catalog does not show: a node that is absent or

@@ -14,7 +14,7 @@ use quorate_catalog::{
     view::shared::{NewTags, anticipate, host_id, node_key},
 };
 use quorate_core::{
-    NodeId,
+    NodeId, Role,
     catalog::{Body, Entry, RecordChange, RecordKind},
 };
 use serde_json::json;
@@ -308,5 +308,38 @@ fn a_change_has_limits_for_new_and_for_repeated_records() {
     for writes in [repeated, added] {
         assert!(has_too_many_writes(&blind(&writes)));
         assert!(!has_too_many_writes(&blind(&writes[1..])));
+    }
+}
+
+#[test]
+fn a_removal_has_only_a_generation() {
+    for length in [0, 1, 2, 60_000] {
+        let write = (removal(AGENT, "web").0, Body::new(vec![0; length]).ok());
+        assert_eq!(allows(&[], &[write]), length == 1, "{length}");
+    }
+}
+
+#[test]
+fn the_records_of_a_host_count_from_their_admission_until_they_are_gone() {
+    let batch =
+        |agent| Vec::from_iter((0..200).map(|n| Place::Agent(agent).check(&n.to_string(), "")));
+    let successor = quorate_catalog::testing::member("agent-two", 20, Role::Client, Status::Alive);
+    let [first, second] = [AGENT, successor.record.id].map(batch);
+    let mut without = view_of(&Log::new());
+    without.set_member(successor.record.id, Some(successor));
+    let mut with = without.clone();
+    anticipate(&mut with, &first);
+    let start = Instant::now();
+    let late = start + admitted::ARRIVAL_TIMEOUT;
+    let admitted = Admitted::default();
+    for (what, view, writes, now, is_allowed) in [
+        ("the first batch", &without, &first, start, true),
+        ("its retry", &without, &first, start, true),
+        ("another before the view has it", &without, &second, start, false),
+        ("another while the view has it", &with, &second, late, false),
+        ("another after it is gone", &without, &second, late, true),
+        ("another after a failed write", &without, &first, late + admitted::ARRIVAL_TIMEOUT, true),
+    ] {
+        assert_eq!(admitted.add(view, writes, now).is_ok(), is_allowed, "{what}");
     }
 }
