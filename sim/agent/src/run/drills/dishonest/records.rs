@@ -31,7 +31,8 @@ use model::{FOREIGN_ID, HIDING_TAG, Log, OWN_ID, OWN_NODE, OWN_SERVICE, Token};
 
 /// The contested IDs of each stage, in which the catalog is filled, contested and cleared. Stages
 /// are short and share no ID, so that no temporary service expires in one.
-const STAGES: [[&str; 2]; 4] = [["a", "b"], ["c", "d"], ["e", "f"], ["g", "h"]];
+const STAGES: [[&str; 2]; 6] =
+    [["a", "b"], ["c", "d"], ["e", "f"], ["g", "h"], ["i", "j"], ["k", "l"]];
 /// Time in milliseconds within which honest hosts must show what the log has.
 const SPREAD_TIME: u64 = 10_000;
 

@@ -27,7 +27,7 @@ use super::{
 use crate::cluster::MANAGEMENT;
 
 /// How often the contested IDs change hands in one stage.
-const ARRANGEMENTS: usize = 15;
+const ARRANGEMENTS: usize = 10;
 /// Number of the client's changes after each arrangement.
 const CHANGES: usize = 8;
 /// A pause in which the leader's view catches up with the log.
