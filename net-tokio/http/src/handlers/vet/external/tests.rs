@@ -267,7 +267,7 @@ fn a_node_takes_no_id_of_another_node() {
 #[test]
 fn a_repeated_node_is_not_stored() {
     let log = Log::from([node("ext", "")]);
-    let padded = NodeRecord { name: "ext".into(), more: vec![0; 100], ..NodeRecord::default() };
+    let padded = NodeRecord { name: "ext".into(), more: vec![255; 9], ..NodeRecord::default() };
     let writes = [(node("ext", "").0, padded.encode().ok()), EXT.service("a", "web")];
     assert_eq!(vet(&log, &log, blind(&writes)).unwrap().writes, writes[1..]);
 }

@@ -193,7 +193,7 @@ impl Changes {
             1 => node.name = self.random.pick(&["Plotter", "n1", "absent"]).into(),
             2 => node.address = MARK.into(),
             3 => node.meta.extend(node.meta.clone()),
-            4 => node.more = vec![0; 8],
+            4 => node.more = vec![self.random.pick(&[0, 255]); 8],
             _ => {
                 node.name = OWN_NODE.into();
                 let agent = self.agents[0].to_string();
