@@ -14,6 +14,7 @@
 //! - `deduplicate` has writes that an agent sends again.
 //! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
 //! - `amendments` finds the hosts whose credentials no longer match the ACLs.
+//! - `precedence` lets the leader and operators write a host's record before the host does.
 //! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
 //! - `request` has the requests and their answers, and `request_size` the limits of their lists.
 //! - `members` has what gossip says about the servers, and why there may be no leader.
@@ -30,6 +31,7 @@ mod journal;
 mod members;
 mod overload;
 mod plans;
+mod precedence;
 mod queries;
 mod quota;
 mod rates;
@@ -135,6 +137,8 @@ struct Client<C> {
     sender: Sender,
     /// How often the client's management request has been planned.
     plans: u32,
+    /// The records that hosts may not write until this client has its answer.
+    claims: Vec<precedence::Claim>,
 }
 
 /// A client's request that waits for Raft to apply a write or to confirm a linearizable read.
@@ -202,8 +206,9 @@ pub struct Server<C> {
     above_limits: u64,
     waiting: WaitingQueries<Client<C>>,
     attempts: Attempts,
-    /// Requests for a lock whose lock delay is about to end, and a recovery that waits for a
-    /// restore. They are retried on each tick.
+    claims: precedence::Claims,
+    /// Requests for a lock whose lock delay is about to end, writes of a claimed record, and a
+    /// recovery that waits for a restore. They are retried on each tick.
     postponed: Vec<(Call, Client<C>)>,
     is_leaving: bool,
     /// The term in which this server was first told to stop or to leave.
@@ -273,6 +278,7 @@ impl<C> Server<C> {
             above_limits: 0,
             waiting: WaitingQueries::default(),
             attempts: Attempts::default(),
+            claims: precedence::Claims::default(),
             postponed: Vec::new(),
             is_leaving: false,
             stops_since: None,

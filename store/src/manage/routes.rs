@@ -570,6 +570,12 @@ impl Manage {
         self.route().is_some_and(|route| route.senders == Senders::Vetted)
     }
 
+    /// Whether the route needs an `acl` or `operator` rule. Those on which a host acts for itself
+    /// do not, whichever agent sends the request.
+    pub(crate) fn is_privileged(&self) -> bool {
+        self.route().is_some_and(|route| matches!(route.right, Acl(_) | Operator(_)))
+    }
+
     /// Whether the request needs no token.
     pub(crate) fn is_public(&self) -> bool {
         self.route().is_some_and(|route| route.right == Public)

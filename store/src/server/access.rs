@@ -238,10 +238,12 @@ impl<C> Server<C> {
         }
         self.learn();
         self.remove_revoked_servers();
+        self.claims.begin_review();
         self.amend_bindings();
         let mut ops = self.upkeep();
         ops.extend(self.first_entries());
         ops.extend(self.keep_revoked());
+        self.claims.add_for_leader(&ops);
         if ops.is_empty() {
             return;
         }
@@ -264,6 +266,7 @@ impl<C> Server<C> {
     fn amend_bindings(&mut self) {
         let Lifecycle::Running(replica) = &mut self.lifecycle else { return };
         let ops = self.ledger.bindings.run(replica.state(), &self.ledger.acls, self.clock);
+        self.claims.add_for_leader(&ops);
         replica.write_own(ops);
         let ops = manage::end_handovers(replica.state(), &self.ledger.acls, self.clock);
         replica.write_own(ops);

@@ -46,7 +46,7 @@ impl<C> Server<C> {
 
     /// Like [`Server::request`], for a request of any agent.
     pub fn request_from(&mut self, sender: Sender, mut call: Call, client: C) {
-        let client = Client { handle: client, sender, plans: 0 };
+        let client = Client { handle: client, sender, plans: 0, claims: Vec::new() };
         if !client.sender.is_server() {
             if let Err(e) = request_size::check(&call.request) {
                 return self.reply(client, Response::Denied(e.to_string()));

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::{
-    Attempt, Client, Pending, Response, Server,
+    Attempt, Call, Client, Lifecycle, Pending, Request, Response, Server,
     queries::{Reader, Reading},
 };
 use crate::{
@@ -124,7 +124,7 @@ impl<C> Server<C> {
 
     /// Answers a management request, or proposes its writes.
     pub(super) fn carry_out_plan(&mut self, unplanned: Unplanned<C>, who: &Who, plan: Plan) {
-        let Unplanned { client, caller, request, term } = unplanned;
+        let Unplanned { mut client, caller, request, term } = unplanned;
         let Some(index) = self.state().map(State::index) else { return };
         let is_deposed = !self.leads_in(term);
         let is_late = request.attempt.is_some_and(|attempt| !self.counts(&attempt));
@@ -146,6 +146,15 @@ impl<C> Server<C> {
             (Plan::Write(..), Some(problem)) => Response::Disk(problem),
             (Plan::Write(..), None) if is_late || is_deposed => Response::NotLeader,
             (Plan::Write(mut ops, then), None) => {
+                if request.is_privileged() {
+                    client.claims = self.claims.add_for_request(&ops);
+                } else if let Lifecycle::Running(replica) = &self.lifecycle
+                    && self.claims.cover(replica.state(), &ops)
+                {
+                    let attempt = request.attempt;
+                    let request = Request::Manage(Box::new(Arc::unwrap_or_clone(request)));
+                    return self.postponed.push((Call { request, caller, attempt }, client));
+                }
                 if let Some(Attempt { name, .. }) = request.attempt {
                     ops.push(name.to_op(&serde_json::to_string(&then).unwrap_or_default()));
                 }

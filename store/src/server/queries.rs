@@ -184,7 +184,8 @@ impl<C> Server<C> {
     /// Replies with an [`Answer::Copy`] of this server's state. This bypasses ACLs, so it is
     /// deliberately not a request that an agent could send.
     pub fn request_backup(&mut self, client: C) {
-        let client = Client { handle: client, sender: Sender::SERVER, plans: 0 };
+        let client =
+            Client { handle: client, sender: Sender::SERVER, plans: 0, claims: Vec::new() };
         self.read_or_defer(Reader::Backup(client));
     }
 

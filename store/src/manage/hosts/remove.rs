@@ -28,6 +28,13 @@ use crate::{
 /// The transaction that revokes the tokens also records that the leader must replace these keys.
 pub(in crate::manage) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) -> Handled<bool> {
     let keys: Vec<u32> = keys.split(',').filter_map(|id| id.parse().ok()).collect();
+    // `force-leave -prune` needs fewer permissions than an eviction, because its agent has checked
+    // that the host is down. Under enforcement, only servers are trusted with that check.
+    let may_be_alive = !keys.is_empty() || cx.acls.enforces_hosts() && !cx.sender.is_server();
+    if may_be_alive {
+        cx.who.check_whole(Whole::Acl, Access::Write)?;
+        cx.who.check_whole(Whole::Keyring, Access::Write)?;
+    }
     let name = Registration::read(cx, node);
     let mut ops = match name.state {
         HostState::Unknown => return Ok(Step::Done(Vec::new(), false)),
@@ -35,7 +42,6 @@ pub(in crate::manage) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) ->
         HostState::Evicting | HostState::Revoked => note_gossip_keys(cx, &name, &keys),
     };
     if !keys.is_empty() {
-        cx.who.check_whole(Whole::Keyring, Access::Write)?;
         ops.push(begin_eviction(cx, &name.node, was_server(cx, &name), name.record.alias.clone()));
     }
     commit(ops)

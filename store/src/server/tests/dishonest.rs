@@ -1,10 +1,12 @@
 //! Tests with requests that no honest agent sends.
 
+use quorate_core::signed::ServiceRules;
 use serde_json::json;
 
 use super::*;
 use crate::{
-    access::{HostProof, enforcement},
+    access::{HostProof, bindings::Binding, enforcement},
+    manage::ops::{Operation as _, RemoveHost, ReportAlias},
     state::{Session, own::key, put},
 };
 
@@ -159,4 +161,100 @@ fn a_client_gains_no_share_by_what_it_makes_up() {
     assert_ne!(origin(host("a", 1), "", 1), origin(host("b", 1), "", 1));
     assert_ne!(origin(host("x", 1), "", 1), origin(host("x", 2), "", 1));
     assert_ne!(origin(host("a", 1), "", 1), origin(host("a", 1), SECRET, 1));
+}
+
+impl Cluster {
+    fn overwrite(&mut self, kind: &str, id: &str, value: &serde_json::Value) {
+        self.replica().write_own([crate::state::set(key(kind, id), value.to_string())]);
+        self.settle();
+    }
+
+    /// Lets a host rewrite its record. The answer has the number `n`.
+    fn report_alias(&mut self, name: &str, n: u8) {
+        let request = Request::Manage(Box::new(ReportAlias { member: node(n) }.encode([n; 32])));
+        let call = Call { request, caller: Caller::new(name), attempt: None };
+        self.first().request_from(host(name, 1), call, n.into());
+        self.settle();
+    }
+
+    fn status_of(&self, client: u32) -> Option<u16> {
+        match self.replies.get(&client)? {
+            Response::Managed(_, answer) => Some(answer.status),
+            _ => None,
+        }
+    }
+}
+
+fn removal_of_a(keys: Option<&str>) -> Request {
+    let removal = RemoveHost { node: "a".into(), keys: keys.map(String::from) };
+    Request::Manage(Box::new(removal.encode([0; 32])))
+}
+
+#[test]
+fn a_host_that_keeps_writing_its_record_holds_up_no_amendment() {
+    let mut alone = enforcing();
+    for (n, id) in [(2, "a"), (3, "b")] {
+        let binding = Binding {
+            host: n.into(),
+            member: node(n),
+            serial: 1,
+            is_amended: false,
+            services: ServiceRules::all(),
+            grants: BTreeMap::new(),
+            earlier: BTreeMap::new(),
+            withdrawn: BTreeMap::new(),
+            revision: 0,
+        };
+        alone.overwrite("host", id, &json!({"node": id, "accessor": id, "binding": binding}));
+    }
+    // The host's write comes just before each review, and wins only the first time.
+    for (n, amended) in [(10, 0), (11, 2)] {
+        alone.stalled_disks.insert(node(1));
+        alone.report_alias("a", n);
+        alone.run(10);
+        alone.resume_disk(node(1));
+        alone.settle();
+        let hosts = alone.first().ledger.acls.bound_hosts();
+        assert_eq!(hosts.filter(|(_, host)| host.binding.is_amended).count(), amended);
+    }
+    for n in [12, 13] {
+        alone.report_alias("b", n);
+        assert_eq!(alone.status_of(n.into()), Some(200), "a claim ends with its write");
+    }
+    alone.run(1);
+    assert_eq!(alone.status_of(11), Some(200));
+}
+
+#[test]
+fn a_host_that_keeps_writing_its_record_does_not_hold_up_its_eviction() {
+    let mut alone = enforcing();
+    alone.stalled_disks.insert(node(1));
+    (10..30).for_each(|n| alone.report_alias("a", n));
+    let eviction = alone.send(removal_of_a(Some("7")), 1, 0);
+    alone.report_alias("b", 30);
+    alone.resume_disk(node(1));
+    alone.settle();
+    assert_eq!([eviction, 30].map(|n| alone.status_of(n)), [Some(200); 2]);
+    assert!(alone.own().get(&key("host", "a")).is_none());
+    alone.run(1);
+    assert!((10..30).all(|n| alone.replies.contains_key(&n)));
+    assert_eq!((10..30).filter(|n| alone.status_of(*n) == Some(200)).count(), 1);
+}
+
+#[test]
+fn removing_a_host_that_may_be_alive_needs_the_permissions_of_an_eviction() {
+    for (sender, keys, rights, is_removed) in [
+        (Sender::SERVER, None, "operator", true),
+        (Sender::SERVER, Some("7"), "operator keyring", false),
+        (Sender::SERVER, Some("7"), "operator acl", false),
+        (host("b", 1), None, "operator", false),
+        (host("b", 1), None, "operator acl keyring", true),
+    ] {
+        let mut alone = enforcing();
+        let rules = Vec::from_iter(rights.split(' ').map(|what| format!("{what} = \"write\"")));
+        alone.overwrite("policy", "b", &json!({"id": "b", "rules": rules.join("\n")}));
+        let answer = alone.ask_from(sender, "b", removal_of_a(keys), 0);
+        let record = alone.own().get(&key("host", "a"));
+        assert_eq!(record.is_none(), is_removed, "{rights}: {answer:?}");
+    }
 }
