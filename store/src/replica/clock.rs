@@ -265,13 +265,12 @@ impl Replica {
         let before = self.clock.now();
         let wall = self.clock.wall;
         let expiry = self.state.keys().expiry();
-        // Try only every `REVIEW_TICKS`: computing the entry's size below visits every deadline,
+        // Try only every `REVIEW_TICKS`: computing the entry's size below visits many deadlines,
         // and is repeated for as long as the entry is too large.
         if !self.now.is_multiple_of(super::REVIEW_TICKS) {
             return;
         }
-        let bytes: usize = expiry.iter().map(|(key, _)| key.len() + OP_BYTES).sum();
-        self.clock.is_rebase_skipped = bytes > MAX_REBASE_BYTES;
+        self.clock.is_rebase_skipped = exceeds_rebase(expiry.iter().map(|(key, _)| key.len()));
         if self.clock.is_rebase_skipped {
             return;
         }
@@ -291,12 +290,29 @@ impl Replica {
     }
 }
 
+/// Whether keys of these lengths are too much for one entry. Stops counting at the limit.
+fn exceeds_rebase(mut lengths: impl Iterator<Item = usize>) -> bool {
+    let mut bytes = 0;
+    lengths.any(|length| {
+        bytes += length + OP_BYTES;
+        bytes > MAX_REBASE_BYTES
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const HOUR: u64 = 3_600_000;
     const START: u64 = EARLIEST_WALL_MS + 1000 * HOUR;
+
+    #[test]
+    fn keys_beyond_the_limit_of_a_rebase_are_not_visited() {
+        let mut lengths = std::iter::repeat_n(MAX_REBASE_BYTES / 4 - OP_BYTES, 100);
+        assert!(!exceeds_rebase(lengths.clone().take(4)));
+        assert!(exceeds_rebase(&mut lengths));
+        assert_eq!(lengths.len(), 95);
+    }
 
     /// The clock of a follower at [`START`].
     fn follower(is_connected: bool) -> ExpiryClock {

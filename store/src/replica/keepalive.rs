@@ -1,8 +1,8 @@
 //! Packets that keep the leader in office while a replica is busy.
 //!
-//! Some steps of a leader grow with the data, such as checking sessions, and any step can be slow.
-//! The replica sends nothing meanwhile. If it leads, its followers would call an election, and if
-//! it follows, the leader might miss its quorum and step down.
+//! Some steps of a leader grow with the data, such as finding expired tokens, and any step can be
+//! slow. The replica sends nothing meanwhile. If it leads, its followers would call an election,
+//! and if it follows, the leader might miss its quorum and step down.
 //!
 //! A keepalive is a heartbeat, or the answer to one, that commits no entry and confirms no read. It
 //! only resets the receiver's timer, so it is safe however late and however often it arrives.

@@ -10,6 +10,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     time::Duration,
 };
 
@@ -55,6 +56,12 @@ const ABANDONED_RESTORE_TICKS: u64 = 12_000;
 const OVERDUE_MS: u64 = 30_000;
 /// Ticks after a stall for which keys do not expire, so that waiting renewals get in first.
 const AFTER_STALL_TICKS: u64 = 4;
+/// The sessions that one tick checks, by their size in the quota, which grows with their checks.
+/// These are about 3,700 ordinary sessions. The following ticks check the rest.
+pub(super) const REVIEWED_SESSION_BYTES: u64 = 2 << 20;
+
+/// A range of session IDs.
+type SessionIds = (Bound<SessionId>, Bound<SessionId>);
 
 /// The status of a session's node and health checks, by which the leader decides whether to end the
 /// session.
@@ -86,6 +93,8 @@ pub(super) struct Leader {
     /// Sessions for which this leader has seen all health checks in the catalog. If such a check is
     /// missing later, it was deregistered and is not merely delayed, so the session ends.
     complete: BTreeSet<SessionId>,
+    /// The last session that was checked, while a pass over all sessions is unfinished.
+    reviewed: Option<SessionId>,
     delays: DelayTimers,
     /// The tick since which gossip has not listed each server as alive, by Raft ID.
     pub(super) absent: BTreeMap<u64, u64>,
@@ -127,21 +136,45 @@ fn ticks(ns: u128) -> u64 {
 }
 
 impl Leader {
-    /// Returns the sessions that have to end. Also returns the operations that store an `Anchor`,
-    /// which ties a session to its host, for healthy sessions without one.
+    /// The sessions that this tick checks. A pass begins if one `is_due`, and goes on with each
+    /// tick. Its ranges cover every possible ID, so it also finds what ended sessions have left.
+    fn next_sessions(&mut self, state: &State, is_due: bool) -> Option<SessionIds> {
+        let start = match self.reviewed.take() {
+            Some(last) => Bound::Excluded(last),
+            None if is_due => Bound::Unbounded,
+            None => return None,
+        };
+        let mut bytes = 0;
+        for session in state.sessions().range((start, Bound::Unbounded)) {
+            bytes += session.quota_bytes(&session.id);
+            if bytes >= REVIEWED_SESSION_BYTES {
+                self.reviewed = Some(session.id);
+                return Some((start, Bound::Included(session.id)));
+            }
+        }
+        Some((start, Bound::Unbounded))
+    }
+
+    /// Returns the sessions among `ids` that have to end. Also returns the operations that store an
+    /// `Anchor`, which ties a session to its host, for healthy sessions without one.
     fn ended_sessions(
         &mut self,
         now: u64,
         state: &State,
+        ids: SessionIds,
         judge: Option<Judge<'_>>,
     ) -> (Vec<SessionId>, Vec<Op>) {
         let sessions = state.sessions();
-        self.ends.retain(|id, _| sessions.get(*id).is_some());
-        self.failed.retain(|id, _| sessions.get(*id).is_some() && judge.is_some());
-        self.complete.retain(|id| sessions.get(*id).is_some());
+        let is_gone = |id: &SessionId| sessions.get(*id).is_none();
+        self.ends.extract_if(ids, |id, _| is_gone(id)).for_each(drop);
+        self.failed.extract_if(ids, |id, _| is_gone(id)).for_each(drop);
+        self.complete.extract_if(ids, is_gone).for_each(drop);
+        if judge.is_none() {
+            self.failed.clear();
+        }
         let mut over = Vec::new();
         let mut anchors = Vec::new();
-        for s in sessions.iter() {
+        for s in sessions.range(ids) {
             let end = now.saturating_add(lifetime(s));
             let is_late = s.ttl_ms > 0 && *self.ends.entry(s.id).or_insert(end) <= now;
             let anchor = Anchor::of(state.own(), s.id);
@@ -299,8 +332,8 @@ impl Replica {
         }
     }
 
-    /// The leader's work on each tick: ends expired lock delays. Every `REVIEW_TICKS`, it also ends
-    /// expired and unhealthy sessions, and promotes or removes servers.
+    /// The leader's work on each tick: ends expired lock delays. Every `REVIEW_TICKS`, it also
+    /// begins a pass that ends expired and unhealthy sessions, and promotes or removes servers.
     pub(super) fn review(&mut self, judge: Option<Judge<'_>>) {
         if !self.is_serving() {
             return;
@@ -310,11 +343,9 @@ impl Replica {
         let all = self.state.sessions().delays();
         leader.delays.start_new(self.now, all);
         let delays = leader.delays.expired(self.now, all);
-        let (sessions, anchors) = if is_due {
-            leader.ended_sessions(self.now, &self.state, judge)
-        } else {
-            Default::default()
-        };
+        let ids = leader.next_sessions(&self.state, is_due);
+        let ended = ids.map(|ids| leader.ended_sessions(self.now, &self.state, ids, judge));
+        let (sessions, anchors) = ended.unwrap_or_default();
         let is_abandoned = is_due && leader.is_abandoned(self.now, self.state.restoring());
         if is_abandoned {
             // Drop the abandoned snapshot restore: an empty first part discards the parts received
@@ -326,11 +357,11 @@ impl Replica {
             // No reply is needed: if the entry is lost, a later call proposes it again.
             self.propose(Ticket::NONE, &Command::End { sessions, delays });
         }
-        if is_due {
-            self.update_anchors(anchors);
-            if let Some(change) = self.next_change() {
-                self.change(change);
-            }
+        if let Some(ids) = ids {
+            self.update_anchors(anchors, ids);
+        }
+        if is_due && let Some(change) = self.next_change() {
+            self.change(change);
         }
     }
 

@@ -1,12 +1,14 @@
 //! Internal records that a leader writes in addition to the commands of clients. They tie sessions
 //! to their hosts, and keep the fencing tokens of locks from repeating.
 
+use std::ops::RangeBounds;
+
 use super::{Replica, Ticket};
 use crate::{
     encoding::to_json,
     journal::Settings,
     state::{
-        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, State, Verb, delete,
+        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, SessionId, State, Verb, delete,
         journal::records::SETTINGS, own::HOSTS, raise_floor,
     },
     versions::WHOLE_RESTORES,
@@ -69,7 +71,7 @@ impl Replica {
     /// An import replaces all sessions, but keeps the anchors. Left in place, an anchor would end
     /// an imported session that has the ID of a replaced one.
     fn drop_anchors(&mut self) {
-        let all = Anchor::all(self.state.own()).take(MAX_ANCHORS_PER_ENTRY);
+        let all = Anchor::range(self.state.own(), ..).take(MAX_ANCHORS_PER_ENTRY);
         let ops: Vec<Op> = all.map(|(key, ..)| delete(key.clone())).collect();
         self.write_own(ops);
     }
@@ -86,13 +88,13 @@ impl Replica {
     }
 
     /// Stores the `missing` anchors, the records that tie sessions to hosts, and deletes the
-    /// anchors of ended sessions.
-    pub(super) fn update_anchors(&mut self, missing: Vec<Op>) {
+    /// anchors of the ended sessions among `ids`.
+    pub(super) fn update_anchors(&mut self, missing: Vec<Op>, ids: impl RangeBounds<SessionId>) {
         let sessions = self.state.sessions();
         let applied = self.state.index();
         // A session is created after its anchor and its stamp for the journal. Keep an anchor from
         // the last two applied entries, because its session may still follow.
-        let unused = Anchor::all(self.state.own())
+        let unused = Anchor::range(self.state.own(), ids)
             .filter(|(_, id, index)| {
                 *index < applied.saturating_sub(1) && sessions.get(*id).is_none()
             })

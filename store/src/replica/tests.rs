@@ -8,6 +8,7 @@ mod messages;
 mod probes;
 mod requests;
 mod servers;
+mod sessions;
 mod storage;
 mod transfers;
 

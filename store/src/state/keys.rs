@@ -354,7 +354,12 @@ impl Table {
 
     /// All entries whose key sorts after `key`, in order.
     pub(super) fn behind(&self, key: Key) -> impl Iterator<Item = (&Key, &Entry)> {
-        self.entries.range((Bound::Excluded(key), Bound::Unbounded))
+        self.starting_at(Bound::Excluded(key))
+    }
+
+    /// All entries from `start` on, in order.
+    pub(super) fn starting_at(&self, start: Bound<Key>) -> impl Iterator<Item = (&Key, &Entry)> {
+        self.entries.range((start, Bound::Unbounded))
     }
 
     /// The index of the last change of a key, or of its deletion. At least 1.

@@ -1,6 +1,8 @@
 //! Internal records for locks: the anchors that tie sessions to hosts, and the floor of fencing
 //! tokens.
 
+use std::ops::{Bound, RangeBounds};
+
 use quorate_core::NodeId;
 use siphasher::sip::SipHasher13;
 
@@ -65,11 +67,22 @@ impl Anchor {
         Op { key: format!("{ANCHORS}{id}").into(), verb: Verb::Set("".into(), self.0) }
     }
 
-    /// The key, the session ID and the modify index of each record that ties a session to its host.
-    pub(crate) fn all(own: &Table) -> impl Iterator<Item = (&Key, SessionId, u64)> {
-        own.tree(ANCHORS).filter_map(|(key, entry)| {
-            Some((key, key.strip_prefix(ANCHORS)?.parse().ok()?, entry.modify_index))
-        })
+    /// The key, the session ID and the modify index of the anchors for the session IDs in `ids`.
+    pub(crate) fn range(
+        own: &Table,
+        ids: impl RangeBounds<SessionId>,
+    ) -> impl Iterator<Item = (&Key, SessionId, u64)> {
+        // IDs sort like their texts.
+        let start: Bound<Key> = match ids.start_bound() {
+            Bound::Unbounded => Bound::Included(ANCHORS.into()),
+            bound => bound.map(|id| format!("{ANCHORS}{id}").into()),
+        };
+        let records = own.starting_at(start).take_while(|(key, _)| key.starts_with(ANCHORS));
+        let anchors = records.filter_map(|(key, entry)| {
+            let id: SessionId = key.strip_prefix(ANCHORS)?.parse().ok()?;
+            Some((key, id, entry.modify_index))
+        });
+        anchors.take_while(move |(_, id, _)| ids.contains(id))
     }
 }
 

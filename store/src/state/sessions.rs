@@ -1,6 +1,6 @@
 //! Sessions hold locks, and lose them when they end.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, ops::RangeBounds, str::FromStr};
 
 use quorate_core::{NodeId, NodeIdError};
 use serde::{Deserialize, Serialize};
@@ -114,6 +114,11 @@ impl Sessions {
     /// All sessions, sorted by ID.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Session> {
         self.all.values()
+    }
+
+    /// The sessions with these IDs, sorted by ID.
+    pub(crate) fn range(&self, ids: impl RangeBounds<SessionId>) -> impl Iterator<Item = &Session> {
+        self.all.range(ids).map(|(_, session)| session)
     }
 
     /// The index at which a session was last created or ended. At least 1.

@@ -150,7 +150,7 @@ fn an_anchor_stays_while_its_session_waits_for_the_next_step() {
     cluster.settle();
     while let Some(job) = cluster.leader().take_job() {
         cluster.leader().finish_job(job.run());
-        cluster.leader().update_anchors(Vec::new());
+        cluster.leader().update_anchors(Vec::new(), ..);
         cluster.settle();
     }
     assert!(Anchor::of(cluster.leader().state().own(), id).is_some());
