@@ -5,6 +5,7 @@
 //! - `refusals` reports the gossip that this agent refuses.
 //! - `services` decides which services a host announces.
 //! - `saved_servers` keeps the addresses of the servers on disk.
+//! - `exposed_keys` drops the gossip keys that an eviction has left behind.
 //! - `flaws` finds the members whose gossip enforcement would refuse.
 //! - `founding` turns enforcement on in a new cluster.
 //! - `members` prunes the members of removed and expired hosts.
@@ -15,6 +16,7 @@
 
 mod client;
 mod credential;
+mod exposed_keys;
 mod flaws;
 mod founding;
 mod grants;
@@ -140,6 +142,8 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
         tasks.push(Task::start(report));
     }
     tasks.push(Task::start(external::withdraw_requests(handle.clone(), Caller::new(&host.token))));
+    let cleanup = exposed_keys::drop_exposed(handle.clone(), host.clone(), config.all_servers());
+    tasks.push(Task::start(cleanup));
     tasks.push(Task::start(stay_enrolled(handle.clone(), host, config.all_servers())));
     tasks
 }

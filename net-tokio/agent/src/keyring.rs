@@ -126,7 +126,7 @@ fn parse_keys(counts: &Value) -> Vec<Key> {
     texts.filter_map(|text| parse_key(text)).collect()
 }
 
-fn parse_key(text: &str) -> Option<Key> {
+pub(crate) fn parse_key(text: &str) -> Option<Key> {
     Key::new(&key_bytes(text).ok()?).ok()
 }
 

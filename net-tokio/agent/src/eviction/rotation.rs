@@ -27,6 +27,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a failed rotation is retried. An attempt can fail just because a member joins or
 /// leaves meanwhile, as an evicted host or its clone may.
 const MAX_RETRIES: u32 = 2;
+/// Keeps the operator from evicting a healthy server. A failure report takes only the old key.
+const FALSE_FAILURE: &str = " (do not evict one that is running: an evicted host can report it as \
+                             failed, so take that host off the network)";
 
 pub(super) fn incomplete(why: impl Display) -> KeyringError {
     KeyringError::Incomplete(why.to_string())
@@ -53,9 +56,10 @@ pub(super) fn check_members(handle: &AgentHandle) -> Result<(), KeyringError> {
     if !names.is_empty() {
         return Err(KeyringError::Incomplete(format!(
             "a new gossip key would lock out these failed members: {}; start them, or remove them \
-             with 'force-leave{}'",
+             with 'force-leave{}'{}",
             names.join(", "),
-            if is_enrolled { " -evict" } else { "" }
+            if is_enrolled { " -evict" } else { "" },
+            if is_enrolled { FALSE_FAILURE } else { "" }
         )));
     }
     let is_cut_off = view.lead().is_none() && (is_enrolled || !voters.is_empty());

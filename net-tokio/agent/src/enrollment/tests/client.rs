@@ -150,6 +150,34 @@ async fn a_client_takes_the_keys_of_the_cluster_only_if_it_cannot_talk_with_it()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_drops_the_key_of_an_evicted_host_once_a_server_has() {
+    let host = TestHost::install();
+    let ca = authority("own");
+    let revocation = serde_json::json!({
+        "node": "gone", "reason": "Removed", "gossip_keys": [keyring::key_id(&key(1))],
+    });
+    let records = [switch(true), token("host", SECRET), ("revoked/gone".into(), revocation)];
+    for (own, theirs, due, asks) in [
+        (&[2, 1][..], &[2][..], &[2][..], true),
+        // The evicted host does not know the third key.
+        (&[2, 1, 3], &[2], &[2, 3], true),
+        (&[2, 3], &[2], &[2, 3], false),
+        // Other members may still encrypt with the old key.
+        (&[2, 1], &[2, 1], &[2, 1], true),
+        (&[1, 2], &[1, 2], &[1, 2], false),
+        // The server has missed a rotation.
+        (&[2, 1], &[4], &[2, 1], true),
+    ] {
+        let candidates = serve(&host, &ca, |_| Some(grant(theirs)));
+        let (agent, _tasks) = client(&ca, own, &enrolled());
+        agent.know(&records);
+        pass(45_000).await;
+        assert_eq!(ring(agent.handle.store().keys()), due, "{own:?} {theirs:?}");
+        assert_eq!(!candidates.locked().is_empty(), asks, "{own:?} {theirs:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_server_takes_the_keys_for_both_of_its_pools_but_joins_nobody() {
     let host = TestHost::install();
     let ca = authority("own");
