@@ -251,6 +251,8 @@ pub struct Replica {
     confirmed_by: BTreeSet<u64>,
     is_confirmed: bool,
     presence: BTreeMap<NodeId, Presence>,
+    /// The tick since which gossip has listed each failed server as failed.
+    failed_since: BTreeMap<NodeId, u64>,
     /// The newest protocol version that each server speaks.
     versions: BTreeMap<NodeId, u8>,
     /// The Raft term and vote that were last written to disk.
@@ -315,6 +317,7 @@ impl Replica {
             confirmed_by: [identity.id].into(),
             is_confirmed: false,
             presence: BTreeMap::new(),
+            failed_since: BTreeMap::new(),
             versions: BTreeMap::new(),
             written_vote: (0, 0),
             in_flight: VecDeque::new(),
@@ -397,10 +400,27 @@ impl Replica {
     pub fn set_presence(&mut self, presence: BTreeMap<NodeId, Presence>) {
         let leader = self.leader();
         let was_alive = leader.is_some_and(|l| self.presence.get(&l) != Some(&Presence::Failed));
+        let failed = presence.iter().filter(|(_, p)| **p == Presence::Failed);
+        let since = |node: &NodeId| self.failed_since.get(node).copied().unwrap_or(self.now);
+        self.failed_since = failed.map(|(node, _)| (*node, since(node))).collect();
         self.presence = presence;
         if was_alive && leader.is_some_and(|l| self.is_gone(&l)) {
             self.hasten_election();
         }
+    }
+
+    /// The servers that gossip lists as failed, although Raft hears them. Any member can report a
+    /// failure, whereas only a server can send a Raft packet.
+    ///
+    /// Only packets that have arrived after the report count, so a true report takes effect at once.
+    pub fn falsely_failed(&self) -> Vec<NodeId> {
+        let is_disproved = |id: u64, node: &NodeId| {
+            let Some(reported) = self.failed_since.get(node) else { return false };
+            self.heard.get(&id).is_some_and(|at| at > reported)
+                && Self::is_heard(&self.heard, id, self.now)
+        };
+        let servers = self.state.servers().iter();
+        servers.filter(|(id, s)| is_disproved(*id, &s.node)).map(|(_, s)| s.node).collect()
     }
 
     /// Sets the newest protocol version of each server, including this one. Until this is called,

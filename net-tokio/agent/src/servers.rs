@@ -172,6 +172,8 @@ pub struct Store {
     ack: Mutex<Option<Ack>>,
     /// The leader and the term according to the local server's Raft replica.
     raft_leader: Mutex<Option<(NodeId, u64)>>,
+    /// The servers that gossip lists as failed, although the local Raft replica hears them.
+    falsely_failed: Mutex<Vec<NodeId>>,
     freshness: Mutex<reads::Freshness>,
     /// Whether the local server lags although the cluster has a leader.
     is_left_behind: watch::Sender<bool>,
@@ -243,6 +245,7 @@ impl Store {
             datacenters,
             ack: Mutex::default(),
             raft_leader: Mutex::default(),
+            falsely_failed: Mutex::default(),
             freshness: Mutex::default(),
             is_left_behind: watch::Sender::new(false),
             copy_request: Mutex::default(),

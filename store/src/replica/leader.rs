@@ -531,11 +531,13 @@ impl Replica {
         let is_enough = surplus && voters as u64 > wanted.min_quorum;
         for (id, server) in servers.iter().filter(|(id, _)| *id != me) {
             let presence = self.presence.get(&server.node);
-            let since = *leader.absent.entry(id).or_insert(now);
+            let mut since = *leader.absent.entry(id).or_insert(now);
             if presence == Some(&Presence::Alive) {
                 leader.absent.remove(&id);
             } else if presence == Some(&Presence::Failed) {
                 leader.dead.insert(id);
+                // Any member can report a failure, so it counts only while Raft hears nothing.
+                since = since.max(self.heard.get(&id).copied().unwrap_or(0));
             }
             // A higher Raft ID with the same node ID means that the agent has rejoined with a new
             // disk.

@@ -6,7 +6,7 @@ use super::{
 use crate::{
     access::Who,
     manage,
-    replica::{Ack, Position, Refusal, Replica, Reply, Ticket},
+    replica::{Ack, Position, Presence, Refusal, Replica, Reply, Ticket},
     state::{Command, Outcome, State},
 };
 
@@ -24,10 +24,22 @@ impl<C> Server<C> {
         self.outputs.push_back(Output::Reply(client.handle, response));
     }
 
+    /// Whether gossip shows no quorum, even if the servers that Raft hears count as alive.
+    fn lacks_quorum(&self) -> bool {
+        if self.obstacle.is_none() {
+            return false;
+        }
+        let mut members = self.members.clone();
+        for node in self.replica().map(Replica::falsely_failed).unwrap_or_default() {
+            members.all.entry(node).and_modify(|member| member.presence = Presence::Alive);
+        }
+        members.obstacle().is_some()
+    }
+
     /// Handles a request that is new, retried or was postponed.
     pub(super) fn handle(&mut self, mut call: Call, client: Client<C>) {
-        // If gossip shows no quorum, refuse immediately: a leader would step down soon anyway.
-        let is_alone = call.request.needs_others() && self.obstacle.is_some();
+        // Without a quorum, refuse immediately: a leader would step down soon anyway.
+        let is_alone = call.request.needs_others() && self.lacks_quorum();
         if is_alone || self.replica().is_none() {
             return self.reply(client, Response::NotLeader);
         }

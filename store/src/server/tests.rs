@@ -368,3 +368,28 @@ fn a_leader_whose_disk_has_failed_hands_over_before_anybody_writes() {
     three.run(40);
     assert!(three.leader().is_some_and(|next| next != former));
 }
+
+#[test]
+fn a_leader_refuses_writes_only_if_the_voters_that_are_reported_as_failed_are_silent() {
+    for are_silent in [false, true] {
+        let mut cluster = Cluster::new(3, &Control::default());
+        // A leader that has just taken over does not hand over because of the reports.
+        for n in [2, 1] {
+            let leader = cluster.leader().unwrap();
+            assert!(cluster.at(leader).running().unwrap().hand_over(Some(node(n))));
+            cluster.run_until(|c| c.leader() == Some(node(n)));
+        }
+        if are_silent {
+            cluster.cut_off(&[2, 3]);
+        }
+        let mut members = cluster.first().members.clone();
+        for n in [2, 3] {
+            members.all.get_mut(&node(n)).unwrap().presence = Presence::Failed;
+        }
+        cluster.first().set_members(members);
+        cluster.run(3);
+        let response = cluster.ask(set("1"), 1, 0);
+        assert_eq!(response == Response::NotLeader, are_silent, "{response:?}");
+        assert_eq!(cluster.value().is_none(), are_silent);
+    }
+}

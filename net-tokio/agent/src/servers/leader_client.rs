@@ -88,19 +88,23 @@ impl Store {
             }
             let obstacle = self.obstacle();
             let is_loading = self.is_reading.load(Ordering::Relaxed);
-            let status = ClusterStatus { cannot_elect: obstacle.is_some(), is_loading };
+            // A follower hears only the leader, and cannot check the other reports. So one false
+            // report is reason enough to keep trying.
+            let cannot_elect = obstacle.is_some() && self.falsely_failed.locked().is_empty();
+            let status = ClusterStatus { cannot_elect, is_loading };
             request.check_retry(began.elapsed(), status).map_err(|e| self.explain(e, obstacle))?;
             sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
     /// The leader with the highest term, according to gossip or the local Raft replica. The replica
-    /// matters when this server's gossip is blocked.
+    /// matters when this server's gossip is blocked, or the leader is falsely reported as failed.
     pub(super) fn known_leader(&self) -> Option<KnownLeader> {
         let view = self.view.load();
         let told = view.lead().map(|(id, lead)| (id, lead.term));
         let is_alive = |id| view.by_id(id).is_some_and(|m| m.status == Status::Alive);
-        let own = self.raft_leader.locked().filter(|(id, _)| is_alive(*id));
+        let own = *self.raft_leader.locked();
+        let own = own.filter(|(id, _)| is_alive(*id) || self.falsely_failed.locked().contains(id));
         let (id, term) = own.into_iter().chain(told).max_by_key(|(_, term)| *term)?;
         Some(KnownLeader { id, term, knows_write_ids: self.links.knows(id, NAMES) })
     }
@@ -237,7 +241,10 @@ impl Store {
             let is_deposed = leads
                 && view.lead().is_some_and(|(leader, _)| leader != server)
                 && self.known_leader().is_some_and(|leader| leader.id != server);
-            if is_deposed || view.by_id(server).is_none_or(|m| m.status == Status::Failed) {
+            let has_failed = view.by_id(server).is_none_or(|m| m.status == Status::Failed);
+            // A failed server remains the known leader only while Raft hears it.
+            let still_leads = || leads && self.known_leader().is_some_and(|l| l.id == server);
+            if is_deposed || (has_failed && !still_leads()) {
                 return Delivery::Lost;
             }
         }

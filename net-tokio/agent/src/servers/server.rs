@@ -381,6 +381,8 @@ impl Driver {
         self.store.stats.set_progress(self.server.replica());
         let replica = self.server.replica();
         *self.store.raft_leader.locked() = replica.and_then(|r| Some((r.leader()?, r.term())));
+        *self.store.falsely_failed.locked() =
+            replica.map(Replica::falsely_failed).unwrap_or_default();
         if let Some(replica) = replica {
             self.store.follow_freshness(replica);
         }

@@ -116,3 +116,30 @@ fn a_recovery_begins_a_newer_log_that_the_lost_servers_give_way_to() {
     let [Output::Replace(empty, Why::Outdated)] = &wanted[..] else { panic!("{wanted:?}") };
     assert_eq!(empty.identity.log_id.recovery, (1, 77));
 }
+
+#[test]
+fn a_surplus_voter_that_is_reported_as_failed_stays_while_raft_hears_it() {
+    let mut cluster = Cluster::led_by_first(3);
+    cluster.start(Image::empty(node(4), log_id(), 4), 4);
+    cluster.set_gossip(&alive(4));
+    cluster.run_until(|c| c.leader().state().servers().voters().count() == 4);
+    report(&mut cluster, 3, Presence::Failed);
+    cluster.run(400);
+    assert!(!cluster.server(1).state().servers().was_removed(3));
+    cluster.cut_off(&[3]);
+    let ticks = cluster.run_until(|c| c.server(1).state().servers().was_removed(3));
+    assert!((190..230).contains(&ticks), "{ticks}");
+}
+
+#[test]
+fn only_recent_packets_that_follow_a_report_of_a_failure_disprove_it() {
+    let mut cluster = Cluster::led_by_first(3);
+    report(&mut cluster, 3, Presence::Failed);
+    assert!(cluster.server(1).falsely_failed().is_empty());
+    cluster.run(3);
+    report(&mut cluster, 3, Presence::Failed);
+    assert_eq!(cluster.server(1).falsely_failed(), [node(3)]);
+    cluster.cut_off(&[3]);
+    cluster.run(20);
+    assert!(cluster.server(1).falsely_failed().is_empty());
+}

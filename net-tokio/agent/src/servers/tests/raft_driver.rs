@@ -289,3 +289,20 @@ fn a_leader_that_has_failed_only_in_gossip_is_asked_a_few_times_a_second_to_hand
         assert!((7..35).contains(&count), "{count}");
     });
 }
+
+#[test]
+fn servers_that_all_list_each_other_as_failed_still_write() {
+    simulate(async |rig| {
+        let all = three(&rig).await;
+        for own in &all {
+            for other in (1..=3).filter(|n| *n != number(own)) {
+                let failed = just(Status::Failed, server(other));
+                own.0.edit(|view| view.set_member(id(other), Some(failed)));
+            }
+        }
+        for (agent, _) in all.iter().cycle().take(21) {
+            sleep(ms(330)).await;
+            assert_eq!(put(agent, 1).await, Ok(()));
+        }
+    });
+}
