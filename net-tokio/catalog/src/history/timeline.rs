@@ -85,9 +85,6 @@ fn undo(now: &View, id: NodeId, changes: &[&(Key, Change)], sees: SeesNode<'_>, 
         for (own, other, sign) in
             [(&after, &before, isize::from(was_seen)), (&before, &after, -isize::from(is_seen))]
         {
-            if sign == 0 {
-                continue;
-            }
             let differs = |n: usize| was_seen != is_seen || !is_among(other, n, &own[n]);
             for (_, (instance, health)) in own.iter().enumerate().filter(|(n, _)| differs(*n)) {
                 let name = instance.service();
