@@ -82,6 +82,7 @@ pub use config::check_entry;
 pub(crate) use cost::cost;
 pub(crate) use hosts::{
     bind::amend,
+    displace::displace,
     enforcement::mark_enforcement,
     handover::end_handovers,
     old_restores::remember_hosts,

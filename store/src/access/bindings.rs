@@ -117,6 +117,16 @@ pub(crate) struct BoundHost {
     pub(crate) binding: Binding,
 }
 
+/// A host that may sign for the node ID `member`.
+#[derive(Debug)]
+pub(crate) struct Holder<'a> {
+    /// The key of the record with the binding.
+    pub(crate) key: &'a str,
+    pub(crate) node: &'a str,
+    pub(crate) member: NodeId,
+    pub(crate) serial: u64,
+}
+
 /// Whether the record with this key can have a binding.
 pub(crate) fn is_holder(key: &str) -> bool {
     key.starts_with(HOSTS) || key.starts_with(LAPSED_TOKENS)

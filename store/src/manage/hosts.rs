@@ -11,6 +11,7 @@
 //! - `admit` chooses the transition for an applicant, and checks its invitation.
 //! - `remove` revokes a host.
 //! - `bind` decides on the node ID and the services in a host's credential.
+//! - `displace` leaves each node ID with one holder.
 //! - `granting` decides which services a host may announce beyond its policy.
 //! - `issue` signs credentials and grants.
 //! - `alias` finds the host of a member that runs under another name.
@@ -37,6 +38,7 @@ pub(super) mod alias;
 mod apply;
 pub(super) mod bind;
 mod credentials;
+pub(super) mod displace;
 pub(super) mod encoding;
 pub(super) mod enforcement;
 mod granting;

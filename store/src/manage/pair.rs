@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     operation::{Handled, commit},
-    request::{PlanContext, delete},
+    request::{PlanContext, delete, put},
 };
 use crate::{
     pairs::{MAX_PAIRS_PER_HOST, Pair, PairRecord, Sighting, id},
@@ -15,6 +15,14 @@ use crate::{
 /// connections. A report that writes more pairs than this may delete as many as it writes.
 const MAX_REMOVED_PAIRS: usize = 500;
 
+/// The check-and-set that lets only one of a host's concurrent reports add pairs, because all have
+/// counted the same room. The others are planned again. Hosts share 256 guards, so that they rarely
+/// wait for each other. The value is the index, because an unchanged record would keep its own.
+fn guard(cx: &PlanContext<'_>, host: u64) -> Op {
+    let key = Key::from(format!("acl-pair-guard/{}", host % 256));
+    put(key.clone(), &cx.state.index(), cx.state.own().get(&key))
+}
+
 /// Stores the connections between services that an agent reports, and deletes expired pairs. The
 /// agent has checked the ACLs.
 pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
@@ -23,6 +31,7 @@ pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
     let place = |pair: &Pair<'_>| key("pair", &id(pair.source, pair.destination));
     let reporter = if cx.acls.confines(cx.sender) { cx.sender.host_tag() } else { None };
     let mut used = reporter.and_then(|host| pairs.shares(now).remove(&host)).unwrap_or(0);
+    let used_before = used;
     let mut ops: Vec<Op> = Vec::new();
     for pair in pairs.changes(seen, now) {
         let host = match pairs.get(&pair, now) {
@@ -45,5 +54,8 @@ pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
     // limit.
     let most = written.len().max(MAX_REMOVED_PAIRS);
     ops.extend(expired.filter(|key| !written.contains(key)).take(most).map(delete));
+    if used > used_before {
+        ops.extend(reporter.map(|host| guard(cx, host)));
+    }
     commit(ops)
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    access::AclState,
+    access::{AclState, bindings},
     manage,
     state::{
         Key, Op, State,
@@ -28,11 +28,14 @@ pub(crate) struct BindingReview {
     changed: Option<Vec<Key>>,
     /// The names of the hosts whose binding may be outdated.
     pending: BTreeSet<String>,
+    /// Whether no client is left to displace from the node ID of another host.
+    has_unique_ids: bool,
 }
 
 impl BindingReview {
     /// Notes the change of an internal record.
     pub(crate) fn note(&mut self, key: &Key) {
+        self.has_unique_ids &= !bindings::is_holder(key);
         match &mut self.changed {
             Some(keys) if keys.len() < MAX_CHANGED && &**key != SWITCH => keys.push(key.clone()),
             _ => self.changed = None,
@@ -41,6 +44,7 @@ impl BindingReview {
 
     fn add_affected(&mut self, acls: &AclState) {
         let Some(keys) = self.changed.replace(Vec::new()) else {
+            self.has_unique_ids = false;
             self.pending = acls.bound_hosts().map(|(node, _)| node.to_owned()).collect();
             return;
         };
@@ -62,9 +66,12 @@ impl BindingReview {
     /// The next amendments. A host stays pending until it needs none, because a write may be lost.
     pub(crate) fn run(&mut self, state: &State, acls: &AclState, now: u64) -> Vec<Op> {
         self.add_affected(acls);
-        let mut ops = Vec::new();
+        let mut ops = if self.has_unique_ids { Vec::new() } else { manage::displace(state, acls) };
+        self.has_unique_ids = ops.is_empty();
+        ops.truncate(MAX_AMENDED / 2);
         for node in Vec::from_iter(self.pending.iter().take(MAX_COMPARED).cloned()) {
             match manage::amend(state, acls, &node, now) {
+                Some(op) if ops.iter().any(|other| other.key == op.key) => {}
                 Some(op) => ops.push(op),
                 None => drop(self.pending.remove(&node)),
             }

@@ -1,6 +1,6 @@
 //! What an [`AclState`] says about the credentials with which hosts sign in gossip.
 
-use std::collections::BTreeSet;
+use std::{cell::LazyCell, collections::BTreeSet};
 
 use quorate_core::{
     NodeId,
@@ -10,7 +10,7 @@ use quorate_core::{
 use super::AclState;
 use crate::{
     access::{
-        bindings::{BoundHost, service_rules},
+        bindings::{BoundHost, Holder, service_rules},
         rules::{Access, Kind, Rules},
     },
     state::own::{HOSTS, LAPSED_TOKENS},
@@ -54,13 +54,20 @@ impl AclState {
         self.bindings.iter().filter_map(|(key, host)| Some((key.strip_prefix(HOSTS)?, host)))
     }
 
-    /// The names of the enrolled or expired hosts that may have a valid credential for a node ID.
-    pub(crate) fn holders_of(&self, member: NodeId) -> impl Iterator<Item = &str> {
-        let bound = self.bindings.iter().filter(move |(_, host)| host.binding.member == member);
-        bound.filter_map(|(key, host)| match key.strip_prefix(LAPSED_TOKENS) {
-            Some(_) if self.revoked.removed_tags().any(|tag| tag == host.binding.host) => None,
-            Some(note) => note.split('/').next(),
-            None => key.strip_prefix(HOSTS),
+    /// The enrolled or expired hosts that may have a valid credential for a wanted node ID.
+    pub(crate) fn holders(
+        &self,
+        is_wanted: impl Fn(NodeId) -> bool,
+    ) -> impl Iterator<Item = Holder<'_>> {
+        let removed = LazyCell::new(|| BTreeSet::from_iter(self.revoked.removed_tags()));
+        let bound = self.bindings.iter().filter(move |(_, host)| is_wanted(host.binding.member));
+        bound.filter_map(move |(key, BoundHost { binding, .. })| {
+            let node = match key.strip_prefix(LAPSED_TOKENS) {
+                Some(_) if removed.contains(&binding.host) => None,
+                Some(note) => note.split('/').next(),
+                None => key.strip_prefix(HOSTS),
+            };
+            Some(Holder { key, node: node?, member: binding.member, serial: binding.serial })
         })
     }
 

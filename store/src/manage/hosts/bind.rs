@@ -9,6 +9,7 @@ use quorate_core::{NodeId, catalog::is_shared, signed::ServiceRules};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    displace::NO_MEMBER,
     encoding::{EnrolledHost, Rejection, conflict, record_key},
     granting,
     issue::{Approval, CredentialRequest},
@@ -42,7 +43,8 @@ pub(in crate::manage) fn bind(
 ) -> Handled<Approval> {
     let mut host = authenticate(cx, request)?;
     let binding = if host.is_server() {
-        // A server has the authority's key, so no limit would hold it.
+        // A server has the authority's key, so no limit would hold it. A client with the same
+        // node ID loses it in `displace`.
         first_binding(request, 0, ServiceRules::all())
     } else {
         check_id_is_free(cx, &host, request.member, rivals)?;
@@ -92,15 +94,16 @@ fn check_id_is_free(
     member: NodeId,
     rivals: &Rivals,
 ) -> Result<(), Managed> {
+    if is_shared(member) || member == NO_MEMBER {
+        return Err(conflict(format!("the node ID {member} is reserved; choose another one")));
+    }
     if host.binding.as_ref().is_some_and(|own| own.member == member) {
         return Ok(());
     }
-    if is_shared(member) {
-        return Err(conflict(format!("the node ID {member} is reserved; choose another one")));
-    }
     let is_other = |node: &String| *node != host.node && cx.entry("host", node).is_some();
     let in_gossip = rivals.id_holder.as_deref().map(names::key).filter(is_other);
-    let bound = cx.acls.holders_of(member).find(|node| *node != host.node);
+    let bound =
+        cx.acls.holders(|id| id == member).map(|one| one.node).find(|node| *node != host.node);
     let is_voter = cx.state.servers().iter().any(|(_, server)| server.node == member);
     let owner = match bound.or(in_gossip.as_deref()) {
         Some(node) => node,

@@ -31,7 +31,7 @@ fn report(cluster: &mut Cluster, host: &str, operation: impl ops::Operation) -> 
     let cx = PlanContext { sender: &sender, ..cluster.plan_context(&who, "") };
     match plan(&cx, &operation.encode(Default::default())) {
         Plan::Write(ops, _) => {
-            let count = ops.len();
+            let count = ops.iter().filter(|op| !op.key.starts_with("acl-pair-guard/")).count();
             cluster.apply(ops);
             count
         }
@@ -53,6 +53,27 @@ fn a_host_adds_pairs_up_to_its_share() {
     assert_eq!(report(&mut cluster, "b", many(false)), 5);
     assert!(cluster.acls.pairs().is_at_limit(NOW / 1000));
     assert!(!cluster.acls.pairs().is_at_limit(NOW / 1000 + (DAYS + 1) * 86_400));
+}
+
+#[test]
+fn only_one_of_the_concurrent_reports_of_a_host_adds_pairs() {
+    let mut cluster = enforcing();
+    let sender = Sender::new(false, Some(HostProof::new("a")), String::new());
+    let who = cluster.acls.who("", NOW).unwrap();
+    for sources in [["s1", "s2"], ["s2", "s3"]] {
+        let cx = PlanContext { sender: &sender, ..cluster.plan_context(&who, "") };
+        let [first, second] = sources.map(|source| {
+            let pair =
+                Sighting { source: source.into(), destination: "db".into(), is_refused: false };
+            let request = ops::Operation::encode(ops::ReportPairs { pairs: vec![pair] }, [0; 32]);
+            let Plan::Write(ops, _) = plan(&cx, &request) else { panic!("{source} is not new") };
+            ops
+        });
+        cluster.apply(first);
+        cluster.index += 1;
+        let (outcome, _) = cluster.state.apply(cluster.index, Command::Own(second));
+        assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    }
 }
 
 fn need(accessor: &str, kind: &str, name: &str, access: &str) -> (String, Need) {

@@ -122,6 +122,52 @@ fn a_host_gets_only_its_own_name_and_a_free_node_id() {
 }
 
 #[test]
+fn a_server_takes_its_node_id_from_a_client() {
+    for is_expired in [false, true] {
+        let mut c = limited_host();
+        let taken = CredentialRequest { member: id(2), ..request("web", 1) };
+        let client = issue(&mut c, taken.clone()).unwrap().credential.terms;
+        if is_expired {
+            expire(&mut c, "web");
+        }
+        enroll(&mut c, "s1", 2, true);
+        c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
+        let mut leader = BindingReview::default();
+        assert!(leader.run(&c.state, &c.acls, NOW).is_empty());
+        let own = CredentialRequest { ca: Some(proof_of("CA")), ..request("s1", 2) };
+        let server = issue(&mut c, own).unwrap().credential.terms;
+        leader.note(&key("host", "s1"));
+        assert_eq!(leader.run(&c.state, &c.acls, NOW).len(), 1, "this write is lost");
+        c.apply(leader.run(&c.state, &c.acls, NOW));
+        assert!(leader.run(&c.state, &c.acls, NOW).is_empty());
+        let revoked = [client, server].map(|one| verifier(&c).is_revoked(one.id, &one.identity()));
+        assert_eq!(revoked, [true, false]);
+        if !is_expired {
+            assert_eq!(issue(&mut c, taken), Err(409));
+            let new = issue(&mut c, request("web", 1)).unwrap().credential.terms;
+            assert!(verifier(&c).allows(&new, "web"));
+        }
+    }
+}
+
+#[test]
+fn one_client_keeps_a_node_id_that_two_have_bound_at_once() {
+    let mut c = limited_host();
+    enroll(&mut c, "db", 2, false);
+    let rival = CredentialRequest { member: id(1), ..request("db", 2) };
+    let bind = BindHost { host: (rival.clone(), Rivals::default()) };
+    let who = Who::unrestricted();
+    let planned = plan(&c.plan_context(&who, ""), &ops::Operation::encode(bind, [0; 32]));
+    let Plan::Write(late, _) = planned else { panic!("{planned:?}") };
+    let first = issue(&mut c, request("web", 1)).unwrap().credential.terms;
+    c.apply(late);
+    let second = issue(&mut c, rival).unwrap().credential.terms;
+    review(&mut c);
+    let revoked = [first, second].map(|one| verifier(&c).is_revoked(one.id, &one.identity()));
+    assert_ne!(revoked[0], revoked[1]);
+}
+
+#[test]
 fn a_restored_cluster_can_limit_a_host_that_has_changed_its_binding_very_often() {
     let mut lost = limited_host();
     for n in 2..100 {
