@@ -371,7 +371,7 @@ async fn a_large_catalog_is_saved_once_it_has_stopped_growing() {
     let mut node = node(state);
     let key = |n: u32| RecordKey::new(RecordKind::NODE, &n.to_string()).unwrap();
     let mut writer = Writer::start(dir);
-    for second in 0..=5 {
+    for second in 0..=5_u32 {
         let now = Instant::from_nanos(u64::from(second) * 1_000_000_000);
         if (1..=3).contains(&second) {
             let entry = |n| (key(1000 * second + n), Body::new(vec![1; 1000]).ok());
