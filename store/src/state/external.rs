@@ -78,17 +78,13 @@ pub enum Verdict {
 impl Change {
     /// A change that the log answers with [`Verdict::Outdated`] and its records with these `keys`.
     ///
-    /// Its copies have an empty body, which no valid record has. If the log forgets a tombstone
-    /// before it gets the change, it adopts any copy of that record. The change therefore also
-    /// removes its keys, so that at most the tombstone comes back.
+    /// Its copies have the number 0 and an empty body, which no record has. The log never adopts
+    /// such a copy, even if it has forgotten the record's tombstone by then.
     #[doc(hidden)]
     pub fn outdated(keys: Vec<RecordKey>, now_ms: u64) -> Self {
         let body = Body::new(Vec::new()).ok();
-        let copy =
-            |key: &RecordKey| SharedRecord { key: key.clone(), number: 0, body: body.clone() };
-        let seen = keys.iter().map(copy).collect();
-        let writes = keys.into_iter().map(|key| (key, None)).collect();
-        Self { seen, writes, now_ms, forget: Vec::new() }
+        let copy = |key| SharedRecord { key, number: 0, body: body.clone() };
+        Self { seen: keys.into_iter().map(copy).collect(), now_ms, ..Self::default() }
     }
 
     /// Encodes the change as an operation, to be appended to those of a KV transaction.
@@ -314,7 +310,8 @@ impl<'a> Overlay<'a> {
     fn compare(&mut self, copy: &SharedRecord) {
         self.read.insert(place(&copy.key));
         let stored = stored(self.own, &copy.key);
-        if copy.supersedes(&stored) {
+        let is_placeholder = copy.number == 0 && copy.body.as_deref().is_some_and(<[u8]>::is_empty);
+        if copy.supersedes(&stored) && !is_placeholder {
             self.adopted.insert(copy.key.clone(), copy.clone());
             self.dependents_of(node_of(&copy.key)).add(&copy.key, copy.body.as_ref());
         } else if copy.body != stored.body {

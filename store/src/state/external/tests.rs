@@ -268,6 +268,6 @@ fn an_outdated_change_adds_no_record_even_after_its_tombstone_is_forgotten() {
     log.run(&log.change(vec![(key(NODE, "a"), None)]));
     assert_eq!(log.run(&outdated), Verdict::Outdated(page(log.0.own(), None)));
     log.run(&Change { forget: vec![key(NODE, "a")], ..Change::default() });
-    log.run(&outdated);
+    assert!(matches!(log.run(&outdated), Verdict::Outdated(_)));
     assert!(log.live().is_empty());
 }
