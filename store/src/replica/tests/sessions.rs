@@ -12,6 +12,7 @@ use crate::{
 /// a pass.
 fn with_large_sessions() -> Cluster {
     let mut cluster = Cluster::of(1);
+    cluster.set_gossip(&alive(1));
     cluster.run_until(|c| c.server(1).is_serving());
     cluster.run_until(|c| (c.leader().now + 1).is_multiple_of(REVIEW_TICKS));
     let name = "n".repeat(usize::try_from(REVIEWED_SESSION_BYTES / 2).unwrap());
