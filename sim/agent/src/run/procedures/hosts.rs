@@ -174,7 +174,7 @@ impl Operator {
     }
 
     /// Runs two concurrent rotations of the gossip key, and checks that both succeed and one key is
-    /// left.
+    /// left in each pool.
     pub(super) fn rotate_twice(&mut self, delay_ms: i64) -> Option<()> {
         if !self.prepare_rotation()? {
             return Some(());
@@ -184,9 +184,11 @@ impl Operator {
         let why = || format!("of two rotations at once, one fails: {both:?}");
         self.check("procedure", both == (Ok(()), Ok(())), why)?;
         let listed = self.administer("keyring -list")?;
-        let keys = BTreeSet::from_iter(listed.split_whitespace().filter(|w| w.ends_with('=')));
-        let why = || format!("two rotations at once leave {} gossip keys", keys.len());
-        self.check("procedure", keys.len() == 1, why).map(drop)
+        // Under enforcement, the WAN pool has the twin of the LAN pool's key.
+        let keys = |pool: &str| pool.split_whitespace().filter(|w| w.ends_with('=')).count();
+        let counts = BTreeSet::from_iter(listed.split(":\n").skip(1).map(keys));
+        let why = || format!("two rotations at once leave {counts:?} gossip keys in a pool");
+        self.check("procedure", counts == BTreeSet::from([1]), why).map(drop)
     }
 
     pub(super) fn has_dead_voter(&self) -> bool {
