@@ -243,10 +243,13 @@ fn shared(
         nodes.retain(|target, _| reach.targets.contains_key(target));
         reach.is_last_resort = !nodes.is_empty();
     }
+    // The catalog from the disk can be older than the proxies of hosts that are silent now.
+    let may_lack_proxies =
+        reach.is_last_resort && reach.targets.values().all(|way| *way == Transport::Plain);
     let reach = Arc::new(Endpoints {
         rules: Some(handle.access().with_book(|acls| rules(acls, name))),
         is_unseen: before.is_none_or(|before| before.reach.is_unseen)
-            && !view.services.is_offered(name),
+            && (may_lack_proxies || !view.services.is_offered(name)),
         ..reach
     });
     let found = Arc::new(CachedEndpoints { index, reach, nodes });
