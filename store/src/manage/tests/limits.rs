@@ -162,7 +162,7 @@ fn a_change_of_external_nodes_with_a_huge_list_is_not_decoded() {
     use crate::{manage::ops::Operation as _, state::external::Change};
 
     let key = quorate_core::catalog::RecordKey::service("a").unwrap();
-    for (count, fits) in [(50_000, true), (300_000, false)] {
+    for (count, fits) in [(300_000, true), (1_100_000, false)] {
         let change = Change { forget: vec![key.clone(); count], ..Change::default() };
         assert_eq!(Change::find(&[change.to_op()]).is_some(), fits);
         let request = ops::WriteExternal { change }.encode([0; 32]);
