@@ -412,7 +412,7 @@ impl Replica {
     /// The servers that gossip lists as failed, although Raft hears them. Any member can report a
     /// failure, whereas only a server can send a Raft packet.
     ///
-    /// Only packets that have arrived after the report count, so a true report takes effect at once.
+    /// Only packets that arrive after the report count, so a true report takes effect at once.
     pub fn falsely_failed(&self) -> Vec<NodeId> {
         let is_disproved = |id: u64, node: &NodeId| {
             let Some(reported) = self.failed_since.get(node) else { return false };

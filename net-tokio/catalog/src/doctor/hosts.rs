@@ -214,7 +214,7 @@ fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
     let cause =
         "the key in encrypt was removed from the keyring, so a new host cannot join with it";
     let fix =
-        "put the key of 'quorate keyring -list-primary' into encrypt, and run 'quorate reload'";
+        "put the LAN key of 'quorate keyring -list-primary' into encrypt, and run 'quorate reload'";
     add(report.has_old_key, Finding::advice("old-gossip-key", cause, fix));
     let cause = "RPC does not require TLS";
     let fix = "set auto_encrypt and verify_server_hostname on all hosts, and verify_incoming_rpc \
