@@ -19,8 +19,8 @@ pub const PUBLIC_BODY_BYTES: usize = 128 << 10;
 /// Maximum size of the numbers, tags and lengths in an agent's request, which is all of it except
 /// for the content of texts and byte strings. Each such byte can become a hundred in memory.
 const MAX_STRUCTURE_BYTES: usize = 512 << 10;
-/// The same for a change of external records, because the removal of a node lists all its records.
-/// Each takes about 17 such bytes.
+/// Maximum size of the numbers, tags and lengths in a change of external records. It is higher
+/// because the removal of a node lists all its records, with about 17 such bytes for each.
 const MAX_CHANGE_STRUCTURE_BYTES: usize = 2 << 20;
 /// Maximum length of a DNS name (RFC 1035).
 const MAX_DNS_NAME_BYTES: usize = 253;

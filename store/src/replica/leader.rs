@@ -252,7 +252,7 @@ impl Leader {
 struct DelayTimers {
     /// The tick at which each delay ends.
     ends: BTreeMap<Delay, u64>,
-    /// The same timers, in the order in which they end.
+    /// Each delay with the tick at which it ends, earliest first.
     queue: BTreeSet<(u64, Delay)>,
     /// The delays that began before this index have a timer.
     next_index: u64,

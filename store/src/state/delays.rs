@@ -33,7 +33,7 @@ impl QuotaSize<Key> for Delay {
 #[serde(from = "BTreeMap<Key, Delay>")]
 pub(crate) struct Delays {
     by_key: SizedMap<Key, Delay>,
-    /// The same delays as `(since, length_ns, key)`, so that the leader finds the new and the
+    /// An index of `by_key` by `(since, length_ns, key)`, so that the leader finds the new and the
     /// expired ones without visiting the others.
     by_age: Shareable<BTreeSet<(u64, u64, Key)>>,
 }
