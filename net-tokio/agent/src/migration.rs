@@ -3,7 +3,7 @@
 //!
 //! Safety depends on no clock, and the leader waits for no agent:
 //!
-//! 1. The leader commits [`Phase::Sealed`] before it takes the last snapshot.
+//! 1. The leader commits `Phase::Sealed` before it takes the last snapshot.
 //! 2. An agent reads the phase *after* Consul has answered. If it is not sealed, every later
 //!    snapshot has what the answer shows. Otherwise, a write lifts the seal, and a read waits.
 //! 3. One Raft entry loads the snapshot and ends the migration, unless the seal was lifted.
