@@ -18,12 +18,13 @@ use super::{
 };
 use crate::{
     access::{AclState, bindings::Binding, revocations::host_tag},
+    encoding::to_json,
     manage::{
         operation::{Handled, Step},
         request::{Managed, PlanContext},
     },
     names,
-    state::{Op, State},
+    state::{Key, Op, State, put, set},
 };
 
 /// What the server that has received a [`CredentialRequest`] sees in gossip.
@@ -61,8 +62,28 @@ pub(in crate::manage) fn bind(
     if host.binding.as_ref() == Some(&binding) {
         return Ok(Step::Done(Vec::new(), approval));
     }
-    host.binding = Some(binding);
-    Ok(Step::Done(vec![host.save(cx.state)], approval))
+    let old = host.binding.replace(binding);
+    let mut ops = vec![host.save(cx.state)];
+    if old.is_none_or(|old| old.member != request.member) {
+        ops.push(guard(cx.state, &host, request.member));
+    }
+    Ok(Step::Done(ops, approval))
+}
+
+/// The check-and-set that lets only the first of several concurrent requests take a node ID,
+/// because all have found it free. The others are planned again, and then find its holder.
+///
+/// Node IDs share 256 guards, so that hosts rarely wait for each other. No two writes have the same
+/// value, because an unchanged record would keep its index. A server writes without a condition,
+/// so that no client can hold it up.
+fn guard(state: &State, host: &EnrolledHost, member: NodeId) -> Op {
+    let number = member.as_bytes().iter().fold(0, |all, byte| all ^ byte);
+    let key = Key::from(format!("acl-member-guard/{number}"));
+    let value = (state.index(), &host.node);
+    if host.is_server() {
+        return set(key, to_json(&value));
+    }
+    put(key.clone(), &value, state.own().get(&key))
 }
 
 /// The host with the requested name, if the request has that host's secrets.

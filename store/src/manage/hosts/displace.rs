@@ -1,7 +1,7 @@
 //! Leaves each node ID with one holder, because a holder can sign that the member has left.
 //!
 //! `bind` refuses a client the ID of another host. An ID can still get two holders: a server signs
-//! its own credential, so it cannot be refused, and concurrent requests do not see each other.
+//! its own credential, so it cannot be refused, and a restore adds hosts from another Raft log.
 
 use quorate_core::NodeId;
 

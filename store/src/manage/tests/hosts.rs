@@ -70,6 +70,34 @@ fn accessor(c: &Cluster, n: u8) -> String {
     c.acls.accessor(&secret(n)).unwrap().to_owned()
 }
 
+/// The writes of a request that is still on its way through the Raft log.
+fn planned(c: &Cluster, operation: impl ops::Operation) -> Vec<Op> {
+    let who = Who::unrestricted();
+    match plan(&c.plan_context(&who, ""), &operation.encode([0; 32])) {
+        Plan::Write(ops, _) => ops,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Whether the state machine refuses `ops`, so that the leader plans their request again.
+fn is_outdated(c: &mut Cluster, ops: Vec<Op>) -> bool {
+    c.index += 1;
+    let (outcome, _) = c.state.apply(c.index, Command::Own(ops));
+    matches!(outcome, Outcome::Refused(_))
+}
+
+#[test]
+fn only_one_of_two_concurrent_enrollments_gets_a_name() {
+    let mut c = Cluster::new();
+    // The name is free at first, and then that of a failed host.
+    for n in [1, 3] {
+        let slow = invite(&mut c, "WEB", n, false);
+        let late = planned(&c, slow);
+        enroll(&mut c, "web", n + 1, false);
+        assert!(is_outdated(&mut c, late));
+    }
+}
+
 #[test]
 fn a_host_that_replaces_another_one_revokes_only_the_token_of_that_one() {
     let mut c = Cluster::new();

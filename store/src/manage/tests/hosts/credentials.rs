@@ -151,16 +151,42 @@ fn a_server_takes_its_node_id_from_a_client() {
 }
 
 #[test]
-fn one_client_keeps_a_node_id_that_two_have_bound_at_once() {
+fn a_client_gets_no_node_id_that_another_host_has_bound_since_its_plan() {
+    for is_server in [false, true] {
+        let mut c = limited_host();
+        enroll(&mut c, "db", 2, is_server);
+        c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
+        for member in [id(5), id(6)] {
+            let slow = CredentialRequest { member, ..request("web", 1) };
+            let late = planned(&c, BindHost { host: (slow.clone(), Rivals::default()) });
+            let fast = CredentialRequest { member, ca: Some(proof_of("CA")), ..request("db", 2) };
+            issue(&mut c, fast).unwrap();
+            assert!(is_outdated(&mut c, late));
+            assert_eq!(issue(&mut c, slow), Err(409));
+        }
+    }
+}
+
+#[test]
+fn a_client_does_not_hold_up_the_binding_of_a_server() {
+    let mut c = limited_host();
+    enroll(&mut c, "s1", 2, true);
+    c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
+    let own = CredentialRequest { ca: Some(proof_of("CA")), ..request("s1", 2) };
+    let late = planned(&c, BindHost { host: (own, Rivals::default()) });
+    issue(&mut c, CredentialRequest { member: id(2), ..request("web", 1) }).unwrap();
+    assert!(!is_outdated(&mut c, late));
+}
+
+#[test]
+fn one_client_keeps_a_node_id_that_two_have_after_a_restore() {
     let mut c = limited_host();
     enroll(&mut c, "db", 2, false);
     let rival = CredentialRequest { member: id(1), ..request("db", 2) };
-    let bind = BindHost { host: (rival.clone(), Rivals::default()) };
-    let who = Who::unrestricted();
-    let planned = plan(&c.plan_context(&who, ""), &ops::Operation::encode(bind, [0; 32]));
-    let Plan::Write(late, _) = planned else { panic!("{planned:?}") };
+    let mut restored = planned(&c, BindHost { host: (rival.clone(), Rivals::default()) });
+    restored.retain(|op| op.key == key("host", "db"));
     let first = issue(&mut c, request("web", 1)).unwrap().credential.terms;
-    c.apply(late);
+    c.apply(restored);
     let second = issue(&mut c, rival).unwrap().credential.terms;
     review(&mut c);
     let revoked = [first, second].map(|one| verifier(&c).is_revoked(one.id, &one.identity()));
