@@ -290,6 +290,32 @@ fn a_host_that_the_cluster_has_forgotten_keeps_its_services_and_its_limit() {
 }
 
 #[test]
+fn an_eviction_names_the_open_invitation_and_its_other_hosts() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let _server = s1.set_up("init");
+    let shared = s1.invite("-uses=unlimited");
+    let id = s1.ok("invite -list").lines().last().unwrap()[..12].to_owned();
+    let single = s1.invite("");
+    for (name, join) in [("c1", &shared), ("c2", &shared), ("c3", &shared), ("c4", &single)] {
+        let host = Host::new(&lab, name, 12);
+        host.ok(&format!("{join} {}", host.flags()));
+    }
+    let evict = |name: &str| {
+        let output = s1.run(&format!("force-leave -evict {name}"));
+        assert!(output.stdout.starts_with(&format!("Removed {name}, revoked")), "{output:?}");
+        output.stderr
+    };
+    let revoke = format!("invite -revoke={id}");
+    let said = evict("c1");
+    assert!(said.contains(&revoke) && said.contains(&format!("{id}: c2, c3. ")), "{said}");
+    assert!(!evict("c4").contains("invitation"));
+    s1.ok(&revoke);
+    let said = evict("c2");
+    assert!(!said.contains(&revoke) && said.contains(&format!("{id}: c3. ")), "{said}");
+}
+
+#[test]
 fn revocations_outlast_the_loss_of_all_servers() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));

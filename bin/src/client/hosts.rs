@@ -1,5 +1,6 @@
 //! `hosts` and `force-leave -evict`: list and remove the hosts of a cluster from `init`.
 
+mod invitation;
 mod limit;
 mod policies;
 
@@ -135,6 +136,10 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let known = known.context("Error reading the host's record")?;
     let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let was_evicting = read_rotation(client).await.eviction(name).is_some();
+    // Warn first: the command can fail after the record is gone, and a repetition finds none.
+    for host in &known {
+        output::note(&printable(&invitation::warning(client, host).await, &['\n']));
+    }
     let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
     let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await;
     // Nothing remembers a host that is newer than the snapshot of `init -restore`.

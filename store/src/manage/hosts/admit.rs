@@ -168,8 +168,12 @@ fn protected_owner(
     if is_server && !terms.is_server {
         return Some(format!("a server; {advice}"));
     }
-    if is_other && terms.is_outranked_by(&record.services(cx.acls), record.is_ephemeral)
-        || old_restores::has_dropped_superior(name, evidence, terms)
+    // An autoscaling group reuses its names, also of hosts whose policy an operator has widened.
+    let is_same_group =
+        record.invitation == evidence.host.invitation.as_deref().map(invitation::id_of);
+    let is_reusable = record.is_ephemeral && (is_same_group || terms.replaces_other_groups(cx));
+    if is_other && !is_reusable && terms.is_outranked_by(&record.services(cx.acls))
+        || old_restores::has_dropped_superior(cx, name, evidence, terms)
     {
         let owner = "a host that may announce other services than this invitation allows";
         return Some(format!("{owner}; {advice}"));

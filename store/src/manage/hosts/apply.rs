@@ -8,6 +8,7 @@ use super::{
     credentials,
     encoding::{EnrolledHost, LapsedToken, lapsed_key, save_revocation},
     identify::{Evidence, Identity},
+    invitation::redeemed_by,
     policy::{self, FormerPolicy},
     registry::Registration,
 };
@@ -44,6 +45,7 @@ pub(super) fn apply(
     };
     let host = EnrolledHost {
         is_ephemeral: terms.uses.is_none(),
+        invitation: redeemed_by(redemption.as_slice()).map(str::to_owned),
         node_id: own_record.and_then(|own| own.node_id.clone()),
         cluster: own_record.and_then(|own| own.cluster.clone()),
         protocol: own_record.and_then(|own| own.protocol),

@@ -65,6 +65,9 @@ pub struct EnrolledHost {
     /// therefore could not revoke.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rival: Option<String>,
+    /// The ID of the invitation with which the host has got its secrets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) invitation: Option<String>,
     /// What the host's credential and grants say, once its agent has asked for them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) binding: Option<Binding>,

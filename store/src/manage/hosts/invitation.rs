@@ -39,15 +39,20 @@ pub struct InvitationTerms {
 }
 
 impl InvitationTerms {
-    /// Whether a host may write a service that this invitation does not allow. Autoscaling groups
-    /// reuse host names, so an ephemeral host never outranks an invitation with unlimited uses.
-    pub(super) fn is_outranked_by(&self, services: &[String], is_ephemeral: bool) -> bool {
-        if self.services.is_empty() || self.is_server || is_ephemeral && self.uses.is_none() {
+    /// Whether a host may write a service that this invitation does not allow.
+    pub(super) fn is_outranked_by(&self, services: &[String]) -> bool {
+        if self.services.is_empty() || self.is_server {
             return false;
         }
         let is_allowed =
             |name: &String| with_sidecars(&self.services).any(|own| own.eq_ignore_ascii_case(name));
         !services.iter().all(is_allowed)
+    }
+
+    /// Whether this invitation may replace every ephemeral host, because autoscaling groups reuse
+    /// each other's names. Under enforcement it may not: each host of a group has the invitation.
+    pub(super) fn replaces_other_groups(&self, cx: &PlanContext<'_>) -> bool {
+        self.uses.is_none() && !cx.acls.enforces_hosts()
     }
 
     fn check(&self) -> Result<(), String> {
@@ -170,6 +175,11 @@ pub(in crate::manage) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {
     done(vec![put(key(KIND, id), &revoked, Some(entry))])
 }
 
+/// The ID of the invitation with a secret.
+pub(super) fn id_of(secret: &str) -> String {
+    hash(secret)[..ID_LENGTH].to_owned()
+}
+
 /// The terms of the invitation with a secret, and the operation that takes one use of it.
 pub(in crate::manage) fn redeem(
     cx: &PlanContext<'_>,
@@ -179,7 +189,7 @@ pub(in crate::manage) fn redeem(
         Managed::denied(format!("the invitation {why}; run 'quorate invite' on a server"))
     };
     let hash = hash(secret);
-    let entry = cx.entry(KIND, &hash[..ID_LENGTH]);
+    let entry = cx.entry(KIND, &id_of(secret));
     let found = entry.map(|entry| (entry, content::<Invitation>(entry)));
     let (entry, mut invitation) = found
         .filter(|(_, invitation)| invitation.hash == hash)

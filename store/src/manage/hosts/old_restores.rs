@@ -14,6 +14,7 @@ use super::{
 use crate::{
     access::{AclState, records::Token, revocations::Reason},
     encoding::to_json,
+    manage::request::PlanContext,
     state::{Op, State, Verb, content, delete, own::key, set},
 };
 
@@ -66,13 +67,17 @@ pub(super) fn has_dropped_server(name: &Registration<'_>, evidence: &Evidence) -
 /// Whether a restore has dropped another host with this name that may announce more services than
 /// the invitation allows. The note on an expired host has no services.
 pub(super) fn has_dropped_superior(
+    cx: &PlanContext<'_>,
     name: &Registration<'_>,
     evidence: &Evidence,
     terms: &InvitationTerms,
 ) -> bool {
     let notes = name.lapsed.iter().map(|(_, note)| note);
     let mut foreign = notes.filter(|note| !evidence.reuses(note) && !evidence.has_owned(note));
-    foreign.any(|note| terms.is_outranked_by(&note.services, note.revocation.is_ephemeral))
+    foreign.any(|note| {
+        let is_reusable = note.revocation.is_ephemeral && terms.replaces_other_groups(cx);
+        !is_reusable && terms.is_outranked_by(&note.services)
+    })
 }
 
 /// Whether a running server asks for its own name, under which a restore has brought back the

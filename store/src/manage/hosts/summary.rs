@@ -32,6 +32,9 @@ pub struct HostSummary {
     pub server: bool,
     /// Whether the host expires once the gossip pool has reaped it.
     pub ephemeral: bool,
+    /// The ID of the host's invitation, if the caller may list invitations.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<String>,
     /// The services that the host may register, as in `web`, `db-*` and `!db-main`.
     pub services: Vec<String>,
     /// Which of `token`, `policy` and `management token` do not exist.
@@ -59,6 +62,7 @@ pub(crate) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
         Some(node) => Vec::from_iter(cx.state.own().get(&record_key(&node.to_ascii_lowercase()))),
         None => records(cx.state).collect(),
     };
+    let sees_invitations = cx.who.may_whole(Whole::Acl, Access::Read);
     let summary = |host: EnrolledHost| {
         let mut services = host.services(cx.acls);
         services.retain(|name| {
@@ -70,6 +74,7 @@ pub(crate) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
             denied: blocker(cx, &host, None).is_some(),
             server: host.is_server(),
             ephemeral: host.is_ephemeral,
+            invitation: if sees_invitations { host.invitation } else { None },
             id: host.accessor,
             node: host.node,
             node_id: host.node_id,

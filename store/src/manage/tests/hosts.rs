@@ -111,6 +111,39 @@ fn a_host_that_replaces_another_one_revokes_only_the_token_of_that_one() {
 }
 
 #[test]
+fn under_enforcement_a_group_takes_no_name_from_a_group_with_other_services() {
+    for (is_on, is_widened, successor, is_replaced) in [
+        (true, false, "web", false),
+        (false, false, "web", true),
+        (true, false, "next db", true),
+        (true, true, "next db", false),
+        (true, true, "db", true),
+    ] {
+        let mut c = Cluster::new();
+        for (secret, service) in [("db", "db"), ("next db", "db"), ("web", "web")] {
+            let services = vec![service.into()];
+            let terms = InvitationTerms { is_server: false, ttl_ms: 1000, uses: None, services };
+            c.run(CreateInvitation::new(secret, terms)).unwrap();
+        }
+        let join = |c: &mut Cluster, n, invitation: &str| {
+            let mut request = invite(c, "vm", n, false);
+            request.host.0.invitation = Some(invitation.into());
+            c.run(request).map_err(|e| e.status())
+        };
+        assert_eq!(join(&mut c, 1, "db"), Ok(true));
+        c.run(ops::SetEnforcement { is_on }).unwrap();
+        if is_widened {
+            let id = accessor(&c, 1);
+            let rules = r#"service_prefix "db" { policy = "write" }"#.into();
+            let policy = Policy { id: id.clone(), rules, ..Policy::default() };
+            c.apply(vec![set(key("policy", &id), serde_json::to_vec(&policy).unwrap())]);
+        }
+        let due = if is_replaced { Ok(false) } else { Err(409) };
+        assert_eq!(join(&mut c, 2, successor), due, "{is_on} {is_widened} {successor}");
+    }
+}
+
+#[test]
 fn a_member_without_a_token_gives_up_its_name_once_the_enrolled_host_has_asked_for_it() {
     let mut c = Cluster::new();
     enroll(&mut c, "web", 1, false);
