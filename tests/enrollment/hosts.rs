@@ -316,6 +316,20 @@ fn an_eviction_names_the_open_invitation_and_its_other_hosts() {
 }
 
 #[test]
+fn a_host_refuses_a_registration_beyond_its_quota_of_tags() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let _server = s1.set_up("init");
+    let service = |n| serde_json::json!({"name": format!("web{n}"), "tags": vec!["t"; 4096]});
+    let full = serde_json::json!({"services": Vec::from_iter((0..16).map(service))});
+    s1.ok(&format!("services register {}", lab.write("full.json", &full.to_string()).display()));
+    let more = "services register -name=db -tag=t";
+    s1.fails(more, "would have 65537 tags, but its quota is 65536");
+    s1.ok("hosts -enforce=false");
+    s1.ok(more);
+}
+
+#[test]
 fn revocations_outlast_the_loss_of_all_servers() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));

@@ -60,6 +60,7 @@ pub use grant::{Grant, MAX_GRANTS};
 pub use horizon::Horizon;
 pub use key::{Body, RecordKey, RecordKind};
 pub use packed::{PackedRecords, RecordRef, UnpackedRecords};
+pub(crate) use permission::tag_quota;
 pub use permission::{Needs, Reader, quota};
 pub use set::{Entry, Top};
 #[doc(hidden)]

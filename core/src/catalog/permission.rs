@@ -29,7 +29,7 @@ const MAX_TAGS: usize = 65_536;
 /// A raised [`quota`] allows one tag for this many bytes.
 const BYTES_PER_TAG: usize = 512;
 
-fn tag_quota(catalog_bytes: usize) -> usize {
+pub(crate) fn tag_quota(catalog_bytes: usize) -> usize {
     MAX_TAGS.max(quota(catalog_bytes) / BYTES_PER_TAG)
 }
 

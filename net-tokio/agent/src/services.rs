@@ -191,6 +191,20 @@ impl Local {
         (result, self.signal(&mut registry))
     }
 
+    /// Like [`Local::edit`], but first tells the registry the current limits of the catalog.
+    fn edit_within_limits<T>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut Registry) -> T,
+    ) -> (T, u64) {
+        let room = self.view.load().room;
+        let tag_quota = self.view.load().tag_quota;
+        self.edit(|registry| {
+            registry.room = Some(room);
+            registry.tag_quota = tag_quota;
+            change(registry)
+        })
+    }
+
     /// After a registry change, starts or stops the affected checks and wakes the subscribers.
     /// Returns the change's sequence number.
     fn signal(self: &Arc<Self>, registry: &mut Registry) -> u64 {
@@ -207,11 +221,7 @@ impl Local {
         self: &Arc<Self>,
         change: impl FnOnce(&mut Registry) -> Result<T, LocalError>,
     ) -> Result<T, LocalError> {
-        let room = self.view.load().room;
-        let (result, number) = self.edit(|registry| {
-            registry.room = Some(room);
-            change(registry)
-        });
+        let (result, number) = self.edit_within_limits(change);
         let result = result?;
         self.urgent.send_replace(number);
         let node = reached(&self.published, number).await?;
@@ -306,10 +316,15 @@ impl Local {
     /// Replaces the tags of a service with `enable_tag_override`, until it is registered again.
     ///
     /// # Errors
-    /// Fails if the change cannot be saved or published, or if the agent has stopped.
+    /// Fails if the tags exceed this host's quota, if the change cannot be saved or published, or
+    /// if the agent has stopped.
     pub async fn set_tags(self: &Arc<Self>, id: &str, tags: Vec<String>) -> Result<(), LocalError> {
         let line = format!("tags changed through the catalog: id={id} tags={tags:?}");
-        if self.define(|r| Ok(r.set_tags(id, tags))).await? {
+        let change = |registry: &mut Registry| {
+            registry.check_tags([(id, tags.len())])?;
+            Ok(registry.set_tags(id, tags))
+        };
+        if self.define(change).await? {
             tracing::info!(service_id = id, "{line}");
         }
         Ok(())
@@ -400,11 +415,7 @@ impl Local {
     /// Replaces the services of a discovery source, such as Docker, with `found`. Returns a log
     /// line for each service that is refused.
     pub fn set_found(self: &Arc<Self>, source: Source, found: &[Found]) -> Vec<String> {
-        let room = self.view.load().room;
-        let (done, _) = self.edit(|registry| {
-            registry.room = Some(room);
-            registry.set_found(source, found)
-        });
+        let (done, _) = self.edit_within_limits(|registry| registry.set_found(source, found));
         log_sync(source, &done);
         done.refused
     }

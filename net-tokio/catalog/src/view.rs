@@ -74,6 +74,8 @@ pub struct View {
     pub is_enforced: bool,
     /// Approximate number of bytes that the catalog has left for new services and checks.
     pub room: usize,
+    /// How many tags this agent's instances may have together. `None` without enforcement.
+    pub tag_quota: Option<usize>,
     /// The services and checks that their agents were asked to remove.
     pub removals: Removals,
     /// The tag overrides that agents were asked to apply to their services.
@@ -120,6 +122,7 @@ impl View {
             is_synced: false,
             is_enforced: false,
             room: usize::MAX,
+            tag_quota: None,
             removals: Removals::default(),
             tags: Tags::default(),
             temporary: Temporary::default(),

@@ -36,6 +36,11 @@ impl Node {
         self.sharing.catalog.own_room(self.cx.config.limits.catalog_bytes)
     }
 
+    /// How many tags this node's instances may have together. `None` without enforcement.
+    pub fn tag_quota(&self) -> Option<usize> {
+        self.is_enforcing().then(|| crate::catalog::tag_quota(self.cx.config.limits.catalog_bytes))
+    }
+
     /// Loads the copy of the catalog that an earlier run has saved. Call it before the first input.
     /// `Node::poll_record` then returns all its records as changes.
     pub fn restore_catalog(&mut self, copy: CatalogCopy) {

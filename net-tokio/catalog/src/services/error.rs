@@ -75,7 +75,7 @@ pub enum LocalError {
         /// Its format version.
         version: u32,
     },
-    /// The gossip layer has refused to publish the change, for the given reason.
+    /// The gossip layer cannot spread the change, for the given reason.
     #[error("{0}")]
     Node(String),
     /// The agent is shutting down.

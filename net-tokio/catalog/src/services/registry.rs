@@ -150,6 +150,10 @@ pub struct Registry<R: Runtime> {
     /// Bytes that the catalog has left for new services and checks. With `None`, no limit is
     /// enforced.
     pub room: Option<usize>,
+    /// How many tags all services may have together. With `None`, no limit is enforced.
+    pub tag_quota: Option<usize>,
+    /// How many tags all services have together.
+    tag_count: usize,
     /// Name of this node.
     pub node: String,
     /// The services and checks whose changes have not been handed over for gossip yet.
@@ -219,6 +223,10 @@ impl<R: Runtime> Registry<R> {
         let keys = all.iter().map(admit_service).collect::<Result<Vec<_>, _>>()?;
         all.iter().flat_map(|s| &s.checks).try_for_each(|c| self.admit(c, source))?;
         self.check_capacity(&all, &[])?;
+        // Files are checked together, because a reload can move tags from one service to another.
+        if source != Source::File {
+            self.check_tags(all.iter().map(|s| (s.id.as_str(), s.record.tags.len())))?;
+        }
         for (key, service) in keys.into_iter().zip(all) {
             self.write_service(key, service, source, replace_checks);
         }
@@ -246,7 +254,9 @@ impl<R: Runtime> Registry<R> {
         }
         self.unpublished.insert(key);
         self.ports.add(service.record.port);
+        self.tag_count += service.record.tags.len();
         if let Some(old) = self.services.insert(id, service) {
+            self.tag_count -= old.record.tags.len();
             self.ports.remove(old.record.port);
         }
         checks.into_iter().for_each(|c| self.insert(c, source));
@@ -266,6 +276,7 @@ impl<R: Runtime> Registry<R> {
             record.tags = old;
             return false;
         }
+        self.tag_count = self.tag_count + record.tags.len() - old.len();
         service.first_tags.get_or_insert(old);
         self.touch(key);
         true
@@ -360,6 +371,7 @@ impl<R: Runtime> Registry<R> {
     /// existed.
     pub fn remove_service(&mut self, id: &str) -> bool {
         let Some(old) = self.services.remove(id) else { return false };
+        self.tag_count -= old.record.tags.len();
         self.ports.remove(old.record.port);
         if let Ok(key) = RecordKey::service(id) {
             self.touch(key);
@@ -542,11 +554,7 @@ impl<R: Runtime> Registry<R> {
 
         for mut service in services {
             service.checks.retain(|check| !self.has_from_file(check));
-            let is_same = |s: &&Service| {
-                s.source == Source::File && s.first_tags.as_ref() == Some(&service.record.tags)
-            };
-            let old = self.services.get(&service.id).filter(is_same);
-            let changed = old.map(|s| (service.id.clone(), s.record.tags.clone()));
+            let changed = self.kept_tags(&service).map(|tags| (service.id.clone(), tags.clone()));
             errors.extend(self.put_service(service, Source::File, false).err());
             if let Some((id, tags)) = changed {
                 self.set_tags(&id, tags);
@@ -558,6 +566,12 @@ impl<R: Runtime> Registry<R> {
             }
         }
         errors
+    }
+
+    /// The overridden tags that a service keeps at a reload, because its file has the same tags.
+    fn kept_tags(&self, service: &ServiceDefinition) -> Option<&Vec<String>> {
+        let old = self.services.get(&service.id).filter(|old| old.source == Source::File)?;
+        (old.first_tags.as_ref() == Some(&service.record.tags)).then_some(&old.record.tags)
     }
 
     fn has_from_file(&self, check: &CheckDefinition) -> bool {

@@ -368,6 +368,7 @@ impl Publisher {
         }
         self.view.is_enforced = node.is_enforcing();
         self.view.room = node.catalog_room();
+        self.view.tag_quota = node.tag_quota();
         self.view.removals = self.shared.removals.clone();
         self.view.tags = self.shared.tags.clone();
         self.view.temporary = self.shared.temporary.clone();

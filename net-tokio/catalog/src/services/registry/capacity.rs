@@ -113,13 +113,40 @@ impl<R: Runtime> Registry<R> {
         Ok(())
     }
 
+    /// Checks new numbers of tags, by service ID. Of several numbers for one ID, the last counts.
+    ///
+    /// # Errors
+    /// Fails if they add tags beyond the quota, because other agents would then hide instances.
+    pub fn check_tags<'a>(
+        &self,
+        counts: impl IntoIterator<Item = (&'a str, usize)>,
+    ) -> Result<(), LocalError> {
+        let Some(quota) = self.tag_quota else { return Ok(()) };
+        let counts = BTreeMap::from_iter(counts);
+        let replaced = counts.keys().filter_map(|id| self.services.get(*id));
+        let old: usize = replaced.map(|service| service.record.tags.len()).sum();
+        let new: usize = counts.values().sum();
+        let total = self.tag_count - old + new;
+        if new > old && total > quota {
+            return Err(LocalError::Node(format!(
+                "the services of this host would have {total} tags, but its quota is {quota}; \
+                 remove tags, or raise limits.catalog_max_size on all agents"
+            )));
+        }
+        Ok(())
+    }
+
     /// Fails if these definitions from configuration files, together with the services and checks
-    /// from other sources, exceed the agent's limit on records.
+    /// from other sources, exceed the agent's limit on records or its quota of tags.
     pub(super) fn room_for_files(
         &self,
         services: &[ServiceDefinition],
         checks: &[CheckDefinition],
     ) -> Result<(), LocalError> {
+        let dropped = self.services.iter().filter(|(_, s)| s.source == Source::File);
+        let dropped = dropped.map(|(id, _)| (id.as_str(), 0));
+        let tags = |s: &ServiceDefinition| self.kept_tags(s).unwrap_or(&s.record.tags).len();
+        self.check_tags(dropped.chain(services.iter().map(|s| (s.id.as_str(), tags(s)))))?;
         let others = self.services.iter().filter(|(_, s)| s.source != Source::File);
         let mut ids: BTreeSet<_> = others.map(|(id, _)| (true, id.as_str())).collect();
         let others =

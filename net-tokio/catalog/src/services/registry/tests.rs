@@ -242,6 +242,34 @@ fn a_full_catalog_refuses_what_is_new() {
     assert!(registry.services().is_empty());
 }
 
+#[test]
+fn no_change_adds_tags_beyond_the_quota() {
+    let tagged = |id: &str, count| {
+        let mut service = ServiceDefinition { id: id.into(), ..web(vec![]) };
+        service.record.tags = vec!["t".into(); count];
+        service.record.enable_tag_override = true;
+        service
+    };
+    let fits = |registry: &mut Registry, count| {
+        registry.put_service(tagged("api", count), Source::Api, false).is_ok()
+    };
+    let mut registry = Registry::default();
+    assert!(fits(&mut registry, 12));
+    registry.tag_quota = Some(10);
+    let fitting = [13, 12, 2, 11, 10, 4].map(|count| fits(&mut registry, count));
+    assert_eq!(fitting, [false, true, true, false, true, true]);
+
+    assert_eq!(registry.set_files(vec![tagged("a", 1), tagged("b", 5)], vec![]), []);
+    assert_eq!(registry.set_files(vec![tagged("a", 5), tagged("b", 1)], vec![]), []);
+    assert_eq!(registry.set_files(vec![tagged("c", 7)], vec![]).len(), 1);
+    assert!(registry.services().keys().eq(["a", "api", "b"]));
+    assert_eq!(registry.set_files(vec![tagged("c", 6)], vec![]), []);
+
+    assert!(registry.set_tags("c", vec![]));
+    assert_eq!([11, 10].map(|count| fits(&mut registry, count)), [false, true]);
+    assert_eq!(registry.set_files(vec![tagged("c", 6)], vec![]), [], "the override stays");
+}
+
 fn with_proxy(name: &str) -> ServiceDefinition {
     let name = Some(name.to_owned());
     let sidecar = Some(Box::default());
