@@ -132,7 +132,10 @@ pub(super) fn replace_token(cx: &PlanContext<'_>, secret: &[u8]) -> Handled<bool
     // Only the sender has checked that token. After the restore of a snapshot from Consul, this
     // request would let a client start a migration, which stops all writes of keys and ACLs.
     if cx.acls.confines(cx.sender) {
-        return Err(Managed::denied("Permission denied: only servers may send this request"));
+        return Err(Managed::denied(
+            "Permission denied: only servers may bring in a token from Consul, because the cluster \
+             enforces host policies; run 'quorate migrate start' on a server",
+        ));
     }
     let token = String::from_utf8_lossy(secret);
     if has_abandoned_copy(cx) {

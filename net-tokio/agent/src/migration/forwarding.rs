@@ -7,7 +7,7 @@ use hyper::{Method, Response};
 use quorate_host::sync::Lock as _;
 use store::{
     access::Caller,
-    manage::ops::{DelayHandover, Forwarding, ReplaceMigrationToken, RequestCopy},
+    manage::ops::{DelayHandover, Forwarding, Refusal, ReplaceMigrationToken, RequestCopy},
     state::migration::Phase,
 };
 use tokio::time::{sleep, timeout};
@@ -190,14 +190,21 @@ impl Bridge {
             return if is_deleted { Err(AccessError::Unknown.into()) } else { Ok(()) };
         }
         let Ok(Some(token)) = consul.token("self").await else { return Ok(()) };
+        let mut refusal = None;
         if forwarding == Forwarding::Start && consul.is_management(&token).await? {
             let replace = ReplaceMigrationToken { secret: caller.secret().into() };
-            // Ignore a refusal: before the first `migrate start`, there is no token to replace.
-            let _ = handle.store().run(&Caller::Anybody, replace).await?;
+            refusal = handle.store().run(&Caller::Anybody, replace).await?.err();
         } else if self.is_stalled.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.catch_up(handle).await;
+        // A denial matters only if the token is still unknown. Other refusals are usual: before
+        // the first `migrate start`, there is no token to replace.
+        if let Some(Refusal::Denied(why)) = refusal
+            && handle.access().who(caller).await.is_err()
+        {
+            return Err(StoreError::Denied(why).into());
+        }
         Ok(())
     }
 
