@@ -6,7 +6,7 @@ use super::{STEP_INTERVAL, announce, settings};
 use crate::{
     catalog::{
         Catalog, CatalogCopy, Entry, Grant, HORIZON_OWNER, Horizon, Learned, PackedRecords, Reader,
-        RecordChange, Records, SharedRecord, is_shared,
+        RecordChange, Records, SharedRecord, is_shared, tag_quota,
     },
     command::Command,
     error::CommandError,
@@ -38,7 +38,7 @@ impl Node {
 
     /// How many tags this node's instances may have together. `None` without enforcement.
     pub fn tag_quota(&self) -> Option<usize> {
-        self.is_enforcing().then(|| crate::catalog::tag_quota(self.cx.config.limits.catalog_bytes))
+        self.is_enforcing().then(|| tag_quota(self.cx.config.limits.catalog_bytes))
     }
 
     /// Loads the copy of the catalog that an earlier run has saved. Call it before the first input.

@@ -290,6 +290,13 @@ impl Contact {
         request_grant((&trusted, &name), &self.servers, candidate).await
     }
 
+    /// Asks for the credential of a host without an agent, for tests of what servers refuse.
+    #[doc(hidden)]
+    pub async fn credential(&self, request: CredentialRequest) -> Result<Issued, EnrollError> {
+        let (trusted, name) = self.trusting(&self.info.cas)?;
+        request_credential((&trusted, &name), &self.servers, request).await
+    }
+
     /// Fails unless the leader would enroll a new host now. The invitation stays unused.
     #[doc(hidden)]
     pub async fn dry_run(&self, host: HostRequest) -> Result<(), EnrollError> {

@@ -24,7 +24,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
         19 => (1, &["wan"]),
         20 => (1, &["wan", "acl"]),
         21 => (1, &["tls"]),
-        22 | 29 | 30 | 41..=44 => (1, &["invite"]),
+        22 | 29 | 30 | 41..=45 => (1, &["invite"]),
         31 => (1, &["mesh", "acl"]),
         36 => (1, &["mesh", "invite"]),
         39 => (3, &["wan", "tls"]),
@@ -36,7 +36,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
 /// The number of clients that a drill needs.
 const fn clients(drill: usize) -> usize {
     match drill {
-        41 | 43 | 44 => 2,
+        41 | 43..=45 => 2,
         42 => 3,
         _ => 1,
     }

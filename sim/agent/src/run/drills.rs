@@ -105,6 +105,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("dishonest-gossip", dishonest::forge),
     ("replayed-removal", external::replay),
     ("lost-credential", credentials::lose),
+    ("contested-host", dishonest::contend),
 ];
 
 impl World {

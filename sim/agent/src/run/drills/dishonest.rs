@@ -3,6 +3,7 @@
 //! change.
 //!
 //! - `gossip` watches the honest hosts while `impostor` takes part in gossip.
+//! - `rivalry` sends requests that compete with those of other hosts and of the leader.
 //! - `client` sends the requests, and judges the responses.
 //! - `requests` generates them, with values from `arbitrary`.
 //! - `records` gives the client tokens of a service, with which it writes the catalog.
@@ -14,6 +15,7 @@ mod gossip;
 mod impostor;
 mod records;
 mod requests;
+mod rivalry;
 mod targets;
 
 use std::io;
@@ -25,6 +27,7 @@ use tokio::sync::oneshot;
 use super::{Checked, World, enrolled::limit};
 use crate::{cluster::MANAGEMENT, lock, process::Process};
 pub(super) use gossip::forge;
+pub(super) use rivalry::contend;
 use targets::{EXTERNAL_NODE, Knowledge, SECRET_VALUE};
 
 const KEYRING_FILE: &str = "serf/local.keyring";
