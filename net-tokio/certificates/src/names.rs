@@ -16,6 +16,29 @@ pub fn stable_server_name(name: &str) -> Option<String> {
     Some(format!("server.{datacenter}.consul"))
 }
 
+/// The labels without `PORT.port`, which selects a named port. `PORT` may be any word, even `node`.
+fn without_port<'a>(labels: &[&'a str]) -> Vec<&'a str> {
+    match labels.iter().rposition(|label| *label == "port") {
+        Some(at @ 1..) => [&labels[..at - 1], &labels[at + 1..]].concat(),
+        _ => labels.to_vec(),
+    }
+}
+
+/// Whether the labels before a DNS domain name a service, other than `consul` for a server.
+fn names_service(labels: &[&str], is_server: bool) -> bool {
+    // As in the agent's DNS server, the last label such as `node` or `service` decides what
+    // kind of name this is.
+    let kind = |label: &&str| *label == "node" || SERVICE_LABELS.contains(label);
+    match labels.iter().rposition(kind).map(|at| &labels[..=at]) {
+        Some(["consul", "service"]) => !is_server,
+        Some([.., "node"]) => false,
+        Some(_) => true,
+        // An RFC 2782 name such as `_web._tcp.consul` names a service without the label
+        // `service`.
+        None => labels.first().is_some_and(|label| label.starts_with('_')),
+    }
+}
+
 /// Whether a certificate for `name` would let an agent impersonate a server or a service. Such
 /// names are never issued, because an agent needs no permission to get its certificate. `zones` are
 /// the cluster's DNS domains, in lower case.
@@ -24,17 +47,8 @@ pub fn is_reserved(name: &str, zones: &[String], is_server: bool) -> bool {
     let is_of_service = |zone: &String| {
         let Some(rest) = name.strip_suffix(&format!(".{zone}")) else { return false };
         let labels: Vec<&str> = rest.split('.').collect();
-        // As in the agent's DNS server, the last label such as `node` or `service` decides what
-        // kind of name this is.
-        let kind = |label: &&str| *label == "node" || SERVICE_LABELS.contains(label);
-        match labels.iter().rposition(kind).map(|at| &labels[..=at]) {
-            Some(["consul", "service"]) => !is_server,
-            Some([.., "node"]) => false,
-            Some(_) => true,
-            // An RFC 2782 name such as `_web._tcp.consul` names a service without the label
-            // `service`.
-            None => rest.starts_with('_'),
-        }
+        // Whether DNS takes `port` for a keyword depends on the datacenter, so both readings count.
+        names_service(&labels, is_server) || names_service(&without_port(&labels), is_server)
     };
     name.split('.').next() == Some("server")
         || name.contains('*')
@@ -80,6 +94,8 @@ mod tests {
             "db.connect.consul",
             "nearest.query.consul",
             "_db._tcp.consul",
+            "db.service.node.port.consul",
+            "_db._tcp.node.port.dc1.consul",
             "db.*.consul",
             "server.dc1.consul",
         ] {

@@ -1,6 +1,7 @@
 //! Tests of replies that are computed from a fixed view.
 
 mod hot_path;
+mod reserved;
 mod services;
 mod wire;
 
