@@ -1,8 +1,9 @@
-//! Fuzzes the server port: connection headers, frames, requests, responses and snapshot streams.
+//! Fuzzes the server port: connection headers, frames, requests, responses, snapshot streams and
+//! enrollment. Also fuzzes the diagnostic connections between agents, which have the same frames.
 #![no_main]
 
 use net_tokio::{
-    fuzzing::{Parser, RPC, snapshot_requests, snapshot_stream},
+    fuzzing::{ENROLLMENT, Parser, RPC, session, sessions, snapshot_requests, snapshot_stream},
     http::{HttpConfig, HttpStreams},
 };
 use quorate_fuzz::agent;
@@ -11,7 +12,16 @@ fn stream(data: &[u8]) -> bool {
     snapshot_stream(HttpStreams::new(agent::handle(), HttpConfig::default()), data)
 }
 
-const PARSERS: [Parser; 5] =
-    [RPC[0], RPC[1], RPC[2], RPC[3], Parser { check: stream, seeds: snapshot_requests }];
+const PARSERS: [Parser; 9] = [
+    RPC[0],
+    RPC[1],
+    RPC[2],
+    RPC[3],
+    Parser { check: stream, seeds: snapshot_requests },
+    ENROLLMENT[0],
+    ENROLLMENT[1],
+    ENROLLMENT[2],
+    Parser { check: |data| session(&agent::handle(), data), seeds: || sessions(agent::info().id) },
+];
 
 quorate_fuzz::parsers_target!(PARSERS);

@@ -3,7 +3,10 @@
 //! Each parser's fuzz harness is in a `fuzz_tests.rs` next to the parser. A harness adds valid
 //! signatures and checksums to the input where the parser would otherwise reject nearly all of it.
 
-pub use quorate_agent::servers::fuzz_tests::{RPC, snapshot_requests};
+pub use quorate_agent::{
+    doctor::fuzz_tests::{session, sessions},
+    servers::fuzz_tests::{RPC, snapshot_requests},
+};
 pub use quorate_certificates::{fuzzing::Parser, tls::fuzz_tests::X509};
 pub use quorate_http::ACME;
 
@@ -11,7 +14,10 @@ pub use crate::envoy::fuzz_tests::XDS;
 use std::sync::Arc;
 
 use quorate_agent::{
-    rpc::message::{Asked, Replied},
+    rpc::{
+        fuzz_tests as rpc,
+        message::{Asked, Replied},
+    },
     servers::Answers,
 };
 use quorate_base::task::BoxFuture;
@@ -20,6 +26,13 @@ use store::access::Caller;
 use tokio::io::DuplexStream;
 
 use crate::registration::{docker, nomad};
+
+/// The fuzzed parsers of the messages of enrollment.
+pub const ENROLLMENT: [Parser; 3] = [
+    Parser { check: rpc::enrollment, seeds: rpc::enrollments },
+    Parser { check: rpc::credential, seeds: rpc::credentials },
+    Parser { check: rpc::receipt, seeds: rpc::receipts },
+];
 
 /// The fuzzed parsers of responses from Docker and Nomad.
 pub const REGISTRATION: [Parser; 2] =

@@ -25,6 +25,8 @@ mod arrival;
 mod clearance;
 mod facts;
 mod filters;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz_tests;
 mod gauges;
 mod inquiry;
 mod latest;

@@ -14,6 +14,8 @@
 
 pub(crate) mod enroll;
 pub(crate) mod failures;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz_tests;
 pub mod keys;
 pub(crate) mod link;
 pub mod message;

@@ -111,6 +111,34 @@ pub(super) struct Session {
 }
 
 impl Session {
+    /// Reads the request on a new connection, and greets its sender. `expect` prepares a UDP test.
+    pub(super) async fn accept<T>(
+        handle: &AgentHandle,
+        rd: Reader,
+        wr: Writer,
+        expect: impl FnOnce(u64) -> T,
+    ) -> io::Result<(Self, Option<T>)> {
+        let is_cleared = !handle.store().enforces_hosts();
+        let mut session = Self { rd, wr, nonce: 0, is_scrape: false, key: None, is_cleared };
+        let SessionRequest { to, nonce, is_scrape, key, is_server } =
+            session.receive(MAX_MESSAGE_BYTES).await?;
+        session.is_scrape = is_scrape;
+        session.key = key;
+        if to != handle.info.id {
+            session.send(&Greeting { clock_ms: None, challenge: None }).await?;
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        let counter = nonce.map(expect);
+        let challenge = if is_server && !is_cleared { random::u64().ok() } else { None };
+        session.send(&Greeting { clock_ms: Some(now_ms()), challenge }).await?;
+        if let Some(challenge) = challenge
+            && let Some(answer) = session.receive::<Option<Signature>>(MAX_MESSAGE_BYTES).await?
+        {
+            session.is_cleared = clearance::verify(handle, challenge, &answer);
+        }
+        Ok((session, counter))
+    }
+
     pub(super) async fn send(&mut self, message: &(impl Serialize + Sync)) -> io::Result<()> {
         self.wr.send(serde_json::to_vec(message)?).await?;
         self.wr.flush().await
@@ -262,31 +290,12 @@ impl Dialer {
         &self,
         stream: TcpStream,
     ) -> io::Result<(Session, Option<DatagramCounter>)> {
-        let info = &self.handle.info;
         let keys = self.keys.get();
         let pools = [PoolCredentials { label: &self.label, keys: keys.as_ref() }];
         let plain = Connection::Plain(stream);
         let admit = |_, _| std::future::ready(Ok(()));
         let (rd, wr, ..) = link::answer(plain, &pools, Purpose::Everything, admit).await?;
-        let is_cleared = !self.handle.store().enforces_hosts();
-        let mut session = Session { rd, wr, nonce: 0, is_scrape: false, key: None, is_cleared };
-        let SessionRequest { to, nonce, is_scrape, key, is_server } =
-            session.receive(MAX_MESSAGE_BYTES).await?;
-        session.is_scrape = is_scrape;
-        session.key = key;
-        if to != info.id {
-            session.send(&Greeting { clock_ms: None, challenge: None }).await?;
-            return Err(io::ErrorKind::NotFound.into());
-        }
-        let counter = nonce.map(|nonce| self.sockets.expect(nonce));
-        let challenge = if is_server && !is_cleared { random::u64().ok() } else { None };
-        session.send(&Greeting { clock_ms: Some(now_ms()), challenge }).await?;
-        if let Some(challenge) = challenge
-            && let Some(answer) = session.receive::<Option<Signature>>(MAX_MESSAGE_BYTES).await?
-        {
-            session.is_cleared = clearance::verify(&self.handle, challenge, &answer);
-        }
-        Ok((session, counter))
+        Session::accept(&self.handle, rd, wr, |nonce| self.sockets.expect(nonce)).await
     }
 }
 

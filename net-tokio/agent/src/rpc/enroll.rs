@@ -33,7 +33,8 @@ pub(crate) const REPLACED: u16 = 423;
 pub(crate) const MAX_ENDORSEMENTS: usize = 8;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum EnrollRequest {
+#[doc(hidden)]
+pub enum EnrollRequest {
     /// Asks for the [`ClusterInfo`].
     Info,
     Enroll(Box<Candidate>),
@@ -48,20 +49,21 @@ pub(crate) enum EnrollRequest {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Candidate {
+#[doc(hidden)]
+pub struct Candidate {
     #[serde(flatten)]
-    pub(crate) host: HostRequest,
+    pub host: HostRequest,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) installation: Option<Installation>,
+    pub installation: Option<Installation>,
     /// A running agent asks only the servers of this Raft cluster. Version 0.5.0 ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) cluster: Option<ClusterId>,
+    pub cluster: Option<ClusterId>,
     /// The node ID of a running agent. Version 0.5.0 ignores it, too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) agent: Option<NodeId>,
+    pub agent: Option<NodeId>,
     /// Whether the host's version signs its gossip, unlike version 0.6.
     #[serde(default)]
-    pub(crate) signs: bool,
+    pub signs: bool,
 }
 
 /// What `join` finds on a host that is set up.
@@ -82,7 +84,8 @@ pub struct Installation {
 store::shows!(Installation { node_id });
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum EnrollResponse {
+#[doc(hidden)]
+pub enum EnrollResponse {
     Info(Introduction),
     Granted(Admission),
     /// The endorsements of the agent CAs, oldest first.
@@ -95,7 +98,8 @@ pub(crate) enum EnrollResponse {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Introduction {
+#[doc(hidden)]
+pub struct Introduction {
     #[serde(flatten)]
     pub(crate) info: ClusterInfo,
     /// Whether all live servers know an [`Installation`] and revocations, unlike version 0.5.0.

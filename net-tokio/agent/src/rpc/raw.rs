@@ -2,15 +2,29 @@
 
 use std::{io, net::SocketAddr};
 
+use quorate_certificates::tls::Certificates;
 use quorate_core::{Label, NodeId};
 use quorate_host::net::TcpStream;
 use store::replica::Packet;
 
+pub use super::enroll::{Candidate, EnrollRequest, EnrollResponse};
 use super::{
+    enroll,
     keys::Keys,
     link::{self, Purpose, Reader, Writer, invalid},
     message::{Request, Response, decode_response, encode_host, encode_packet, encode_request},
 };
+
+/// Sends one request of the enrollment protocol, which has a connection for each.
+pub async fn ask_to_enroll(
+    to: SocketAddr,
+    trusted: &Certificates,
+    request: &EnrollRequest,
+) -> io::Result<EnrollResponse> {
+    let mut stream = trusted.connect_as_stranger(TcpStream::connect(to).await?, "server").await?;
+    enroll::send(&mut stream, request).await?;
+    enroll::receive(&mut stream).await
+}
 
 /// A connection on which the caller chooses every message.
 pub struct RawConnection {

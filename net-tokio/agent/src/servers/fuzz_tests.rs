@@ -20,13 +20,13 @@ use rcgen::PublicKeyData as _;
 use store::{archive, state::State};
 use tokio::{
     io::{AsyncWriteExt, DuplexStream, duplex},
-    runtime::Builder,
     task::yield_now,
     time::advance,
 };
 
 use super::{Answers, stream};
 use crate::rpc::{
+    fuzz_tests::{PIPE_BYTES, block_on},
     link::{self, Connection, PoolCredentials, Purpose, Reader, Writer},
     message::{
         Received, Request, decode_message, decode_response, encode_packet, encode_request,
@@ -44,18 +44,10 @@ pub const RPC: [Parser; 4] = [
 
 /// The handshake bytes of an unencrypted connection in `dc1`.
 const HEAD: &[u8] = b"Qs\x01\x00\x03dc1";
-/// The capacity of the in-memory connection. Any fuzz input fits, so that writes never block.
-const PIPE_BYTES: usize = 1 << 20;
 
 static LABELS: LazyLock<[Label; 2]> =
     LazyLock::new(|| ["dc1", "wan"].map(|name| Label::new(name).expect("a label")));
 static KEYS: LazyLock<Keyring> = LazyLock::new(|| Keyring::new(Key::new(&[1; 32]).expect("a key")));
-
-/// Runs a future on a paused clock, which advances only while all tasks wait.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.expect("a runtime").block_on(future)
-}
 
 /// Runs the accepting side of the handshake, as a server with an encrypted WAN pool.
 async fn answer(

@@ -79,7 +79,17 @@ pub struct HeldGrants(String);
 impl HeldGrants {
     pub(super) fn new(terms: &Terms, services: Vec<String>, receipt: &Receipt) -> Self {
         let statement = Statement::new(terms, services, receipt.grantors.clone());
-        Self(STANDARD.encode(encode(&(statement, receipt.signature))))
+        Self::encode(&statement, receipt.signature)
+    }
+
+    fn encode(statement: &Statement, signature: Signature) -> Self {
+        Self(STANDARD.encode(encode(&(statement, signature))))
+    }
+
+    /// For fuzzing: the receipt as the leader reads it, if `authority` has signed it.
+    pub fn verified(&self, authority: &PublicKey) -> Option<Self> {
+        let (statement, signature) = self.decode()?;
+        statement.is_signed_by(authority, &signature).then(|| Self::encode(&statement, signature))
     }
 
     /// Reads the receipt, without checking its signature.

@@ -5,12 +5,14 @@
 //! - `gossip` watches the honest hosts while `impostor` takes part in gossip.
 //! - `rivalry` sends requests that compete with those of other hosts and of the leader.
 //! - `client` sends the requests, and judges the responses.
+//! - `enrollment` does both for the requests with which hosts enroll and get credentials.
 //! - `requests` generates them, with values from `arbitrary`.
 //! - `records` gives the client tokens of a service, with which it writes the catalog.
 //! - `targets` has what belongs to others.
 
 mod arbitrary;
 mod client;
+mod enrollment;
 mod gossip;
 mod impostor;
 mod records;
@@ -94,6 +96,7 @@ pub(super) fn overreach(w: &mut World, _: usize) -> Checked {
     }
     ensure!(gains.forbidden.is_empty(), "root on {} gets {:?}", known.name, gains.forbidden);
     ensure!(gains.has_own_leaf && gains.has_own_name, "the host lacks its own certificates");
+    enrollment::apply(w, host, &known)?;
     records::contest(w, host, &known)?;
     set_default_token(w, "")?;
     w.put(host, "catalog/deregister", json!({"Node": EXTERNAL_NODE}))?;
