@@ -224,3 +224,49 @@ fn a_limit_names_the_services_that_have_tokens_of_their_own() {
     let preview = shows(&s1, "hosts -limit-all", "\n c1: job-1\n");
     assert!(preview.contains("c1 * job-1,web\nThese services have tokens"), "{preview}");
 }
+
+#[test]
+fn a_grant_is_listed_until_a_limit_ends_it_after_its_service() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite("-service=web"));
+    let jobs = token(&lab, &s1, "jobs", JOBS);
+    c1.ok("services register -name=web");
+    for name in ["job-1", "job-2"] {
+        c1.ok(&format!("services register -name={name} -token={jobs}"));
+    }
+    shows(&s1, "hosts", " web,+job-1,+job-2 ");
+    c1.ok(&format!("services deregister -id=job-1 -token={jobs}"));
+    let own = s1.ok(&format!("acl token read -self -token={jobs}"));
+    s1.ok(&format!("acl token delete -id={}", own.split_whitespace().nth(1).unwrap()));
+    let preview = shows(&s1, "hosts -limit=c1", "c1 web,+job-1,+job-2 web,+job-2\n");
+    assert!(preview.contains("announce them again:\n c1: job-1\n"), "{preview}");
+    s1.ok("hosts -limit=c1 -yes");
+    shows(&s1, "hosts", " web,+job-2 ");
+    assert_eq!(s1.ok("hosts -limit=c1"), "No policy needs a change.");
+
+    c1.ok(&format!("services register -name=job-1 -token={}", token(&lab, &s1, "new", JOBS)));
+    eventually("a token brings it back", SOON, || {
+        assert!(resolves(&server, "web") && resolves(&server, "job-2"));
+        resolves(&server, "job-1")
+    });
+}
+
+#[test]
+fn enforcement_names_a_limited_host_that_has_left() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _server = s1.set_up("init -enforce=false");
+    let mut clients = [c1.set_up(&s1.invite("-service=web")), c2.set_up(&s1.invite(""))];
+    for (client, name) in clients.iter_mut().zip(["c1", "c2"]) {
+        s1.sees(name, "alive");
+        client.interrupt();
+        s1.sees(name, "left");
+    }
+    let preview = shows(&s1, "hosts -enforce", "c1 * it is not alive, so its services are unknown");
+    assert!(!preview.contains("c2"), "it may announce every service: {preview}");
+    drop(clients);
+    let _client = c1.start();
+    shows(&s1, "hosts -enforce", "All members are ready");
+}

@@ -79,7 +79,9 @@ async fn list(p: &Parsed, client: &Client) -> CommandResult {
         objects.push(object);
         let role = if host.server { "server" } else { "client" };
         let state = host.lacks.iter().fold(status.to_owned(), |all, part| all + ", no " + part);
-        let services = if host.services.is_empty() { "-".into() } else { host.services.join(",") };
+        let mut services = host.services;
+        services.extend(host.grants.iter().map(|name| format!("+{name}")));
+        let services = if services.is_empty() { "-".into() } else { services.join(",") };
         let version = version.unwrap_or("-").into();
         let id = if host.id.is_empty() { "-".into() } else { host.id };
         rows.push(vec![host.node, role.into(), state, version, services, id]);

@@ -65,8 +65,8 @@ pub(crate) struct Binding {
     /// Former grants whose tokens no longer allow them. They return if that was a mistake.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) withdrawn: BTreeMap<String, String>,
-    /// Rises, with the clock, whenever a request of the host changes `grants`. A receipt with a
-    /// higher number therefore comes from a lost Raft log.
+    /// Rises, with the clock, whenever the host or `hosts -limit` changes `grants`. A receipt with
+    /// a higher number therefore comes from a lost Raft log.
     #[serde(default)]
     pub(crate) revision: u64,
 }
@@ -75,6 +75,14 @@ impl Binding {
     /// Whether the host may announce a service, whose name is in lower case.
     pub(crate) fn allows(&self, service: &str) -> bool {
         self.grants.contains_key(service) || self.services.allows(service)
+    }
+
+    /// The granted services as operators see them: a service also stands for its sidecar.
+    pub(crate) fn shown_grants(&self) -> impl Iterator<Item = &String> {
+        self.grants.keys().filter(|name| {
+            let service = name.strip_suffix("-sidecar-proxy");
+            service.is_none_or(|service| !self.grants.contains_key(service))
+        })
     }
 
     /// The binding of a host that has expired. It allows no service, because the host has no policy

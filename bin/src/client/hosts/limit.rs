@@ -28,6 +28,14 @@ fn describe(limits: &[HostLimit]) -> String {
                  those tokens, too, until you remove their rules from the policy host-NODE-...:\n";
         text += &granted;
     }
+    let ending = limits.iter().filter(|l| !l.ended_grants.is_empty());
+    let names = |l: &HostLimit| list(&Vec::from_iter(l.ended_grants.iter().cloned()));
+    let ending = lines(ending.map(|l| format!("  {}: {}", l.node, names(l))));
+    if !ending.is_empty() {
+        text += "These services were registered with tokens, and are gone. Their hosts will need a \
+                 token to announce them again:\n";
+        text += &ending;
+    }
     text
 }
 
@@ -47,22 +55,23 @@ pub(super) async fn run(p: &Parsed, client: &Client, nodes: &[&str]) -> CommandR
                 return refuse(format!("Error: cannot limit {node}: {why}"));
             }
             print(&format!("Skipping {node}: {why}.\n"));
-        } else if after.iter().any(|rule| rule.ends_with('*')) {
+        } else if after.iter().any(|rule| rule.ends_with('*') && !rule.starts_with('+')) {
             print(&format!(
                 "Warning: another policy or role of the host token of {node} allows further \
                  services, and stays as it is.\n"
             ));
         }
     }
-    limits.retain(|limit| limit.changes);
+    limits.retain(|limit| limit.changes || !limit.ended_grants.is_empty());
     if limits.is_empty() {
         return Ok(print("No policy needs a change.\n"));
     }
     print(&describe(&limits));
     confirm::loss(p, "Limit these hosts?")?;
-    for HostLimit { node, services, .. } in &limits {
+    for HostLimit { node, services, ended_grants, .. } in &limits {
         let path = format!("/v1/quorate/host-limit/{}", escape(node));
-        let written = client.put(&path, json!({ "Services": services }).to_string()).await;
+        let body = json!({ "Services": services, "EndedGrants": ended_grants });
+        let written = client.put(&path, body.to_string()).await;
         written.context(format!("Error limiting {node}"))?;
         print(&format!("Limited {node}.\n"));
     }

@@ -71,7 +71,7 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
         let new = Claim::new(Some(caller.secret().to_owned()));
         // Some programs repeat their registration every few seconds, which needs no leader.
         let is_news = match claims.get(name) {
-            Some(old) => old.tag != new.tag || !host.signing.trust.borrow().has_grant(name),
+            Some(old) => old.tag != new.tag || !host.signing.trust.borrow().has_valid_grant(name),
             None => claims.len() < MAX_CLAIMS,
         };
         if is_news {

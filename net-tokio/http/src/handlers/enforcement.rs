@@ -27,6 +27,7 @@ use store::{
 use crate::{body, call::Call, error::ApiError, reply::Reply};
 
 const NOT_ALLOWED: &str = "the host's policy does not allow it; register it again with a token";
+const UNKNOWN: &str = "it is not alive, so its services are unknown";
 
 /// Fails unless this agent knows what all enrolled hosts announce.
 fn check_cluster(handle: &AgentHandle) -> Result<(), ApiError> {
@@ -84,6 +85,15 @@ fn obstacle(
     } else {
         Some("it is down and has no credential; upgrade it before it starts")
     }
+}
+
+/// Whether a host may return with services beyond its policy that the catalog does not show. A
+/// failed member still has its records, unlike one that has left or was reaped.
+fn has_unknown_services(member: Option<&Member>, host: &HostSummary) -> bool {
+    let has_records = member.is_some_and(|m| matches!(m.status, Status::Alive | Status::Failed));
+    let allows_all = host.services.iter().any(|rule| rule == "*")
+        && !host.services.iter().any(|rule| rule.starts_with('!'));
+    !has_records && !allows_all && !host.server
 }
 
 /// The name or ID of a server that may be too old to check its clients.
@@ -144,6 +154,7 @@ pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         Err(refusal) => return Ok(refusal.into()),
     };
     handle.access().catch_up().await;
+    let is_on = handle.access().with_book(|acls| acls.enforces_hosts());
     // An ephemeral host that is no member will not come back.
     let mut nodes =
         BTreeSet::from_iter(hosts.values().filter(|h| !h.ephemeral).map(|h| h.node.clone()));
@@ -167,8 +178,13 @@ pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             let member = view.member_by_name(node);
             let present = member.filter(|m| m.status != Status::Left);
             let flaw = present.and_then(|m| flaws.get(&m.record.id).copied());
-            let reason = obstacle(member, hosts.get(node), services.is_some(), flaw);
-            refused.extend(reason.map(|reason| json!({ "Node": node, "Reason": reason })));
+            let host = hosts.get(node);
+            if let Some(reason) = obstacle(member, host, services.is_some(), flaw) {
+                refused.push(json!({ "Node": node, "Reason": reason }));
+            } else if !is_on && host.is_some_and(|host| has_unknown_services(member, host)) {
+                let reason = format!("{UNKNOWN}; start it to see whether any would be refused");
+                refused.push(json!({ "Node": node, "Reason": reason }));
+            }
             for service in services.unwrap_or_default() {
                 refused.push(json!({ "Node": node, "Service": service, "Reason": NOT_ALLOWED }));
             }
@@ -186,7 +202,6 @@ pub(crate) async fn show(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         let view = handle.view();
         all_kept.extend(page.iter().filter_map(|record| kept(&view, call, record)));
     }
-    let is_on = handle.access().with_book(|acls| acls.enforces_hosts());
     Ok(call.reply(&json!({ "Enforced": is_on, "Refused": refused, "Kept": all_kept })))
 }
 
@@ -244,7 +259,7 @@ pub(crate) async fn limits(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         };
         for (mut limit, status) in planned.into_iter().zip(statuses) {
             if limit.obstacle.is_none() && status != Some(Status::Alive) {
-                let obstacle = Some("it is not alive, so its services are unknown".into());
+                let obstacle = Some(UNKNOWN.into());
                 limit = HostLimit { node: limit.node, obstacle, ..HostLimit::default() };
             }
             limits.push(limit);

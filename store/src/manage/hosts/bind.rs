@@ -3,7 +3,7 @@
 //! Invariant: whatever a client's earlier credentials and grants allow beyond its binding has a
 //! lower serial number than the binding, and the binding is then marked as amended.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{NodeId, catalog::is_shared, signed::ServiceRules};
 use serde::{Deserialize, Serialize};
@@ -211,6 +211,17 @@ fn succeed(old: &Binding, new: Binding, now: u64) -> Binding {
         return Binding { serial: old.serial, is_amended: old.is_amended, ..new };
     }
     Binding { serial: next_serial(old.serial, now), is_amended: true, ..new }
+}
+
+/// The binding without the grants for `services`. The host needs a token to get one of them again.
+pub(super) fn end_grants(old: &Binding, services: &BTreeSet<String>, now: u64) -> Binding {
+    let mut new = old.clone();
+    new.grants.retain(|name, _| !services.contains(name));
+    new.earlier.retain(|name, _| !services.contains(name));
+    if new.grants != old.grants {
+        new.revision = old.revision.saturating_add(1).max(now);
+    }
+    succeed(old, new, now)
 }
 
 /// The operation that makes the binding of the client `node` follow the ACLs, if it differs.

@@ -24,7 +24,7 @@ use crate::{
 const MAX_AUTHORITIES: usize = 4;
 
 /// Whether the token with this accessor exists, and may write `service`.
-fn allows(acls: &AclState, accessor: &str, service: &str) -> bool {
+pub(super) fn allows(acls: &AclState, accessor: &str, service: &str) -> bool {
     acls.has_token(accessor) && !acls.forbids(accessor, service)
 }
 

@@ -1,17 +1,18 @@
-//! Narrows the policy of a host to some of the services that it may write, for `hosts -limit`.
+//! Narrows the policy and the grants of a host to some of its services, for `hosts -limit`.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::{
+    bind::end_grants,
     encoding::{EnrolledHost, record_key},
     enforcement::{Announcer, check_batch},
     guards::check_policy,
     policy::unnamed_line,
 };
 use crate::{
-    access::{Access, Kind, NamedRule, Rules, records::Policy},
+    access::{Access, Kind, NamedRule, Rules, bindings::Binding, records::Policy},
     limits::{MAX_NAME_BYTES, check_length},
     manage::{
         operation::{Handled, Step},
@@ -33,12 +34,14 @@ pub struct HostLimit {
     pub node: String,
     /// The services that the host announces, to which it would be limited.
     pub services: BTreeSet<String>,
-    /// What the host token may write now, as in `web`, `db-*` and `!db-main`.
+    /// What the host may announce now, as in `web`, `db-*`, `!db-main`, and `+job` for a grant.
     pub before: Vec<String>,
-    /// What the host token may write afterwards, also through further policies and roles.
+    /// What the host may announce afterwards, also through further policies and roles.
     pub after: Vec<String>,
     /// The services that the policy would allow, although a token of their own allows them, too.
     pub granted: Vec<String>,
+    /// The grants that would end, because the host does not announce their services.
+    pub ended_grants: BTreeSet<String>,
     /// Whether the host's policy would change.
     pub changes: bool,
     /// Why the host cannot be limited.
@@ -86,12 +89,22 @@ fn narrow(own: &Rules, effective: &Rules, services: &BTreeSet<String>) -> String
     text
 }
 
-/// The new policy of the host `node`, and its effect.
+/// The services that `rules` write, without sidecars, and those that only a grant allows.
+fn shown(rules: &Rules, binding: Option<&Binding>) -> Vec<String> {
+    let mut all = rules.writable(Kind::Service);
+    all.retain(|name| !name.ends_with(SIDECAR));
+    let granted = binding.into_iter().flat_map(Binding::shown_grants);
+    let further = granted.filter(|name| rules.of(Kind::Service, name) != Some(Access::Write));
+    all.extend(further.map(|name| format!("+{name}")));
+    all
+}
+
+/// The record of the host `node`, its new policy, and the effect of the limit.
 fn plan(
     cx: &PlanContext<'_>,
     node: &str,
     services: BTreeSet<String>,
-) -> Result<(Policy, HostLimit), Managed> {
+) -> Result<(EnrolledHost, Policy, HostLimit), Managed> {
     let record = cx.state.own().get(&record_key(&names::canonical(node)));
     let host =
         record.map(EnrolledHost::of).ok_or_else(|| Managed::wrong("no host has this name"))?;
@@ -117,30 +130,29 @@ fn plan(
         all.add(own);
         all
     };
-    let shown = |rules: &Rules| {
-        let mut all = rules.writable(Kind::Service);
-        all.retain(|name| !name.ends_with(SIDECAR));
-        all
-    };
     let effective = with_attached(own);
     policy.rules = narrow(own, &effective, &services);
     policy.written = None;
     let new = Rules::parse(&policy.rules).map_err(|e| Managed::wrong(e.what))?;
-    let mut granted = shown(&new);
+    let mut granted = shown(&new, None);
     granted.retain(|name| {
         let grantor = host.binding.as_ref().and_then(|binding| binding.grants.get(name));
         grantor.is_some_and(|accessor| accessor != id)
     });
+    let held = host.binding.iter().flat_map(|binding| binding.grants.keys());
+    let ended_grants = held.filter(|name| !services.contains(*name)).cloned().collect();
+    let remaining = host.binding.as_ref().map(|old| end_grants(old, &ended_grants, cx.now));
     let limit = HostLimit {
+        ended_grants,
         granted,
         node: host.node.clone(),
         services,
-        before: shown(&effective),
-        after: shown(&with_attached(&new)),
+        before: shown(&effective, host.binding.as_ref()),
+        after: shown(&with_attached(&new), remaining.as_ref()),
         changes: new != *own,
         obstacle: None,
     };
-    Ok((policy, limit))
+    Ok((host, policy, limit))
 }
 
 /// Says what limiting each host to the services that it announces would do.
@@ -150,30 +162,40 @@ pub(in crate::manage) fn preview(
 ) -> Handled<Vec<HostLimit>> {
     check_batch(&hosts)?;
     let preview = |Announcer { node, services, .. }| match plan(cx, &node, services) {
-        Ok((_, limit)) => limit,
+        Ok((.., limit)) => limit,
         Err(refusal) => HostLimit { node, obstacle: Some(refusal.body), ..HostLimit::default() },
     };
     Ok(Step::Done(Vec::new(), hosts.into_iter().map(preview).collect()))
 }
 
-/// `PUT /v1/quorate/host-limit/NODE`.
+/// `PUT /v1/quorate/host-limit/NODE`. Only the grants in `EndedGrants` end, so that a service keeps
+/// a grant that is newer than the preview. Its agent no longer has the token to get another one.
 pub(in crate::manage) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let mut services = None;
+    let mut ended = BTreeSet::new();
     let body = reader::object(&request.body).map_err(decoding("Limit"))?;
     let read = reader::each(body, |name, field| {
-        if name == "services" {
-            services = Some(field.texts()?);
+        match name {
+            "services" => services = Some(field.texts()?),
+            "endedgrants" => ended.extend(field.texts()?.iter().map(|name| names::key(name))),
+            _ => return Ok(false),
         }
-        Ok(name == "services")
+        Ok(true)
     });
     read.map_err(decoding("Limit"))?;
     let services = services.ok_or_else(|| Managed::wrong("Services must be a list of names"))?;
-    let (policy, limit) = plan(cx, &request.item, services.into_iter().collect())?;
-    if !limit.changes {
-        return answer(&true.into());
+    let (mut host, policy, limit) = plan(cx, &request.item, services.into_iter().collect())?;
+    let mut ops = Vec::new();
+    if limit.changes {
+        check_policy(cx, &policy.id, Some(&policy))?;
+        ops.push(cx.put("policy", &policy.id, &policy));
     }
-    check_policy(cx, &policy.id, Some(&policy))?;
-    done(vec![cx.put("policy", &policy.id, &policy)])
+    let remaining = host.binding.as_ref().map(|old| end_grants(old, &ended, cx.now));
+    if remaining != host.binding {
+        host.binding = remaining;
+        ops.push(host.save(cx.state));
+    }
+    if ops.is_empty() { answer(&true.into()) } else { done(ops) }
 }
 
 #[cfg(test)]

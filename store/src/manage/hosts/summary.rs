@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     encoding::{EnrolledHost, record_key},
+    granting,
     guards::blocker,
     registry::records,
 };
@@ -37,6 +38,9 @@ pub struct HostSummary {
     pub invitation: Option<String>,
     /// The services that the host may register, as in `web`, `db-*` and `!db-main`.
     pub services: Vec<String>,
+    /// The further services that the host may announce, because it has shown tokens for them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<String>,
     /// Which of `token`, `policy` and `management token` do not exist.
     pub lacks: Vec<String>,
     /// Whether a further policy of its token denies the host its node or all services.
@@ -56,6 +60,17 @@ fn may_see(cx: &PlanContext<'_>, kind: Kind, name: &str) -> bool {
     cx.who.may_whole(Whole::Acl, Access::Read) || cx.who.may(kind, name, Access::Read)
 }
 
+/// The grants of a host that allow more than its policy, as far as the caller may see them.
+fn further_grants(cx: &PlanContext<'_>, host: &EnrolledHost) -> Vec<String> {
+    let Some(binding) = &host.binding else { return Vec::new() };
+    // A large policy allows more than the credential has room for.
+    let is_in_policy = |name: &str| {
+        binding.services.allows(name) || granting::allows(cx.acls, &host.accessor, name)
+    };
+    let further = binding.shown_grants().filter(|name| !is_in_policy(name));
+    further.filter(|name| may_see(cx, Kind::Service, name)).cloned().collect()
+}
+
 /// All hosts that the caller may see, or only the one with the name `node`.
 pub(crate) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummary> {
     let all: Vec<_> = match node {
@@ -70,6 +85,7 @@ pub(crate) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
             !name.ends_with("-sidecar-proxy") && may_see(cx, Kind::Service, name)
         });
         HostSummary {
+            grants: further_grants(cx, &host),
             lacks: host.lacks(cx),
             denied: blocker(cx, &host, None).is_some(),
             server: host.is_server(),

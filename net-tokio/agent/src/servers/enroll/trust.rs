@@ -66,6 +66,15 @@ impl Trust {
         self.grants().any(|grant| grant.service == service)
     }
 
+    /// Like [`Self::has_grant`], but false once an amendment has ended the grant.
+    pub(crate) fn has_valid_grant(&self, service: &str) -> bool {
+        let Some(grant) = self.grants().find(|grant| grant.service == service) else {
+            return false;
+        };
+        let amendment = self.verifier.as_ref().and_then(|v| v.amendment(grant.host, grant.serial));
+        amendment.is_none_or(|amendment| amendment.services.allows(service))
+    }
+
     /// Whether other agents accept a service from this host.
     pub(crate) fn allows(&self, service: &str) -> bool {
         self.covers(service) || self.has_grant(service)

@@ -307,6 +307,40 @@ fn a_grant_needs_its_token_once_and_ends_with_the_service() {
 }
 
 #[test]
+fn a_limit_ends_the_grants_that_its_preview_has_shown_and_no_receipt_revives_them() {
+    let mut c = limited_host();
+    c.apply(vec![
+        set(key("policy", "admin"), json!({"id": "admin", "rules": "acl = \"write\""}).to_string()),
+        set(
+            key("token", "admin"),
+            json!({"accessor": "admin", "secret": secret(9), "policies": ["admin"]}).to_string(),
+        ),
+    ]);
+    let listed = |c: &mut Cluster| c.run(ListHosts { node: None }).unwrap().remove(0).grants;
+    let jobs = ["job-gone", "job-gone-sidecar-proxy", "job-live", "job-new"];
+    granted(&mut c, 1, &jobs[..3], &[7]);
+    let services = ["web", "job-live"].map(String::from).into();
+    let hosts = vec![ops::Announcer { node: "web".into(), member: None, services }];
+    let limit = c.run(ops::PreviewLimits { hosts }).unwrap().remove(0);
+    assert_eq!(limit.before, ["web", "+job-gone", "+job-live"]);
+    assert_eq!(limit.after, ["web", "+job-live"]);
+
+    granted(&mut c, 1, &jobs, &[7]);
+    let last = issue(&mut c, request("web", 1)).unwrap();
+    c.apply(vec![delete(key("token", "job"))]);
+    review(&mut c);
+    assert_eq!(listed(&mut c), ["job-gone", "job-live", "job-new"]);
+    let body = json!({"Services": limit.services, "EndedGrants": limit.ended_grants}).to_string();
+    let answer = c.send(&secret(9), "PUT", "/v1/quorate/host-limit/{}", "web", &body);
+    assert_eq!(answer.0, 200, "{answer:?}");
+    let allowed = jobs.map(|name| verifier(&c).allows(&last.credential.terms, name));
+    assert_eq!(allowed, [false, false, true, true]);
+    assert_eq!(recovered(&mut c, request("web", 1), &last), jobs[2..]);
+    assert_eq!(granted(&mut c, 1, &jobs, &[7]), jobs[2..]);
+    assert_eq!(listed(&mut c), jobs[2..]);
+}
+
+#[test]
 fn a_token_counts_only_for_the_service_that_was_registered_with_it() {
     let mut c = limited_host();
     let services = Some(["job-a", "job-b"].map(String::from).into());
