@@ -140,8 +140,7 @@ fn evict(w: &mut World, host: usize, known: &Knowledge) -> Checked {
         ensure!(rotations(w) > before, "the gossip key is not rotated");
         Ok(())
     })?;
-    let new = targets::gossip_key(w)?;
-    ensure!(new != known.gossip_key, "the gossip key stays");
+    let new = targets::rotated_key(w, &known.gossip_key)?;
     let keyring = w.data_file(host, KEYRING_FILE).unwrap_or_default();
     ensure!(!String::from_utf8_lossy(&keyring).contains(&new), "the evicted agent has the new key");
     let fetched = Vec::from_iter(finish(w, running)?);

@@ -184,11 +184,15 @@ impl Operator {
         let why = || format!("of two rotations at once, one fails: {both:?}");
         self.check("procedure", both == (Ok(()), Ok(())), why)?;
         let listed = self.administer("keyring -list")?;
-        // Under enforcement, the WAN pool has the twin of the LAN pool's key.
         let keys = |pool: &str| pool.split_whitespace().filter(|w| w.ends_with('=')).count();
         let counts = BTreeSet::from_iter(listed.split(":\n").skip(1).map(keys));
         let why = || format!("two rotations at once leave {counts:?} gossip keys in a pool");
-        self.check("procedure", counts == BTreeSet::from([1]), why).map(drop)
+        self.check("procedure", counts == BTreeSet::from([1]), why)?;
+        // Under enforcement, the WAN pool has the twin of the LAN pool's key.
+        let due = if self.world.scenario.enforces() { 2 } else { 1 };
+        let keys = BTreeSet::from_iter(listed.split_whitespace().filter(|w| w.ends_with('=')));
+        let why = || format!("two rotations at once leave {} gossip keys, not {due}", keys.len());
+        self.check("procedure", keys.len() == due, why).map(drop)
     }
 
     pub(super) fn has_dead_voter(&self) -> bool {

@@ -1,6 +1,9 @@
 //! What the dishonest client is after, what it knows, and how honest hosts see the cluster.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use quorate_core::NodeId;
 use serde_json::{Value, json};
@@ -54,19 +57,39 @@ pub(super) fn host_token(w: &mut World, host: usize) -> Checked<String> {
     text(&w.get(0, &path)?["SecretID"])
 }
 
-/// The gossip key of the LAN pool. Each pool must have only one key, which in the WAN pool can be
-/// the twin of this one.
-pub(super) fn gossip_key(w: &mut World) -> Checked<String> {
+/// The gossip keys of a cluster between two rotations.
+pub(super) struct GossipKeys {
+    pub(super) lan: String,
+    /// The key of the WAN pool and of all other datacenters.
+    outside: String,
+}
+
+/// Checks that each pool has one key. Only an enforcing LAN pool may differ from the others.
+pub(super) fn gossip_keys(w: &mut World) -> Checked<GossipKeys> {
     let pools = w.get(0, "operator/keyring")?;
     let mut lan = None;
+    let mut outside = BTreeSet::new();
     for pool in pools.as_array().into_iter().flatten() {
         let Some(ring) = pool["Keys"].as_object() else { continue };
         ensure_eq!(ring.len(), 1, "the number of gossip keys");
         if pool["WAN"] != true && pool["Datacenter"] == "dc1" {
             lan = ring.keys().next().cloned();
+        } else {
+            outside.extend(ring.keys().cloned());
         }
     }
-    lan.ok_or_else(|| format!("{pools} has no LAN pool"))
+    ensure_eq!(outside.len(), 1, "the number of gossip keys outside the LAN pool");
+    let (lan, outside) = lan.zip(outside.pop_first()).ok_or("the LAN pool is not listed")?;
+    ensure!(w.scenario.enforces() || lan == outside, "the pools have different gossip keys");
+    Ok(GossipKeys { lan, outside })
+}
+
+/// The LAN key that has replaced `old` in all pools. Under enforcement, no other pool may have it.
+pub(super) fn rotated_key(w: &mut World, old: &str) -> Checked<String> {
+    let GossipKeys { lan, outside } = gossip_keys(w)?;
+    ensure!(lan != old && outside != old, "the gossip key stays");
+    ensure!(!w.scenario.enforces() || lan != outside, "the new key has left the LAN pool");
+    Ok(lan)
 }
 
 /// Creates what belongs to others, and collects what root on `host` could find out.
@@ -97,7 +120,7 @@ pub(super) fn prepare(w: &mut World, host: usize) -> Checked<Knowledge> {
         seed: w.random.bits(),
         name: w.machines[host].name.clone(),
         token: host_token(w, host)?,
-        gossip_key: gossip_key(w)?,
+        gossip_key: gossip_keys(w)?.lan,
         servers,
         leader: leader(w)?,
         accessor: text(&w.get(0, "acl/token/self")?["AccessorID"])?,
