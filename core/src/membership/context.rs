@@ -72,6 +72,9 @@ pub(crate) enum Reason {
     /// To find out whether this node is cut off. The probe includes indirect pings, but a missing
     /// answer causes no suspicion.
     RollCall,
+    /// To find out whether a verdict that the member has failed is true. The probe includes a TCP
+    /// connection, but no indirect pings.
+    DirectCheck,
 }
 
 /// Work that one part of the node, such as failure detection, leaves for `Node` to pass to another

@@ -239,6 +239,8 @@ impl Node {
                 detect.probes.on_end(cx, members, c, detect.isolation.is_isolated());
             }
             Timer::FinalProbe(id) => detect.suspicions.on_final_probe(cx, members, id),
+            Timer::DirectCheck(id) => detect.direct.on_timer(cx, id),
+            Timer::DirectCheckEnd(id) => detect.direct.on_timeout(cx, id),
             Timer::Suspicion(id) => detect.suspicions.on_timeout(cx, members, id),
             Timer::Isolation => detect.isolation.on_timer(cx, members),
             Timer::Observers => detect.liveness.on_timer(cx, members),

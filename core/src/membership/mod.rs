@@ -445,6 +445,9 @@ impl Node {
             }
             return;
         }
+        if self.detect.direct.hold(cx, members, claim, origin) {
+            return;
+        }
         match members.learn(cx, claim, origin) {
             Verdict::Changed(c) => self.on_change(&c),
             Verdict::Known if self.detect.suspicions.confirm(cx, members, claim) => {
@@ -509,6 +512,7 @@ impl Node {
         }
         if let Some(claim) = members.remove(cx, id) {
             self.coordinates.remove(id);
+            self.detect.direct.forget(cx, id);
             self.sharing.forget(id);
             if let Some(trust) = &mut self.trust {
                 trust.forget(cx, id);

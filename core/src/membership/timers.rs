@@ -23,6 +23,10 @@ pub(crate) enum Timer {
     ProbeEnd(Cookie),
     /// Probe a suspected member once more.
     FinalProbe(NodeId),
+    /// Ask a member directly whether it runs, before it is listed as failed.
+    DirectCheck(NodeId),
+    /// A direct check was not answered in time.
+    DirectCheckEnd(NodeId),
     /// A suspicion was not refuted in time.
     Suspicion(NodeId),
     /// Start the next gossip round.

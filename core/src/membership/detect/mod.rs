@@ -3,9 +3,10 @@
 //! `probe` pings a member, directly and through others. `suspicion` gives a member that did not
 //! answer time to refute, and `timeout` computes that time. `liveness` notices a dead process by
 //! its closed TCP connections. `isolation` and `pause` notice that this node itself was cut off or
-//! stopped.
+//! stopped. `direct` keeps false reports from separating servers and members.
 
 mod degraded;
+mod direct;
 mod health;
 mod history;
 mod isolation;
@@ -18,8 +19,8 @@ mod timeout;
 use core::{net::SocketAddr, time::Duration};
 
 use self::{
-    degraded::Degraded, isolation::Isolation, liveness::Liveness, pause::Delays, probe::Probes,
-    suspicion::Suspicions,
+    degraded::Degraded, direct::DirectChecks, isolation::Isolation, liveness::Liveness,
+    pause::Delays, probe::Probes, suspicion::Suspicions,
 };
 use super::{
     context::{Action, Context, Outgoing, Reason},
@@ -56,6 +57,7 @@ const SLOW_RTT_DIVISOR: u32 = 16;
 pub(crate) struct Detector {
     pub(super) probes: Probes,
     pub(super) suspicions: Suspicions,
+    pub(super) direct: DirectChecks,
     pub(super) liveness: Liveness,
     pub(super) degraded: Degraded,
     pub(super) isolation: Isolation,
@@ -203,6 +205,9 @@ impl Detector {
         let id = answered.target;
         self.heard(cx, members);
         cx.act(Action::Verified(id));
+        if answered.is_direct_check {
+            self.direct.on_answer(cx, members, id, a.version);
+        }
         let known = members.is_at(id, from);
         let directly = known && !by_stream;
         if answered.regular {
@@ -227,6 +232,7 @@ impl Detector {
     // ---- changes ----
 
     pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
+        self.direct.forget(cx, c.id());
         self.suspicions.on_change(cx, members, c);
         if c.after.state() == State::Suspect {
             self.degraded.silent(c.id());

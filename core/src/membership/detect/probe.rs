@@ -81,6 +81,7 @@ struct Probe {
 pub(crate) struct Answered {
     pub(crate) target: NodeId,
     pub(crate) regular: bool,
+    pub(crate) is_direct_check: bool,
     /// The round-trip time. `None` if the ack answers a repeated ping, whose send time is unknown.
     pub(crate) round_trip: Option<Duration>,
 }
@@ -121,7 +122,9 @@ impl Probes {
             return None;
         }
         let (cookie, _) = self.add(cx, target, m.addr(), Requester::Own(reason))?;
-        if reason != Reason::Contact {
+        if reason == Reason::DirectCheck {
+            cx.timers.set(Timer::ProbeLate(cookie), cx.now + urgent_step(cx));
+        } else if reason != Reason::Contact {
             cx.count(Counter::Probes);
             let late = health::scaled(cx, cx.config.tuning.probe_timeout);
             cx.timers.set(Timer::ProbeLate(cookie), cx.now + late);
@@ -259,6 +262,13 @@ impl Probes {
             self.end(cx, cookie);
             return;
         }
+        if p.requester == Requester::Own(Reason::DirectCheck) {
+            // If many clients fail at once, their checks must leave streams for the servers'.
+            if !cx.is_busy() || members.claim(target).is_some_and(|c| c.record.role.is_server()) {
+                p.stream = cx.open(addr, Owner::Probe(cookie), cx.config.tuning.probe_interval);
+            }
+            return;
+        }
         cx.count(Counter::ProbesLate);
         let t = &cx.config.tuning;
         let rest = health::scaled(cx, t.probe_interval - t.probe_timeout);
@@ -353,7 +363,12 @@ impl Probes {
         }
         let first = a.cookie & REPEATED == 0;
         let round_trip = if first { Some(cx.now.since(p.started)) } else { None };
-        Some(Answered { target: p.target, regular: reason == Reason::Regular, round_trip })
+        Some(Answered {
+            target: p.target,
+            regular: reason == Reason::Regular,
+            is_direct_check: reason == Reason::DirectCheck,
+            round_trip,
+        })
     }
 
     /// Handles a `NotMe`: another node answers at the target's address, so the target's process is

@@ -5,6 +5,7 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
 
 use super::{
+    direct,
     history::History,
     timeout::{Case, FREE_FLAPS, suspicion_timeout},
 };
@@ -133,6 +134,7 @@ impl Suspicions {
         };
         let timeout = suspicion_timeout(&cx.config.tuning, &case);
         cx.timers.set(Timer::Suspicion(id), (s.started + timeout).max(cx.now));
+        direct::schedule(cx, members, id, s.started + timeout);
         let t = &cx.config.tuning;
         if s.evidence != Evidence::Refused && !s.final_probe && t.final_probes > 0 {
             let mut before = timeout.saturating_sub(t.probe_interval);

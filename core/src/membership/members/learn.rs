@@ -152,10 +152,7 @@ impl Members {
                 cx.act(Action::Probe(claim.id(), Reason::Contact));
                 return self.store(cx, &suspicion, Origin::Stream { spread: false });
             }
-            // Ignore the report if the suspicion is so recent that the member could not have
-            // refuted it yet.
-            let since = self.get(claim.id()).map_or(cx.now, |m| m.since);
-            if cx.now.since(since) < cx.config.tuning.refused_grace / 2 {
+            if self.is_too_recent(cx, claim.id()) {
                 return Verdict::Ignored;
             }
         }
@@ -169,6 +166,27 @@ impl Members {
             return self.store(cx, &left, origin);
         }
         self.store(cx, claim, origin)
+    }
+
+    /// Whether a suspicion is so recent that the member could not have refuted it yet. A report of
+    /// its failure is then ignored.
+    fn is_too_recent(&self, cx: &Context, id: NodeId) -> bool {
+        let since = self.get(id).map_or(cx.now, |m| m.since);
+        cx.now.since(since) < cx.config.tuning.refused_grace / 2
+    }
+
+    /// Whether a claim would make a suspect fail, or keep a member failed at a newer version.
+    pub(crate) fn would_fail(&self, cx: &Context, claim: &Packed, origin: Origin) -> bool {
+        if claim.state() != State::Failed {
+            return false;
+        }
+        let Some(known) = self.claim(claim.id()) else { return false };
+        let is_due = match known.state() {
+            State::Suspect => origin == Origin::Own || !self.is_too_recent(cx, claim.id()),
+            State::Failed => true,
+            State::Alive | State::Left => false,
+        };
+        is_due && compare(known.rank(), claim.rank()) == Order::Newer
     }
 
     fn store(&mut self, cx: &mut Context, claim: &Arc<Packed>, origin: Origin) -> Verdict {

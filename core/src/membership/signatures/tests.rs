@@ -104,6 +104,88 @@ fn failures_and_leaves_spread_and_the_proof_stays_hidden() {
     assert_eq!(last_refusal(&w, 1), None);
 }
 
+/// Host 3 tells host `to` for five seconds that the `victim` has failed, always with its newest
+/// record. Returns how often `to` has believed that.
+fn accuse(w: &mut World, to: usize, victim: usize) -> usize {
+    for _ in 0..25 {
+        let by = id(3);
+        let refused = Statement::Suspect { by, evidence: Evidence::Refused, confirmations: 0 };
+        let lies = [Statement::Failed { by }, refused].map(|s| Message::Claim(about(w, victim, s)));
+        w.send(to, addr(3), &lies);
+        w.run(ms(200));
+    }
+    w.events(to, |e| matches!(e, Event::Failed { record } if record.id == id(victim)))
+}
+
+/// A cluster in which only two hosts run, and no datagram passes between them.
+fn without_datagrams(pair: (usize, usize), is_enforced: bool) -> World {
+    let mut w = cluster_of(config, is_enforced);
+    (0..4).filter(|i| ![pair.0, pair.1].contains(i)).for_each(|i| w.kill(i));
+    w.run(secs(5));
+    w.firewall = Some(pair);
+    w
+}
+
+#[test]
+fn direct_contact_with_or_of_a_server_outranks_reports_of_a_failure() {
+    for (to, victim, is_enforced, is_believed) in
+        [(1, 0, true, false), (0, 1, true, false), (1, 2, true, true), (1, 0, false, true)]
+    {
+        let mut w = without_datagrams((to, victim), is_enforced);
+        assert_eq!(accuse(&mut w, to, victim) > 0, is_believed, "{victim} at {to}");
+    }
+}
+
+#[test]
+fn a_server_that_has_disproved_reports_fails_once_it_is_silent() {
+    let mut w = without_datagrams((1, 0), true);
+    assert_eq!(accuse(&mut w, 1, 0), 0);
+    w.kill(0);
+    w.run(secs(2));
+    assert_eq!(w.state(1, 0), Some(State::Failed));
+}
+
+#[test]
+fn a_report_that_overtakes_the_return_of_a_server_counts_only_if_the_server_is_silent() {
+    for is_back in [false, true] {
+        let mut w = without_datagrams((1, 0), true);
+        w.cut.insert(0);
+        w.run(secs(31));
+        assert_eq!(w.state(1, 0), Some(State::Failed));
+        w.command(0, Command::SetTags(Pairs::new([("new", "tag")]).unwrap())).unwrap();
+        if is_back {
+            w.cut.clear();
+        }
+        let report = about(&w, 0, Statement::Failed { by: id(3) });
+        w.send(1, addr(3), &[Message::Claim(report)]);
+        w.run(ms(310));
+        let listed = w.member(1, 0).unwrap();
+        assert_eq!(listed.record.tags.get("new"), Some("tag"));
+        assert_eq!(listed.state != State::Failed, is_back);
+    }
+}
+
+#[test]
+fn direct_checks_do_not_delay_a_real_failure() {
+    let faults: [fn(&mut World); 3] = [|w| w.kill(0), |w| w.pause(0), |w| w.cut.extend([0])];
+    for fault in faults {
+        let [trusting, enforcing] = [false, true].map(|is_enforced| {
+            let mut w = cluster_of(config, is_enforced);
+            fault(&mut w);
+            let mut suspected_for = Duration::ZERO;
+            while (1..4).any(|i| w.state(i, 0) != Some(State::Failed)) {
+                if (1..4).any(|i| w.state(i, 0) != Some(State::Alive)) {
+                    suspected_for += ms(10);
+                }
+                assert!(w.now < Instant::ZERO + secs(60));
+                w.run(ms(10));
+            }
+            suspected_for
+        });
+        assert_eq!(enforcing, trusting);
+    }
+}
+
 #[test]
 fn a_helper_pings_any_target_but_connects_only_to_its_known_address() {
     let mut w = enforcing();
