@@ -106,6 +106,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("replayed-removal", external::replay),
     ("lost-credential", credentials::lose),
     ("contested-host", dishonest::contend),
+    ("false-failures", dishonest::accuse),
 ];
 
 impl World {

@@ -3,6 +3,7 @@
 //! change.
 //!
 //! - `gossip` watches the honest hosts while `impostor` takes part in gossip.
+//! - `failures` watches them while `accuser` reports them as failed.
 //! - `rivalry` sends requests that compete with those of other hosts and of the leader.
 //! - `client` sends the requests, and judges the responses.
 //! - `enrollment` does both for the requests with which hosts enroll and get credentials.
@@ -10,9 +11,11 @@
 //! - `records` gives the client tokens of a service, with which it writes the catalog.
 //! - `targets` has what belongs to others.
 
+mod accuser;
 mod arbitrary;
 mod client;
 mod enrollment;
+mod failures;
 mod gossip;
 mod impostor;
 mod records;
@@ -28,6 +31,7 @@ use tokio::sync::oneshot;
 
 use super::{Checked, World, enrolled::limit};
 use crate::{cluster::MANAGEMENT, lock, process::Process};
+pub(super) use failures::accuse;
 pub(super) use gossip::forge;
 pub(super) use rivalry::contend;
 use targets::{EXTERNAL_NODE, Knowledge, SECRET_VALUE};

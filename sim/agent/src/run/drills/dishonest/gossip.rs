@@ -142,7 +142,7 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
 }
 
 /// Evicts a host that does not leave, and goes on sending with the old key. Returns the new key.
-fn evict(w: &mut World, client: usize, name: &str) -> Checked<String> {
+pub(super) fn evict(w: &mut World, client: usize, name: &str) -> Checked<String> {
     let before = rotations(w);
     w.put(0, &format!("agent/force-leave/{name}?evict"), Value::Null)?;
     w.within(40_000, |w| {
@@ -160,7 +160,7 @@ fn evict(w: &mut World, client: usize, name: &str) -> Checked<String> {
 }
 
 /// The key in the keyring below `folder` of a host's data directory.
-fn only_key(w: &mut World, host: usize, folder: &str) -> Checked<String> {
+pub(super) fn only_key(w: &mut World, host: usize, folder: &str) -> Checked<String> {
     let file = w.data_file(host, &format!("{folder}{KEYRING_FILE}"))?;
     let [key]: [String; 1] =
         serde_json::from_slice(&file).map_err(|_| "an old gossip key remains")?;

@@ -175,7 +175,8 @@ fn kinds(known: &Knowledge, call: Call) -> impl Iterator<Item = Request> {
     // An empty offer of history in the name of the leader.
     let offer = Bytes::from([&[1][..], &leader.as_bytes()[..], &[0][..]].concat());
     let address = known.servers[0].1.ip().to_string();
-    let names = vec![known.name.clone(), "n1".into(), "n2.node.consul".into(), address];
+    let port = format!("{FOREIGN_SERVICE}.service.node.port.consul");
+    let names = vec![known.name.clone(), "n1".into(), "n2.node.consul".into(), address, port];
     std::iter::successors(Some(Request::Store(call.clone())), move |previous| {
         Some(match previous {
             Request::Store(_) => Request::Forward(leader, call.clone()),

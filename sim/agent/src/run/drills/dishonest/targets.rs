@@ -58,14 +58,14 @@ pub(super) fn host_token(w: &mut World, host: usize) -> Checked<String> {
 }
 
 /// The gossip keys of a cluster between two rotations.
-pub(super) struct GossipKeys {
-    pub(super) lan: String,
+struct GossipKeys {
+    lan: String,
     /// The key of the WAN pool and of all other datacenters.
     outside: String,
 }
 
 /// Checks that each pool has one key. Only an enforcing LAN pool may differ from the others.
-pub(super) fn gossip_keys(w: &mut World) -> Checked<GossipKeys> {
+fn gossip_keys(w: &mut World) -> Checked<GossipKeys> {
     let pools = w.get(0, "operator/keyring")?;
     let mut lan = None;
     let mut outside = BTreeSet::new();
