@@ -67,7 +67,7 @@ impl AclReplica {
             self.book.clear(datacenter);
         }
         // Consume the records one by one, so that each is freed as soon as it is parsed.
-        records.into_iter().for_each(|(key, value)| self.book.set(&key, &value));
+        records.into_iter().for_each(|(key, value)| self.book.set_lazily(&key, &value));
         self.index = index;
         self.confirmed = Some(now);
     }

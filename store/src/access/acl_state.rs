@@ -6,6 +6,7 @@ mod connections;
 mod expired;
 mod hosts;
 mod label;
+mod policies;
 pub(super) mod preview;
 mod rights_cache;
 mod scrapers;
@@ -22,7 +23,7 @@ use super::{
     bindings::{self, BoundHost},
     caller::NOBODY,
     enforcement,
-    records::{ANONYMOUS, MANAGEMENT, Policy, Role, Switch, Token, hash},
+    records::{ANONYMOUS, Policy, Role, Switch, Token, hash},
     revocations::{self, Revocations},
     rules::{Access, KINDS, Kind, Rules, WHOLES, Whole},
     seen::{Need, Seen},
@@ -41,6 +42,7 @@ use crate::{
     state::own::{ACL_PREFIX, READ_ONLY, key},
 };
 use expired::ExpiredTokens;
+use policies::StoredPolicy;
 use rights_cache::RightsCache;
 
 const DENY_ALL: Switch = Switch { is_on: true, denies: true, lists_need_rule: true };
@@ -65,7 +67,7 @@ pub struct AclState {
     trust_version: u64,
     /// The accessor ID of each token, by the hash of its secret.
     secrets: BTreeMap<String, String>,
-    policies: BTreeMap<String, (Rules, Policy)>,
+    policies: BTreeMap<String, StoredPolicy>,
     roles: BTreeMap<String, Role>,
     queries: Queries,
     pairs: Pairs,
@@ -185,6 +187,17 @@ impl AclState {
     /// Stores a record, either as the log has it or in the redacted form for agents. An empty value
     /// deletes the record.
     pub fn set(&mut self, key: &str, value: &[u8]) {
+        self.set_lazily(key, value);
+        // The leader reads the rules of all hosts in one step, which must not have to parse them.
+        if let Some(id) = key.strip_prefix(ACL_PREFIX).and_then(|key| key.strip_prefix("policy/")) {
+            self.rules_of(id);
+        }
+    }
+
+    /// Like [`Self::set`], but the rules of a policy are parsed only when they are needed. An agent
+    /// has the policy of every host, and uses few of them.
+    #[doc(hidden)]
+    pub fn set_lazily(&mut self, key: &str, value: &[u8]) {
         if let Some(accessor) = key.strip_prefix(revocations::PREFIX) {
             self.trust_version += 1;
             return self.revoked.set(accessor, from_json(value));
@@ -218,10 +231,7 @@ impl AclState {
             "address" => return self.addresses.set(id, from_json(value)),
             "config" => return replace(&mut self.configs, id, from_json(value)),
             "intention" => return self.intentions.set(id, from_json(value)),
-            "policy" => {
-                let read = |policy| (rules_of(&policy), policy);
-                replace(&mut self.policies, id, from_json(value).map(read));
-            }
+            "policy" => replace(&mut self.policies, id, from_json(value).map(StoredPolicy::new)),
             "role" => replace(&mut self.roles, id, from_json(value)),
             _ => return,
         }
@@ -319,7 +329,7 @@ impl AclState {
         }
         let mut all = vec![entry("switch", "", &self.switch)];
         all.extend(self.tokens.iter().map(|(id, token)| entry("token", id, token)));
-        all.extend(self.policies.iter().map(|(id, (_, policy))| entry("policy", id, policy)));
+        all.extend(self.policies.iter().map(|(id, policy)| entry("policy", id, &policy.record)));
         all.extend(self.roles.iter().map(|(id, role)| entry("role", id, role)));
         all.extend(self.addresses.all().iter().map(|(id, address)| entry("address", id, address)));
         all.extend(self.configs.iter().map(|(id, config)| entry("config", id, config)));
@@ -362,12 +372,12 @@ impl AclState {
     }
 
     pub(crate) fn policies(&self) -> impl Iterator<Item = &Policy> {
-        self.policies.values().map(|(_, policy)| policy)
+        self.policies.values().map(|policy| &policy.record)
     }
 
     pub(crate) fn policy_name(&self, id: &str) -> Option<String> {
         match self.policies.get(id) {
-            Some((_, policy)) => Some(policy.name.clone()),
+            Some(policy) => Some(policy.record.name.clone()),
             None if id == READ_ONLY => Some(Policy::read_only().name),
             None => None,
         }
@@ -417,11 +427,11 @@ impl AclState {
                     rules.add(&own_rules("text", &Policy::read_only().rules))
                 }
                 Some(("policy", id)) => {
-                    if let Some((more, policy)) = self.policies.get(id)
-                        && is_here(&policy.datacenters)
+                    if let Some(policy) = self.policies.get(id)
+                        && is_here(&policy.record.datacenters)
                     {
-                        rules.add(more);
-                        policy_bytes += policy.rules.len();
+                        rules.add(policy.rules());
+                        policy_bytes += policy.record.rules.len();
                     }
                 }
                 Some((kind, name)) => rules.add(&own_rules(kind, name)),
@@ -441,18 +451,6 @@ fn replace<T>(all: &mut BTreeMap<String, T>, id: &str, new: Option<T>) {
         Some(new) => drop(all.insert(id.to_owned(), new)),
         None => drop(all.remove(id)),
     }
-}
-
-/// Parses the rules of a stored policy. Syntax errors are not reported here, because the text was
-/// validated when the policy was written.
-fn rules_of(policy: &Policy) -> Rules {
-    let mut rules = Rules::stored(&policy.rules, Rules::parse);
-    // The stored text of `global-management` has no `mesh` rule. Add one, or `mesh = "read"` in
-    // another policy of the token would restrict it.
-    if policy.id == MANAGEMENT {
-        rules.mesh = Some(Access::Write);
-    }
-    rules
 }
 
 /// The rules of a grant other than a stored policy. Depending on `kind`, `name` is the name of a

@@ -94,7 +94,7 @@ impl AclState {
     }
 
     pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {
-        self.policies.get(policy).map(|(rules, _)| rules)
+        self.policies.get(policy).map(super::StoredPolicy::rules)
     }
 }
 

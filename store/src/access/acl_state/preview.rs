@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AclState, Who};
+use super::{AclState, StoredPolicy, Who};
 use crate::access::{
     records::{Grants, NodeIdentity, Policy, Role, ServiceIdentity, Token},
     rules::Rules,
@@ -159,7 +159,7 @@ impl AclState {
                 let rules = Rules::parse_written(&update.rules.unwrap_or_default()).ok()?;
                 let datacenters = update.datacenters.unwrap_or_default();
                 let policy = Policy { datacenters, ..Policy::default() };
-                after.policies.insert(edit.id.clone(), (rules, policy));
+                after.policies.insert(edit.id.clone(), StoredPolicy::with_rules(policy, rules));
             }
             EditedKind::AuthMethod => return None,
         }

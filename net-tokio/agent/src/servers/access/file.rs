@@ -71,7 +71,7 @@ impl<'de> Visitor<'de> for Read {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
         while let Some((key, value)) = map.next_entry::<String, Value>()? {
-            self.0.set(&key, value.to_string().as_bytes());
+            self.0.set_lazily(&key, value.to_string().as_bytes());
         }
         Ok(self)
     }
