@@ -63,7 +63,7 @@ pub use generate::{
 pub use known::{KnownFailure, known_failures};
 pub use render::html;
 pub use run::{OPERATOR_INVARIANTS, run};
-pub use scenario::{ParseError, STEPS, Scenario, is_procedure};
+pub use scenario::{DRILL_COUNT, ParseError, STEPS, Scenario, is_procedure};
 pub use shrink::shrink;
 
 /// The directory with the scenario files of the agent simulator.

@@ -46,7 +46,7 @@ fn long_simulation_of_whole_agents_beside_a_blocked_link() {
 #[test]
 #[ignore = "needs much CPU time"]
 fn long_simulation_of_whole_agents_in_each_drill() {
-    for seed in 0..44 {
+    for seed in 0..sim_agent::DRILL_COUNT as u64 {
         let scenario = sim_agent::generate_drills(seed);
         assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
     }
