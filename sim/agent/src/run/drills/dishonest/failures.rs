@@ -54,6 +54,8 @@ pub(in crate::run::drills) fn accuse(w: &mut World, _: usize) -> Checked {
         members.insert(targets::node_id(w, at)?, SocketAddr::new(w.leases[at], 8301));
     }
     let leader = w.get(0, "status/leader")?;
+    // An honest agent on that host would relay the refutations.
+    w.kill(liar);
     w.forget_logs();
 
     let (tactic, followed) = watch::channel(Tactic::OnlyReports);
