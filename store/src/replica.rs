@@ -58,7 +58,7 @@ use crate::{
 use apply::Applier;
 use clock::ExpiryClock;
 use flow::Flow;
-use leader::Leader;
+use leader::{Leader, SessionPass};
 use log::Log;
 use ready::InFlight;
 use requests::{Proposals, Reads};
@@ -267,6 +267,7 @@ pub struct Replica {
     flow: Flow,
     /// The leader's timers. `None` unless this server leads.
     leader: Option<Leader>,
+    session_pass: SessionPass,
     /// The followers whose snapshot is not encoded yet, by Raft ID, each with its `MsgSnapshot`.
     unstarted_transfers: BTreeMap<u64, RaftMessage>,
     transfers: BTreeMap<u64, Transfer>,
@@ -327,6 +328,7 @@ impl Replica {
             reads: Reads::default(),
             flow: Flow::default(),
             leader: None,
+            session_pass: SessionPass::default(),
             unstarted_transfers: BTreeMap::new(),
             transfers: BTreeMap::new(),
             catching_up: BTreeMap::new(),

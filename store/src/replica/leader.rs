@@ -93,8 +93,6 @@ pub(super) struct Leader {
     /// Sessions for which this leader has seen all health checks in the catalog. If such a check is
     /// missing later, it was deregistered and is not merely delayed, so the session ends.
     complete: BTreeSet<SessionId>,
-    /// The last session that was checked, while a pass over all sessions is unfinished.
-    reviewed: Option<SessionId>,
     delays: DelayTimers,
     /// The tick since which gossip has not listed each server as alive, by Raft ID.
     pub(super) absent: BTreeMap<u64, u64>,
@@ -135,7 +133,15 @@ fn ticks(ns: u128) -> u64 {
     u64::try_from(ns.div_ceil(TICK.as_nanos())).unwrap_or(u64::MAX)
 }
 
-impl Leader {
+/// How far a server has got in checking all sessions. It outlasts the server's terms as the leader,
+/// because leaders that change faster than a pass takes would otherwise never reach the high IDs.
+#[derive(Debug, Default)]
+pub(super) struct SessionPass {
+    /// The last session that was checked, while a pass is unfinished.
+    reviewed: Option<SessionId>,
+}
+
+impl SessionPass {
     /// The sessions that this tick checks. A pass begins if one `is_due`, and goes on with each
     /// tick. Its ranges cover every possible ID, so it also finds what ended sessions have left.
     fn next_sessions(&mut self, state: &State, is_due: bool) -> Option<SessionIds> {
@@ -154,7 +160,9 @@ impl Leader {
         }
         Some((start, Bound::Unbounded))
     }
+}
 
+impl Leader {
     /// Returns the sessions among `ids` that have to end. Also returns the operations that store an
     /// `Anchor`, which ties a session to its host, for healthy sessions without one.
     fn ended_sessions(
@@ -343,7 +351,7 @@ impl Replica {
         let all = self.state.sessions().delays();
         leader.delays.start_new(self.now, all);
         let delays = leader.delays.expired(self.now, all);
-        let ids = leader.next_sessions(&self.state, is_due);
+        let ids = self.session_pass.next_sessions(&self.state, is_due);
         let ended = ids.map(|ids| leader.ended_sessions(self.now, &self.state, ids, judge));
         let (sessions, anchors) = ended.unwrap_or_default();
         let is_abandoned = is_due && leader.is_abandoned(self.now, self.state.restoring());

@@ -66,3 +66,12 @@ fn a_pass_deletes_unused_anchors_before_between_and_after_the_sessions() {
         assert_eq!(Vec::from_iter(anchors.map(|(_, id, _)| id)), left);
     }
 }
+
+#[test]
+fn a_server_that_leads_again_goes_on_with_its_pass() {
+    let mut cluster = with_large_sessions();
+    for expected in [ids(&[2, 4]), ids(&[6, 8]), ids(&[10])] {
+        assert_eq!(checked_in_a_tick(&mut cluster, Health::Good), expected);
+        cluster.leader().role_changed();
+    }
+}
