@@ -79,7 +79,7 @@ pub use crate::state::own::HOSTS;
 #[doc(hidden)]
 pub use ca::WITH_PRIVATE_KEY;
 pub use config::check_entry;
-pub(crate) use cost::cost;
+pub(crate) use cost::{cost, estimate_visits_records};
 pub(crate) use hosts::{
     bind::amend,
     displace::displace,

@@ -208,7 +208,7 @@ pub struct Server<C> {
     attempts: Attempts,
     claims: precedence::Claims,
     /// Requests for a lock whose lock delay is about to end, writes of a claimed record, and a
-    /// recovery that waits for a restore. They are retried on each tick.
+    /// recovery that waits for a restore. They are retried on each tick, through the backlog.
     postponed: Vec<(Call, Client<C>)>,
     is_leaving: bool,
     /// The term in which this server was first told to stop or to leave.
@@ -430,7 +430,7 @@ impl<C> Server<C> {
             replica.expire_keys();
             self.finish_recovery();
             for (call, client) in std::mem::take(&mut self.postponed) {
-                self.handle(call, client);
+                self.enter(call, client, Self::handle);
             }
             self.report_leader();
             self.review_access();

@@ -37,6 +37,11 @@ pub(crate) fn cost(state: &State, request: &Manage, limit: usize) -> usize {
     decoding + reading
 }
 
+/// Whether [`cost`] counts records one by one. For most requests, it only reads totals.
+pub(crate) fn estimate_visits_records(request: &Manage) -> bool {
+    WriteExternal::ROUTE.is_for(request) || request.news.is_some()
+}
+
 fn cost_of_news(request: &Manage, limit: usize) -> usize {
     let Some(News::Groups(groups)) = request.news.as_deref() else { return 0 };
     let records = groups.values().flat_map(|group| group.values());

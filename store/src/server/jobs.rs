@@ -122,9 +122,11 @@ impl<C> Server<C> {
             let room = limit.saturating_sub(self.jobs.visited);
             cost = reading.cost(state, room);
             if cost > room {
-                // The estimate has visited records, too. Half of the room remains, so that small
-                // queries still get their answers in this step.
-                self.jobs.visited += room / 2;
+                if reading.estimate_visits_records() {
+                    // Half of the room remains, so that small queries still get their answers in
+                    // this step.
+                    self.jobs.visited += room / 2;
+                }
                 return self.defer(reader);
             }
         }

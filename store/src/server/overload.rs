@@ -64,13 +64,24 @@ impl<C> Server<C> {
         if !is_retry && self.exceeds_rate(&call, &client.sender) {
             return self.reply(client, Response::Busy);
         }
+        self.enter(call, client, Self::accept);
+    }
+
+    /// Passes a new or postponed request to `proceed`, unless it is a write that has to wait for
+    /// its turn.
+    pub(super) fn enter(
+        &mut self,
+        call: Call,
+        client: Client<C>,
+        proceed: fn(&mut Self, Call, Client<C>),
+    ) {
         let now = self.uptime();
         match call.weight() {
             Some(weight) if self.backlog.must_wait(now, weight) => {
                 let origin = self.origin(&call, &client.sender);
                 self.backlog.push(now, origin, weight, (call, client));
             }
-            _ => self.accept(call, client),
+            _ => proceed(self, call, client),
         }
     }
 

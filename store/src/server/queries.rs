@@ -106,6 +106,15 @@ impl Reading {
         }
     }
 
+    /// Whether [`Reading::cost`] counts records one by one, and so is work itself.
+    pub(super) fn estimate_visits_records(&self) -> bool {
+        match self {
+            Self::Done(_) | Self::Unchanged | Self::Backup(_) => false,
+            Self::Plan(_, request) => manage::estimate_visits_records(request),
+            Self::Query { .. } | Self::Acls(..) | Self::Measure(..) | Self::Hide { .. } => true,
+        }
+    }
+
     pub(super) fn run(self, state: &State) -> Finding {
         let response = match self {
             Self::Done(response) => response,

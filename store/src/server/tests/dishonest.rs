@@ -242,6 +242,26 @@ fn a_host_that_keeps_writing_its_record_does_not_hold_up_its_eviction() {
 }
 
 #[test]
+fn postponed_writes_wait_for_room_in_the_window() {
+    let mut alone = enforcing();
+    let claim = alone.first().claims.add_for_request(&[crate::state::delete(key("host", "a"))]);
+    alone.report_alias("a", 10);
+    assert_eq!(alone.first().postponed.len(), 1);
+    drop(claim);
+    alone.stalled_disks.insert(node(1));
+    while alone.first().overload().waiting_bytes == 0 {
+        let request = op("a", Verb::Set(vec![0; 3000].into(), 0));
+        alone.first().request(Call { request, caller: Caller::new(SECRET), attempt: None }, 0);
+    }
+    let waiting = alone.first().overload().waiting_bytes;
+    alone.run(1);
+    assert!(alone.first().overload().waiting_bytes > waiting);
+    alone.resume_disk(node(1));
+    alone.settle();
+    assert_eq!(alone.status_of(10), Some(200));
+}
+
+#[test]
 fn removing_a_host_that_may_be_alive_needs_the_permissions_of_an_eviction() {
     for (sender, keys, rights, is_removed) in [
         (Sender::SERVER, None, "operator", true),

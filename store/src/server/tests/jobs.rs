@@ -332,3 +332,14 @@ fn a_management_request_does_not_wait_behind_large_queries() {
     }
     assert!(!cluster.replies.contains_key(&20));
 }
+
+#[test]
+fn management_requests_that_wait_for_a_job_leave_the_step_to_queries() {
+    let mut cluster = filled(1);
+    limit_steps(&mut cluster, KEYS + 1);
+    (1..=20).for_each(|client| cluster.first().request(call(new_policy()), client));
+    cluster.first().request(call(read(tree(), None)), 21);
+    cluster.settle();
+    assert_eq!(cluster.replies.get(&1), None);
+    assert_eq!(listed(&cluster, 21), KEYS);
+}
