@@ -34,8 +34,10 @@ fn of_deletion(acls: &AclState, edit: &AclEdit) -> Option<String> {
     }
     let effect = match edit.kind {
         EditedKind::Token => {
-            let text = "An enrolled host needs this token for DNS, its services and its proxy. To \
-                        replace the token, run 'quorate join -rotate' there.";
+            let text = "An enrolled host needs this token for DNS, its services and its proxy. \
+                        Whoever has the token can still gossip as that host after the deletion. \
+                        To replace the token, run 'quorate join -rotate' there. To remove the \
+                        host, run 'quorate force-leave -evict NODE'.";
             return acls.owner(&edit.id, now_ms())?.is_host().then(|| text.into());
         }
         EditedKind::Policy => "lose the rules of this policy",
@@ -92,4 +94,24 @@ fn hidden_from_dns(view: &View, who: &Who, old: Who, new: Who) -> Option<String>
         return None;
     }
     Some(format!("The ACL token for DNS on this agent can no longer read these services: {lost}."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleting_a_host_token_warns_that_its_gossip_goes_on() {
+        let mut acls = AclState::new("dc1");
+        acls.set("acl/policy/host", br#"{"id": "host"}"#);
+        for id in ["host", "other"] {
+            let token = serde_json::json!({
+                "accessor": id, "secret": id, "policies": ["host"], "is_local": true
+            });
+            acls.set(&format!("acl/token/{id}"), token.to_string().as_bytes());
+        }
+        let deletion = |id: &str| AclEdit { kind: EditedKind::Token, id: id.into(), record: None };
+        assert!(of_deletion(&acls, &deletion("host")).unwrap().contains("can still gossip"));
+        assert_eq!(of_deletion(&acls, &deletion("other")), None);
+    }
 }
