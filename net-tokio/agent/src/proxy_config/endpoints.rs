@@ -228,14 +228,28 @@ fn shared(
     if let Some(same) = before.as_ref().filter(|before| before.index == index) {
         return Ok(Arc::clone(same));
     }
+    let (mut reach, nodes) = targets_after(&view, name, before.as_deref());
+    reach.rules = Some(handle.access().with_book(|acls| rules(acls, name)));
+    let found = Arc::new(CachedEndpoints { index, reach: Arc::new(reach), nodes });
+    all.retain(|_, found| found.strong_count() > 0);
+    all.insert(name.to_owned(), Arc::downgrade(&found));
+    Ok(found)
+}
+
+/// The [`targets`] of a service, given those that this agent has found `before` since its start.
+fn targets_after(
+    view: &View,
+    name: &str,
+    before: Option<&CachedEndpoints>,
+) -> (Endpoints, BTreeMap<String, NodeId>) {
     let wanted = Wanted { service: name.to_owned(), ..Wanted::default() };
-    let (mut reach, mut nodes) = targets(&view, &wanted, false);
+    let (mut reach, mut nodes) = targets(view, &wanted, false);
     if nodes.is_empty()
-        && let Some(before) = &before
+        && let Some(before) = before
     {
         // With no instance left, keep the previous TLS addresses on nodes that have failed or list
         // no services at all. Perhaps only their agent is stopped, and their proxy still serves.
-        let is_silent = |node| !view.services.has_node(node) || !is_alive(&view, node);
+        let is_silent = |node| !view.services.has_node(node) || !is_alive(view, node);
         nodes.clone_from(&before.nodes);
         reach.clone_from(&before.reach);
         reach.targets.retain(|target, way| *way != Transport::Plain && is_silent(nodes[target]));
@@ -246,16 +260,9 @@ fn shared(
     // The catalog from the disk can be older than the proxies of hosts that are silent now.
     let may_lack_proxies =
         reach.is_last_resort && reach.targets.values().all(|way| *way == Transport::Plain);
-    let reach = Arc::new(Endpoints {
-        rules: Some(handle.access().with_book(|acls| rules(acls, name))),
-        is_unseen: before.is_none_or(|before| before.reach.is_unseen)
-            && (may_lack_proxies || !view.services.is_offered(name)),
-        ..reach
-    });
-    let found = Arc::new(CachedEndpoints { index, reach, nodes });
-    all.retain(|_, found| found.strong_count() > 0);
-    all.insert(name.to_owned(), Arc::downgrade(&found));
-    Ok(found)
+    reach.is_unseen = before.is_none_or(|before| before.reach.is_unseen)
+        && (may_lack_proxies || !view.services.is_offered(name));
+    (reach, nodes)
 }
 
 /// The endpoints in this datacenter that match a prepared query. With `is_outside`, they have the
@@ -430,7 +437,10 @@ fn address(member: &Member, instance: &Instance, is_outside: bool) -> Option<Str
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::catalog::{RecordChange, RecordKey};
+    use quorate_core::{
+        Standing,
+        catalog::{RecordChange, RecordKey},
+    };
 
     use super::*;
     use quorate_catalog::{
@@ -456,6 +466,27 @@ mod tests {
             view.services.apply(vec![proxy], 30, |_| None, &mut Touched::default());
             assert_linear(|| assert_eq!(candidates(&view, &wanted, false).len(), count));
         }
+    }
+
+    #[test]
+    fn a_catalog_that_may_lack_the_proxies_of_silent_hosts_takes_no_instances_away() {
+        let [alive, silent] = [11, 12].map(|n| NodeId::from_bytes([n; 16]));
+        let look = |owner, services: &[&str], before: Option<&CachedEndpoints>| {
+            let mut view = view(20);
+            view.set_standing(silent, Standing::Silent);
+            let all = services.iter().map(|name| RecordChange { owner, ..instance(name, name) });
+            view.services.apply(all.collect(), 30, |_| None, &mut Touched::default());
+            let (reach, nodes) = targets_after(&view, "web", before);
+            assert_eq!(reach.targets.len(), 1);
+            CachedEndpoints { index: 0, reach: Arc::new(reach), nodes }
+        };
+        let restarted = look(silent, &["web"], None);
+        assert!(restarted.reach.is_unseen);
+        assert!(look(silent, &["web"], Some(&restarted)).reach.is_unseen);
+        assert!(!look(silent, &["web", HOST_PROXY], Some(&restarted)).reach.is_unseen);
+        let confirmed = look(alive, &["web"], Some(&restarted));
+        assert!(!confirmed.reach.is_unseen, "a live host really has no proxy");
+        assert!(!look(silent, &["web"], Some(&confirmed)).reach.is_unseen);
     }
 
     #[test]
