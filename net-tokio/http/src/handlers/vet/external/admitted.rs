@@ -5,8 +5,14 @@
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
-use quorate_catalog::view::{View, shared::About};
-use quorate_core::catalog::{Entry, RecordKey};
+use quorate_catalog::view::{
+    View,
+    shared::{About, of_agent, removal_key, tags_key, temporary_key},
+};
+use quorate_core::{
+    NodeId,
+    catalog::{Entry, RecordKey},
+};
 use quorate_host::sync::Lock as _;
 use tokio::time::Instant;
 
@@ -22,7 +28,8 @@ enum Progress {
 }
 
 /// The temporary records, removals and tag overrides that host tokens have written through this
-/// server, by the name of their node. Each counts until it has left the view again.
+/// server, by the name of their node. A write also adds those that the view has for its node, which
+/// an earlier leader may have admitted. Each counts until it has left the view again.
 #[derive(Debug, Default)]
 pub(crate) struct Admitted(Mutex<BTreeMap<String, BTreeMap<RecordKey, Progress>>>);
 
@@ -42,8 +49,13 @@ impl Admitted {
         nodes.retain(|_, records| !records.is_empty());
         let mut changed = BTreeMap::<String, BTreeMap<RecordKey, Progress>>::new();
         for (key, _) in writes.iter().filter(|(_, body)| body.is_some()) {
-            let Some(node) = agent_of(view, key) else { continue };
-            let known = |node: &String| nodes.get(node).cloned().unwrap_or_default();
+            let Some((agent, node)) = agent_of(view, key) else { continue };
+            let known = |node: &String| {
+                let mut records =
+                    BTreeMap::from_iter(shown(view, agent).map(|key| (key, Progress::Shown)));
+                records.extend(nodes.get(node).cloned().unwrap_or_default());
+                records
+            };
             let records = changed.entry(node).or_insert_with_key(known);
             records.insert(key.clone(), Progress::AdmittedAt(now));
             check_host_records(records.len())?;
@@ -53,14 +65,23 @@ impl Admitted {
     }
 }
 
-/// The name of the agent that a record is for.
-fn agent_of(view: &View, key: &RecordKey) -> Option<String> {
+/// The ID and the name of the agent that a record is for.
+fn agent_of(view: &View, key: &RecordKey) -> Option<(NodeId, String)> {
     match About::new(key)? {
         About::Removal((agent, _)) | About::Temporary((agent, _)) | About::Tags((agent, _)) => {
-            Some(view.member(agent)?.record.name.as_str().to_ascii_lowercase())
+            Some((agent, view.member(agent)?.record.name.as_str().to_ascii_lowercase()))
         }
         About::Node | About::On(_) | About::Coordinate(_) => None,
     }
+}
+
+/// The keys of the records for `agent` in the view.
+fn shown(view: &View, agent: NodeId) -> impl Iterator<Item = RecordKey> {
+    let agent = Some(agent);
+    let temporary = of_agent(&view.temporary, agent).map(|(target, _)| temporary_key(target));
+    let removals = of_agent(&view.removals, agent).map(|(target, _)| removal_key(target));
+    let tags = of_agent(&view.tags, agent).map(|(target, _)| tags_key(target));
+    temporary.chain(removals).chain(tags).flatten()
 }
 
 fn is_shown(view: &View, key: &RecordKey) -> bool {
