@@ -136,8 +136,12 @@ impl ServiceRecord {
     /// The services, in lower case, that a host must be allowed to write in order to announce this
     /// instance under `id`: its own service and, for a proxy, its destination.
     pub fn needed_names(&self, id: &str) -> Vec<String> {
-        let proxy = self.extra("Proxy").unwrap_or_default();
-        needed_names(id, &self.name, proxy["DestinationServiceName"].as_str())
+        needed_names(id, &self.name, self.destination().as_deref())
+    }
+
+    /// The `DestinationServiceName` in the instance's `Proxy` block, whatever its kind is.
+    pub fn destination(&self) -> Option<String> {
+        Some(self.extra("Proxy")?["DestinationServiceName"].as_str()?.to_owned())
     }
 
     /// Whether the service is neither a proxy nor a gateway.
@@ -157,16 +161,28 @@ impl ServiceRecord {
     /// The service for which this instance accepts mesh connections: the destination of a proxy, or
     /// the instance's own service if it is Connect-native.
     pub fn offers(&self) -> Option<String> {
-        if self.extra.is_empty() {
-            return None;
+        match self.mesh_role()? {
+            MeshRole::Proxy => self.destination(),
+            MeshRole::Native => Some(self.name.clone()),
         }
+    }
+
+    pub(crate) fn mesh_role(&self) -> Option<MeshRole> {
         if self.extra("Kind").is_some_and(|kind| kind == PROXY) {
-            let settings = self.extra("Proxy")?;
-            return Some(settings["DestinationServiceName"].as_str()?.to_owned());
+            return Some(MeshRole::Proxy);
         }
         let is_native = self.extra("Connect")?["Native"] == true;
-        if is_native { Some(self.name.clone()) } else { None }
+        is_native.then_some(MeshRole::Native)
     }
+}
+
+/// How an instance accepts mesh connections.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MeshRole {
+    /// For its destination.
+    Proxy,
+    /// For its own service.
+    Native,
 }
 
 fn needed_names(id: &str, name: &str, destination: Option<&str>) -> Vec<String> {

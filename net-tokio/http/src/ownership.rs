@@ -171,12 +171,25 @@ impl<'a> Ownership<'a> {
 
     /// Fails if the caller may not change the instance with this ID. Succeeds if there is none.
     pub(super) fn change_instance(&self, id: &str) -> Result<(), Denied> {
-        self.instance(id).map_or(Ok(()), |record| self.change_record(id, &record))
+        self.change_existing(id).unwrap_or(Ok(()))
     }
 
     /// Like [`Self::change_instance`], but requires `node:write` if no instance has this ID.
     pub(super) fn change_instance_or_node(&self, id: &str) -> Result<(), Denied> {
-        self.instance(id).map_or_else(|| self.change_node(), |old| self.change_record(id, &old))
+        self.change_existing(id).unwrap_or_else(|| self.change_node())
+    }
+
+    /// Whether the caller may change the instance `id`. `None` if there is no such instance. A
+    /// request asks this for each of its checks, so the instance's record is not decoded.
+    fn change_existing(&self, id: &str) -> Option<Result<(), Denied>> {
+        match self.registry {
+            _ if id.is_empty() => None,
+            Some(registry) => Some(self.change_record(id, &registry.services().get(id)?.record)),
+            None => {
+                let instance = self.in_catalog(RecordKey::service(id).ok()?)?.instance(id)?;
+                Some(self.change_service(id, instance.service(), instance.destination()))
+            }
+        }
     }
 
     /// Fails if the caller may not change the check with this ID. Succeeds if there is none.
@@ -184,11 +197,18 @@ impl<'a> Ownership<'a> {
         self.owner_of_check(id).map_or(Ok(()), |owner| self.change_instance_or_node(&owner))
     }
 
-    /// Requires `service:write` on the instance's service and, for a proxy, on its destination.
     fn change_record(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
-        let proxy = record.extra("Proxy").unwrap_or_default();
-        for name in [record.name.as_str()].into_iter().chain(text(&proxy["DestinationServiceName"]))
-        {
+        self.change_service(id, &record.name, record.destination().as_deref())
+    }
+
+    /// Requires `service:write` on the instance's service and, for a proxy, on its destination.
+    fn change_service(
+        &self,
+        id: &str,
+        service: &str,
+        destination: Option<&str>,
+    ) -> Result<(), Denied> {
+        for name in [service].into_iter().chain(destination.filter(|name| !name.is_empty())) {
             self.who.check(Kind::Service, name, Access::Write)?;
             if let Some(node) = names::host_of(name).filter(|n| self.node_named(n).is_some()) {
                 self.who.check(Kind::Node, node, Access::Write)?;

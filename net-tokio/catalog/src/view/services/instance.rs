@@ -10,7 +10,7 @@ use store::names::same;
 
 use super::Check;
 use crate::{
-    record::{CheckStatus, ServiceRecord, TaggedAddress, Weights},
+    record::{CheckStatus, MeshRole, ServiceRecord, TaggedAddress, Weights},
     view::{sorted::HasId, version_tag},
 };
 
@@ -57,9 +57,10 @@ pub struct Instance {
     /// Whether the record has a `lan_ipv4` or `lan_ipv6` address that differs from its main
     /// address.
     pub(super) has_versions: bool,
-    /// The result of [`ServiceRecord::offers`], which parses JSON. Each change of a node check
+    /// The result of [`ServiceRecord::destination`], which parses JSON. Each change of a node check
     /// needs it for all instances of the node.
-    pub(super) offered: Option<Arc<str>>,
+    pub(super) destination: Option<Arc<str>>,
+    pub(super) mesh_role: Option<MeshRole>,
     /// The worst status of the instance's own checks.
     pub status: CheckStatus,
 }
@@ -95,7 +96,8 @@ impl Instance {
             port: record.port,
             weights: (short(passing), short(warning)),
             has_versions: record.tagged_addresses.iter().any(is_other),
-            offered: record.offers().map(Into::into),
+            destination: record.destination().map(Into::into),
+            mesh_role: record.mesh_role(),
             status: old.map_or(CheckStatus::Passing, |old| old.status),
         })
     }
@@ -165,7 +167,15 @@ impl Instance {
 
     /// The service for which this instance accepts mesh connections, if any.
     pub(super) fn offers(&self) -> Option<&str> {
-        self.offered.as_deref()
+        match self.mesh_role? {
+            MeshRole::Proxy => self.destination(),
+            MeshRole::Native => Some(self.service()),
+        }
+    }
+
+    /// Like [`ServiceRecord::destination`], without decoding the record.
+    pub fn destination(&self) -> Option<&str> {
+        self.destination.as_deref()
     }
 
     /// The names under which the instance is indexed: that of its own service, paired with `false`,

@@ -15,7 +15,7 @@ use super::{Check, Instance};
 use crate::{
     record::{CheckRecord, CheckStatus},
     topics::index_at,
-    view::{sorted::Sorted, tree::Tree},
+    view::{sorted::Sorted, steps::counted, tree::Tree},
 };
 
 /// The keys of a node's instances whose record or checks have changed. `None` stands for a change
@@ -231,7 +231,7 @@ impl OfNode {
                 || !instance.checks.iter().zip(&checks).all(same)
             {
                 let status = checks.iter().map(|c| c.status).max().unwrap_or(CheckStatus::Passing);
-                let checks = checks.into_iter().cloned().collect();
+                let checks = counted(checks.into_iter()).cloned().collect();
                 let new = Instance { checks, status, ..Instance::clone(instance) };
                 self.instances.write(key.id(), Some(Arc::new(new)));
             }

@@ -1,7 +1,7 @@
 //! The permissions that the writes of shared records need. Look up nodes, instances and checks
 //! through [`Ownership`], because the leader pins what that has noted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_catalog::{
     record::{CheckRecord, NodeRecord, ServiceRecord},
@@ -53,6 +53,10 @@ pub(super) fn judge(
     check_shares(&view, who, change).map_err(Response::Denied)?;
     let copies = change.seen.iter().map(|copy| (copy.key.clone(), copy.body.clone()));
     lay_over(&mut view, &Vec::from_iter(copies));
+    // Laying a check over the view rebuilds its instance, with all its tags and checks. Only
+    // another write of the same check depends on the result.
+    let repeated = repeated_checks(&change.writes);
+    let matters = |(key, _): &&Entry| check_of(key).is_none_or(|check| repeated.contains(&check));
     let mut allowed = Vec::new();
     // Adjacent removals are checked together, while the service of a removed check still exists.
     for step in change.writes.chunk_by(|a, b| a.1.is_none() && b.1.is_none()) {
@@ -70,9 +74,26 @@ pub(super) fn judge(
                 Err(Refusal::Denied(denied)) => return Err(Response::Denied(denied.to_string())),
             }
         }
-        lay_over(&mut view, &allowed[start..]);
+        lay_over(&mut view, &Vec::from_iter(allowed[start..].iter().filter(matters).cloned()));
     }
     Ok(allowed)
+}
+
+/// The health check that a record is about, if any.
+fn check_of(key: &RecordKey) -> Option<RecordOnNode> {
+    match About::new(key)? {
+        About::On(target) | About::Temporary(target) | About::Removal(target) => {
+            (target.1.kind == RecordKind::CHECK).then_some(target)
+        }
+        About::Node | About::Coordinate(_) | About::Tags(_) => None,
+    }
+}
+
+/// The health checks that more than one of the `writes` is about.
+fn repeated_checks(writes: &[Entry]) -> BTreeSet<RecordOnNode> {
+    let mut seen = BTreeSet::new();
+    let checks = writes.iter().filter_map(|(key, _)| check_of(key));
+    checks.filter(|check| !seen.insert(check.clone())).collect()
 }
 
 fn check_shares(view: &View, who: &Who, change: &Change) -> Result<(), String> {

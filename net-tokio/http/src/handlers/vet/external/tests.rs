@@ -10,6 +10,7 @@ use std::{
 use proptest::{collection::vec, option, prelude::*, sample::select};
 use quorate_catalog::{
     record::{CheckRecord, NodeRecord, ServiceRecord},
+    testing::{CROWD, assert_linear},
     topics::Touched,
     view::shared::{NewTags, anticipate, host_id, node_key},
 };
@@ -341,5 +342,50 @@ fn the_records_of_a_host_count_from_their_admission_until_they_are_gone() {
         ("another after a failed write", &without, &first, late + admitted::ARRIVAL_TIMEOUT, true),
     ] {
         assert_eq!(admitted.add(view, writes, now).is_ok(), is_allowed, "{what}");
+    }
+}
+
+#[test]
+fn a_new_leader_counts_what_earlier_leaders_have_admitted() {
+    let checks = Vec::from_iter((0..255).map(|n| Place::Agent(AGENT).check(&n.to_string(), "")));
+    let mut view = view_of(&Log::from_iter(checks[..200].to_vec()));
+    let web = (AGENT, RecordKey::service("web").unwrap());
+    view.removals.insert_mut(web.clone(), 0);
+    view.tags.insert_mut(web, NewTags { generation: 0, from: Vec::new(), to: Vec::new() });
+    let admitted = Admitted::default();
+    assert!(admitted.add(&view, &checks[200..254], Instant::now()).is_ok());
+    assert!(admitted.add(&view, &checks[254..], Instant::now()).is_err());
+}
+
+#[test]
+fn an_instance_is_not_rebuilt_for_each_of_its_checks() {
+    for place in [EXT, Place::Agent(AGENT)] {
+        let checks = Vec::from_iter((0..CROWD).map(|n| place.check(&n.to_string(), "a")));
+        assert_linear(|| assert!(allows(&[node("ext", ""), place.service("a", "web")], &checks)));
+    }
+}
+
+#[test]
+fn a_change_may_remove_the_check_that_it_has_added() {
+    for place in [EXT, Place::Agent(AGENT)] {
+        let records = [node("ext", ""), place.service("a", "web")];
+        let writes = [place.check("c", "a"), (place.key(RecordKind::CHECK, "c"), None)];
+        assert!(allows(&records, &writes));
+        assert!(!allows(&records, &writes[1..]));
+    }
+}
+
+#[test]
+fn a_check_needs_the_permission_for_the_destination_of_its_instance() {
+    for kind in ["connect-proxy", "typical"] {
+        for destination in ["web", "db", ""] {
+            let proxy = json!({"DestinationServiceName": destination});
+            let extra =
+                vec![("Kind".into(), json!(kind).to_string()), ("Proxy".into(), proxy.to_string())];
+            let record = ServiceRecord { name: "web".into(), extra, ..ServiceRecord::default() };
+            let service = (EXT.key(RecordKind::SERVICE, "a"), record.encode().ok());
+            let is_allowed = allows(&[node("ext", ""), service], &[EXT.check("c", "a")]);
+            assert_eq!(is_allowed, destination != "db", "{kind} {destination}");
+        }
     }
 }
