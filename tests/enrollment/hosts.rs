@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{Read as _, Write as _},
+    io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{TcpListener, TcpStream},
     os::unix::fs::{MetadataExt as _, lchown, symlink},
     path::{Path, PathBuf},
@@ -327,6 +327,32 @@ fn a_host_refuses_a_registration_beyond_its_quota_of_tags() {
     s1.fails(more, "would have 65537 tags, but its quota is 65536");
     s1.ok("hosts -enforce=false");
     s1.ok(more);
+}
+
+#[test]
+fn a_confined_client_says_where_to_start_a_migration() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let consul = TcpListener::bind("127.0.0.1:0").unwrap();
+    let setting = format!("consul_addr = \"http://{}\"", consul.local_addr().unwrap());
+    // This Consul answers every request with its management token.
+    thread::spawn(move || {
+        for mut stream in consul.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            lines.take_while(|line| !line.is_empty()).for_each(drop);
+            let token = r#"{"AccessorID": "a", "SecretID": "of-consul"}"#;
+            let _ = write!(stream, "HTTP/1.0 200 OK\r\n\r\n{token}");
+        }
+    });
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    fs::write(c1.file("migration.hcl"), setting).unwrap();
+    let client = c1.start();
+    until("the leader's refusal", SOON, || {
+        let reply = client.put("/v1/quorate/migration/start?token=of-consul");
+        let has_advice = reply.body.contains("run 'quorate migrate start' on a server");
+        if reply.status == 403 && has_advice { Ok(()) } else { Err(reply.body) }
+    });
 }
 
 #[test]
