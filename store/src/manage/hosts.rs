@@ -10,6 +10,8 @@
 //! - `apply` turns an admitted enrollment into writes.
 //! - `admit` chooses the transition for an applicant, and checks its invitation.
 //! - `remove` revokes a host.
+//! - `limit` narrows the policy and the grants of a host to the services that it announces.
+//! - `summary` lists the hosts.
 //! - `bind` decides on the node ID and the services in a host's credential.
 //! - `displace` leaves each node ID with one holder.
 //! - `granting` decides which services a host may announce beyond its policy.
@@ -19,9 +21,7 @@
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
 //! - `old_restores` has what only the restores of versions 0.5 and 0.6 need.
 //! - `identify` decides who has sent an enrollment request.
-//! - `limit` narrows the policy of a host to the services that it announces.
 //! - `enforcement` sets whether servers hold hosts to their policies.
-//! - `summary` lists the hosts.
 //! - `guards` refuses ACL changes that would break a host.
 //! - `receipt` lets a host's grants outlast the Raft log.
 //! - `handover` ends the gossip credential of a host that has new secrets.
