@@ -297,8 +297,9 @@ fn an_eviction_names_the_open_invitation_and_its_other_hosts() {
     let shared = s1.invite("-uses=unlimited");
     let id = s1.ok("invite -list").lines().last().unwrap()[..12].to_owned();
     let single = s1.invite("");
-    for (name, join) in [("c1", &shared), ("c2", &shared), ("c3", &shared), ("c4", &single)] {
-        let host = Host::new(&lab, name, 12);
+    let joins = [("c1", &shared), ("c2", &shared), ("c3", &shared), ("c4", &single)];
+    for (ip, (name, join)) in (12..).zip(joins) {
+        let host = Host::new(&lab, name, ip);
         host.ok(&format!("{join} {}", host.flags()));
     }
     let evict = |name: &str| {
