@@ -9,7 +9,7 @@ use crate::{
         hosts::{SOON, token},
         joining::{Host, rotate_agent_ca},
     },
-    support::{Agent, eventually, lab, until},
+    support::{Agent, eventually, lab, require, until},
 };
 
 const JOBS: &str = r#"service_prefix "job-" { policy = "write" }"#;
@@ -251,6 +251,32 @@ fn a_grant_is_listed_until_a_limit_ends_it_after_its_service() {
         assert!(resolves(&server, "web") && resolves(&server, "job-2"));
         resolves(&server, "job-1")
     });
+}
+
+#[test]
+fn a_job_that_starts_while_a_limit_is_confirmed_keeps_its_grant() {
+    let Some(lab) = lab!() else { return };
+    require(&["script"]);
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite("-service=web"));
+    let jobs = token(&lab, &s1, "jobs", JOBS);
+    for name in ["job-1", "job-2"] {
+        c1.ok(&format!("services register -name={name} -token={jobs}"));
+        eventually("it is announced", SOON, || resolves(&server, name));
+        c1.ok(&format!("services deregister -id={name} -token={jobs}"));
+    }
+    shows(&s1, "hosts -limit=c1", " c1: job-1,job-2\n");
+    // This terminal agrees once its input ends.
+    let terminal = lab.write("terminal", r#"{ cat; echo yes; } | script -qec "$*" /dev/null"#);
+    let mut asking = s1.spawn(&format!("sh {}", terminal.display()), "hosts -limit=c1");
+    asking.line("c1: job-1,job-2", SOON);
+    c1.ok(&format!("services register -name=job-1 -token={jobs}"));
+    eventually("it is back", SOON, || resolves(&server, "job-1"));
+    asking.close_stdin();
+    let said = asking.finish(SOON).stdout;
+    assert!(said.contains("Skipping the grant of c1 for job-1"), "{said}");
+    shows(&s1, "hosts", " +job-1 ");
 }
 
 #[test]

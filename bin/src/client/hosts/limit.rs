@@ -1,6 +1,6 @@
 //! `hosts -limit` and `hosts -limit-all`: limit hosts to the services that they announce.
 
-use std::process::ExitCode;
+use std::{collections::BTreeMap, process::ExitCode};
 
 use serde_json::json;
 use store::manage::ops::HostLimit;
@@ -68,9 +68,19 @@ pub(super) async fn run(p: &Parsed, client: &Client, nodes: &[&str]) -> CommandR
     }
     print(&describe(&limits));
     confirm::loss(p, "Limit these hosts?")?;
+    // A job may have started during the question, and its agent has forgotten the token by now.
+    let latest: Vec<HostLimit> = client.get(&path).await.context("Error")?;
+    let mut unused = BTreeMap::from_iter(latest.into_iter().map(|l| (l.node, l.ended_grants)));
     for HostLimit { node, services, ended_grants, .. } in &limits {
+        let unused = unused.remove(node).unwrap_or_default();
+        for name in ended_grants.difference(&unused) {
+            print(&lines([format!(
+                "Skipping the grant of {node} for {name}, whose use has changed meanwhile. See \
+                 'quorate hosts'."
+            )]));
+        }
         let path = format!("/v1/quorate/host-limit/{}", escape(node));
-        let body = json!({ "Services": services, "EndedGrants": ended_grants });
+        let body = json!({ "Services": services, "EndedGrants": ended_grants & &unused });
         let written = client.put(&path, body.to_string()).await;
         written.context(format!("Error limiting {node}"))?;
         print(&format!("Limited {node}.\n"));
