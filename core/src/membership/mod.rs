@@ -445,7 +445,7 @@ impl Node {
             }
             return;
         }
-        if self.detect.direct.hold(cx, members, claim, origin) {
+        if self.detect.direct.hold(cx, members, &self.detect.suspicions.history, claim, origin) {
             return;
         }
         match members.learn(cx, claim, origin) {

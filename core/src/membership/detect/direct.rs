@@ -12,6 +12,7 @@
 
 use alloc::{collections::BTreeMap, sync::Arc};
 
+use super::{history::History, timeout::FREE_FLAPS};
 use crate::{
     identity::{NodeId, Version},
     membership::{
@@ -46,15 +47,33 @@ struct Check {
 pub(crate) struct DirectChecks(BTreeMap<NodeId, Check>);
 
 /// Whether this node checks the member itself before it lists the member as failed.
-fn is_required(cx: &Context, members: &Members, id: NodeId) -> bool {
-    let is_server = |id| members.claim(id).is_some_and(|claim| claim.record.role.is_server());
-    cx.enforced().is_some() && cx.is_running() && (is_server(id) || is_server(members.my_id()))
+fn is_required(cx: &Context, members: &Members, history: &History, id: NodeId) -> bool {
+    if cx.enforced().is_none() || !cx.is_running() {
+        return false;
+    }
+    if members.me().role.is_server() {
+        return true;
+    }
+    let Some(server) = members.claim(id).filter(|c| c.record.role.is_server()) else {
+        return false;
+    };
+    // All clients check at the same moment. If they are too many for a server's streams, a short
+    // interruption must not set them off, so they wait until the server keeps failing and refuting.
+    let is_affordable = members.live_count() <= cx.config.limits.streams / 2;
+    let (flaps, _) = history.of(cx.now, id);
+    is_affordable || flaps > FREE_FLAPS || !server.is_live()
 }
 
 /// Schedules the check of a member whose suspicion times out at `end`. The check comes late,
 /// because most suspicions are refuted before.
-pub(super) fn schedule(cx: &mut Context, members: &Members, id: NodeId, end: Instant) {
-    if is_required(cx, members, id) {
+pub(super) fn schedule(
+    cx: &mut Context,
+    members: &Members,
+    history: &History,
+    id: NodeId,
+    end: Instant,
+) {
+    if is_required(cx, members, history, id) {
         let tuning = &cx.config.tuning;
         let wait = end.since(cx.now).saturating_sub(tuning.probe_timeout.max(tuning.refused_grace));
         cx.timers.set(Timer::DirectCheck(id), cx.now + wait);
@@ -68,11 +87,15 @@ impl DirectChecks {
         &mut self,
         cx: &mut Context,
         members: &Members,
+        history: &History,
         claim: &Arc<Packed>,
         origin: Origin,
     ) -> bool {
         let id = claim.id();
-        if !members.would_fail(cx, claim, origin) || !is_required(cx, members, id) {
+        if !members.would_fail(cx, claim, origin) {
+            return false;
+        }
+        if !self.0.contains_key(&id) && !is_required(cx, members, history, id) {
             return false;
         }
         let check = self.0.entry(id).or_insert_with(|| Check::begin(cx, id));

@@ -121,6 +121,11 @@ impl Probes {
         if reason == Reason::Doubt && self.0.values().any(doubted) {
             return None;
         }
+        // If many clients fail at once, their checks must leave room for all other probes.
+        let is_client_check = reason == Reason::DirectCheck && !m.claim.record.role.is_server();
+        if is_client_check && self.0.len() >= MAX_PROBES / 4 {
+            return None;
+        }
         let (cookie, _) = self.add(cx, target, m.addr(), Requester::Own(reason))?;
         if reason == Reason::DirectCheck {
             cx.timers.set(Timer::ProbeLate(cookie), cx.now + urgent_step(cx));
@@ -329,9 +334,12 @@ impl Probes {
     }
 
     /// Ends all probes without suspecting anybody, because this node was paused or cut off and
-    /// could not have received their acks.
+    /// could not have received their acks. Direct checks go on, because only an ack saves their
+    /// targets.
     pub(crate) fn cancel_all(&mut self, cx: &mut Context) {
-        let all: Vec<Cookie> = self.0.keys().copied().collect();
+        let ended =
+            self.0.iter().filter(|(_, p)| p.requester != Requester::Own(Reason::DirectCheck));
+        let all: Vec<Cookie> = ended.map(|(cookie, _)| *cookie).collect();
         all.into_iter().for_each(|cookie| drop(self.end(cx, cookie)));
     }
 

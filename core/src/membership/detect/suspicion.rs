@@ -134,7 +134,7 @@ impl Suspicions {
         };
         let timeout = suspicion_timeout(&cx.config.tuning, &case);
         cx.timers.set(Timer::Suspicion(id), (s.started + timeout).max(cx.now));
-        direct::schedule(cx, members, id, s.started + timeout);
+        direct::schedule(cx, members, &self.history, id, s.started + timeout);
         let t = &cx.config.tuning;
         if s.evidence != Evidence::Refused && !s.final_probe && t.final_probes > 0 {
             let mut before = timeout.saturating_sub(t.probe_interval);

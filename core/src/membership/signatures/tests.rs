@@ -137,6 +137,30 @@ fn direct_contact_with_or_of_a_server_outranks_reports_of_a_failure() {
 }
 
 #[test]
+fn too_many_clients_for_a_server_check_it_only_once_it_keeps_returning() {
+    let mut w = without_datagrams((1, 0), true);
+    Arc::make_mut(&mut w.hosts[1].node.cx.config.limits).streams = 16;
+    let mut believed = Vec::new();
+    for round in 0..5 {
+        for i in 10..20 {
+            let further = signer(i).sign_record(&record(i, version(1, round)));
+            w.send(1, addr(3), &[Message::Claim(alive(further))]);
+        }
+        for _ in 0..2 {
+            let report = about(&w, 0, Statement::Failed { by: id(3) });
+            w.run(ms(160));
+            w.send(1, addr(3), &[Message::Claim(report)]);
+        }
+        believed.push(w.state(1, 0) == Some(State::Failed));
+        let report = about(&w, 0, Statement::Failed { by: id(3) });
+        w.send(0, addr(3), &[Message::Claim(report)]);
+        let refutation = about(&w, 0, Statement::Alive);
+        w.send(1, addr(3), &[Message::Claim(refutation)]);
+    }
+    assert_eq!(believed, [true, true, true, false, false]);
+}
+
+#[test]
 fn a_server_that_has_disproved_reports_fails_once_it_is_silent() {
     let mut w = without_datagrams((1, 0), true);
     assert_eq!(accuse(&mut w, 1, 0), 0);
