@@ -349,6 +349,7 @@ fn a_confined_client_says_where_to_start_a_migration() {
     c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
     fs::write(c1.file("migration.hcl"), setting).unwrap();
     let client = c1.start();
+    c1.sees("s1", "alive");
     until("the leader's refusal", SOON, || {
         let reply = client.put("/v1/quorate/migration/start?token=of-consul");
         let has_advice = reply.body.contains("run 'quorate migrate start' on a server");
