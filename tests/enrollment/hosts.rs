@@ -336,7 +336,11 @@ fn a_confined_client_says_where_to_start_a_migration() {
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
     let _server = s1.set_up("init");
     let consul = TcpListener::bind("127.0.0.1:0").unwrap();
-    let setting = format!("consul_addr = \"http://{}\"", consul.local_addr().unwrap());
+    let data = lab.path("consul");
+    fs::create_dir_all(data.join("serf")).unwrap();
+    fs::write(data.join("serf/local.snapshot"), "").unwrap();
+    let url = format!("http://{}", consul.local_addr().unwrap());
+    let settings = format!("consul_addr = {url:?}\nconsul_data_dir = \"{}\"", data.display());
     // This Consul answers every request with its management token.
     thread::spawn(move || {
         for mut stream in consul.incoming().flatten() {
@@ -347,7 +351,7 @@ fn a_confined_client_says_where_to_start_a_migration() {
         }
     });
     c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
-    fs::write(c1.file("migration.hcl"), setting).unwrap();
+    fs::write(c1.file("migration.hcl"), settings).unwrap();
     let client = c1.start();
     c1.sees("s1", "alive");
     until("the leader's refusal", SOON, || {
