@@ -254,6 +254,7 @@ fn a_grant_is_listed_until_a_limit_ends_it_after_its_service() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn a_job_that_starts_while_a_limit_is_confirmed_keeps_its_grant() {
     let Some(lab) = lab!() else { return };
     require(&["script"]);
