@@ -317,6 +317,27 @@ fn an_eviction_names_the_open_invitation_and_its_other_hosts() {
 }
 
 #[test]
+fn a_group_takes_a_name_of_another_group_only_from_its_address() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let _server = s1.set_up("init");
+    let [db, web] =
+        ["db", "web"].map(|name| s1.invite(&format!("-uses=unlimited -service={name}")));
+    // On the loopback interface, every `join` connects from 127.0.0.1.
+    for (name, ip) in [("here", 1), ("elsewhere", 12)] {
+        let host = Host::new(&lab, name, ip);
+        let mut agent = host.set_up(&db);
+        s1.sees(name, "alive");
+        agent.kill();
+        s1.sees(name, "failed");
+    }
+    let far = Host::new(&lab, "elsewhere", 13);
+    far.fails(&format!("{web} {}", far.flags()), "may announce other services");
+    let near = Host::new(&lab, "here", 14);
+    near.ok(&format!("{web} {}", near.flags()));
+}
+
+#[test]
 fn a_host_refuses_a_registration_beyond_its_quota_of_tags() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);

@@ -280,13 +280,14 @@ routes! {
         host: (HostRequest, Option<bool>) as json,
         former: Option<String> as parameter, obstacle: Option<String> as parameter,
         member: Option<String> as parameter, rival: Option<String> as parameter,
-        renamed: Option<String> as parameter
+        renamed: Option<String> as parameter, elsewhere: Option<String> as parameter
     } -> bool, Servers =
     PUT "/v1/quorate/host" Token, Changes, Stays, Cluster, Here =>
         |cx, r| {
             let (host, is_alive) = host;
             let proof = former;
-            let evidence = Evidence { host, is_alive, proof, obstacle, member, rival, renamed };
+            let evidence =
+                Evidence { host, is_alive, proof, obstacle, member, rival, renamed, elsewhere };
             hosts::enroll(cx, r, &evidence)
         }, "";
     /// Returns the name of an enrolled host and, for a server, its node ID.
@@ -647,6 +648,7 @@ impl HostRequest {
             member: None,
             rival: None,
             renamed: None,
+            elsewhere: None,
         }
         .encode(random)
     }

@@ -178,7 +178,7 @@ impl Store {
         host: &HostRequest,
         installation: Option<(&Installation, IpAddr)>,
     ) -> Result<bool, Refusal> {
-        Ok(self.enroll_from(caller, host, installation, None).await?.0)
+        Ok(self.enroll_from(caller, host, installation, None, None).await?.0)
     }
 
     /// The name under which a host that asks for new secrets is enrolled, if it asks under another
@@ -204,17 +204,18 @@ impl Store {
     }
 
     /// Like [`Store::enroll`], and also returns the host's former name. `agent` is the node ID of
-    /// the running agent that asks.
+    /// the running agent that asks, and `from` the source of a request over the network.
     async fn enroll_from(
         &self,
         caller: &Caller,
         host: &HostRequest,
         installation: Option<(&Installation, IpAddr)>,
         agent: Option<NodeId>,
+        from: Option<IpAddr>,
     ) -> Result<(bool, Option<FormerName>), Refusal> {
         let name = self.former_name(host, installation.map(|(known, _)| known)).await?;
         let Evidence { request, is_conflict } =
-            evidence::collect(&self.view.load(), host, installation, agent, name.as_ref());
+            evidence::collect(&self.view.load(), host, installation, agent, from, name.as_ref());
         match self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))? {
             Err(Refusal::Unfit(why)) if is_conflict => Err(Refusal::Conflict(why)),
             answer => answer.map(|is_alone| (!is_alone, name)),
@@ -223,13 +224,14 @@ impl Store {
 
     /// Checks an enrollment without carrying it out. The leader looks at the obstacle
     /// in a request last, so it answers with this one only if it would have admitted the host.
-    async fn dry_run(&self, host: &HostRequest) -> Result<(), Refusal> {
+    async fn dry_run(&self, host: &HostRequest, from: IpAddr) -> Result<(), Refusal> {
         const OBSTACLE: &str = "this is a dry run";
         if !self.revokes() {
             // Such a leader would ignore the obstacle.
             return Err(Refusal::Failed("a server has version 0.5.0".into()));
         }
-        let mut request = evidence::collect(&self.view.load(), host, None, None, None).request;
+        let mut request =
+            evidence::collect(&self.view.load(), host, None, None, Some(from), None).request;
         request.obstacle.get_or_insert_with(|| OBSTACLE.into());
         let answer = self.run(&Caller::Anybody, request).await;
         match answer.map_err(|e| Refusal::Failed(e.to_string()))? {
@@ -269,7 +271,8 @@ impl Store {
             return EnrollResponse::Failed(403, why.into());
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
-        let answer = self.enroll_from(&Caller::Anybody, &host, installation, agent).await;
+        let answer =
+            self.enroll_from(&Caller::Anybody, &host, installation, agent, Some(from.ip())).await;
         let (replaces, former) = match answer {
             Ok(done) => done,
             Err(e) => {
@@ -331,7 +334,7 @@ impl Store {
                 Ok(issued) => EnrollResponse::Issued(Box::new(Binary(issued))),
                 Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
             },
-            EnrollRequest::DryRun(host) => match self.dry_run(&host).await {
+            EnrollRequest::DryRun(host) => match self.dry_run(&host, from.ip()).await {
                 Ok(()) => EnrollResponse::Admissible,
                 Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
             },

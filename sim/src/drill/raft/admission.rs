@@ -63,6 +63,7 @@ fn enrollment(host: &HostRequest) -> EnrollHost {
         member: None,
         rival: None,
         renamed: None,
+        elsewhere: None,
     }
 }
 
@@ -172,6 +173,7 @@ impl Claim {
             member: None,
             rival: None,
             renamed: None,
+            elsewhere: None,
         };
         let request = request.encode([0; 32].map(|_| c.draws.bits() as u8));
         let answer = c.submit("", request.clone())?;

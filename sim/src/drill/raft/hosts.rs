@@ -71,6 +71,7 @@ pub(super) fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool
             member: None,
             rival: None,
             renamed: None,
+            elsewhere: None,
         }
         .encode(random),
     )

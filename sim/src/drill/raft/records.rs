@@ -111,7 +111,15 @@ fn enroll(c: &mut Cluster, host: &HostRequest, former: Option<&str>) -> Checked<
     let former = former.map(proof_of);
     Ok(c.run(
         "",
-        EnrollHost { host, former, obstacle: None, member: None, rival: None, renamed: None },
+        EnrollHost {
+            host,
+            former,
+            obstacle: None,
+            member: None,
+            rival: None,
+            renamed: None,
+            elsewhere: None,
+        },
     )?
     .err())
 }
@@ -147,6 +155,7 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
             member: None,
             rival: None,
             renamed: None,
+            elsewhere: None,
         };
         let clone = c.run("", clone)?.err();
         ensure!(matches!(clone, Some(Refusal::Conflict(_))), "a clone gets {clone:?}");

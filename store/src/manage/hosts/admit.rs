@@ -171,7 +171,8 @@ fn protected_owner(
     // An autoscaling group reuses its names, also of hosts whose policy an operator has widened.
     let is_same_group =
         record.invitation == evidence.host.invitation.as_deref().map(invitation::id_of);
-    let is_reusable = record.is_ephemeral && (is_same_group || terms.replaces_other_groups(cx));
+    let is_reusable = record.is_ephemeral
+        && (is_same_group || terms.replaces_other_groups(cx, evidence.elsewhere.is_some()));
     if is_other && !is_reusable && terms.is_outranked_by(&record.services(cx.acls))
         || old_restores::has_dropped_superior(cx, name, evidence, terms)
     {

@@ -50,6 +50,8 @@ pub(crate) struct Evidence {
     pub(crate) rival: Option<String>,
     /// The name under which the host was enrolled so far, unless the host is a copy.
     pub(crate) renamed: Option<String>,
+    /// The IP address of the member with the requested name, if the request comes from another one.
+    pub(crate) elsewhere: Option<String>,
 }
 
 impl Evidence {

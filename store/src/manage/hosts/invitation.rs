@@ -49,10 +49,11 @@ impl InvitationTerms {
         !services.iter().all(is_allowed)
     }
 
-    /// Whether this invitation may replace every ephemeral host, because autoscaling groups reuse
-    /// each other's names. Under enforcement it may not: each host of a group has the invitation.
-    pub(super) fn replaces_other_groups(&self, cx: &PlanContext<'_>) -> bool {
-        self.uses.is_none() && !cx.acls.enforces_hosts()
+    /// Whether this invitation may replace an ephemeral host of any group. Groups in one subnet
+    /// reuse each other's addresses, and with them the names. Each host of a group has the
+    /// invitation, so under enforcement it gets no name that `is_elsewhere`, at another address.
+    pub(super) fn replaces_other_groups(&self, cx: &PlanContext<'_>, is_elsewhere: bool) -> bool {
+        self.uses.is_none() && !(is_elsewhere && cx.acls.enforces_hosts())
     }
 
     fn check(&self) -> Result<(), String> {

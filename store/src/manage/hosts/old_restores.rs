@@ -75,7 +75,8 @@ pub(super) fn has_dropped_superior(
     let notes = name.lapsed.iter().map(|(_, note)| note);
     let mut foreign = notes.filter(|note| !evidence.reuses(note) && !evidence.has_owned(note));
     foreign.any(|note| {
-        let is_reusable = note.revocation.is_ephemeral && terms.replaces_other_groups(cx);
+        let is_reusable = note.revocation.is_ephemeral
+            && terms.replaces_other_groups(cx, evidence.elsewhere.is_some());
         !is_reusable && terms.is_outranked_by(&note.services)
     })
 }

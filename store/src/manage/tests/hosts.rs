@@ -40,6 +40,7 @@ fn invite(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> EnrollHost {
         member: None,
         rival: None,
         renamed: None,
+        elsewhere: None,
     }
 }
 
@@ -111,13 +112,14 @@ fn a_host_that_replaces_another_one_revokes_only_the_token_of_that_one() {
 }
 
 #[test]
-fn under_enforcement_a_group_takes_no_name_from_a_group_with_other_services() {
-    for (is_on, is_widened, successor, is_replaced) in [
-        (true, false, "web", false),
-        (false, false, "web", true),
-        (true, false, "next db", true),
-        (true, true, "next db", false),
-        (true, true, "db", true),
+fn under_enforcement_a_group_takes_a_name_of_another_group_only_with_its_address() {
+    for (is_on, is_widened, successor, has_address, is_replaced) in [
+        (true, false, "web", false, false),
+        (true, false, "web", true, true),
+        (false, false, "web", false, true),
+        (true, false, "next db", false, true),
+        (true, true, "next db", false, false),
+        (true, true, "db", false, true),
     ] {
         let mut c = Cluster::new();
         for (secret, service) in [("db", "db"), ("next db", "db"), ("web", "web")] {
@@ -128,6 +130,7 @@ fn under_enforcement_a_group_takes_no_name_from_a_group_with_other_services() {
         let join = |c: &mut Cluster, n, invitation: &str| {
             let mut request = invite(c, "vm", n, false);
             request.host.0.invitation = Some(invitation.into());
+            request.elsewhere = (!has_address).then(|| "10.0.0.1".into());
             c.run(request).map_err(|e| e.status())
         };
         assert_eq!(join(&mut c, 1, "db"), Ok(true));
@@ -152,8 +155,15 @@ fn a_member_without_a_token_gives_up_its_name_once_the_enrolled_host_has_asked_f
         let host = HostRequest { node, token, is_returning: true, ..HostRequest::default() };
         let [member, rival] = [member, rival].map(|id| id.map(String::from));
         let host = (host, Some(true));
-        let request =
-            EnrollHost { host, former: None, obstacle: None, member, rival, renamed: None };
+        let request = EnrollHost {
+            host,
+            former: None,
+            obstacle: None,
+            member,
+            rival,
+            renamed: None,
+            elsewhere: None,
+        };
         c.run(request).map_err(|e| e.status())
     };
     assert_eq!([ask(3, None, Some("old")), ask(2, Some("old"), None)], [Err(403), Err(403)]);
@@ -216,6 +226,7 @@ fn a_first_server_without_its_host_token_owns_its_management_token_after_a_resto
         member: None,
         rival: None,
         renamed: None,
+        elsewhere: None,
     };
     assert_eq!(c.run_as(&root, request()), Ok(true));
     let id = accessor(&c, 1);

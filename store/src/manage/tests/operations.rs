@@ -29,6 +29,7 @@ fn each_kind_of_argument_has_its_released_encoding() {
         member: None,
         rival: None,
         renamed: None,
+        elsewhere: None,
     });
     assert!(enroll.starts_with(r#"PUT /v1/quorate/host  [] [{"node":"","#), "{enroll}");
     assert!(enroll.ends_with("},true]"), "{enroll}");

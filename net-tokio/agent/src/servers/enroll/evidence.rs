@@ -18,12 +18,14 @@ pub(super) struct Evidence {
 }
 
 /// Compares a request with one view of the cluster. `installation` comes from `join` on a host that
-/// is set up, with the address of its connection. `agent` is the node ID of a running agent.
+/// is set up, with the address of its connection. `agent` is the node ID of a running agent. `from`
+/// is the source of the request, unless that is this server itself.
 pub(super) fn collect(
     view: &View,
     host: &HostRequest,
     installation: Option<(&Installation, IpAddr)>,
     agent: Option<NodeId>,
+    from: Option<IpAddr>,
     former_name: Option<&FormerName>,
 ) -> Evidence {
     let node = &host.node;
@@ -44,6 +46,8 @@ pub(super) fn collect(
     let rival = live_holder.filter(|id| agent.is_some_and(|asker| asker != *id));
     // The leader may send this agent away, but only if the quorum can do without it.
     let member = agent.filter(|id| !view.quorum_needs(*id));
+    let address = holder.map(|m| m.record.addr.ip());
+    let elsewhere = address.filter(|ip| from.is_some_and(|from| from.to_canonical() != *ip));
     Evidence {
         is_conflict: conflict.is_some(),
         request: EnrollHost {
@@ -53,6 +57,7 @@ pub(super) fn collect(
             member: member.map(|id| id.to_string()),
             rival: rival.map(|id| id.to_string()),
             renamed: former_name.filter(|name| !name.is_copy).map(|name| name.node.clone()),
+            elsewhere: elsewhere.map(|ip| ip.to_string()),
         },
     }
 }

@@ -107,9 +107,17 @@ fn effect(state: HostState, applicant: Applicant, is_invited: bool) -> &'static 
     let reason = |c: &Cluster, n| c.acls.revoked().reason(&secret(n));
     let reason_before = reason(&c, OWNER);
     let index_before = c.index;
-    let Evidence { host, is_alive, proof: former, obstacle, member, rival, renamed } = evidence;
+    let Evidence { host, is_alive, proof: former, obstacle, member, rival, renamed, .. } = evidence;
     let token = host.token.clone();
-    let request = EnrollHost { host: (host, is_alive), former, obstacle, member, rival, renamed };
+    let request = EnrollHost {
+        host: (host, is_alive),
+        former,
+        obstacle,
+        member,
+        rival,
+        renamed,
+        elsewhere: None,
+    };
     let answer = c.run_as(caller, request);
     assert_eq!(c.acls.who(&token, NOW).is_some(), answer.is_ok(), "{applicant:?} {state:?}");
     if applicant == Applicant::Renamed {
