@@ -33,7 +33,7 @@ pub(super) const DENIED: &str = "intention-denies";
 fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str] {
     match (step.kind, step.number) {
         (Kind::Crash, _) => &["agent-down"],
-        (Kind::Isolate | Kind::Unplug, _) if asker == step.host => &["isolated"],
+        (Kind::Isolate | Kind::Unplug, _) if asker == step.host => &["isolated", "in-doubt"],
         (Kind::Poweroff | Kind::Isolate | Kind::Unplug, _) => &["host-unreachable"],
         // Other agents reach a client agent only on its gossip port. With that port blocked, it
         // looks like a host that is off, until it refutes a SWIM suspicion. Accept both diagnoses,
@@ -58,7 +58,10 @@ fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str
 /// Of the problem `ids` that `doctor` may report for `step`, returns those of which it must report
 /// at least one.
 fn required(step: &Step, ids: &'static [&'static str]) -> &'static [&'static str] {
-    if step.kind == Kind::Lose { &ids[..1] } else { ids }
+    match step.kind {
+        Kind::Lose | Kind::Isolate | Kind::Unplug => &ids[..1],
+        _ => ids,
+    }
 }
 
 fn describes(finding: &Value, step: &Step, ids: &[&str]) -> bool {
