@@ -148,6 +148,7 @@ impl World {
 
     /// Takes the catalog changes of `h`, and checks that each record was really registered (S13).
     pub(super) fn checks_records(&mut self, h: usize, node: &mut Node) {
+        self.allows_held_removals(h, node);
         while let Some(c) = node.poll_record() {
             if !self.is_small {
                 continue;

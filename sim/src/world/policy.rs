@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Event, Name, Node, NodeId, Record, Stage,
+    Event, Name, Node, NodeId, Record, Stage, State,
     catalog::{Body, RecordChange, RecordKey, RecordKind, is_shared, shared_owner},
     wire::{KeyOp, Keyring},
 };
@@ -80,6 +80,16 @@ impl World {
 
     pub(super) fn allows_removal(&mut self, owner: NodeId, key: &RecordKey) {
         self.allowed.removed.insert((owner, key.clone()), self.now);
+    }
+
+    /// Notes that the services of members that have left are gone. The first catalog sync holds
+    /// their removals back, perhaps until they have returned, and a restarted node has no event for
+    /// a leave that it has missed.
+    pub(super) fn allows_held_removals(&mut self, h: usize, node: &Node) {
+        if node.is_comparing() {
+            let has_left = |id| node.member(id).is_some_and(|member| member.state == State::Left);
+            self.hosts[h].services.shown.retain(|(owner, _), _| !has_left(*owner));
+        }
     }
 
     /// Notes the members that the preview of `node` names before it begins to enforce.
