@@ -63,13 +63,17 @@ pub(super) fn dishonest(seed: u64) -> Scenario {
     }
     steps.sort_by_key(|(at, _)| *at);
     let steps = String::from_iter(steps.iter().map(|(at, step)| format!("at {at}ms {step}\n")));
+    // A false report that a dead process still accepts connections keeps it suspected for up to
+    // 45 s. Until then, its node ID is not free for a run at another address.
+    let limit = if steps.contains("new-address") { 45 } else { 30 };
+    let end = 30 + limit;
     // Whatever the client has said, the others must still be able to change everything.
     let text = format!(
         "cluster {liar} servers {servers} expect {servers} seed {seed}\n\
          net latency 1ms..5ms loss {}%\n{steps}\
          at 30s register web on all\nat 30s register shared on n1\n\
-         within 30s converged\nwithin 30s quorum\n\
-         at 60s event done on n1\nwithin 10s event done everywhere\n",
+         within {limit}s converged\nwithin {limit}s quorum\n\
+         at {end}s event done on n1\nwithin 10s event done everywhere\n",
         draws.below(3)
     );
     Scenario::parse(&text).unwrap_or_else(|e| unreachable!("{e}\n{text}"))
