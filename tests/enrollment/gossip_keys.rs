@@ -41,6 +41,20 @@ fn a_key_is_replaced_step_by_step_at_any_host() {
     }
 }
 
+#[test]
+fn a_rotation_waits_for_a_server_that_has_just_started() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let [mut first, _second] = [s1.set_up("init"), s2.set_up(&s1.invite("-server"))];
+    for _ in 0..3 {
+        let old = keys(&s1, LAN).remove(0);
+        first.kill();
+        first = s1.start();
+        s1.ok("keyring -rotate");
+        eventually("the old key is gone", SOON, || !keys(&s1, LAN).contains(&old));
+    }
+}
+
 /// Starts a server of `dc2` on the host `far`, with a certificate from the agent CA of `near`.
 pub(super) fn federate(lab: &Lab, near: &Host<'_>, far: &Host<'_>) -> Agent {
     let settings = fs::read_to_string(near.file("cluster.hcl")).unwrap();

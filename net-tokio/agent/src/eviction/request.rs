@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     lease::{Driver, rotate_alone},
-    rotation::{Rotator, TURN_WAIT, check_members, incomplete},
+    rotation::{Rotator, TURN_WAIT, await_members, incomplete},
 };
 use crate::{handle::AgentHandle, keyring::KeyringError};
 
@@ -35,7 +35,7 @@ pub async fn rotate_key(
     }
     // Without a leader, check the members first, because that error names the failed servers.
     if handle.view().lead().is_none() {
-        check_members(handle)?;
+        await_members(handle).await?;
     }
     match ask_leader(handle, caller, evicted).await? {
         Ok(()) => {

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
-use quorate_catalog::view::{Member, Status};
+use quorate_catalog::view::{Member, Status, View};
 use quorate_core::wire::{Key, KeyOp};
 use store::access::Caller;
 use tokio::time::{Instant, sleep};
@@ -16,8 +16,8 @@ use crate::{
     keyring::{self, KeyringError, PoolReport, Scope, gossip_key_ids},
 };
 
-/// How long a rotation waits for restarting members to return. If they missed the new key, their
-/// services would drop out of DNS until they had it.
+/// How long a rotation waits for the end of restarts and elections. If a member missed the new key,
+/// its services would drop out of DNS until it had it.
 const RESTART_WAIT: Duration = Duration::from_secs(12);
 /// Longest wait for other key rotations to finish. The same limit then applies to this rotation's
 /// own attempts.
@@ -43,16 +43,28 @@ pub(super) fn still_alive(node: &str) -> KeyringError {
     ))
 }
 
-/// Fails if a new gossip key could lock out a member that is down or unreachable. An enrolled host
-/// fetches the key from the leader when it returns, so in such a cluster only voters count: without
-/// them there may be no leader.
-pub(super) fn check_members(handle: &AgentHandle) -> Result<(), KeyringError> {
-    let view = handle.view();
+/// The names of some failed members that a new gossip key would lock out. An enrolled host fetches
+/// the key from the leader when it returns, so in such a cluster only voters count: without them
+/// there may be no leader.
+fn locked_out<'a>(handle: &AgentHandle, view: &'a View) -> Vec<&'a str> {
     let is_enrolled = handle.store().is_enrolled();
     let voters = view.voters();
     let failed = view.members().filter(|m| m.status == Status::Failed);
     let failed = failed.filter(|m| !is_enrolled || voters.contains(&m.record.id));
-    let names: Vec<_> = failed.take(10).map(|m| m.record.name.as_str()).collect();
+    failed.take(10).map(|m| m.record.name.as_str()).collect()
+}
+
+/// Whether this agent has yet to hear of the leader or of some members, as it has after its start.
+fn is_behind(handle: &AgentHandle, view: &View) -> bool {
+    let has_servers = handle.store().is_enrolled() || !view.voters().is_empty();
+    has_servers && view.lead().is_none() || !handle.is_complete(view)
+}
+
+/// Fails if a new gossip key could lock out a member that is down or unreachable.
+fn check_members(handle: &AgentHandle) -> Result<(), KeyringError> {
+    let view = handle.view();
+    let is_enrolled = handle.store().is_enrolled();
+    let names = locked_out(handle, &view);
     if !names.is_empty() {
         return Err(KeyringError::Incomplete(format!(
             "a new gossip key would lock out these failed members: {}; start them, or remove them \
@@ -62,11 +74,11 @@ pub(super) fn check_members(handle: &AgentHandle) -> Result<(), KeyringError> {
             if is_enrolled { FALSE_FAILURE } else { "" }
         )));
     }
-    let is_cut_off = view.lead().is_none() && (is_enrolled || !voters.is_empty());
     let why = "this agent does not reach all servers yet";
-    if is_cut_off || !handle.is_complete(&view) {
+    if is_behind(handle, &view) {
         return Err(KeyringError::Incomplete(why.into()));
     }
+    let voters = view.voters();
     voters.iter().find(|id| view.by_id(**id).is_none()).map_or(Ok(()), |id| {
         Err(KeyringError::Incomplete(format!(
             "{why}: a new gossip key would lock out the voter {id}, which is no member; see \
@@ -75,11 +87,17 @@ pub(super) fn check_members(handle: &AgentHandle) -> Result<(), KeyringError> {
     })
 }
 
-/// Waits for restarting members to return, and then fails if a new key would lock out any member.
+/// Waits for restarting members to return and for this agent to catch up. Then fails if a new key
+/// would lock out any member.
 pub(super) async fn await_members(handle: &AgentHandle) -> Result<(), KeyringError> {
     let end = Instant::now() + RESTART_WAIT;
     let is_restarting = |m: &Member| m.status == Status::Failed && m.is_passing();
-    while Instant::now() < end && handle.view().members().any(is_restarting) {
+    let is_worth_waiting = || {
+        let view = handle.view();
+        view.members().any(is_restarting)
+            || is_behind(handle, &view) && locked_out(handle, &view).is_empty()
+    };
+    while Instant::now() < end && is_worth_waiting() {
         sleep(RESTART_WAIT / 50).await;
     }
     check_members(handle)
