@@ -26,6 +26,7 @@ fn a_limited_host_announces_no_other_service_by_editing_its_configuration() {
     c1.ok("reload");
     eventually("its own service is in DNS", SOON, || lists("shop"));
 
+    c1.await_saved_token(&secret(&c1, "host"));
     client.kill();
     for file in ["cluster.hcl", "cluster-servers.hcl"].map(|name| c1.file(name)) {
         let settings = fs::read_to_string(&file).unwrap();

@@ -38,8 +38,11 @@ fn services_with_their_own_tokens_outlast_a_restart_without_servers() {
     fs::write(c1.file("file.hcl"), definition).unwrap();
     c1.ok("reload");
     let has_all = |agent: &Agent| ["shop", "db", "file"].iter().all(|name| resolves(agent, name));
-    eventually("others accept them", SOON, || has_all(&second));
+    eventually("others accept them", SOON, || has_all(&second) && has_all(&server));
     assert!(!s1.run("doctor").stdout.contains("gossip-refused"));
+    for host in [&c1, &c2] {
+        host.await_saved_token(&late);
+    }
 
     server.kill();
     c1.ok(&format!("services register -name=late -token={late}"));
@@ -137,7 +140,9 @@ fn a_client_gets_from_a_server_what_only_servers_may_say() {
     // The second round shows that the request of the first one is gone.
     for _ in 0..2 {
         c2.ok("services register -name=shop");
-        eventually("it is registered", SOON, || resolves(&first, "shop"));
+        eventually("it is registered", SOON, || {
+            resolves(&first, "shop") && resolves(&server, "shop")
+        });
         put("catalog/deregister", r#"{"Node":"c2","ServiceID":"shop"}"#);
         assert!(!resolves(&first, "shop"));
         eventually("its agent obeys", SOON, || !has(&second, "agent/services", "shop"));

@@ -24,7 +24,7 @@ use super::{
     hosts::{SOON, secret},
     joining::Host,
 };
-use crate::support::{eventually, lab};
+use crate::support::{eventually, lab, until};
 
 /// A connection to the first server with the certificate and the gossip key of `host`.
 struct Way<'a> {
@@ -53,8 +53,14 @@ impl Way<'_> {
         let opening = RawConnection::open_in("dc1", to, &secrets, &pool, id);
         let mut connection = runtime.block_on(opening)?;
         let passed = Box::new(Passed { datacenter: datacenter.into(), asked });
-        let request = Request::Pass(Caller::Anybody, passed);
-        match runtime.block_on(connection.ask(&[request]))?.remove(0) {
+        let requests = [Request::Pass(Caller::Anybody, passed)];
+        // A datacenter that stalls for a second counts as cut off.
+        let (answers, _) =
+            until(datacenter, SOON, || match runtime.block_on(connection.ask(&requests)) {
+                Ok(answers) if answers == [Response::NoPath(true)] => Err("it is cut off".into()),
+                other => Ok(other),
+            });
+        match answers?.remove(0) {
             Response::Passed(Replied::Http { status, .. }) => Ok(Some(status)),
             Response::Store(server::Response::Denied(_)) => Ok(None),
             other => panic!("{other:?}"),

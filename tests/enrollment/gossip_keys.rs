@@ -7,17 +7,19 @@ use serde_json::json;
 
 use crate::{
     enrollment::{
-        hosts::{SOON, secret},
+        hosts::{SOON, has_voters, secret},
         joining::Host,
     },
-    support::{Agent, Lab, eventually, lab},
+    support::{Agent, Lab, eventually, lab, until},
 };
 
 pub(super) const LAN: &str = "serf/local.keyring";
 const WAN: &str = "wan/serf/local.keyring";
 
 pub(super) fn keys(host: &Host<'_>, file: &str) -> Vec<String> {
-    serde_json::from_slice(&fs::read(host.dir.join("data").join(file)).unwrap()).unwrap()
+    let path = host.dir.join("data").join(file);
+    let (saved, _) = until(file, SOON, || fs::read(&path).map_err(|e| e.to_string()));
+    serde_json::from_slice(&saved).unwrap()
 }
 
 #[test]
@@ -25,6 +27,8 @@ fn a_key_is_replaced_step_by_step_at_any_host() {
     let Some(lab) = lab!() else { return };
     let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
     let _agents = [s1.set_up("init"), s2.set_up(&s1.invite("-server")), c1.set_up(&s1.invite(""))];
+    s2.sees("c1", "alive");
+    c1.sees("s2", "alive");
     let token = secret(&s1, "management");
     for at in [&s2, &c1] {
         let old = keys(at, LAN).remove(0);
@@ -121,8 +125,12 @@ fn a_federation_with_a_twin_takes_new_servers_and_all_keyring_commands() {
         [("s1", 11), ("s2", 12), ("far", 21)].map(|(name, ip)| Host::new(&lab, name, ip));
     let _first = s1.set_up("init");
     let rotate = || {
+        let old = keys(&s1, WAN);
         s1.ok("keyring -rotate");
-        eventually("one key is saved", SOON, || keys(&s1, WAN).len() == 1);
+        eventually("only the new key is saved", SOON, || {
+            let saved = keys(&s1, WAN);
+            saved.len() == 1 && saved != old
+        });
         keys(&s1, LAN).remove(0)
     };
     let agree = || {
@@ -141,7 +149,16 @@ fn a_federation_with_a_twin_takes_new_servers_and_all_keyring_commands() {
         pools.iter().all(|(pool, key)| listed.contains(&format!("{pool}:\n  {key} ")))
     });
     for name in [&local, &twin] {
-        s1.fails(&format!("keyring -remove={name}"), "dc2 still uses this key");
+        // A datacenter that stalls for a second counts as cut off, which is another refusal.
+        until("dc2 answers", SOON, || {
+            let output = s1.run(&format!("keyring -remove={name}"));
+            assert!(output.code == Some(1) && output.stderr.contains("dc2"), "{output:?}");
+            if output.stderr.contains("dc2 still uses this key") {
+                Ok(())
+            } else {
+                Err(output.stderr)
+            }
+        });
     }
 
     let chosen = s1.ok("keygen");
@@ -167,6 +184,8 @@ fn a_restarted_follower_leaves_no_datacenter_behind() {
     let mut other = federate(&lab, &s1, &far);
     s1.ok("kv put -datacenter=dc2 a b");
     let [mut follower, _third] = [&s2, &s3].map(|host| host.set_up(&s1.invite("-server")));
+    // With only two voters, the restart would cause an election.
+    eventually("all vote", SOON, || has_voters(&s1, 3));
     let new = s1.ok("keygen");
     s2.ok(&format!("keyring -install={new}"));
 

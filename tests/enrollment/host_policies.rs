@@ -40,6 +40,7 @@ fn a_limited_host_keeps_its_services_and_gets_others_only_with_a_token() {
     shows(&s1, "hosts -limit-all", "afterwards\nc1 * web\nc2 * -\n");
     s1.fails("hosts -limit-all", "add -yes");
     s1.fails("hosts -limit=c1 -limit=typo -yes", "cannot limit typo: no host");
+    s1.await_own_record();
     s1.fails("hosts -limit=s1 -yes", "a server has all secrets");
     s1.fails("hosts -limit -yes", "needs a node name");
     s1.fails("hosts -limit=c1 -limit-all", "only one of");
@@ -236,6 +237,9 @@ fn a_grant_is_listed_until_a_limit_ends_it_after_its_service() {
     for name in ["job-1", "job-2"] {
         c1.ok(&format!("services register -name={name} -token={jobs}"));
     }
+    for name in ["web", "job-1", "job-2"] {
+        eventually("it is announced", SOON, || resolves(&server, name));
+    }
     shows(&s1, "hosts", " web,+job-1,+job-2 ");
     c1.ok(&format!("services deregister -id=job-1 -token={jobs}"));
     let own = s1.ok(&format!("acl token read -self -token={jobs}"));
@@ -286,6 +290,7 @@ fn enforcement_names_a_limited_host_that_has_left() {
     let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
     let _server = s1.set_up("init -enforce=false");
     let mut clients = [c1.set_up(&s1.invite("-service=web")), c2.set_up(&s1.invite(""))];
+    shows(&s1, "hosts -enforce", "All members are ready");
     for (client, name) in clients.iter_mut().zip(["c1", "c2"]) {
         s1.sees(name, "alive");
         client.interrupt();

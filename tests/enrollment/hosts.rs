@@ -33,7 +33,14 @@ pub(crate) fn token(lab: &Lab, at: &Host<'_>, name: &str, rules: &str) -> String
     token["SecretID"].as_str().unwrap().to_owned()
 }
 
-fn has_voters(at: &Host<'_>, count: usize) -> bool {
+/// Waits until an agent has restarted after its first `join -rotate`. The old run still answers for
+/// a moment after it has logged the restart.
+fn await_restart(agent: &Agent) {
+    agent.line("the agent restarts with its new secrets", SOON);
+    eventually("it runs again", SOON, || agent.process.lines_with("agent running!").len() > 1);
+}
+
+pub(super) fn has_voters(at: &Host<'_>, count: usize) -> bool {
     at.ok("operator raft list-peers").matches("true").count() == count
 }
 
@@ -94,6 +101,7 @@ fn the_disk_of_a_pruned_server_gets_neither_data_nor_a_vote() {
     let has_ids = || !s1.ok("hosts -format=json").contains(r#""NodeID": null"#);
     eventually("both vote", SOON, || has_voters(&s1, 2) && has_ids());
     s2.ok("leave");
+    s1.sees("s2", "left");
     second.kill();
     s1.ok("force-leave -prune s2");
     let second = s2.start();
@@ -158,7 +166,7 @@ fn join_replaces_the_tokens_of_any_running_host() {
         fs::write(host.file("cluster/host-token.new"), secret(host, "host")).unwrap();
         rotate = format!("{} -rotate", s1.invite(role));
         host.ok(&rotate);
-        agent.line("the agent restarts with its new secrets", SOON);
+        await_restart(agent);
         host.ok("acl token read -self");
         s1.ok("kv put a 1");
     }
@@ -294,6 +302,7 @@ fn an_eviction_names_the_open_invitation_and_its_other_hosts() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let _server = s1.set_up("init");
+    s1.await_own_record();
     let shared = s1.invite("-uses=unlimited");
     let id = s1.ok("invite -list").lines().last().unwrap()[..12].to_owned();
     let single = s1.invite("");
@@ -342,6 +351,9 @@ fn a_host_refuses_a_registration_beyond_its_quota_of_tags() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let _server = s1.set_up("init");
+    eventually("it enforces", SOON, || {
+        s1.run("hosts -enforce").stdout.contains("enforced already")
+    });
     let service = |n| serde_json::json!({"name": format!("web{n}"), "tags": vec!["t"; 4096]});
     let full = serde_json::json!({"services": Vec::from_iter((0..16).map(service))});
     s1.ok(&format!("services register {}", lab.write("full.json", &full.to_string()).display()));
@@ -456,7 +468,7 @@ fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
     // With its own token, a host may narrow its services.
     let said = c1.ok(&format!("{} -rotate", s1.invite("-service=db")));
     assert!(!said.contains("replaced") && !server.tail().contains("host replaced"), "{said}");
-    client.line("the agent restarts with its new secrets", SOON);
+    await_restart(&client);
     c1.ok("acl token read -self");
     // The member has gone with its old credential, and must be back before it can fail.
     s1.sees("c1", "alive");
@@ -565,7 +577,7 @@ fn no_host_needs_join_after_a_restore() {
     let _second = s2.set_up(&s1.invite("-server"));
     let old = secret(&c1, "host");
     c1.ok(&format!("{} -rotate", s1.invite("-service=shop")));
-    client.line("the agent restarts with its new secrets", SOON);
+    await_restart(&client);
 
     s2.ok(&format!("snapshot restore {snapshot}"));
     assert_eq!(s2.ok("kv get a"), "old");

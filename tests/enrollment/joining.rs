@@ -14,7 +14,7 @@ use net_tokio::{certificates::tls::Authority, enrollment::Invitation};
 
 use crate::{
     acl::tokens::containing,
-    enrollment::hosts::token,
+    enrollment::hosts::{secret, token},
     support::{Agent, Lab, Output, Process, binary, eventually, lab, quorate, until},
 };
 
@@ -95,6 +95,20 @@ impl<'a> Host<'a> {
     pub(crate) fn is_refused(&self, join: &str, why: &str) {
         self.fails(&format!("{join} {}", self.flags()), why);
         assert!(!self.dir.exists(), "{why}: files are left");
+    }
+
+    /// Waits for the record of the first server, which writes it a moment after its start.
+    pub(crate) fn await_own_record(&self) {
+        self.ok(&format!("acl token read -self -token={}", secret(self, "host")));
+    }
+
+    /// Waits until the agent has saved a copy of the ACLs that has this token.
+    pub(crate) fn await_saved_token(&self, token: &str) {
+        let shown = self.ok(&format!("acl token read -self -token={token}"));
+        let accessor = shown.split_whitespace().nth(1).unwrap();
+        let saved = || fs::read_to_string(self.dir.join("data/access.json")).unwrap_or_default();
+        // An agent makes a long pause after a slow write.
+        eventually("the token is saved", 2 * SOON, || saved().contains(accessor));
     }
 
     pub(crate) fn sees(&self, node: &str, status: &str) {
