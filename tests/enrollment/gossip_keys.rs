@@ -48,13 +48,16 @@ fn a_key_is_replaced_step_by_step_at_any_host() {
 #[test]
 fn a_rotation_waits_for_a_server_that_has_just_started() {
     let Some(lab) = lab!() else { return };
-    let [s1, s2] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let [mut first, _second] = [s1.set_up("init"), s2.set_up(&s1.invite("-server"))];
-    for _ in 0..3 {
+    let s1 = Host::new(&lab, "s1", 11);
+    let mut agent = s1.set_up("init");
+    s1.await_own_record();
+    for _ in 0..5 {
         let old = keys(&s1, LAN).remove(0);
-        first.kill();
-        first = s1.start();
-        s1.ok("keyring -rotate");
+        agent.kill();
+        agent = s1.start();
+        s1.ok("kv put a b");
+        let output = s1.run("keyring -rotate");
+        assert_eq!(output.code, Some(0), "{output:?}");
         eventually("the old key is gone", SOON, || !keys(&s1, LAN).contains(&old));
     }
 }
@@ -195,4 +198,37 @@ fn a_restarted_follower_leaves_no_datacenter_behind() {
     s2.ok("kv put a b");
     s2.fails(&format!("keyring -use={new}"), "dc2");
     assert_ne!(keys(&s1, LAN)[0], new);
+}
+
+#[test]
+fn a_leader_outside_the_wan_pool_leaves_no_datacenter_behind() {
+    let Some(lab) = lab!() else { return };
+    let hosts = [("s1", 11), ("s2", 12), ("far", 21)];
+    let [s1, s2, far] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
+    let _agents = [s1.set_up("init"), federate(&lab, &s1, &far)];
+    s1.ok("kv put -datacenter=dc2 a b");
+    s2.ok(&format!("{} {}", s1.invite("-server"), s2.flags()));
+    fs::write(s2.file("ports.hcl"), "ports { serf_wan = -1 }").unwrap();
+    let _outsider = s2.start();
+    eventually("both vote", SOON, || has_voters(&s1, 2));
+    let make_leader = |host: &Host<'_>| {
+        eventually("it leads", SOON, || {
+            let leads = host.ok("info").contains("state = Leader");
+            if !leads {
+                host.run("operator raft transfer-leader");
+            }
+            leads
+        });
+    };
+    let old = keys(&far, WAN).remove(0);
+
+    make_leader(&s2);
+    s2.fails("keyring -rotate", "s2 is not in the WAN pool");
+    assert_eq!(keys(&s1, WAN)[0], old);
+
+    make_leader(&s1);
+    eventually("the next leader finishes the rotation", SOON, || {
+        let new = keys(&far, WAN);
+        !new.contains(&old) && new == keys(&s1, WAN)
+    });
 }

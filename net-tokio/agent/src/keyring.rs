@@ -162,11 +162,14 @@ pub async fn run(
     let wan = all.map(|all| all.node());
     let is_enforced = handle.store().enforces_hosts();
     delivery::set_sharing(handle, is_enforced).await;
+    if is_enforced && let Some(reply) = delegate(handle, caller, op, scope).await? {
+        return pools_in(reply);
+    }
+    if scope != Scope::Lan && can_split(op) {
+        check_wan_membership(handle).await?;
+    }
     if !is_enforced {
         return run_in(handle, caller, op, wan, others).await;
-    }
-    if let Some(reply) = delegate(handle, caller, op, scope).await? {
-        return pools_in(reply);
     }
     if let Some(all) = all {
         drop_made_up(handle, all, &mut others).await;
@@ -181,6 +184,26 @@ pub async fn run(
     let pools = run_in(handle, caller, op, None, others.clone()).await?;
     delivery::update_wan(handle, caller, &others).await?;
     Ok(pools)
+}
+
+/// Whether members that miss this operation may be left without a key in common with the others.
+const fn can_split(op: &KeyOp) -> bool {
+    matches!(op, KeyOp::Use(_) | KeyOp::Remove(_))
+}
+
+/// Fails if this enrolled agent is outside the WAN pool of a federation. It would change only the
+/// LAN keys, and the other servers would copy them to the WAN pool, where nobody else has them.
+async fn check_wan_membership(handle: &AgentHandle) -> Result<(), KeyringError> {
+    let store = handle.store();
+    if store.is_enrolled() && handle.datacenters().is_none() && store.has_federated_server().await {
+        return Err(KeyringError::Incomplete(format!(
+            "this would cut off other datacenters, because {} is not in the WAN pool; give it a \
+             free 'ports.serf_wan', or use another server (if it leads, run 'operator raft \
+             transfer-leader')",
+            handle.info.name
+        )));
+    }
+    Ok(())
 }
 
 /// Leaves out the datacenters that have never answered this server or a leader. If the Raft log
@@ -228,8 +251,7 @@ async fn run_in(
     others: Vec<String>,
 ) -> Result<Vec<PoolReport>, KeyringError> {
     let is_list = matches!(op, KeyOp::List);
-    let can_split = matches!(op, KeyOp::Use(_) | KeyOp::Remove(_));
-    if can_split {
+    if can_split(op) {
         keep_together(handle, caller, &others, &twins::outward(handle, op)).await?;
     }
     let mut pools = Vec::new();
@@ -242,7 +264,7 @@ async fn run_in(
             // server outside that pool.
             let _ = node.keyring(KeyOp::Install(key.clone())).await;
         }
-        let report = node.keyring(op).await;
+        let report = node.keyring(op.clone()).await;
         // Without another datacenter, a failure in the WAN pool does not matter.
         if wan && others.is_empty() && (!is_list || report.is_err()) {
             continue;
@@ -252,7 +274,7 @@ async fn run_in(
             problems.push(report.to_string());
             // If the LAN pool could not switch or drop the key, stop before the WAN pool and the
             // other datacenters do.
-            if !wan && can_split {
+            if !wan && can_split(&op) {
                 return Err(KeyringError::Incomplete(problems.join("; ")));
             }
         }

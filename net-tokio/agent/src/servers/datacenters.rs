@@ -409,12 +409,31 @@ impl Store {
         if let Some(all) = self.datacenters() {
             return all.by_distance().await.into_iter().map(|d| d.name).collect();
         }
-        let own = self.view.load().label.to_string();
+        let servers = other_servers(&self.view.load()).collect();
+        self.names_known_to(servers).await
+    }
+
+    /// Whether one of the other servers of this datacenter knows another datacenter.
+    pub(crate) async fn has_federated_server(&self) -> bool {
+        let servers = Vec::from_iter(other_servers(&self.view.load()));
+        for server in servers {
+            if self.names_known_to(vec![server]).await.len() > 1 {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The names of all datacenters, according to the first of the `servers` that answers.
+    async fn names_known_to(&self, servers: Vec<NodeId>) -> Vec<String> {
+        let datacenter = self.view.load().label.to_string();
         let method = "GET".into();
         let target = "/v1/catalog/datacenters".into();
         let asked = Asked::Http { method, target, headers: Vec::new(), body: Default::default() };
-        match self.pass(&Caller::Anybody, &own, asked).await {
-            Ok(Replied::Http { body, .. }) => serde_json::from_slice(&body).unwrap_or_default(),
+        match self.pass_to_server(&Caller::Anybody, Passed { datacenter, asked }, servers).await {
+            Response::Passed(Replied::Http { body, .. }) => {
+                serde_json::from_slice(&body).unwrap_or_default()
+            }
             _ => Vec::new(),
         }
     }
