@@ -17,7 +17,7 @@ use net_tokio::{
     doctor::{ask_dns, names_script},
 };
 use quorate_host::{
-    net::lookup_host,
+    net::{lookup_host, resolver_config},
     process::variable,
     user::{User, closed_to},
 };
@@ -41,6 +41,9 @@ pub(super) async fn examine(trace: &Trace, name: &str, is_suspect: bool) -> Opti
     let found = timeout(LOOKUP_TIMEOUT, lookup_host(name, 0)).await;
     let found = found.ok().and_then(Result::ok).unwrap_or_default();
     let works = found.iter().any(|addr| trace.addresses.contains(&addr.ip()));
+    if resolver_config().is_some() {
+        return if works { None } else { Some(without_resolv_conf(trace, name, &found)) };
+    }
     let config = read_text(RESOLV_CONF).unwrap_or_default();
     let rotates = values(&config, "options").any(|options| options.contains("rotate"));
     if works && !rotates && !is_suspect {
@@ -69,6 +72,22 @@ pub(super) async fn examine(trace: &Trace, name: &str, is_suspect: bool) -> Opti
         listed(&trace.addresses)
     );
     Some(Finding::fault("resolver-differs", cause, fix))
+}
+
+/// The finding for a wrong lookup on Windows, which keeps its DNS servers in no file.
+fn without_resolv_conf(trace: &Trace, name: &str, found: &[SocketAddr]) -> Finding {
+    let fix = "let this host's DNS servers forward the domain to an agent, check the hosts file, \
+        and run 'ipconfig /flushdns'";
+    if found.is_empty() {
+        let cause = format!("the agent answers {name}, but this host's resolver does not");
+        return Finding::advice("dns-not-forwarded", cause, fix);
+    }
+    let cause = format!(
+        "this host resolves {name} to {}, but the agent answers {}",
+        listed(found.iter().map(SocketAddr::ip)),
+        listed(&trace.addresses)
+    );
+    Finding::fault("resolver-differs", cause, fix)
 }
 
 /// A DNS server of the host, and its reply.
