@@ -213,6 +213,11 @@ impl Catalog {
         self.visible_digest().wrapping_add(self.down_changes).wrapping_add(self.proofs.changes)
     }
 
+    /// How often an agent has returned that earlier copies list as down.
+    pub const fn returns(&self) -> u64 {
+        self.returns
+    }
+
     /// Loads the copy that an earlier run has saved on disk. Damaged parts are ignored.
     pub(crate) fn restore(&mut self, copy: CatalogCopy) {
         self.down.extend(copy.down);

@@ -194,6 +194,8 @@ pub struct Catalog {
     down: BTreeSet<NodeId>,
     /// Counts the changes of `down`, so that such a change causes the catalog to be saved again.
     down_changes: u64,
+    /// Counts the removals among the `down_changes`.
+    returns: u64,
     proofs: Proofs,
     pub(crate) reader: Reader,
 }
@@ -215,6 +217,7 @@ impl Catalog {
             tombstones: Tombstones::default(),
             down: BTreeSet::new(),
             down_changes: 0,
+            returns: 0,
             proofs: Proofs::default(),
             reader: permission::read_first_fields,
         }
@@ -460,7 +463,10 @@ impl Catalog {
 
     pub(crate) fn set_down(&mut self, owner: NodeId, is_down: bool) {
         let has_changed = if is_down { self.down.insert(owner) } else { self.down.remove(&owner) };
-        self.down_changes += u64::from(has_changed && self.has_owner(owner));
+        if has_changed && self.has_owner(owner) {
+            self.down_changes += 1;
+            self.returns += u64::from(!is_down);
+        }
     }
 
     pub(crate) fn forget(&mut self, owner: NodeId) {

@@ -85,6 +85,8 @@ pub(super) struct CatalogFile {
     next: Instant,
     /// The largest size that [`Self::note_size`] has seen, in megabytes.
     largest: Option<u32>,
+    /// The last [`Catalog::returns`] that [`Self::note_returns`] has seen.
+    returns: u64,
     /// The minimum pause after the next save. It doubles while the catalog keeps changing.
     interval: Duration,
     /// The earliest time for another attempt after a failed save, even if the save is urgent.
@@ -103,6 +105,7 @@ impl CatalogFile {
             saved: None,
             next: Instant::ZERO,
             largest: None,
+            returns: 0,
             interval: FIRST_INTERVAL,
             retry: Instant::ZERO,
             copying: None,
@@ -127,6 +130,14 @@ impl CatalogFile {
             Some(_) => return,
         }
         self.largest = Some(size);
+    }
+
+    /// Once a member is back, saves as soon as the catalog's size allows. A copy that lists the
+    /// member as down would hide its services after a restart without a network.
+    pub(super) fn note_returns(&mut self, now: Instant, catalog: &Catalog) {
+        if std::mem::replace(&mut self.returns, catalog.returns()) != self.returns {
+            self.save_by(now + FIRST_INTERVAL.max(INTERVAL_PER_MB * megabytes(catalog)));
+        }
     }
 
     pub(super) fn save(&mut self, now: Instant, catalog: &Catalog) {
@@ -157,8 +168,11 @@ impl CatalogFile {
     /// Moves the next save to an earlier time. This is for changes that are saved nowhere but in
     /// the catalog file, such as the registration of an external node.
     pub(super) fn hurry(&mut self, now: Instant, catalog: &Catalog) {
-        let soon = now + URGENT_INTERVAL_PER_MB * megabytes(catalog).saturating_add(1);
-        self.next = self.next.min(soon.max(self.retry));
+        self.save_by(now + URGENT_INTERVAL_PER_MB * megabytes(catalog).saturating_add(1));
+    }
+
+    fn save_by(&mut self, time: Instant) {
+        self.next = self.next.min(time.max(self.retry));
     }
 
     /// Starts a background write if the catalog has changed. Returns whether it started one.

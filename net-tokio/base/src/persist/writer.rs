@@ -58,6 +58,7 @@ impl Writer {
     /// changed. They are in no other file, so the save then happens sooner.
     pub fn save_catalog(&mut self, now: Instant, catalog: &Catalog, has_shared: bool) {
         self.catalog.note_size(now, catalog);
+        self.catalog.note_returns(now, catalog);
         if has_shared {
             self.catalog.hurry(now, catalog);
         }
