@@ -1,6 +1,10 @@
 //! Files of the data directory that are damaged, or cannot be written for a while.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use crate::support::{Agent, Lab, Spec, eventually, http, lab, quorate};
 
@@ -87,6 +91,7 @@ fn a_write_that_has_failed_is_repeated() {
     deny(&server, "web");
     let [access, tokens] = ["access.json", "acl-tokens.json"].map(|name| spec.data().join(name));
     has(&access, r#""source":"web""#);
+    let start = Instant::now();
     let obstacles = [&access, &tokens].map(|file| file.with_extension("json.tmp"));
     for obstacle in &obstacles {
         eventually("no file can be written", SOON, || fs::create_dir(obstacle).is_ok());
@@ -98,6 +103,29 @@ fn a_write_that_has_failed_is_repeated() {
     obstacles.iter().for_each(|obstacle| fs::remove_dir(obstacle).unwrap());
     has(&access, r#""source":"shop""#);
     has(&tokens, r#""rescue","checksum""#);
+
+    // Further failures are logged at most once a minute.
+    eventually("no file can be written", SOON, || fs::create_dir(&obstacles[0]).is_ok());
+    deny(&server, "mail");
+    eventually("the write has failed", SOON, || text(&access).is_empty());
+    fs::remove_dir(&obstacles[0]).unwrap();
+    has(&access, r#""source":"mail""#);
+    let warnings = server.process.lines_with("access rules not saved").len() as u64;
+    assert!(warnings <= 1 + start.elapsed().as_secs() / 60, "{warnings} warnings");
+}
+
+#[test]
+fn the_datacenter_is_saved_as_soon_as_that_is_possible() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("client", "127.0.0.12");
+    let obstacle = spec.data().join("datacenter.tmp");
+    fs::create_dir_all(&obstacle).unwrap();
+    let client = spec.start();
+    client.line("agent running!", SOON);
+    let file = spec.data().join("datacenter");
+    assert!(!file.exists());
+    fs::remove_dir(obstacle).unwrap();
+    eventually("the datacenter is saved", SOON, || file.exists());
 }
 
 #[test]

@@ -3,7 +3,10 @@
 use std::{future, io, path::PathBuf, pin::pin, process::ExitCode, thread, time::Duration};
 
 use net_tokio::{
-    base::task::Task,
+    base::{
+        persist::{on_thread, write_until_saved},
+        task::Task,
+    },
     catalog::view::AgentInfo,
     http::ReloadSender,
     pool::node::Stopped,
@@ -14,7 +17,6 @@ use quorate_host::{
     fs,
     process::{Signal, Signals},
     service::NotifyState,
-    thread::spawn_blocking,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -292,12 +294,15 @@ async fn run_once(
     };
     pid_file.into_iter().for_each(PidFile::write);
     let config = plan.agent.clone();
-    let _ = spawn_blocking(move || datacenter::save(&config)).await;
+    let save_datacenter = move || datacenter::save(&config);
+    let mut tasks = Vec::new();
+    if on_thread(save_datacenter.clone()).await.is_err() {
+        tasks.push(Task::start(write_until_saved(save_datacenter, drop)));
+    }
     if let Some(file) = &mut address_file {
         file.write(&plan.agent);
     }
     let handle = agent.handle().clone();
-    let mut tasks = Vec::new();
     let end = if let Some(request) = early {
         Ok(request)
     } else {

@@ -5,7 +5,7 @@
 //! the new name.
 
 use net_tokio::{
-    base::persist::{peek_state, read_sealed, write_sealed},
+    base::persist::{PersistError, peek_state, read_sealed, write_sealed},
     start::AgentConfig,
 };
 use quorate_core::Stage;
@@ -39,11 +39,14 @@ pub(crate) fn check(agent: &AgentConfig) -> Result<(), ConfigError> {
 }
 
 /// Saves the datacenter of an agent that has started. A failure, as on a full disk, is not worth
-/// stopping the agent: it only turns [`check`] off until a later start saves the file.
-pub(crate) fn save(agent: &AgentConfig) {
-    let Some(dir) = &agent.data_dir else { return };
+/// stopping the agent: it only turns [`check`] off until another attempt saves the file.
+pub(crate) fn save(agent: &AgentConfig) -> Result<(), PersistError> {
+    let Some(dir) = &agent.data_dir else { return Ok(()) };
     let name = agent.label.to_string();
-    if saved(agent).as_ref() != Some(&name) && write_sealed(dir, FILE, VERSION, &name).is_err() {
-        let _ = fs::remove_file(dir.join(FILE));
+    if saved(agent).as_ref() == Some(&name) {
+        return Ok(());
     }
+    write_sealed(dir, FILE, VERSION, &name).map(drop).inspect_err(|_| {
+        let _ = fs::remove_file(dir.join(FILE));
+    })
 }

@@ -26,7 +26,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_base::persist::{PersistError, write_until_saved};
+use quorate_base::{
+    limit::LogLimit,
+    persist::{PersistError, write_until_saved},
+};
 use quorate_catalog::topics::Topic;
 use quorate_host::{
     clock::{self, now_ms, since_epoch},
@@ -666,6 +669,8 @@ impl AclResolver {
         let Some(dir) = dir else { return };
         let mut updates = self.updates();
         let mut saved = self.copy().index;
+        // On a full disk, each save may fail once: truncating the old file makes room for a retry.
+        let mut log = LogLimit::default();
         loop {
             let index = self.copy().index;
             let start = Instant::now();
@@ -677,7 +682,9 @@ impl AclResolver {
                 let mut has_failed = false;
                 let report = |e| {
                     has_failed = true;
-                    tracing::warn!(error = %e, "access rules not saved: {e} (trying again)");
+                    if log.admits() {
+                        tracing::warn!(error = %e, "access rules not saved: {e} (trying again)");
+                    }
                 };
                 write_until_saved(save, report).await;
                 saved = index;
