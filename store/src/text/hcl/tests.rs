@@ -125,6 +125,8 @@ fn errors_have_an_offset_and_a_reason() {
         ("a = \"\\x80\"", 4, "the string is not valid UTF-8"),
         ("a = <<EOF\nb", 4, "the text has no end; close it with a line 'EOF'"),
         ("a = << EOF\n", 4, "write a name directly after <<, and nothing else on the line"),
+        // Consul refuses trailing spaces, too.
+        ("a = <<E \nE\n", 4, "write a name directly after <<, and nothing else on the line"),
         ("/* a", 0, "the comment has no end; close it with */"),
         ("\u{feff}a = 1", 0, "expected a key, found '\\u{feff}'"),
     ] {
