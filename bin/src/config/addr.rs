@@ -3,12 +3,13 @@
 
 mod bridges;
 mod template;
+mod temporary;
 
 use std::{
     env,
     ffi::OsString,
     fmt,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use net_tokio::http::IpNet;
@@ -28,6 +29,8 @@ pub(crate) struct Host {
     pub(crate) name: String,
     /// The addresses, in the order of the interfaces.
     pub(crate) addrs: Vec<HostAddr>,
+    /// Those of the addresses that are temporary IPv6 addresses.
+    pub(crate) temporary: Vec<IpAddr>,
     /// The interface of the default route.
     pub(crate) default_interface: Option<String>,
     /// The bridges that connect only containers and virtual machines, whatever their names.
@@ -156,13 +159,35 @@ impl Host {
                 addrs.push(HostAddr { interface: name, flags, ip, prefix });
             }
         }
+        let has_ipv6 = addrs.iter().any(|a| is_routable_v6(a.ip));
+        let temporary = if has_ipv6 { temporary::current() } else { Vec::new() };
+        // Templates take the first address that fits, so temporary ones come last in an interface.
+        addrs.sort_by_key(|a| temporary.contains(&a.ip));
         addrs.sort_by_key(|a: &HostAddr| interfaces.iter().position(|i| *i == a.interface));
         let outbound = outbound();
         let default = addrs.iter().find(|a| Some(a.ip) == outbound);
         let path = process::variable_os("PATH").unwrap_or_default();
         let default_interface = default.map(|a| a.interface.clone());
         interfaces.retain(|name| bridges::has_only_guests(name));
-        Self { name, default_interface, guest_bridges: interfaces, addrs, path }
+        Self { name, default_interface, guest_bridges: interfaces, addrs, temporary, path }
+    }
+
+    /// Replaces a temporary address by a permanent one in the same network, if there is one.
+    pub(crate) fn permanent(&self, ip: IpAddr) -> IpAddr {
+        let is_temporary = |a: &HostAddr| self.temporary.contains(&a.ip);
+        let Some(own) = self.addrs.iter().find(|a| a.ip == ip && is_temporary(a)) else {
+            return ip;
+        };
+        let is_beside = |a: &HostAddr| a.interface == own.interface && a.network() == own.network();
+        self.addrs.iter().find(|a| is_beside(a) && !is_temporary(a)).map_or(ip, |a| a.ip)
+    }
+
+    /// Whether `ip` is the only routable IPv6 address, apart from its temporary addresses, and an
+    /// agent that listens on `::` advertises it.
+    pub(crate) fn is_only_ipv6(&self, ip: IpAddr) -> bool {
+        let mut all = self.addrs.iter().filter(|a| is_routable_v6(a.ip));
+        all.all(|a| self.permanent(a.ip) == ip)
+            && self.advertised_for(Ipv6Addr::UNSPECIFIED.into()) == Ok(ip)
     }
 
     /// Whether an address is in a network for the containers or virtual machines of this host.
@@ -212,6 +237,7 @@ impl Host {
         if usable.is_empty() {
             usable = up().collect();
         }
+        usable.retain(|a| self.permanent(a.ip) == a.ip);
         let matching = |fits: fn(IpAddr) -> bool| -> Vec<HostAddr> {
             usable.iter().filter(|a| fits(a.ip)).map(|a| (*a).clone()).collect()
         };

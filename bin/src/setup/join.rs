@@ -1,6 +1,11 @@
 //! `quorate join TOKEN`, and agents that have an invitation in their settings.
 
-use std::{io, net::SocketAddr, path::Path, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    time::Duration,
+};
 
 use net_tokio::{
     base::{
@@ -102,14 +107,26 @@ async fn check_new_host(p: &Parsed, invitation: &Invitation, former: &Site) -> R
     })
 }
 
-fn choose_address(site: &mut Site, contact: &Contact) -> Result {
-    let is_unset = site.settings.bind_addr.is_none() && site.settings.advertise_addr.is_none();
-    // The agent cannot choose among several or public addresses, so advertise the one from
-    // which this host has reached the server.
-    if is_unset && site.plan().is_err() {
-        site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
+/// The permanent address of this host in the network from which it has reached the server.
+fn own_address(contact: &Contact) -> IpAddr {
+    Host::current().permanent(contact.local.to_canonical())
+}
+
+/// Adds a setting if the agent would find no address to advertise. Returns the address if the
+/// setting fixes it, so that the agent will not follow a change.
+fn choose_address(site: &mut Site, contact: &Contact) -> Result<Option<IpAddr>> {
+    let is_set = site.settings.bind_addr.is_some() || site.settings.advertise_addr.is_some();
+    if is_set || site.plan().is_ok() {
+        return Ok(None);
     }
-    Ok(())
+    let ip = own_address(contact);
+    if Host::current().is_only_ipv6(ip) {
+        site.set("bind_addr", "::")?;
+        return Ok(None);
+    }
+    // The agent chooses neither among several addresses, nor a public IPv4 address.
+    site.set("advertise_addr", &ip.to_string())?;
+    Ok(Some(ip))
 }
 
 /// Adds the settings that a new host takes from its cluster, and fixes its name.
@@ -144,11 +161,16 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     } else {
         site.check_unused(invitation.is_server)?;
         let contact = Contact::find(invitation).await?;
-        choose_address(&mut site, &contact)?;
+        let fixed = choose_address(&mut site, &contact)?;
         check_agent_stopped(&site.config_dir).await?;
         let (node, arrival) = enroll(&mut site, invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
+        if let Some(ip) = fixed {
+            print(&format!(
+                "  Address:   {ip} (if it changes, stop the agent, and join with -advertise)\n"
+            ));
+        }
         match arrival {
             Arrival::New => {}
             Arrival::Replacement => warn_of_replacement(&node),
@@ -400,7 +422,7 @@ fn plan_with_address(site: &Site, contact: &Contact) -> Result<AgentConfig> {
     // gone, it takes the one that reaches the servers.
     if chosen.is_none_or(|ip| layout::addresses::is_substitute(site.data_dir(), ip) && !is_only(ip))
     {
-        layout::addresses::write(site.data_dir(), &[contact.local.to_canonical()])?;
+        layout::addresses::write(site.data_dir(), &[own_address(contact)])?;
     }
     Ok(site.plan()?.agent)
 }

@@ -88,7 +88,7 @@ fn the_ipv6_address_to_advertise_by_default() {
         (&[("eth0", "10.1.0.7/16")], None),
     ] {
         assert_eq!(
-            host(addrs).advertised_for(std::net::Ipv6Addr::UNSPECIFIED.into()).ok(),
+            host(addrs).advertised_for(Ipv6Addr::UNSPECIFIED.into()).ok(),
             want.map(ip),
             "{addrs:?}"
         );
@@ -130,4 +130,19 @@ fn an_address_can_have_a_port() {
     ] {
         assert_eq!(split_port(text), want);
     }
+}
+
+#[test]
+fn a_temporary_address_stands_for_the_permanent_one_in_its_network() {
+    let own = [("eth0", "fd00::abc/64"), ("eth0", "fe80::7/64"), ("eth0", "fd00::7/64")];
+    let mut h = Host { temporary: vec![ip("fd00::abc")], ..host(&own) };
+    assert_eq!(h.permanent(ip("fd00::abc")), ip("fd00::7"));
+    assert_eq!(h.permanent(ip("10.1.0.7")), ip("10.1.0.7"));
+    assert_eq!(h.advertised_for(ip("::")), Ok(ip("fd00::7")));
+    assert!(h.is_only_ipv6(ip("fd00::7")));
+
+    h.addrs[2].ip = ip("2001:db8::7");
+    assert_eq!(h.permanent(ip("fd00::abc")), ip("fd00::abc"));
+    assert!(!h.is_only_ipv6(ip("2001:db8::7")));
+    assert!(!host(&[("eth0", "8.8.4.7/24")]).is_only_ipv6(ip("8.8.4.7")));
 }

@@ -81,7 +81,7 @@ pub(super) fn obstacle(
     let other = &alike.find(|m| m.status == Status::Alive && !is_own(m.record.addr.ip()))?.record;
     Some(format!(
         "the live member {} at {} has the name or node ID of this host, so one is a copy (if this \
-         host has just had that address, repeat this command in a minute)",
+         host has just had that address, stop its agent, and repeat this command in a minute)",
         other.name,
         other.addr.ip()
     ))
