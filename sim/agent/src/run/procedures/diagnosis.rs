@@ -59,11 +59,15 @@ impl Finding {
                 .contains(&self.id.as_str());
         // `doctor` reports a duplicate node ID for a while after the conflict has ended, so accept
         // that report only for a host that is cloned now.
-        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
-            // `address-reused` is about an old VM with the same name, not about a missing token.
-            || self.id == "address-reused" && defect == Defect::NoToken;
+        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned;
+        // These are about an old VM with the same name, not about the host itself.
+        let is_about_old_vm = matches!(
+            (self.id.as_str(), defect),
+            ("address-reused", Defect::NoToken) | ("duplicate-name", Defect::Down)
+        );
+        let is_cause = is_named && !is_symptom && !is_past && !is_about_old_vm;
         let is_forgotten = self.id == "host-missing" && defect == Defect::Down;
-        (self.is_fault || is_forgotten) && (is_named && !is_symptom && !is_past || is_about_others)
+        (self.is_fault || is_forgotten) && (is_cause || is_about_others)
     }
 
     /// The first `quorate` command that begins with `word` in the repair that `doctor` advises.
