@@ -354,12 +354,18 @@ impl Round<'_> {
         let is_known =
             state.versions.since(began.floors[host]).iter().all(|a| a.contains_key(&token));
         let is_fresh = state.objects[token].expiry.is_none_or(|(at, _)| self.wall_clock().1 < at);
+        let scenario = &self.user.scenario;
+        let is_confined = scenario.has("invite")
+            && scenario.enforces()
+            && (scenario.servers..scenario.primary()).contains(&host);
+        let needs_server =
+            probe.may_write_log() || is_confined && probe.line.starts_with("PUT /v1/event/fire/");
         let is_due = probe.decider == Decider::Agent
             && is_known
             && is_fresh
             && self.has_run_since(host, began.at.saturating_sub(STARTUP))
             && self.user.keeps_files(host)
-            && (!probe.may_write_log() || self.user.is_fully_served(host, began.at));
+            && (!needs_server || self.user.is_fully_served(host, began.at));
         let problem = match response {
             Ok(response) => Some(response.text()).filter(|text| text.contains("has not received")),
             Err(silence) => (*silence == Silence::TimedOut).then(|| "no answer".into()),
