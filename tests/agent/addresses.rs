@@ -2,6 +2,7 @@
 //! agent that restarts with another address.
 
 use std::{
+    fs,
     net::{SocketAddr, TcpStream, UdpSocket},
     time::Duration,
 };
@@ -248,6 +249,48 @@ fn docker_does_not_change_the_address() {
     drop(agent);
     let _agent = started(&["agent", "-node=a", &data], "127.0.0.1:8500");
     is_at("10.1.0.7");
+}
+
+#[test]
+#[ignore = "needs namespaces and IPv6"]
+fn an_ipv6_address_is_followed_although_it_was_tentative_at_the_start() {
+    let Some(lab) = lab!(private) else { return };
+    // Duplicate address detection takes one second for each transmission.
+    fs::write("/proc/sys/net/ipv6/conf/default/dad_transmits", "1000").unwrap();
+    interface("eth0", "fd00::7/64", "up");
+    let data = format!("-data-dir={}", lab.path("a").display());
+    let agent = started(&["agent", "-node=a", "-bind=::", &data], "127.0.0.1:8500");
+    agent.line("address lost: fd00::7 ", SOON);
+    ip("addr flush dev eth0");
+    ip("addr add fd00::8/64 dev eth0 nodad");
+    eventually("it moves", SOON, || shown("127.0.0.1:8500") == ["[fd00::8]:8301"]);
+}
+
+#[test]
+#[ignore = "needs namespaces and IPv6"]
+fn join_prefers_ipv6_in_an_ipv6_cluster() {
+    let Some(lab) = lab!(private) else { return };
+    let config = |node: &str| format!("-config-dir={}", lab.path(node).display());
+    let set_up = |node: &str, command: &str, last: &str| {
+        let name = format!("-node={node}");
+        let data = format!("-data-dir={}", lab.path(&format!("{node}-data")).display());
+        let out = quorate(&[command, &name, &config(node), &data, "-start=false", last]);
+        assert_eq!(out.code, Some(0), "{out:?}");
+        fs::read_to_string(lab.path(node).join("cluster.hcl")).unwrap()
+    };
+    interface("docker0", "172.17.0.1/16", "up");
+    interface("eth0", "fd00::7/64 nodad", "up");
+    set_up("server", "init", "-bind=fd00::7");
+    let _server = started(&["agent", &config("server"), "-http-port=9500"], "127.0.0.1:9500");
+    let token = format!("-token-file={}", lab.path("server/cluster/management-token").display());
+    let (invitation, _) = until("an invitation", SOON, || {
+        let at = "-http-addr=127.0.0.1:9500";
+        let out = quorate(&["invite", at, &token, "-uses=2", "-format=token"]);
+        if out.code == Some(0) { Ok(out.stdout) } else { Err(out.stderr) }
+    });
+    assert!(set_up("only-ipv6", "join", invitation.trim()).contains("bind_addr = \"::\""));
+    ip("addr add 10.1.0.7/24 dev eth0");
+    assert!(set_up("dual-stack", "join", invitation.trim()).contains("bind_addr = \"::\""));
 }
 
 /// The client advertises a NAT address for gossip, but its connections come from 127.0.0.12.

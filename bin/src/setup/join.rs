@@ -88,7 +88,7 @@ async fn check_new_host(p: &Parsed, invitation: &Invitation, former: &Site) -> R
         site.check_data_dir()?;
     }
     let contact = Contact::find(invitation).await?;
-    choose_address(&mut site, &contact)?;
+    choose_address(&mut site, invitation, &contact)?;
     let secret = || random_id().map(|id| id.to_string());
     let host = HostRequest {
         node: plan_new_host(&mut site, &contact)?.name.to_string(),
@@ -112,11 +112,24 @@ fn own_address(contact: &Contact) -> IpAddr {
     Host::current().permanent(contact.local.to_canonical())
 }
 
-/// Adds a setting if the agent would find no address to advertise. Returns the address if the
-/// setting fixes it, so that the agent will not follow a change.
-fn choose_address(site: &mut Site, contact: &Contact) -> Result<Option<IpAddr>> {
+/// Whether the agent would advertise the IPv4 address `chosen` in a cluster that uses IPv6.
+fn needs_ipv6(chosen: IpAddr, invitation: &Invitation, contact: &Contact) -> bool {
+    // A name may lead to a load balancer, whose IP version need not be that of the servers.
+    let has_name = invitation.servers.iter().any(|server| server.parse::<SocketAddr>().is_err());
+    let may_work = has_name && Host::current().can_keep(chosen);
+    chosen.is_ipv4() && own_address(contact).is_ipv6() && !may_work
+}
+
+/// Adds a setting if the agent would find no suitable address to advertise. Returns the address if
+/// the setting fixes it, so that the agent will not follow a change.
+fn choose_address(
+    site: &mut Site,
+    invitation: &Invitation,
+    contact: &Contact,
+) -> Result<Option<IpAddr>> {
     let is_set = site.settings.bind_addr.is_some() || site.settings.advertise_addr.is_some();
-    if is_set || site.plan().is_ok() {
+    let chosen = site.plan().map(|plan| plan.agent.pool.advertise.ip());
+    if is_set || chosen.is_ok_and(|ip| !needs_ipv6(ip, invitation, contact)) {
         return Ok(None);
     }
     let ip = own_address(contact);
@@ -161,7 +174,7 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     } else {
         site.check_unused(invitation.is_server)?;
         let contact = Contact::find(invitation).await?;
-        let fixed = choose_address(&mut site, &contact)?;
+        let fixed = choose_address(&mut site, invitation, &contact)?;
         check_agent_stopped(&site.config_dir).await?;
         let (node, arrival) = enroll(&mut site, invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);

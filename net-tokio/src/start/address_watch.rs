@@ -177,7 +177,9 @@ pub(super) async fn follow(
     choice: Arc<dyn ChooseAddrs>,
 ) {
     let is_fixed = || choice.choose() == Ok((addrs.bind.ip(), addrs.advertise.ip()));
-    if !host_has(addrs.source()) && is_fixed() {
+    // A new IPv6 address is listed, but cannot be bound until duplicate address detection ends.
+    let is_own = host_has(addrs.source()) || choice.all().contains(&addrs.source());
+    if !is_own && is_fixed() {
         // The host lacks the address and yet it is still the one chosen, so it is configured for
         // NAT and there is nothing to watch. An automatically chosen address that has vanished
         // during startup is handled by the loop below.
