@@ -1,4 +1,4 @@
-"""The part of `make` that writes enrolled clusters, a stopped agent, and a live migration from Consul.
+"""The part of `make` that writes enrolled clusters, a stopped agent, and migrations from Consul.
 
     make_clusters.py PROGRAM DIRECTORY
 
@@ -8,12 +8,14 @@ the agents that wrote it. tests/compatibility/released_data/clusters.rs compares
 
 import gzip
 import http.client
+import http.server
 import json
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -47,10 +49,12 @@ PRINTER = {
         {"CheckID": "up", "Name": "Up", "Status": "passing", "Definition": {"TCP": "10.9.9.9:515", "Interval": "9s"}},
     ],
 }
+LOCALITY = {"Region": "west", "Zone": "west-a"}
 PROXY = {
     "Kind": "connect-proxy",
     "Service": "lpd-proxy",
     "Port": 21000,
+    "Locality": LOCALITY,
     "Proxy": {"DestinationServiceName": "lpd", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 5432}]},
 }
 
@@ -79,7 +83,7 @@ class Host:
         return ["unshare", "--mount", "sh", "-ec", mounts, "sh", f"CONSUL_HTTP_ADDR={self.address}", *words]
 
     def run(self, *words: str) -> str:
-        return subprocess.check_output(self.command(self.program, *words), text=True).strip()
+        return subprocess.check_output(self.command(self.program, *words), input="", text=True).strip()
 
     def start(self, *variables: str) -> None:
         words = [self.program, "agent", f"-config-dir={CONFIG_DIR}", f"-client={self.address}"]
@@ -129,7 +133,12 @@ class Host:
         return self.run("invite", "-format=token", *flags)
 
     def record(self, file: Path, *paths: str) -> None:
-        file.write_text(json.dumps({path: self.ask("GET", path) for path in paths}, indent=1) + "\n")
+        answers = {path: self.ask("GET", path) for path in paths}
+        for answer in answers.values():
+            # The journal's position moves with each later entry of the Raft log.
+            if "Cursor" in answer:
+                del answer["Cursor"]
+        file.write_text(json.dumps(answers, indent=1) + "\n")
 
     def keep(self, place: Path) -> None:
         """Copies the files of a stopped host. The Raft database is mostly zeros."""
@@ -145,27 +154,33 @@ def fake_clock(*settings: str) -> tuple[str, ...]:
     return (f"LD_PRELOAD={library}", "FAKETIME_DONT_FAKE_MONOTONIC=1", *settings)
 
 
-def found_cluster(s1: Host) -> str:
-    """Returns an invitation that stays open. Its TTL is at most a year, so the clock steps for it."""
+def found_cluster(s1: Host, *terms: str) -> list[str]:
+    """Returns an invitation for each of the `terms`.
+
+    Servers forget expired invitations, and a TTL is at most a year, so the clock steps for them.
+    """
     clock = Path("clock").resolve()
     clock.write_text("+0")
     faked = fake_clock(f"FAKETIME_TIMESTAMP_FILE={clock}", "FAKETIME_NO_CACHE=1")
     s1.set_up("init", "-datacenter=east", variables=faked)
     until("a scheduled snapshot", lambda: "snapshot saved" in Path("s1.log").read_text())
     clock.write_text("+25y")
-    invitation = s1.invite("-uses=2", "-service=web")
+    invitations = [s1.invite(*flags.split()) for flags in terms]
     s1.kill()
     s1.start()
     s1.wait_for_token()
-    return invitation
+    return invitations
 
 
 def fill(s1: Host, c1: Host) -> None:
     """Writes a service, external nodes, and tokens with builtin policies."""
     c1.run("services", "register", "-name=db", "-port=5432", "-user=root")
+    # The host's own policy does not allow this service, so the host gets a grant.
+    c1.run("services", "register", "-name=granted", f"-token={s1.token}")
+    until("the granted service", lambda: s1.ask("GET", "catalog/service/granted"))
     s1.ask("PUT", "kv/color", "red")
     s1.run("intention", "create", "web", "db")
-    s1.ask("PUT", "catalog/register", PRINTER)
+    s1.ask("PUT", "catalog/register", {**PRINTER, "Locality": LOCALITY})
     s1.ask("PUT", "catalog/register", {"Node": "Printer", "SkipNodeUpdate": True, "Service": PROXY})
     coordinate = {"Vec": [0.001] * 8, "Error": 0.5, "Adjustment": 0, "Height": 0.0001}
     s1.ask("PUT", "coordinate/update", {"Node": "Printer", "Coord": coordinate})
@@ -198,11 +213,13 @@ def enrolled(program: str, place: Path) -> None:
     hosts = [Host(program, name, number) for number, name in enumerate(["s1", "s2", "c1", "c2"], 11)]
     s1, s2, c1, c2 = hosts
     place.mkdir()
-    (place / "invitation").write_text(found_cluster(s1) + "\n")
-    s2.set_up("join", s1.invite("-server"))
-    c1.set_up("join", s1.invite("-service=db"))
+    terms = "-uses=2 -service=web", "-server", "-service=db", "-uses=unlimited"
+    unused, for_s2, for_c1, for_c2 = found_cluster(s1, *terms)
+    (place / "invitation").write_text(unused + "\n")
+    s2.set_up("join", for_s2)
+    c1.set_up("join", for_c1)
     (c2.etc / "host.json").write_text(json.dumps({"node_name": "c2", "bind_addr": c2.address, "data_dir": DATA_DIR}))
-    c2.start(f"QUORATE_INVITATION={s1.invite('-uses=unlimited')}")
+    c2.start(f"QUORATE_INVITATION={for_c2}")
     until("four hosts", lambda: len(s1.ask("GET", "catalog/nodes")) == len(hosts))
     until("two voters", lambda: s1.run("operator", "raft", "list-peers").count("true") == 2)
     s1.run("invite", f"-revoke={s1.ask('GET', 'quorate/invitations')[-1]['ID']}")
@@ -214,7 +231,8 @@ def enrolled(program: str, place: Path) -> None:
     s1.record(place / "external.json", "catalog/node/Printer", "health/node/Printer", "health/service/lpd")
     (place / "cluster-id").write_text(Path("s1.log").read_text().split("cluster ID: ")[1].split()[0] + "\n")
     s1.record(place / "saved.json", "acl/tokens", "acl/policies", "connect/intentions", "kv/color")
-    s1.record(place / "answers.json", "quorate/invitations", "catalog/service/db", "coordinate/node/Printer")
+    paths = "quorate/invitations", "quorate/rotation", "quorate/enforcement?quick", "coordinate/node/Printer"
+    s1.record(place / "answers.json", *paths, "catalog/service/db", "catalog/service/granted")
     s1.run("snapshot", "save", str(place / "cluster.snap"))
     for host in c2, s2, s1:
         host.kill()
@@ -232,16 +250,68 @@ def write_after_restore(server: Host) -> None:
     server.ask("PUT", "txn", [key, node])
 
 
+def start_oidc_provider() -> str:
+    """Serves what the leader fetches when it creates an auth method. Returns the issuer URL."""
+    provider = http.server.HTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler)
+    issuer = f"http://127.0.0.1:{provider.server_port}"
+    names = "jwks_uri", "authorization_endpoint", "device_authorization_endpoint", "token_endpoint"
+    discovery = {"issuer": issuer} | {name: f"{issuer}/{name}" for name in names}
+    Path(".well-known").mkdir()
+    Path(".well-known/openid-configuration").write_text(json.dumps(discovery))
+    Path("jwks_uri").write_text(json.dumps({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "A" * 43}]}))
+    threading.Thread(target=provider.serve_forever, daemon=True).start()
+    return issuer
+
+
+def write_acls(server: Host) -> list[str]:
+    """Writes the fields of ACL records that 0.7.0 has added. Returns the paths that show them."""
+    # The last value wins, so the policy is stored in two forms.
+    server.ask("PUT", "acl/policy", {"Name": "repeated", "Rules": 'operator = "write"\noperator = "read"'})
+    server.ask("PUT", "acl/token", {"Name": "named", "Policies": [{"Name": "repeated"}]})
+    config = {"OIDCDiscoveryURL": start_oidc_provider(), "OIDCClientID": "quorate", "OIDCDeviceFlow": True}
+    config["ClaimMappings"] = {"sub": "user"}
+    method = {"Name": "people", "Type": "oidc", "MaxTokenTTL": "1h", "TokenNameFormat": "${value.user}"}
+    server.ask("PUT", "acl/auth-method", {**method, "Config": config})
+    return ["acl/policy/name/repeated", "acl/tokens", "acl/auth-method/people"]
+
+
+def continue_lost_cluster(server: Host) -> None:
+    """Sets the server up from the snapshot of a cluster with a rotated agent CA and settings for the journal."""
+    lost, donor = Host(server.program, "lost", 35), Host(server.program, "donor", 36)
+
+    def count_cas() -> int:
+        return Path("lost.log").read_text().count("new authority for certificates")
+
+    lost.set_up("init")
+    until("the first agent CA", count_cas)
+    lost.run("operator", "journal", "-exclude=vault/", "-kv-mib=8")
+    lost.kill()
+    donor.run("init", f"-bind={donor.address}", "-start=false")
+    settings, heading, _ = (lost.etc / "cluster.hcl").read_text().partition("\nconnect {")
+    _, _, new_ca = (donor.etc / "cluster.hcl").read_text().partition(heading)
+    (lost.etc / "cluster.hcl").write_text(settings + heading + new_ca)
+    # CAs are ordered by the second in which they were added.
+    time.sleep(1)
+    lost.start()
+    until("the new agent CA", lambda: count_cas() == 2)
+    lost.run("snapshot", "save", "lost.snap")
+    lost.kill()
+    server.set_up("init", "-restore=lost.snap")
+    server.run("snapshot", "restore", "lost.snap")
+    assert (server.data / "first-agent-ca.pem").exists()
+
+
 def restored(program: str, place: Path) -> None:
-    """A cluster after an eviction and two restores, with the records that 0.6.0 has added.
+    """A cluster after an eviction and three restores, with the records that 0.6.0 and 0.7.0 have added.
 
     `limited` may announce only one of the two services in its files. `evicted` knows of its removal.
-    `late` is newer than the restored snapshot, so the server only remembers its token.
+    `late` is newer than the restored snapshot. The journal has changes of the key `scanner` in the
+    Raft snapshot and in the log.
     """
     names = ["server", "limited", "evicted", "late"]
     server, limited, evicted, late = (Host(program, name, number) for number, name in enumerate(names, 31))
     place.mkdir()
-    server.set_up("init")
+    continue_lost_cluster(server)
     (limited.etc / "services.json").write_text(json.dumps({"services": [{"name": "db"}, {"name": "web"}]}))
     limited.set_up("join", server.invite("-service=db"))
     limited.run("services", "register", "-name=db", "-id=db-2")
@@ -249,6 +319,8 @@ def restored(program: str, place: Path) -> None:
     # A snapshot from another cluster raises the floor of lock indexes.
     server.run("snapshot", "restore", str(SNAPSHOT_WITHOUT_ACLS))
     server.ask("PUT", "catalog/register", PRINTER)
+    server.run("operator", "journal", "-keep-values", "-exclude=secrets/", "-kv-mib=4")
+    server.ask("PUT", "kv/scanner", "off")
     server.run("snapshot", "save", str(place / "before-eviction.snap"))
     server.run("force-leave", "-evict", evicted.name)
     until("the note of the removal", (evicted.data / "removed").exists)
@@ -258,12 +330,14 @@ def restored(program: str, place: Path) -> None:
     server.run("snapshot", "save", str(place / "with-late-host.snap"))
     late.kill()
     server.run("snapshot", "restore", "after-eviction.snap")
+    acls = write_acls(server)
     write_after_restore(server)
     limited.ask("GET", "agent/connect/ca/leaf/db")
     until("the saved certificate", (limited.data / "service-certificates").exists)
     until("the saved replica", lambda: "builtin/metrics" in (limited.data / "access.json").read_text())
-    paths = "kv/lock", "kv/scanner", "session/list", "acl/tokens", "catalog/node/Printer", "catalog/node/scanner"
-    server.record(place / "answers.json", *paths)
+    paths = "kv/lock", "kv/scanner", "session/list", "catalog/node/Printer", "catalog/node/scanner"
+    journal = "quorate/journal?key=scanner&values", "quorate/journal/settings"
+    server.record(place / "answers.json", *paths, *acls, *journal)
     limited.kill()
     server.kill()
     for host in server, limited, evicted:
@@ -340,6 +414,22 @@ def migration(program: str, place: Path) -> None:
     host.keep(place / "migrated")
 
 
+def adopted(program: str, consul: Path, place: Path) -> None:
+    """An agent that has adopted Consul's service `web` in a move by snapshot, and has then got `own`."""
+    host = Host(program, "adopted", 22)
+    for folder in "serf", "services":
+        shutil.copytree(consul / folder, host.data / "consul" / folder)
+    settings = {"node_name": host.name, "bind_addr": host.address, "data_dir": DATA_DIR}
+    (host.etc / "host.json").write_text(json.dumps({**settings, "consul_data_dir": f"{DATA_DIR}/consul"}))
+    host.start()
+    until("Consul's service", lambda: host.request("GET", "agent/service/web")[0] == 200)
+    until("the saved digest", (host.data / "consul-digest").exists)
+    host.ask("PUT", "agent/service/register", {"Name": "own"})
+    host.record(place.with_suffix(".json"), "agent/services")
+    host.stop()
+    host.keep(place)
+
+
 def main() -> None:
     isolate()
     program, place = sys.argv[1], Path(sys.argv[2])
@@ -348,12 +438,15 @@ def main() -> None:
     # Mount points, which only this namespace has.
     Path("etc/quorate.d").mkdir(parents=True)
     subprocess.run(["mount", "-t", "overlay", "none", "/etc", "-o", f"lowerdir={work}/etc:/etc"], check=True)
-    subprocess.run(["mount", "-t", "tmpfs", "none", "/var/lib"], check=True)
+    # In /run, the agents publish their addresses, which all commands on this machine would follow.
+    for directory in "/var/lib", "/run":
+        subprocess.run(["mount", "-t", "tmpfs", "none", directory], check=True)
     Path(DATA_DIR).mkdir()
     enrolled(program, place / "enrolled")
     restored(program, place / "restored")
     stopped(program, place / "stopped")
     migration(program, place)
+    adopted(program, Path("consul/data"), place / "adopted")
     advertised(program, place / "address")
     shutil.rmtree(work)
 
