@@ -34,6 +34,8 @@ processes: dict[str, subprocess.Popen[bytes]] = {}
 @functools.cache
 def tls() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # OpenSSL may prefer P-384, with which each connection costs Consul 1.8 about 30 ms of CPU time.
+    context.set_ecdh_curve("prime256v1")
     context.load_verify_locations(CA)
     context.load_cert_chain(CERT, KEY)
     return context
