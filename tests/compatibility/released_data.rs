@@ -67,11 +67,21 @@ fn changes(place: &str, older: &Value, newer: &Value) -> Vec<String> {
 
 /// Removes `builtin/global-read-only` from today's answer if the recorded answer lacks it. Version
 /// 0.6 listed that policy only if it was stored.
+///
+/// Also puts back the short-lived invitations of the examples of 0.5 and 0.6, which a server lists
+/// for only a week after their expiry. All invitations of later examples are valid for 25 years.
 fn as_released(older: &Value, mut newer: Value) -> Value {
     let Some(items) = newer.as_array_mut() else { return newer };
     let is_read_only = |policy: &Value| policy["Name"] == "builtin/global-read-only";
     if !older.as_array().is_some_and(|all| all.iter().any(is_read_only)) {
         items.retain(|policy| !is_read_only(policy));
+    }
+    for (place, old) in older.as_array().into_iter().flatten().enumerate() {
+        let is_invitation = old.get("UsesLeft").is_some();
+        let is_short_lived = old["ExpirationTime"].as_str().is_some_and(|time| time < "2028");
+        if is_invitation && is_short_lived && !items.iter().any(|new| new["ID"] == old["ID"]) {
+            items.insert(place.min(items.len()), old.clone());
+        }
     }
     newer
 }
