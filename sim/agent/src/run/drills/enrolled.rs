@@ -87,18 +87,22 @@ pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
     w.reconfigure(host, json!({}))
 }
 
-/// A host enrolls with an unlimited invitation, and leaves.
-fn visit(w: &mut World, host: usize) -> Checked {
-    let terms = json!({"Uses": -1, "TTL": "1h", "Addresses": ["n1"]});
-    let invitation = w.put(0, "quorate/invitation", terms)?;
+/// Starts an agent with the name `guest` on a lent machine, which enrolls by itself.
+pub(super) fn enroll_guest(w: &mut World, host: usize, invitation: &str) -> Checked {
     let enrollment = json!({"invitation_file": INVITATION_FILE});
     w.start_guest(
         host,
         &json!({"node_name": "guest", "data_dir": DATA_DIR, "enrollment": enrollment}),
     );
-    let token = invitation["Token"].as_str().unwrap_or_default();
-    lock(&w.machines[host].disk).install(Path::new(INVITATION_FILE), token);
-    w.serves(host)?;
+    lock(&w.machines[host].disk).install(Path::new(INVITATION_FILE), invitation);
+    w.serves(host)
+}
+
+/// A host enrolls with an unlimited invitation, and leaves.
+fn visit(w: &mut World, host: usize) -> Checked {
+    let terms = json!({"Uses": -1, "TTL": "1h", "Addresses": ["n1"]});
+    let invitation = w.put(0, "quorate/invitation", terms)?;
+    enroll_guest(w, host, invitation["Token"].as_str().unwrap_or_default())?;
     w.terminate(host)
 }
 

@@ -42,7 +42,10 @@ use crate::{
     random::Random,
     run::{
         World,
-        drills::{Checked, enrolled::limit},
+        drills::{
+            Checked,
+            enrolled::{enroll_guest, limit},
+        },
     },
 };
 
@@ -146,17 +149,30 @@ fn compete(w: &mut World, at: usize) -> Checked {
         let claims = [0, 1].map(|n| (spares[n].clone(), member));
         race(w, at, claims, &format!("the node ID {member}"))?;
     }
+    names.into_iter().try_for_each(|node| prune(w, node))?;
+    w.lend(at - 1..at, |w| {
+        enroll_guest(w, at - 1, &group.reveal())?;
+        w.pass(3000)?;
+        w.kill(at - 1);
+        succeed_guest(w, at, &group)
+    })?;
+    w.start(at - 1);
+    w.serves(at - 1)
+}
+
+/// From another address, only its own `group` gets the name of the failed member `guest`.
+fn succeed_guest(w: &mut World, at: usize, group: &Invitation) -> Checked {
     // Nobody can take the name of a host that has just enrolled.
     w.pass(31_000)?;
     let other_group = invite(w, json!({"Uses": -1, "Services": ["web"]}))?;
     let member = random_id(&mut w.random);
-    let stranger = Spare::new(w, names[0], &other_group);
+    let stranger = Spare::new(w, "guest", &other_group);
     let answer = claim(w, at, stranger, member);
     let is_refused = answer.as_ref().is_err_and(|why| why.contains("other services"));
     ensure!(is_refused, "another group asks for a name, and gets {answer:?}");
-    let successor = Spare::new(w, names[0], &group);
+    let successor = Spare::new(w, "guest", group);
     claim(w, at, successor, member)?;
-    names.into_iter().try_for_each(|node| prune(w, node))
+    prune(w, "guest")
 }
 
 /// Rewrites the host's record until the leader refuses that, and counts the successes.
