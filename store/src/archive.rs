@@ -24,6 +24,11 @@ use crate::{
     state::{Key, State},
 };
 
+/// The answer to the restore of another cluster's snapshot.
+pub const UNRELATED: &str = "Warning: The snapshot is from another cluster, so its hosts, their \
+    tokens and its agent CAs are not restored. To replace that cluster, use 'quorate init \
+    -restore'.";
+
 /// The first bytes of `state.bin`. The last character is the version of the format.
 const MAGIC: &[u8; 8] = b"quorate1";
 /// Replaces [`MAGIC`] for a state that version 0.4.0 cannot read. It makes agents of that version

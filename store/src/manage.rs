@@ -24,6 +24,7 @@
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
 //! - `policy` has policies, and `template` shows the templated ones.
+//! - `agent_ca` restores the CAs of agents.
 //! - `hosts` enrolls and removes hosts.
 //! - `query` has prepared queries.
 //! - `config` has the config entries.
@@ -32,7 +33,6 @@
 //! - `address` gives services virtual IPs.
 //! - `acme` has the accounts of ACME clients.
 //! - `external` writes and lists external nodes.
-//! - `agent_ca` restores the CAs of agents.
 //! - `migration` starts and ends a live migration from Consul.
 //! - `names` keeps names unique.
 //! - `autopilot` has the Autopilot configuration.

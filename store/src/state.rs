@@ -65,7 +65,8 @@ pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
 #[doc(hidden)]
 pub use restore::KEEPS_ACLS;
-pub(crate) use restored_hosts::{ADDS_HOSTS, KEEPS_HOSTS};
+pub(crate) use restored_hosts::ADDS_HOSTS;
+pub use restored_hosts::KEEPS_HOSTS;
 pub use servers::{Server, ServerChange, Servers};
 pub use sessions::{Behavior, Session, SessionId, Sessions};
 pub(crate) use sized::QuotaSize;

@@ -587,6 +587,30 @@ fn no_host_needs_join_after_a_restore() {
     assert!(c1.ok(&s1.invite("")).contains("has not used the invitation"));
 }
 
+#[test]
+fn the_snapshot_of_another_cluster_brings_its_data_but_not_its_hosts_or_cas() {
+    let Some(lab) = lab!() else { return };
+    let [far, s1, c1] = [("far", 21), ("s1", 11), ("c1", 12)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let [foreign, own] = ["foreign", "own"].map(|name| lab.path(name).display().to_string());
+    let _other = far.set_up("init");
+    far.ok("kv put a far");
+    far.ok(&format!("snapshot save {foreign}"));
+    let _server = s1.set_up("init");
+    let invitation = s1.invite("-uses=2");
+    let _client = c1.set_up(&invitation);
+
+    let restored = s1.run(&format!("snapshot restore {foreign}"));
+    assert!(restored.stderr.contains("from another cluster"), "{restored:?}");
+    assert_eq!(s1.ok("kv get a"), "far");
+    assert!(!s1.ok("hosts").contains("far"));
+    is_revoked(&s1, &secret(&far, "management"));
+    let _newer = Host::new(&lab, "c2", 13).set_up(&invitation);
+    s1.ok(&format!("snapshot save {own}"));
+    assert!(s1.ok(&format!("snapshot inspect {own}")).contains("Agent CAs          1"));
+    let restored = s1.run(&format!("snapshot restore {own}"));
+    assert!(restored.code == Some(0) && !restored.stderr.contains("another"), "{restored:?}");
+}
+
 pub(crate) fn gossip_keys(at: &Host<'_>) -> Vec<String> {
     let listed = at.ok("keyring -list -local-only");
     listed.split_whitespace().filter(|word| word.ends_with('=')).map(String::from).collect()

@@ -254,7 +254,12 @@ async fn upload(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
     let path = p.with_query(PATH, &[("accept", Some(&p.many("accept").join(",")))]);
     let sent = client.upload(&path, file, TIMEOUT).await;
     let notes = sent.context("Error restoring snapshot")?;
-    output::note(differences(String::from_utf8_lossy(&notes).lines()).trim_start());
+    let notes = String::from_utf8_lossy(&notes);
+    if notes.starts_with(archive::UNRELATED) {
+        output::note(&notes);
+    } else {
+        output::note(differences(notes.lines()).trim_start());
+    }
     Ok(())
 }
 

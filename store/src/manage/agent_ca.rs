@@ -1,19 +1,32 @@
 //! Restores from a snapshot the CAs that sign the TLS certificates of agents.
 
 use super::{
-    operation::{Handled, commit},
+    hosts::{encoding::EnrolledHost, registry::records},
+    operation::{Handled, Step, commit},
     request::{Manage, Managed, PlanContext},
 };
-use crate::state::{AGENT_CAS, Key, Op, Verb};
+use crate::state::{AGENT_CAS, Key, Op, State, Verb};
 
 /// Maximum number of agent CAs in a snapshot. That is ample, because snapshots omit expired CAs.
 const MAX_CAS: usize = 256;
 /// Maximum total size of the agent CAs in a snapshot, in bytes. One CA has about 1 KiB.
 const MAX_BYTES: usize = 1 << 20;
 
+/// Whether the snapshot is from another cluster, which this one does not replace. A cluster without
+/// enrolled clients may be a replacement for lost servers, and has to trust their agents.
+fn is_unrelated(state: &State, saved: &[(Key, String)]) -> bool {
+    state.own().tree(AGENT_CAS).next().is_some()
+        && !saved.iter().any(|(_, pem)| has_ca(state, pem))
+        && records(state).any(|entry| !EnrolledHost::of(entry).is_server())
+}
+
+fn has_ca(state: &State, pem: &str) -> bool {
+    state.own().tree(AGENT_CAS).any(|(_, known)| known.value == pem.as_bytes())
+}
+
 /// Adds the agent CAs from a snapshot that the cluster lacks. The existing CAs stay, because they
 /// have signed the certificates of the servers, and of client agents that are newer than the
-/// snapshot.
+/// snapshot. Adds none, and answers false, if the snapshot [`is_unrelated`].
 pub(super) fn restore(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -26,12 +39,15 @@ pub(super) fn restore(
     if saved.len() > MAX_CAS {
         return Err(Managed::wrong(format!("there are more than {MAX_CAS} CAs of agents")));
     }
+    if is_unrelated(cx.state, &saved) {
+        return Ok(Step::Done(Vec::new(), false));
+    }
     let own = cx.state.own();
     let mut ops = Vec::<Op>::new();
     for (key, pem) in saved {
         let since = key.strip_prefix(AGENT_CAS).and_then(|since| since.parse::<u64>().ok());
         let since = since.ok_or_else(unreadable)?;
-        if own.tree(AGENT_CAS).any(|(_, known)| known.value == pem.as_bytes()) {
+        if has_ca(cx.state, &pem) {
             continue;
         }
         // A CA's record is stored under a time in seconds. If another CA has the same time, use the

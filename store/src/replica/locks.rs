@@ -26,7 +26,8 @@ impl Replica {
     /// another Raft log, it is a higher minimum for fencing tokens, so that none repeats. `wall` is
     /// in milliseconds since 1970.
     ///
-    /// A restore also gets the flags that say what happens to the enrolled hosts.
+    /// A restore also gets the flags that say what happens to the enrolled hosts, unless the agent
+    /// has set them because the snapshot is from an unrelated cluster.
     pub(crate) fn prepare(&mut self, command: &mut Command, wall: u64) {
         match command {
             Command::CreateSession(session) => {
@@ -46,7 +47,7 @@ impl Replica {
                 if self.state.is_import(*offset, part) {
                     self.drop_anchors();
                 }
-                if self.keeps_hosts() {
+                if self.keeps_hosts() && *offset & KEEPS_HOSTS == 0 {
                     *offset |= if is_foreign { KEEPS_HOSTS | ADDS_HOSTS } else { KEEPS_HOSTS };
                 }
             }

@@ -20,7 +20,7 @@ use super::{
 use crate::encoding::{hex, to_json};
 
 /// A flag bit in the `offset` of the last `Command::Restore`: keep the cluster's hosts.
-pub(crate) const KEEPS_HOSTS: u64 = 1 << 62;
+pub const KEEPS_HOSTS: u64 = 1 << 62;
 /// A flag bit beside [`KEEPS_HOSTS`]: also add the snapshot's hosts that the cluster does not know.
 pub(crate) const ADDS_HOSTS: u64 = 1 << 60;
 

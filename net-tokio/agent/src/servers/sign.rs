@@ -211,8 +211,18 @@ impl Store {
         caller: &Caller,
         cas: &[(Key, String)],
     ) -> Result<(), StoreError> {
+        self.adopt_agent_cas(caller, cas).await.map(drop)
+    }
+
+    /// Like [`Store::restore_agent_cas`]. Returns false if the leader has left them out, because
+    /// the snapshot is from an unrelated cluster.
+    pub async fn adopt_agent_cas(
+        &self,
+        caller: &Caller,
+        cas: &[(Key, String)],
+    ) -> Result<bool, StoreError> {
         if cas.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
         let restored = self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await?;
         // A leader too old for this operation only causes a warning: the cluster is probably in the
@@ -222,9 +232,9 @@ impl Store {
                 "snapshot: the CAs of agents are not restored: the leader is too old; if the \
                  servers are new, upgrade them and restore again"
             );
-            return Ok(());
+            return Ok(true);
         }
-        restored.map(drop).map_err(|e| StoreError::Denied(e.to_string()))
+        restored.map_err(|e| StoreError::Denied(e.to_string()))
     }
 
     /// Whether a server has lately shown a certificate from a CA that this agent does not know.

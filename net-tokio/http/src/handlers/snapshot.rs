@@ -30,7 +30,7 @@ use store::{
     consul::{self, NoteTopic, Origin, Report, caveats::Caveat},
     manage::ops::ReadMigration,
     state::{
-        Answer, Command, KEEPS_ACLS, Outcome, Query, State,
+        Answer, Command, KEEPS_ACLS, KEEPS_HOSTS, Outcome, Query, State,
         appendix::{self, HAS_APPENDIX},
         migration::{CALLER_IDENTITY, Phase, parse_losses},
     },
@@ -131,7 +131,6 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     let notes = tokio::spawn(restored).await.map_err(ApiError::internal)??;
     let mut text = String::new();
     for note in &notes {
-        tracing::warn!(note, "snapshot of Consul: {note}");
         // Keep the text well below the size that forwarding agents accept.
         if text.len() < MAX_ERROR_BYTES / 2 {
             text.extend([note, "\n"]);
@@ -191,9 +190,11 @@ async fn replace(
         });
         refused.into_inner().map_or(Ok((read, notes)), Err)
     });
-    let writing = write(&handle, &caller, unpacked, &extras);
+    let mut log =
+        RestoreWriter { handle: &handle, caller: &caller, offset: 0, is_unrelated: false };
+    let writing = write(&mut log, unpacked, &extras);
     let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
-    let (read, notes) = unpacking.await.map_err(ApiError::internal)??;
+    let (read, mut notes) = unpacking.await.map_err(ApiError::internal)??;
     // If receiving, unpacking or writing fails, the other two may fail as a result, so report the
     // original cause.
     match (written?, read) {
@@ -204,6 +205,10 @@ async fn replace(
         _ => return Err(refusal(&handle).await),
     }
     handle.access().catch_up().await;
+    for note in &notes {
+        tracing::warn!(note, "snapshot of Consul: {note}");
+    }
+    notes.extend(log.is_unrelated.then(|| archive::UNRELATED.to_owned()));
     Ok(notes)
 }
 
@@ -281,12 +286,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Writes the parts of a snapshot to the Raft log. The servers' state changes only with the last
 /// part.
 async fn write(
-    handle: &AgentHandle,
-    caller: &Caller,
+    log: &mut RestoreWriter<'_>,
     parts: mpsc::Receiver<(Bytes, bool)>,
     extras: &OnceLock<Extras>,
 ) -> Result<Outcome, ApiError> {
-    let mut log = RestoreWriter { handle, caller, offset: 0 };
     let written = log.write_all(parts, extras).await;
     if log.offset > 0 {
         // The restore is incomplete, so abort it with an empty last part. The servers then discard
@@ -302,6 +305,8 @@ struct RestoreWriter<'a> {
     caller: &'a Caller,
     /// The bytes that the servers hold of this restore. 0 once they have installed or refused it.
     offset: u64,
+    /// Whether the snapshot is from another cluster, whose hosts this one must not trust.
+    is_unrelated: bool,
 }
 
 impl RestoreWriter<'_> {
@@ -381,7 +386,8 @@ impl RestoreWriter<'_> {
         let nodes = Replacement::new(handle, changes).await?;
         // Restore the CAs of agent certificates now, because the last part replaces the state and
         // so may delete the caller's token.
-        handle.store().restore_agent_cas(self.caller, &extras.agent_cas).await?;
+        self.is_unrelated = !handle.store().adopt_agent_cas(self.caller, &extras.agent_cas).await?;
+        let flags = if self.is_unrelated { flags | KEEPS_HOSTS } else { flags };
         if let Some(change) = nodes.to_change() {
             let offset = self.offset;
             match self.append_last(appendix::attach(&last, &change), flags | HAS_APPENDIX).await {

@@ -100,7 +100,7 @@ impl EnrolledHost {
         put(key.clone(), self, state.own().get(&key))
     }
 
-    pub(super) const fn is_server(&self) -> bool {
+    pub(crate) const fn is_server(&self) -> bool {
         self.management.is_some()
     }
 

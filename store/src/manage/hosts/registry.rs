@@ -111,7 +111,7 @@ pub(super) fn latest_revocation<'a>(
 }
 
 /// The stored records of all enrolled hosts.
-pub(super) fn records(state: &State) -> impl Iterator<Item = &Entry> {
+pub(crate) fn records(state: &State) -> impl Iterator<Item = &Entry> {
     state.own().tree(HOSTS).map(|(_, entry)| entry)
 }
 
