@@ -7,6 +7,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::{Duration, SystemTime},
 };
 
 use serde_json::Value;
@@ -204,8 +205,8 @@ fn no_snapshot_brings_back_the_token_of_an_evicted_host() {
     for example in examples("restored") {
         let server = installed(&lab, &example, "server", 31);
         let agent = server.start();
-        // The host `late` joined after a snapshot that was then restored. The server has thus lost
-        // its record of the host, but must still know which token to revoke.
+        // The host `late` joined after a snapshot that was then restored. Version 0.6 has thus lost
+        // its record of the host, but the server must still know which token to revoke.
         server.ok("force-leave -evict late");
         for (snapshot, token) in [
             ("before-eviction.snap", "evicted/etc/cluster/host-token"),
@@ -259,6 +260,21 @@ fn a_ttl_check_expires_while_its_agent_is_stopped() {
         eventually("the check is critical", SOON, || {
             agent.get("/v1/agent/checks").json()["ttl"]["Status"] == "critical"
         });
+    }
+}
+
+#[test]
+fn a_host_that_has_moved_by_snapshot_keeps_its_own_services() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("adopted") {
+        let host = Host::new(&lab, "adopted", 22);
+        install(&example, &host.dir);
+        // Consul's files now look newer, so only the saved digest prevents another adoption.
+        let services = fs::File::open(host.dir.join("data/consul/services")).expect("a directory");
+        services.set_modified(SystemTime::now() + Duration::from_secs(3600)).expect("a new time");
+        let mut agent = host.start();
+        agent.ready();
+        answers_as(&agent, TOKEN, &example.with_extension("json"));
     }
 }
 
