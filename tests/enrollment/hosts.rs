@@ -611,6 +611,21 @@ fn the_snapshot_of_another_cluster_brings_its_data_but_not_its_hosts_or_cas() {
     assert!(restored.code == Some(0) && !restored.stderr.contains("another"), "{restored:?}");
 }
 
+/// A login creates such a token. The client forwards these commands to a server.
+#[test]
+fn a_local_token_invites_and_lists_keys_at_a_client() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init -enforce=false");
+    let _client = c1.set_up(&s1.invite(""));
+    let token = s1.ok("acl token create -local -policy-name=global-management -format=json");
+    let token: serde_json::Value = serde_json::from_str(&token).unwrap();
+    for command in ["invite", "keyring -list"] {
+        c1.fails(command, "403");
+        c1.ok(&format!("{command} -token={}", token["SecretID"].as_str().unwrap()));
+    }
+}
+
 pub(crate) fn gossip_keys(at: &Host<'_>) -> Vec<String> {
     let listed = at.ok("keyring -list -local-only");
     listed.split_whitespace().filter(|word| word.ends_with('=')).map(String::from).collect()

@@ -190,6 +190,16 @@ impl AgentHandle {
         !self.info.role.is_server() && self.store.enforces_hosts()
     }
 
+    /// The caller of a request that is forwarded to `datacenter`. A local token counts only in this
+    /// agent's own datacenter.
+    #[doc(hidden)]
+    pub async fn caller_in(&self, datacenter: &str, caller: &Caller) -> Caller {
+        if datacenter == self.info.label.as_str() {
+            return caller.clone();
+        }
+        self.access().elsewhere(caller).await
+    }
+
     pub(crate) fn proxies(&self) -> &Proxies {
         &self.proxies
     }

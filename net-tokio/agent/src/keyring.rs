@@ -335,10 +335,10 @@ pub(crate) async fn forward(
     op: &KeyOp,
     datacenter: Option<&str>,
 ) -> Result<Vec<PoolReport>, KeyringError> {
-    let caller = handle.access().elsewhere(caller).await;
+    let there = datacenter.unwrap_or(handle.info.label.as_str());
+    let caller = handle.caller_in(there, caller).await;
     let asked = request(&caller, &twins::outward(handle, op), datacenter);
-    let datacenter = datacenter.unwrap_or(handle.info.label.as_str());
-    pools_in(handle.store().pass(&caller, datacenter, asked).await?)
+    pools_in(handle.store().pass(&caller, there, asked).await?)
 }
 
 /// The HTTP request for an operation in the LAN pool of `datacenter`, or else in all pools.

@@ -77,7 +77,7 @@ pub(super) fn pass<'a>(
     RemoteRequest { method, uri, headers, body }: RemoteRequest<'a>,
 ) -> BoxFuture<'a, Result<Reply, ApiError>> {
     Box::pin(async move {
-        let caller = &handle.access().elsewhere(caller).await;
+        let caller = &handle.caller_in(datacenter, caller).await;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
         // Always send a token, or the remote agent would apply its own default token.
         let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
