@@ -593,6 +593,7 @@ fn the_snapshot_of_another_cluster_brings_its_data_but_not_its_hosts_or_cas() {
     let [far, s1, c1] = [("far", 21), ("s1", 11), ("c1", 12)].map(|(n, ip)| Host::new(&lab, n, ip));
     let [foreign, own] = ["foreign", "own"].map(|name| lab.path(name).display().to_string());
     let _other = far.set_up("init");
+    far.await_own_record();
     far.ok("kv put a far");
     far.ok(&format!("snapshot save {foreign}"));
     let _server = s1.set_up("init");
