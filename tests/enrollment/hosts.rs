@@ -596,12 +596,14 @@ fn the_snapshot_of_another_cluster_brings_its_data_but_not_its_hosts_or_cas() {
     far.await_own_record();
     far.ok("kv put a far");
     far.ok(&format!("snapshot save {foreign}"));
-    let _server = s1.set_up("init");
+    let server = s1.set_up("init");
+    s1.await_own_record();
     let invitation = s1.invite("-uses=2");
     let _client = c1.set_up(&invitation);
 
     let restored = s1.run(&format!("snapshot restore {foreign}"));
     assert!(restored.stderr.contains("from another cluster"), "{restored:?}");
+    server.line("snapshot of another cluster", SOON);
     assert_eq!(s1.ok("kv get a"), "far");
     assert!(!s1.ok("hosts").contains("far"));
     is_revoked(&s1, &secret(&far, "management"));

@@ -2,7 +2,7 @@
 
 use super::{
     hosts::{encoding::EnrolledHost, registry::records},
-    operation::{Handled, Step, commit},
+    operation::{Handled, commit},
     request::{Manage, Managed, PlanContext},
 };
 use crate::state::{AGENT_CAS, Key, Op, State, Verb};
@@ -26,7 +26,8 @@ fn has_ca(state: &State, pem: &str) -> bool {
 
 /// Adds the agent CAs from a snapshot that the cluster lacks. The existing CAs stay, because they
 /// have signed the certificates of the servers, and of client agents that are newer than the
-/// snapshot. Adds none, and answers false, if the snapshot [`is_unrelated`].
+/// snapshot. Fails with status 409 if the snapshot [`is_unrelated`]. That stops the restore at an
+/// agent of version 0.6, which cannot leave out the snapshot's hosts.
 pub(super) fn restore(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -40,7 +41,8 @@ pub(super) fn restore(
         return Err(Managed::wrong(format!("there are more than {MAX_CAS} CAs of agents")));
     }
     if is_unrelated(cx.state, &saved) {
-        return Ok(Step::Done(Vec::new(), false));
+        let body = "the snapshot is from another cluster; upgrade this agent to restore it".into();
+        return Err(Managed { status: 409, body });
     }
     let own = cx.state.own();
     let mut ops = Vec::<Op>::new();

@@ -222,7 +222,7 @@ routes! {
     ReadBindingSeed { accessor: String as item } -> Option<String>, Servers =
     GET "/v1/acme/binding/{accessor}" Token, ShowsSecret, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), acme::seed_of(cx, &accessor))), "";
-    /// Adds the agent CAs of a snapshot. Answers false if they belong to an unrelated cluster.
+    /// Adds the agent CAs of a snapshot. Those of an unrelated cluster are a conflict.
     RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool, Agents =
     PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, r| agent_ca::restore(cx, r, cas), "";

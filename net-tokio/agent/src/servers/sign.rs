@@ -225,6 +225,9 @@ impl Store {
             return Ok(true);
         }
         let restored = self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await?;
+        if let Err(Refusal::Conflict(_)) = restored {
+            return Ok(false);
+        }
         // A leader too old for this operation only causes a warning: the cluster is probably in the
         // middle of an upgrade, and then already has these CAs.
         if let Err(Refusal::Unsupported(_)) = restored {

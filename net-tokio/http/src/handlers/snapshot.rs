@@ -208,7 +208,10 @@ async fn replace(
     for note in &notes {
         tracing::warn!(note, "snapshot of Consul: {note}");
     }
-    notes.extend(log.is_unrelated.then(|| archive::UNRELATED.to_owned()));
+    if log.is_unrelated {
+        tracing::warn!("snapshot of another cluster: its hosts and agent CAs are not restored");
+        notes.push(archive::UNRELATED.to_owned());
+    }
     Ok(notes)
 }
 
