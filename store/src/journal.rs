@@ -373,6 +373,15 @@ impl Settings {
         Ok(())
     }
 
+    /// These settings, changed so that they keep no value which `other` would not keep.
+    pub(crate) fn restricted_by(&self, other: &Self) -> Self {
+        let mut both = self.clone();
+        both.keep_values &= other.keep_values;
+        let added = other.excluded_prefixes.iter().filter(|p| !self.excluded_prefixes.contains(p));
+        both.excluded_prefixes.extend(added.cloned());
+        if both.check().is_ok() { both } else { Self { keep_values: false, ..self.clone() } }
+    }
+
     pub(crate) fn keeps_values_of(&self, key: &str) -> bool {
         let mut excluded = self.excluded_prefixes.iter();
         self.keep_values && !excluded.any(|prefix| key.starts_with(prefix.as_str()))

@@ -400,6 +400,29 @@ fn a_rebuilt_cluster_has_the_settings_of_its_snapshot_until_an_operator_changes_
 }
 
 #[test]
+fn another_clusters_snapshot_removes_no_excluded_prefix() {
+    let Some(lab) = lab!() else { return };
+    let [far, s1, c1] = [("far", 21), ("s1", 11), ("c1", 12)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let [foreign, own] = [(&far, "theirs"), (&s1, "ours")].map(|(host, name)| {
+        let mut server = host.set_up("init");
+        host.await_own_record();
+        host.ok(&format!("operator journal -exclude={name}/"));
+        let file = lab.path(name).display().to_string();
+        host.ok(&format!("snapshot save {file}"));
+        server.kill();
+        file
+    });
+    std::fs::remove_dir_all(&s1.dir).unwrap();
+    let _server = s1.set_up(&format!("init -restore={own}"));
+    s1.await_own_record();
+    s1.ok(&format!("snapshot restore {own}"));
+    let _client = c1.set_up(&s1.invite(""));
+    s1.ok(&format!("snapshot restore {foreign}"));
+    let settings = s1.ok("operator journal");
+    assert!(settings.contains("ours/") && settings.contains("theirs/"), "{settings}");
+}
+
+#[test]
 fn an_undo_warns_of_the_outage_that_it_would_cause() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);

@@ -40,14 +40,19 @@ impl Replica {
                         || !snapshot.servers.share_log(&self.servers_with_disks())
                 });
                 let is_foreign = foreign.is_some();
-                if let Some(snapshot) = foreign {
+                let is_unrelated = *offset & KEEPS_HOSTS != 0;
+                if let Some(mut snapshot) = foreign {
+                    if is_unrelated {
+                        let own = self.state.journal().settings();
+                        snapshot.journal = own.restricted_by(&snapshot.journal);
+                    }
                     self.skip_lost_tokens(wall);
                     self.inherit_journal_settings(&snapshot.journal);
                 }
                 if self.state.is_import(*offset, part) {
                     self.drop_anchors();
                 }
-                if self.keeps_hosts() && *offset & KEEPS_HOSTS == 0 {
+                if self.keeps_hosts() && !is_unrelated {
                     *offset |= if is_foreign { KEEPS_HOSTS | ADDS_HOSTS } else { KEEPS_HOSTS };
                 }
             }
