@@ -129,7 +129,8 @@ fn choose_address(
 ) -> Result<Option<IpAddr>> {
     let is_set = site.settings.bind_addr.is_some() || site.settings.advertise_addr.is_some();
     let chosen = site.plan().map(|plan| plan.agent.pool.advertise.ip());
-    if is_set || chosen.is_ok_and(|ip| !needs_ipv6(ip, invitation, contact)) {
+    let has_ip_version = site.settings.serf_lan.is_some();
+    if is_set || chosen.is_ok_and(|ip| has_ip_version || !needs_ipv6(ip, invitation, contact)) {
         return Ok(None);
     }
     let ip = own_address(contact);
