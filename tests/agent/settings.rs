@@ -118,6 +118,7 @@ fn whoever_is_told_to_restart_hears_what_would_fail() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let _agent = s1.set_up("init");
+    eventually("it has a certificate", SOON, || s1.dir.join("data/certificates.pem").exists());
     let reload_with = |settings: &str| {
         fs::write(s1.file("site.hcl"), settings).unwrap();
         s1.run("reload").stderr

@@ -60,7 +60,6 @@ fn doctor_and_hosts_say_that_enforcement_is_off_without_failing() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let _server = s1.set_up("init -enforce=false");
-    s1.await_own_record();
     eventually("doctor reminds", SOON, || {
         s1.ok("doctor").contains("reminder hosts-not-enforced on s1")
     });

@@ -50,7 +50,6 @@ fn a_rotation_waits_for_a_server_that_has_just_started() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let mut agent = s1.set_up("init");
-    s1.await_own_record();
     for _ in 0..5 {
         let old = keys(&s1, LAN).remove(0);
         agent.kill();

@@ -40,7 +40,6 @@ fn a_limited_host_keeps_its_services_and_gets_others_only_with_a_token() {
     shows(&s1, "hosts -limit-all", "afterwards\nc1 * web\nc2 * -\n");
     s1.fails("hosts -limit-all", "add -yes");
     s1.fails("hosts -limit=c1 -limit=typo -yes", "cannot limit typo: no host");
-    s1.await_own_record();
     s1.fails("hosts -limit=s1 -yes", "a server has all secrets");
     s1.fails("hosts -limit -yes", "needs a node name");
     s1.fails("hosts -limit=c1 -limit-all", "only one of");

@@ -302,7 +302,6 @@ fn an_eviction_names_the_open_invitation_and_its_other_hosts() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let _server = s1.set_up("init");
-    s1.await_own_record();
     let shared = s1.invite("-uses=unlimited");
     let id = s1.ok("invite -list").lines().last().unwrap()[..12].to_owned();
     let single = s1.invite("");
@@ -593,11 +592,9 @@ fn the_snapshot_of_another_cluster_brings_its_data_but_not_its_hosts_or_cas() {
     let [far, s1, c1] = [("far", 21), ("s1", 11), ("c1", 12)].map(|(n, ip)| Host::new(&lab, n, ip));
     let [foreign, own] = ["foreign", "own"].map(|name| lab.path(name).display().to_string());
     let _other = far.set_up("init");
-    far.await_own_record();
     far.ok("kv put a far");
     far.ok(&format!("snapshot save {foreign}"));
     let server = s1.set_up("init");
-    s1.await_own_record();
     let invitation = s1.invite("-uses=2");
     let _client = c1.set_up(&invitation);
 

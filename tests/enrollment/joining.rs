@@ -79,6 +79,10 @@ impl<'a> Host<'a> {
         assert_eq!(output.code, Some(0), "{output:?}");
         let agent = self.start();
         self.ok("acl token read -self");
+        // With systemd, `init` waits for this, too.
+        if command.starts_with("init") {
+            self.await_own_record();
+        }
         agent
     }
 
@@ -98,7 +102,7 @@ impl<'a> Host<'a> {
     }
 
     /// Waits for the record of the first server, which writes it a moment after its start.
-    pub(crate) fn await_own_record(&self) {
+    fn await_own_record(&self) {
         self.ok(&format!("acl token read -self -token={}", secret(self, "host")));
     }
 
@@ -222,6 +226,8 @@ fn an_invitation_outlasts_a_rotation_of_the_agent_ca() {
 
 /// Restarts the only server with a new agent CA.
 pub(super) fn rotate_agent_ca(host: &Host<'_>, server: &mut Agent, lifetime: Duration) {
+    // CAs are stored by the second in which they were added.
+    std::thread::sleep(Duration::from_secs(1));
     let ca = Authority::create("dc1.consul", lifetime).unwrap();
     let both = ca.to_pem();
     let (key, root) = both.split_at(both.find("-----BEGIN CERTIFICATE").unwrap());
@@ -243,8 +249,6 @@ fn hosts_and_invitations_outlast_many_rotations_and_no_invitation_outlasts_a_ca(
     let join = s1.invite("-uses=2");
     c1.set_up(&join).kill();
     for _ in 0..10 {
-        // CAs are stored by the second in which they were added.
-        std::thread::sleep(Duration::from_secs(1));
         rotate_agent_ca(&s1, &mut server, Duration::from_hours(48));
     }
     let _client = c1.start();

@@ -98,7 +98,6 @@ fn a_server_from_before_init_restore_joins_with_reset() {
     let Some(lab) = lab!() else { return };
     let [old, new] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
     let mut lost = old.set_up("init");
-    old.await_own_record();
     let snapshot = lab.path("backup.snap").display().to_string();
     old.ok(&format!("snapshot save {snapshot}"));
     lost.kill();

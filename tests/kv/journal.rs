@@ -405,7 +405,6 @@ fn another_clusters_snapshot_removes_no_excluded_prefix() {
     let [far, s1, c1] = [("far", 21), ("s1", 11), ("c1", 12)].map(|(n, ip)| Host::new(&lab, n, ip));
     let [foreign, own] = [(&far, "theirs"), (&s1, "ours")].map(|(host, name)| {
         let mut server = host.set_up("init");
-        host.await_own_record();
         host.ok(&format!("operator journal -exclude={name}/"));
         let file = lab.path(name).display().to_string();
         host.ok(&format!("snapshot save {file}"));
@@ -414,7 +413,6 @@ fn another_clusters_snapshot_removes_no_excluded_prefix() {
     });
     std::fs::remove_dir_all(&s1.dir).unwrap();
     let _server = s1.set_up(&format!("init -restore={own}"));
-    s1.await_own_record();
     s1.ok(&format!("snapshot restore {own}"));
     let _client = c1.set_up(&s1.invite(""));
     s1.ok(&format!("snapshot restore {foreign}"));
