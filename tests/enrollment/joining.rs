@@ -493,6 +493,13 @@ fn a_cluster_continues_from_its_snapshot_alone() {
     let _server = s1.set_up(&format!("init -restore={snapshot}"));
     let is_pending = || s1.run("doctor").stdout.contains("fault restore-pending");
     eventually("doctor names the missing step", SOON, is_pending);
+    let far = Host::new(&lab, "far", 21);
+    let _other = far.set_up("init -datacenter=east");
+    let foreign = lab.path("foreign.snap").display().to_string();
+    far.ok(&format!("snapshot save {foreign}"));
+    s1.fails(&format!("snapshot restore {foreign}"), "from another cluster");
+    s1.fails(&format!("init -restore={foreign}"), "from another cluster");
+    s1.ok(&format!("init -restore={snapshot}"));
     s1.ok(&format!("snapshot restore {snapshot}"));
     assert_eq!(s1.ok("kv get a"), "1");
     assert!(!is_pending());

@@ -13,7 +13,7 @@ use std::{
 };
 
 use hyper::{Method, body::Bytes};
-use net_tokio::base::persist::random_id;
+use net_tokio::{base::persist::random_id, certificates::tls::Authority};
 use quorate_core::catalog::RecordKind;
 use quorate_host::fs::{self, File};
 use serde_json::{Value, json};
@@ -234,15 +234,41 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
     )))
 }
 
+/// Fails if `init -restore` has set up `dir` for another cluster than that of the `snapshot`. The
+/// leader cannot tell, because it knows no client yet. It could sign with the other cluster's agent
+/// CA from then on, which the clients refuse.
+pub(crate) fn check_cluster(dir: &Path, snapshot: &Path) -> Result<(), String> {
+    // A pipe cannot be read twice, and the restore itself reports a damaged file.
+    let file = fs::is_file(snapshot).then(|| File::open(snapshot).ok()).flatten();
+    let extras = file.and_then(|file| verified(BufReader::new(file)).ok()?.extras);
+    let cas = extras.map(|extras| extras.agent_cas).unwrap_or_default();
+    let Ok(trusted) = layout::read_own(&dir.join(layout::CA)) else { return Ok(()) };
+    let mut saved = cas.iter().filter_map(|(_, pem)| Authority::from_pem(pem));
+    if cas.is_empty() || saved.any(|ca| trusted.contains(ca.certificate().trim())) {
+        return Ok(());
+    }
+    Err(format!(
+        "{} is from another cluster than the snapshot of 'init -restore'; restore that one, or \
+         stop the agent, move its data directory and {}/cluster* away, and repeat 'init -restore'",
+        snapshot.display(),
+        dir.display()
+    ))
+}
+
 /// Replaces the servers' whole state with a snapshot.
 pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
     // Check `-accept` first, so that a typing error does not use up the one-time ACL bootstrap.
     parse_losses(&p.many("accept").join(",")).context("Error")?;
+    let pending = layout::pending_restore(client.token());
+    if pending.is_some() {
+        let snapshot = Path::new(file(p)?);
+        check_cluster(&layout::own_dir(), snapshot).context("Error restoring snapshot")?;
+    }
     match p.is_on("bootstrap") {
         true => restore_new(p, client, open(p)?).await?,
         false => restore_with_token(p, client, open(p)?).await?,
     }
-    if let Some(path) = layout::pending_restore(client.token()) {
+    if let Some(path) = pending {
         // If the marker file cannot be removed, `doctor` reports it.
         let _ = fs::remove_guarded(&path);
         let _ = path.parent().map(|dir| fs::open_guarded(dir)?.sync_all());

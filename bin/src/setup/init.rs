@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     cli::parse::Parsed,
+    client::snapshot::check_cluster,
     config::{
         layout::{
             self, CA, FOUNDER, HOST_TOKEN, MANAGEMENT_TOKEN, RESTORE_PENDING, SERVERS, SETTINGS,
@@ -54,6 +55,9 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let pending = site.dir.join(RESTORE_PENDING);
     if let LocalState::Enrolled { origin, .. } = site.state() {
         check_repetition(&site, origin, snapshot.is_some())?;
+        if let Some(snapshot) = snapshot {
+            check_cluster(&site.dir, snapshot).map_err(SetupError::Invalid)?;
+        }
         print("This host has created its cluster already.\n");
         if p.switch("enforce").is_some() {
             print("Its enforcement of host policies changes only with 'quorate hosts -enforce'.\n");
