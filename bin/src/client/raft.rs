@@ -105,6 +105,10 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
         }
         sleep(Duration::from_millis(200)).await;
     }
+    output::note(
+        "If this server has missed an eviction, the deletion of a token or a 'hosts -limit', that \
+         access is back. Repeat the recent ones.\n",
+    );
     Ok(output::print("This server continues with its data.\n"))
 }
 

@@ -57,7 +57,8 @@ pub(super) fn removal(survey: &Survey) -> &'static str {
 /// Describes a host whose ACL token or policy (`part`) is missing. The fix always mentions that the
 /// host may be off, because a live member with its name can be an older machine that it replaced.
 pub(super) fn lacks(part: &str) -> Finding {
-    let fix = "run 'quorate join' there with a new invitation (start the host if it is off)";
+    let fix = "run 'quorate join' there with a new invitation (start the host if it is off); a \
+               limited host stays limited only if you invite it with -service";
     let cause = format!("the cluster has no {part} for this host");
     Finding::fault(HOST_TOKEN, cause, format!("{fix}; {EVICT}"))
 }
