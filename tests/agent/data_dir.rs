@@ -268,10 +268,15 @@ fn a_file_of_another_user_stops_the_start_and_is_kept() {
     let Some(lab) = lab!() else { return };
     let s1 = Host::new(&lab, "s1", 11);
     let mut agent = s1.set_up("init");
-    s1.ok("services register -name=db");
+    let db = r#"{"service": {"name": "db", "check": {"ttl": "1h", "status": "passing"}}}"#;
+    s1.ok(&format!("services register {}", lab.write("db.json", db).display()));
+    let [data, etc] = ["data", "etc"].map(|name| s1.dir.join(name));
+    // The agent writes these files a moment later.
+    for name in ["server-addresses", "services.alive"] {
+        eventually(name, 3 * SOON, || data.join(name).exists());
+    }
     agent.terminate();
     assert!(agent.process.wait(SOON).is_some());
-    let [data, etc] = ["data", "etc"].map(|name| s1.dir.join(name));
     // Start the agent through `setpriv`, without the capabilities that let root ignore file
     // permissions.
     let start = format!(

@@ -61,7 +61,7 @@ const LOCK: &str = "lock";
 /// The files whose read permission is checked at startup: the Raft data, and the files that an
 /// agent would discard as damaged if it could not read them. They are listed by name, because other
 /// programs may share the directory.
-const AGENT_FILES: [&str; 19] = [
+const AGENT_FILES: [&str; 21] = [
     "access.json",
     "acl-tokens.json",
     "allowed-services",
@@ -76,7 +76,9 @@ const AGENT_FILES: [&str; 19] = [
     "history",
     "nomad-services.json",
     "removed",
+    "server-addresses",
     "service-certificates",
+    "services.alive",
     "services.copy",
     "services.journal",
     "services.json",
