@@ -129,6 +129,8 @@ fn an_agent_that_was_away_knows_since_when() {
     three.kill();
     put(&one, "/v1/agent/check/fail/service:web", "");
     two.kill();
+    // An agent backdates only what has happened more than 10 s before it learns of it.
+    one.sees(&[("n1", "alive"), ("n2", "failed"), ("n3", "failed")], SOON);
     std::thread::sleep(Duration::from_secs(12));
     three = spec(&lab, 3).start();
     until("n3 was restarted", SOON, || match texts(&one) {
