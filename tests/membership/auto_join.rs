@@ -4,7 +4,7 @@ use std::{
     fs::Permissions, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration,
 };
 
-use crate::support::{Agent, Lab, Spec, lab};
+use crate::support::{Agent, Lab, Spec, eventually, lab};
 
 /// Timeout for each step. It is generous for busy machines.
 const SOON: Duration = Duration::from_secs(60);
@@ -49,6 +49,29 @@ fn amazons_program_finds_agents_with_a_tag() {
     assert!(called.starts_with("hidden ec2 describe-instances "), "{called}");
     assert!(called.contains(r#""Name":"tag:role","Values":["web"]"#), "{called}");
     assert!(two.process.lines_with("hidden").is_empty());
+}
+
+/// A load balancer on a new host would take an empty list for the truth.
+#[test]
+fn no_kind_of_auto_join_lets_a_new_agent_report_a_service_as_empty() {
+    let Some(lab) = lab!() else { return };
+    let programs = ["aws", "gcloud"].map(|name| lab.write(name, "#!/bin/sh\nexit 1"));
+    for program in &programs {
+        std::fs::set_permissions(program, Permissions::from_mode(0o755)).unwrap();
+    }
+    let one = lab.agent("one", "127.0.0.10").start();
+    assert_eq!(one.run(&["services", "register", "-name=web"]).code, Some(0));
+    let exec = format!("exec:{}", programs[0].display());
+    let sources = ["provider=aws tag_key=a tag_value=b", "provider=gce tag_value=b", &exec];
+    for (i, source) in sources.into_iter().enumerate() {
+        let spec = lab.agent(&format!("new{i}"), &format!("127.0.0.2{i}"));
+        let spec = spec.with_programs(programs[0].parent().unwrap());
+        let new = spec.arg(format!("-retry-join={source}")).start();
+        let lookup = || new.get("/v1/health/service/web");
+        assert_eq!(lookup().status, 500, "{source}");
+        assert_eq!(new.run(&["join", "127.0.0.10"]).code, Some(0));
+        eventually("it finds the service", SOON, || lookup().body.contains("\"web\""));
+    }
 }
 
 #[test]

@@ -82,13 +82,9 @@ fn without_secrets(text: &str) -> String {
     text.split_whitespace().map(hidden).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether the agent must reach its cluster before its catalog counts as complete. Cloud auto-join
-/// targets do not count: version 0.2 ignored them, and the cloud's CLI may lack permission.
+/// Whether the agent must reach its cluster before its catalog counts as complete.
 pub fn awaits(start: &[JoinTarget], retry: &[JoinTarget]) -> bool {
-    let is_cloud = |t: &JoinTarget| {
-        t.text.split_whitespace().any(|word| matches!(word, "provider=aws" | "provider=gce"))
-    };
-    start.iter().chain(retry).any(|target| !is_cloud(target))
+    !start.is_empty() || !retry.is_empty()
 }
 
 /// The mDNS services among the join targets. An agent answers for the services that it looks for.

@@ -112,8 +112,6 @@ fn the_log_has_no_secrets() {
     let target = JoinTarget::parse(text, 8301).unwrap();
     let want = "provider=aws tag_key=a tag_value=b secret_access_key=... session_token=...";
     assert_eq!(target.text, want);
-    assert!(!awaits(&[], slice::from_ref(&target)));
-    assert!(awaits(&targets(&[1]), &[target]));
 }
 
 #[tokio::test]
