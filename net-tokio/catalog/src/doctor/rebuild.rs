@@ -61,9 +61,8 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
         !is_replaced || !f.nodes.is_empty()
     });
     let fix = format!(
-        "keep it off: such servers elect a second leader if you start them. To use it again, move \
-         /etc/quorate.d/cluster* and its data_dir away, and run 'quorate join' there with a new \
-         invitation for a server; {}",
+        "keep it off: such servers elect a second leader if you start them. To use it again, run \
+         'quorate join -reset' there with a new invitation for a server; {}",
         removal(survey)
     );
     found.push(Finding { nodes, ..Finding::fault("former-server", cause, fix).observable() });
