@@ -43,7 +43,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// `snapshots.command` may run for one snapshot interval, but at least for this long.
 const MIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time from a snapshot restore to the next scheduled snapshot. The delay lets that snapshot
-/// include what is written just after a restore: the external nodes and the first server's tokens.
+/// include what is written just after a restore: the first server's tokens, and the external nodes
+/// while a server has version 0.6.
 const RESTORE_DELAY: Duration = Duration::from_secs(3);
 /// Grace period in which `doctor` does not expect a new server to copy its snapshots elsewhere.
 const SETUP_TIME: Duration = Duration::from_hours(24);

@@ -206,6 +206,7 @@ impl Store {
     }
 
     /// Adds the CAs of a snapshot to those of the cluster.
+    #[deprecated(note = "use adopt_agent_cas, which says whether the CAs were left out")]
     pub async fn restore_agent_cas(
         &self,
         caller: &Caller,
@@ -214,8 +215,8 @@ impl Store {
         self.adopt_agent_cas(caller, cas).await.map(drop)
     }
 
-    /// Like [`Store::restore_agent_cas`]. Returns false if the leader has left them out, because
-    /// the snapshot is from an unrelated cluster.
+    /// Adds the CAs of a snapshot to those of the cluster. Returns false if the leader has left
+    /// them out, because the snapshot is from an unrelated cluster.
     pub async fn adopt_agent_cas(
         &self,
         caller: &Caller,

@@ -97,11 +97,11 @@ async fn a_restore_fails_if_its_cas_are_refused_unless_the_leader_is_too_old() {
     let agent = Agent::start(Setup::default());
     let store = agent.handle.store();
     let cas = [("key".into(), "CA".to_owned())];
-    assert_eq!(timed(store.restore_agent_cas(&Caller::Anybody, &[])).await, (Ok(()), 0));
+    assert_eq!(timed(store.adopt_agent_cas(&Caller::Anybody, &[])).await, (Ok(true), 0));
     let denied = Err(StoreError::Denied("true".into()));
-    for (status, result) in [(200, Ok(())), (501, Ok(())), (403, denied)] {
+    for (status, result) in [(200, Ok(true)), (501, Ok(true)), (409, Ok(false)), (403, denied)] {
         agent.answer(&RestoreAgentCas::ROUTE, managed(status, true));
-        assert_eq!(store.restore_agent_cas(&Caller::Anybody, &cas).await, result);
+        assert_eq!(store.adopt_agent_cas(&Caller::Anybody, &cas).await, result);
         assert_eq!(agent.take(&RestoreAgentCas::ROUTE).len(), 1);
     }
 }
