@@ -1,6 +1,7 @@
 //! The journal of changes on real agents: authors, permissions, undo, watches and purges.
 
 use std::{
+    collections::BTreeSet,
     io::{BufRead as _, BufReader, Write as _},
     net::TcpStream,
     time::Duration,
@@ -147,6 +148,9 @@ fn an_undo_of_keys_shows_the_difference_and_spares_later_changes() {
     let key = |n| json!({ "key": format!("app/{n}"), "flags": n, "value": STANDARD.encode("v") });
     let file = lab.write("keys", &Value::from_iter((0..1200).map(key)).to_string());
     ok(&agent, &format!("kv import @{}", file.display()));
+    let export = ok(&agent, "history -prefix=app/ -format=json");
+    assert_eq!(export.lines().count(), 1200);
+    assert_eq!(BTreeSet::from_iter(export.lines()).len(), 1200);
     ok(&agent, "kv put -ttl=9h app/ttl x");
     let before = ok(&agent, "kv get -recurse app/");
     ok(&agent, "kv delete -recurse app/");
@@ -165,10 +169,12 @@ fn an_undo_of_keys_shows_the_difference_and_spares_later_changes() {
     assert_eq!(ok(&agent, "kv get -recurse app/"), before);
     assert!(ok(&agent, "kv get -detailed app/ttl").contains("ExpirationTime"));
 
-    ok(&agent, "kv put app/0 mistake");
-    assert_eq!(ok(&agent, "kv revert app/0"), "Reverted: app/0\n");
-    fails(&agent, "kv revert app/0", "already back at an earlier value");
-    assert_eq!(ok(&agent, "kv get app/0"), "v\n");
+    for _ in 0..3 {
+        ok(&agent, "kv put app/0 mistake");
+        assert_eq!(ok(&agent, "kv revert app/0"), "Reverted: app/0\n");
+        fails(&agent, "kv revert app/0", "already back at an earlier value");
+        assert_eq!(ok(&agent, "kv get app/0"), "v\n");
+    }
     ok(&agent, "kv delete app/0");
     fails(&agent, &undo, "1 of 1201 objects");
 }

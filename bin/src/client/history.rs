@@ -144,9 +144,13 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         return entries::follow(p, client, &filters, style).await;
     }
     let has_catalog = style != Style::Json && own.iter().all(|(_, value)| value.is_none());
-    let page = match has_catalog {
-        true => journal_if_available(p, client, &filters).await,
-        false => entries::read(p, client, &filters).await.context(READ_FAILED)?,
+    let page = if has_catalog {
+        journal_if_available(p, client, &filters).await
+    } else if style == Style::Json {
+        // A program would miss the note that older entries are left out.
+        entries::read_all(p, client, &filters).await.context(READ_FAILED)?
+    } else {
+        entries::read(p, client, &filters).await.context(READ_FAILED)?
     };
     let count = page.entries.len();
     if page.more {

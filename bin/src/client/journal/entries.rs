@@ -33,6 +33,23 @@ pub(in crate::client) async fn read(
     Ok(serde_json::from_slice(&body)?)
 }
 
+/// Reads all selected entries, in as many requests as that takes.
+pub(in crate::client) async fn read_all(
+    p: &Parsed,
+    client: &Client,
+    filters: Parameters<'_>,
+) -> Result<Page, HttpError> {
+    let mut all = read(p, client, filters).await?;
+    while let Some(cursor) = all.older {
+        let before = cursor.to_string();
+        let page = read(p, client, &[filters, &[("before", Some(&before))]].concat()).await?;
+        all.entries.splice(..0, page.entries);
+        all.older = page.older;
+        all.more = page.more;
+    }
+    Ok(all)
+}
+
 fn time(entry: &Entry) -> Timestamp {
     entry.time.parse().unwrap_or_default()
 }

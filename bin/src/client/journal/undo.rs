@@ -108,6 +108,15 @@ fn is_reversal(previous: &Entry, last: &Entry) -> bool {
     new.value.is_some() && new.value == old.value && new.flags == old.flags
 }
 
+/// Whether the last of a key's changes has taken a mistake back, so that undoing it would repeat
+/// the mistake. A second reversal has already repeated it, as when a deployment is tried again.
+fn is_back(page: &Page) -> bool {
+    let pairs = page.entries.windows(2).rev();
+    let reversals = pairs.take_while(|pair| is_reversal(&pair[0], &pair[1])).count();
+    let may_lack_first_change = page.more && reversals + 1 == page.entries.len();
+    reversals % 2 == 1 || (reversals > 0 && may_lack_first_change)
+}
+
 /// Reads the journal. `None` if there is none, if it is blocked, or if it has a gap. A passing
 /// failure is an error, or else the key would get a much older value from a snapshot.
 async fn read_if_served(
@@ -132,7 +141,7 @@ pub(in crate::client) async fn revert(
     let keys = [(if is_tree { "prefix" } else { "key" }, Some(name))];
     let search = match is_tree {
         true => [keys[0], ("kind", Some(KV)), ("limit", Some("10000"))],
-        false => [keys[0], ("values", Some("true")), ("limit", Some("2"))],
+        false => [keys[0], ("values", Some("true")), ("limit", Some("100"))],
     };
     let Some(page) = read_if_served(p, client, &search).await? else { return Ok(None) };
     // Locks and keys with a TTL come and go, so their deletion is probably not the mistake.
@@ -149,7 +158,7 @@ pub(in crate::client) async fn revert(
     if read_if_served(p, client, &later).await?.is_none() {
         return Ok(None);
     }
-    if !is_tree && matches!(&page.entries[..], [previous, _] if is_reversal(previous, last)) {
+    if !is_tree && is_back(&page) {
         return refuse(format!(
             "Error! '{}' is already back at an earlier value; to change it again, use 'quorate \
              history -undo={id}'",
