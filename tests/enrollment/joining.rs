@@ -499,6 +499,8 @@ fn a_cluster_continues_from_its_snapshot_alone() {
     far.ok(&format!("snapshot save {foreign}"));
     s1.fails(&format!("snapshot restore {foreign}"), "from another cluster");
     s1.fails(&format!("init -restore={foreign}"), "from another cluster");
+    s1.fails(&format!("snapshot save {snapshot}"), "is not replaced");
+    s1.fails("snapshot restore /dev/stdin", "must be a regular file");
     s1.ok(&format!("init -restore={snapshot}"));
     s1.ok(&format!("snapshot restore {snapshot}"));
     assert_eq!(s1.ok("kv get a"), "1");

@@ -238,8 +238,15 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
 /// leader cannot tell, because it knows no client yet. It could sign with the other cluster's agent
 /// CA from then on, which the clients refuse.
 pub(crate) fn check_cluster(dir: &Path, snapshot: &Path) -> Result<(), String> {
-    // A pipe cannot be read twice, and the restore itself reports a damaged file.
-    let file = fs::is_file(snapshot).then(|| File::open(snapshot).ok()).flatten();
+    if fs::exists(snapshot) && !fs::is_file(snapshot) {
+        return Err(format!(
+            "{} must be a regular file after 'init -restore', because it is read twice: first to \
+             check that it is from the same cluster",
+            snapshot.display()
+        ));
+    }
+    // The restore itself reports a missing or damaged file.
+    let file = File::open(snapshot).ok();
     let extras = file.and_then(|file| verified(BufReader::new(file)).ok()?.extras);
     let cas = extras.map(|extras| extras.agent_cas).unwrap_or_default();
     let Ok(trusted) = layout::read_own(&dir.join(layout::CA)) else { return Ok(()) };
@@ -365,6 +372,14 @@ async fn bootstrap(p: &Parsed, client: &Client, secret: &str) -> Result<Client, 
 /// Saves a snapshot of the servers' state, and verifies it while it is written.
 pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     let path = file(p)?;
+    // A backup job would overwrite the very snapshot that the server awaits.
+    let is_replaced = fs::is_file(path) && !is_stdout(Path::new(path));
+    if is_replaced && layout::pending_restore(client.token()).is_some() {
+        return refuse(format!(
+            "Error saving snapshot: {path} is not replaced, because this server still lacks the \
+             data of 'init -restore'; see 'quorate doctor', or choose another file"
+        ));
+    }
     let (parts, received) = sync_channel(MAX_QUEUED_CHUNKS);
     let checking = thread::spawn(move || verified(Joined::new(received.into_iter().map(Ok))));
     let mut target = None;

@@ -218,8 +218,11 @@ impl Service {
         let client = self.management.as_ref().unwrap_or(&self.host);
         let file = user_file::open(snapshot).map_err(file_error(snapshot))?;
         let sent = client.upload("/v1/snapshot", file, UPLOAD_TIMEOUT).await;
-        let failed =
-            |e| format!("the snapshot is not restored: {e}; run 'quorate snapshot restore'");
+        let failed = |e| {
+            format!(
+                "the snapshot is not restored: {e}; run 'quorate snapshot restore {snapshot:?}'"
+            )
+        };
         sent.map(drop).map_err(|e| SetupError::Invalid(failed(e)))
     }
 
