@@ -269,6 +269,32 @@ fn a_watch_gets_each_change_or_an_error() {
 }
 
 #[test]
+fn history_warns_if_the_latest_change_of_a_key_is_dropped() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    send(&agent, MANAGEMENT, "PUT", &format!("{JOURNAL}/settings"), r#"{"KVBytes": 65536}"#);
+    let (app, _) = token(&agent, "app", APP);
+    let put = |key: &str, value: &str| {
+        assert_eq!(ask(&agent, &app, "PUT", &format!("/v1/kv/app/{key}"), value).0, 200);
+    };
+    let fill = || (0..60).for_each(|n| put("filler", &format!("{n:02000}")));
+    put("a", "first");
+    assert_eq!(run(&agent, "history -key=app/a").stderr, "");
+    fill();
+    put("a", &"latest".repeat(1000));
+    put("b", &"only".repeat(1000));
+    fill();
+    for key in ["a", "b"] {
+        let shown = run(&agent, &format!("history -key=app/{key}"));
+        assert!(shown.stderr.contains("Changes may be missing"), "{shown:?}");
+    }
+    let export = ok(&agent, "history -key=app/a -format=json");
+    assert!(export.starts_with("{\"Gap\":true}\n") && export.lines().count() == 2, "{export}");
+    put("c", "new");
+    assert_eq!(run(&agent, "history -key=app/c").stderr, "");
+}
+
+#[test]
 fn old_values_are_purged_and_their_entries_stay() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);
@@ -277,6 +303,7 @@ fn old_values_are_purged_and_their_entries_stay() {
         ok(&agent, &format!("kv delete {key}"));
     }
     let last = last_id(&agent);
+    fails(&agent, "history -purge -key=ab -key=a", "-key takes one value");
     for (line, left) in [
         ("operator journal", 3),
         ("history -purge -key=a", 2),

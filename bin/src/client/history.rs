@@ -87,9 +87,14 @@ fn check_flags(p: &Parsed) -> CommandResult<()> {
         true => p.is_on(name),
         false => p.one(name).is_some(),
     };
-    let mut names = JOURNAL_FILTERS.into_iter().chain(["undo", "after"]);
-    if let Some(name) = names.find(|name| p.one(name) == Some("")) {
-        return refuse(format!("-{name} is empty."));
+    for name in JOURNAL_FILTERS.into_iter().chain(["undo", "after"]) {
+        match p.many(name)[..] {
+            [""] => return refuse(format!("-{name} is empty.")),
+            [_, _, ..] => {
+                return refuse(format!("-{name} takes one value; run a command for each."));
+            }
+            _ => {}
+        }
     }
     let of_lists = "since until node kind author values follow after format";
     let (mode, unused) = match ["undo", "purge", "after", "follow"].into_iter().find(is_given) {
@@ -160,8 +165,19 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if has_catalog {
         lines.extend(of_catalog(p, client, &parameters, count > 0).await?);
         lines.sort_by_key(|(time, _)| time.as_second());
-    } else if count == 0 {
-        eprintln!("The journal has no such change that this token may read.");
+    } else {
+        if count == 0 {
+            eprintln!("The journal has no such change that this token may read.");
+        }
+        if entries::has_gap(p, client, &filters, page.entries.first()).await? {
+            eprintln!(
+                "Changes may be missing, even the latest: the journal has dropped entries, or a \
+                 snapshot was restored."
+            );
+            if style == Style::Json && count > 0 {
+                lines.insert(0, (Timestamp::MIN, entries::JSON_GAP.to_owned()));
+            }
+        }
     }
     Ok(output::print(&lines.into_iter().map(|(_, line)| line).collect::<String>()))
 }

@@ -377,7 +377,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     if is_replaced && layout::pending_restore(client.token()).is_some() {
         return refuse(format!(
             "Error saving snapshot: {path} is not replaced, because this server still lacks the \
-             data of 'init -restore'; see 'quorate doctor', or choose another file"
+             data of 'init -restore'; 'quorate doctor' says how to restore it"
         ));
     }
     let (parts, received) = sync_channel(MAX_QUEUED_CHUNKS);

@@ -184,6 +184,8 @@ const EVENT: &[Flag] = &[
     one("tag", "regexp", "Limit the event to nodes whose matching service has a matching tag."),
 ];
 
+/// The flags that select changes in the journal are lists, so that `history` can refuse a second
+/// value instead of dropping the first.
 const HISTORY: &[Flag] = &[
     one(
         "since",
@@ -193,15 +195,15 @@ const HISTORY: &[Flag] = &[
     ),
     one("until", "time", "Show only the changes before this time, written as for -since."),
     one("node", "name", "Show only the changes on this node."),
-    one("key", "key", "Select the changes of this KV key."),
-    one("prefix", "prefix", "Select the changes of the KV keys with this prefix."),
-    one("kind", "kind", "Show only this kind of change, such as kv, intention, policy or token."),
-    one("author", "name", "Show only what this token did: its accessor ID, name or description."),
-    one("id", "number", "Select the change with this number."),
+    many("key", "key", "Select the changes of this KV key."),
+    many("prefix", "prefix", "Select the changes of the KV keys with this prefix."),
+    many("kind", "kind", "Show only this kind of change, such as kv, intention, policy or token."),
+    many("author", "name", "Show only what this token did: its accessor ID, name or description."),
+    many("id", "number", "Select the change with this number."),
     switch("values", "Show how the values have changed."),
     switch("follow", "Print each new change in the journal, until interrupted."),
     one("after", "cursor", "Continue after this Cursor from -format=json, or after this index."),
-    one("undo", "number", "Take back the change with this number, after showing the difference."),
+    many("undo", "number", "Take back the change with this number, after showing the difference."),
     switch("dry-run", "With -undo: only show the difference."),
     switch("force", "With -undo: overwrite later changes. With -follow or -after: accept gaps."),
     switch("purge", "Remove the old values of -key, -prefix or -id from the journal."),

@@ -20,6 +20,8 @@ use crate::{
 
 pub(super) const PATH: &str = "/v1/quorate/journal";
 pub(in crate::client) const READ_FAILED: &str = "Error reading the journal";
+/// The line that tells a program that changes may be missing.
+pub(in crate::client) const JSON_GAP: &str = "{\"Gap\":true}\n";
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Of one write's entries, a list shows this many.
 const SHOWN_PER_WRITE: usize = 5;
@@ -48,6 +50,25 @@ pub(in crate::client) async fn read_all(
         all.more = page.more;
     }
     Ok(all)
+}
+
+/// Whether selected changes after `first`, or any at all without it, may be missing. The journal
+/// keeps some old entries while it drops later ones, so a list can end before the latest change.
+pub(in crate::client) async fn has_gap(
+    p: &Parsed,
+    client: &Client,
+    filters: Parameters<'_>,
+    first: Option<&Entry>,
+) -> CommandResult<bool> {
+    let after = first.map_or_else(|| "1".to_owned(), |entry| entry.cursor.to_string());
+    let position = [("after", Some(after.as_str())), ("limit", Some("0"))];
+    match read(p, client, &[filters, &position].concat()).await {
+        // Status 403 means that the token may read none of the selected keys.
+        Ok(_) | Err(HttpError::Status { code: 403, .. }) => Ok(false),
+        // Besides status 410, a live migration refuses this read, because Consul gets the writes.
+        Err(HttpError::Status { .. }) => Ok(true),
+        Err(e) => Err(e).context(READ_FAILED),
+    }
 }
 
 fn time(entry: &Entry) -> Timestamp {
@@ -137,7 +158,7 @@ pub(in crate::client) async fn follow(
         is_failing = false;
         let mut out = String::from(match style {
             _ if !page.gap => "",
-            Style::Json => "{\"Gap\":true}\n",
+            Style::Json => JSON_GAP,
             _ => "Some changes are missing here.\n",
         });
         out.extend(show(&page.entries, style).into_iter().map(|(_, text)| text));

@@ -105,7 +105,10 @@ pub(in crate::client) async fn command(p: &Parsed, client: &Client, id: &str) ->
 /// Whether `last` has brought back what `previous` had replaced.
 fn is_reversal(previous: &Entry, last: &Entry) -> bool {
     let Some((old, new)) = previous.before.as_ref().zip(last.after.as_ref()) else { return false };
-    new.value.is_some() && new.value == old.value && new.flags == old.flags
+    let equals_new = |other: &Version| other.value == new.value && other.flags == new.flags;
+    // A lock or its release changes neither the value nor the flags.
+    let is_unchanged = last.before.as_ref().is_some_and(equals_new);
+    new.value.is_some() && equals_new(old) && !is_unchanged
 }
 
 /// Whether the last of a key's changes has taken a mistake back, so that undoing it would repeat
