@@ -8,8 +8,9 @@ use std::{
 
 use serde_json::Value;
 
-/// Timeout for a reply. It is longer than the blocking queries of the tests.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a reply. It is longer than the blocking queries of the tests, and than a debug build
+/// needs for the largest response on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
