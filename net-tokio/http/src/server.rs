@@ -58,7 +58,7 @@ use crate::{
     socket::{Accepted, Acceptor, Listener},
     state::until_stopped,
     stream_body::StreamBody,
-    upload::{DRAIN_TIMEOUT, MAX_BUFFERED_SNAPSHOT_BYTES, Origin, Peer, Upload, collect},
+    upload::{DRAIN_TIMEOUT, MAX_BUFFERED_SNAPSHOT_BYTES, Origin, Peer, Upload, collect_request},
 };
 
 /// Pause after a failed accept, for example because of too many open files.
@@ -523,7 +523,7 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
         Ok(memory) => memory,
         Err(e) => return api.refuse(e),
     };
-    let body = collect(body, config.body_bytes, config.body_timeout).await;
+    let body = collect_request(head.version, body, config.body_bytes, config.body_timeout).await;
     let _memory = memory::shrink(memory, body.as_ref().map_or(0, Vec::len));
     let body = match body {
         Ok(body) => body,

@@ -3,7 +3,10 @@
 use std::{net::IpAddr, sync::Mutex, time::Duration};
 
 use http_body_util::BodyExt;
-use hyper::body::{Body, Bytes, Incoming};
+use hyper::{
+    Version,
+    body::{Body, Bytes, Incoming},
+};
 use quorate_host::sync::Lock as _;
 use tokio::time::{Instant, timeout_at};
 
@@ -67,8 +70,24 @@ impl Upload {
     }
 }
 
-/// Reads a whole request body. Fails if it exceeds `limit_bytes`, or if no data arrives for
-/// `pause`.
+/// Like [`collect`], but also fails if the client has abandoned the request.
+///
+/// Some HTTP/2 clients abandon a request by resetting its stream with the code `NO_ERROR`. hyper
+/// reports that as the end of the body, so a KV key would get the part that has arrived.
+pub(super) async fn collect_request(
+    version: Version,
+    mut body: Incoming,
+    limit_bytes: usize,
+    pause: Duration,
+) -> Result<Vec<u8>, ApiError> {
+    let bytes = collect(&mut body, limit_bytes, pause).await?;
+    if version == Version::HTTP_2 && !body.is_end_stream() {
+        return Err(ApiError::BodyBroken);
+    }
+    Ok(bytes)
+}
+
+/// Reads a whole body. Fails if it exceeds `limit_bytes`, or if no data arrives for `pause`.
 pub(super) async fn collect(
     mut body: impl Body<Data = Bytes> + Unpin,
     limit_bytes: usize,

@@ -267,7 +267,12 @@ impl Body for CountedBody {
 
 #[cfg(test)]
 mod tests {
-    use h2::client::{Builder, ResponseFuture, SendRequest};
+    use std::sync::atomic::Ordering::Relaxed;
+
+    use h2::{
+        Reason,
+        client::{Builder, ResponseFuture, SendRequest},
+    };
     use quorate_agent::{handle::AgentHandle, servers::access::AccessConfig};
     use tokio::{io::duplex, task::JoinHandle, time::Instant};
 
@@ -275,6 +280,7 @@ mod tests {
     use crate::{config::HttpConfig, tests};
 
     struct Rig {
+        api: Arc<Api>,
         client: SendRequest<Bytes>,
         server: JoinHandle<()>,
         stop: watch::Sender<bool>,
@@ -289,11 +295,12 @@ mod tests {
             let (stop, stopped) = watch::channel(false);
             let api = Arc::new(Api::new(handle, config, stopped));
             let (own, other) = duplex(1 << 16);
-            let server = tokio::spawn(serve(Box::new(other), [192, 0, 2, 1].into(), None, api));
+            let from = [192, 0, 2, 1].into();
+            let server = tokio::spawn(serve(Box::new(other), from, None, Arc::clone(&api)));
             let handshake = Builder::new().initial_window_size(window).handshake(own);
             let (client, connection) = handshake.await.unwrap();
             tokio::spawn(connection);
-            Self { client, server, stop }
+            Self { api, client, server, stop }
         }
 
         async fn send(&mut self, request: hyper::http::request::Builder) -> ResponseFuture {
@@ -336,6 +343,34 @@ mod tests {
             let start = Instant::now() - Duration::from_millis(100);
             rig.server.await.unwrap();
             assert_eq!(start.elapsed().as_secs(), seconds);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_counts_only_if_its_client_has_ended_it() {
+        for has_length in [false, true] {
+            for (sent, ending) in [("", "reset"), ("ha", "reset"), ("half", "reset")]
+                .into_iter()
+                .chain([("half", "data"), ("half", "trailers")])
+            {
+                let mut rig = Rig::new(HttpConfig::default(), 9999).await;
+                let mut request = Request::put("https://a/v1/agent/check/pass/x");
+                if has_length {
+                    request = request.header("content-length", 4);
+                }
+                let request = request.body(()).unwrap();
+                let (_reply, mut body) = rig.client.send_request(request, false).unwrap();
+                body.send_data(sent.into(), false).unwrap();
+                sleep(Duration::from_millis(1)).await;
+                match ending {
+                    "reset" => body.send_reset(Reason::NO_ERROR),
+                    "data" => body.send_data(Bytes::new(), true).unwrap(),
+                    _ => body.send_trailers(hyper::HeaderMap::new()).unwrap(),
+                }
+                sleep(Duration::from_millis(1)).await;
+                let refused = rig.api.counters.http_bodies_refused.load(Relaxed);
+                assert_eq!(refused, u64::from(ending == "reset"), "{has_length} {sent} {ending}");
+            }
         }
     }
 
