@@ -53,7 +53,7 @@ pub(super) const READ: &[Flag] = &[
     switch(
         "stale",
         "Allow stale reads of the KV store and snapshots: any server answers, even without a \
-         leader. Other reads always use the agent's local replica.",
+         leader. Catalog and health reads need no leader anyway.",
     ),
     one("namespace", "name", ""),
     one("partition", "name", ""),
