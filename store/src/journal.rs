@@ -9,6 +9,8 @@ use std::{fmt, str::FromStr};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 
+use crate::access::RecordEdit;
+
 /// The default for [`Settings::kv_bytes`].
 const DEFAULT_KV_BYTES: u64 = 16 << 20;
 const MIN_KV_BYTES: u64 = 16 << 10;
@@ -288,6 +290,15 @@ pub enum Status {
     Locked,
     /// The TTL of the old value is over. An undo skips the key.
     Expired,
+    /// The journal lacks the old value of the key. Only an undo of the missing keys can skip it.
+    Unknown,
+}
+
+impl Status {
+    /// Whether an undo that may overwrite later changes writes the object.
+    pub const fn writes(self) -> bool {
+        matches!(self, Self::Ready | Self::Conflict)
+    }
 }
 
 /// One object of an undo.
@@ -311,6 +322,20 @@ pub struct UndoStep {
     pub ttl_ms: Option<u64>,
 }
 
+/// A part of what an undo would do, as the leader tells it to an agent.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct UndoPage {
+    /// The next selected objects.
+    pub steps: Vec<UndoStep>,
+    /// What these steps would write, in the form from which agents predict outages.
+    pub edits: Vec<RecordEdit>,
+    /// Where the next page begins.
+    pub next: Option<Cursor>,
+    /// On the first page: whether the undo's own entries would push the old values of keys that are
+    /// not selected out of the journal.
+    pub displaces_others: bool,
+}
+
 /// The result of an undo, or of its dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -323,7 +348,10 @@ pub struct UndoReport {
     pub conflicts: usize,
     /// The first objects, beginning with the conflicts.
     pub steps: Vec<UndoStep>,
-    /// After a dry run: one sentence for each outage that the undo would cause.
+    /// The missing keys that the undo skips because of [`Status::Unknown`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unknown: Vec<String>,
+    /// After a dry run: one sentence for each outage or loss that the undo would cause.
     pub warnings: Vec<String>,
 }
 

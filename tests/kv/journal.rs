@@ -177,6 +177,44 @@ fn an_undo_of_keys_shows_the_difference_and_spares_later_changes() {
     }
     ok(&agent, "kv delete app/0");
     fails(&agent, &undo, "1 of 1201 objects");
+
+    ok(&agent, "kv put app/0 imported");
+    assert_eq!(ok(&agent, "kv revert app/0"), "Reverted: app/0\n");
+    fails(&agent, "kv revert app/0", "already back at an earlier value");
+    assert_eq!(ok(&agent, "kv get app/0"), "v\n");
+}
+
+#[test]
+fn a_released_lock_hides_no_deletion() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    ok(&agent, "kv put app/a x");
+    ok(&agent, "kv delete -recurse app/");
+    let token = format!("-token={MANAGEMENT}");
+    assert_eq!(agent.run(&["lock", &token, "app/job", "true"]).code, Some(0));
+    assert_eq!(ok(&agent, "kv revert -recurse app/"), "Reverted: app/a\n");
+}
+
+#[test]
+fn the_undo_of_some_keys_does_not_displace_the_others() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    ok(&agent, "operator journal -kv-mib=1");
+    // Their deletion takes 600 of the 768 KiB for the latest entries.
+    let value = STANDARD.encode("v".repeat(6000));
+    let key = |n| json!({ "key": format!("app/{}/{n}", n % 2), "flags": 0, "value": value });
+    let file = lab.write("keys", &Value::from_iter((0..96).map(key)).to_string());
+    ok(&agent, &format!("kv import @{}", file.display()));
+    let before = ok(&agent, "kv get -recurse app/");
+    ok(&agent, "kv delete -recurse app/");
+    let undo = format!("history -undo={}", last_id(&agent));
+    let why = "other keys could no longer be undone";
+    assert!(run(&agent, &format!("{undo} -prefix=app/0/ -dry-run")).stderr.contains(why));
+    fails(&agent, &format!("{undo} -prefix=app/0/"), why);
+    fails(&agent, "kv revert -recurse app/0/", why);
+    assert!(ok(&agent, &format!("{undo} -key=app/0/0")).contains("Undone: 1 of 1"));
+    assert!(ok(&agent, &format!("{undo} -prefix=app/")).contains("Undone: 95 of 96"));
+    assert_eq!(ok(&agent, "kv get -recurse app/"), before);
 }
 
 #[test]

@@ -68,6 +68,48 @@ fn root_on_a_server_gets_a_key_back_with_one_command() {
 }
 
 #[test]
+fn a_prefix_gets_the_values_that_the_journal_has_and_the_others_from_a_snapshot() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    s1.ok(&format!("init {}", s1.flags()));
+    fs::write(s1.file("often.hcl"), r#"snapshots { interval = "1s", retain = 999 }"#).unwrap();
+    let mut agent = s1.start();
+    // In the folder N, the journal excludes the keys whose bit is set in N.
+    let keys = |folder: u8| (0..3).map(move |n| (format!("{folder}/{n}"), folder >> n & 1 == 1));
+    let excluded = (0..8).flat_map(keys).filter(|(_, is_excluded)| *is_excluded);
+    let flags = String::from_iter(excluded.map(|(key, _)| format!(" -exclude={key}")));
+    s1.ok(&format!("operator journal{flags}"));
+    for (key, _) in (0..8).flat_map(keys) {
+        s1.ok(&format!("kv put {key} saved"));
+    }
+    s1.ok("kv put 1/retired saved");
+    eventually("a snapshot", SOON, || s1.run("kv get -at=now 1/retired").code == Some(0));
+    agent.kill();
+    fs::remove_file(s1.file("often.hcl")).unwrap();
+    let _agent = s1.start();
+    s1.ok("kv delete 1/retired");
+
+    for folder in 0..8 {
+        let mut want = String::new();
+        for (key, is_excluded) in keys(folder) {
+            s1.ok(&format!("kv put {key} latest"));
+            want += &format!("{key}:{}\n", if is_excluded { "saved" } else { "latest" });
+        }
+        let unsaved = format!("{folder}/0-unsaved");
+        let loses_key = folder & 1 == 1;
+        if loses_key {
+            s1.ok(&format!("kv put {unsaved} latest"));
+        }
+        s1.ok(&format!("kv delete -recurse {folder}/"));
+        let out = s1.run(&format!("kv revert -recurse {folder}/"));
+        assert_eq!(out.code, Some(0), "{out:?}");
+        let warning = format!("'{unsaved}' did not come back");
+        assert_eq!(out.stderr.contains(&warning), loses_key, "{out:?}");
+        assert_eq!(s1.ok(&format!("kv get -recurse {folder}/")), want.trim_end());
+    }
+}
+
+#[test]
 fn the_time_and_the_prefix_choose_what_is_written() {
     let Some(lab) = lab!() else { return };
     let agent = lab.agent("s1", "127.0.0.11").server().start();

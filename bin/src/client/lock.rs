@@ -33,6 +33,11 @@ use slot::{Settings, Slot};
 /// Exit code for `-child-exit-code` if the program fails.
 const EXIT_CHILD: u8 = 2;
 
+/// Whether a KV key with these flags belongs to a lock or a semaphore, even if nobody holds it.
+pub(super) const fn is_lock(flags: u64) -> bool {
+    matches!(flags, slot::LOCK_FLAGS | semaphore::SEMAPHORE_FLAGS)
+}
+
 /// What the flags say.
 struct Options<'a> {
     settings: Settings,

@@ -8,13 +8,16 @@ use super::{
     error::{CommandError, CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     import::{Import, write_all},
-    journal,
+    journal::revert::{self as from_journal, Missing, Progress},
     keys::{Entry, Keys, on_if},
     kv::{self, NO_KEY, QUERY_FAILED},
     request::CHANGE_TIMEOUT,
     saved::{self, Saved, SavedKey},
 };
-use crate::{cli::parse::Parsed, output, text};
+use crate::{
+    cli::{confirm, parse::Parsed},
+    output, text,
+};
 
 /// The KV keys that the user wants to restore.
 struct Wanted {
@@ -118,9 +121,38 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         return p.wrong_usage("-list shows one key; for a prefix, use -dry-run");
     }
     let asks_journal = !saved::is_meant(p) && !p.is_on("list");
-    if asks_journal && let Some(code) = journal::undo::revert(p, client, &name, is_tree).await? {
-        return Ok(code);
+    let progress = match (asks_journal, is_tree) {
+        (false, _) => Progress::NeedsSnapshot(Missing::default()),
+        (true, false) => from_journal::key(p, client, &name).await?,
+        (true, true) => from_journal::tree(p, client, &name).await?,
+    };
+    let mut missing = match progress {
+        Progress::Finished(code) => return Ok(code),
+        Progress::NeedsSnapshot(missing) => missing,
+    };
+    let result = from_snapshots(keys, name, asks_journal, &mut missing).await;
+    if let Some(first) = missing.keys.first() {
+        let others = match missing.keys.len() - 1 {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        confirm::warn(&[format!(
+            "the deleted key '{first}'{others} did not come back, because the journal lacks the \
+             old value"
+        )]);
     }
+    result
+}
+
+/// Restores the key or prefix `name` from the snapshots, and removes what they have from `missing`.
+async fn from_snapshots(
+    keys: Keys<'_>,
+    name: String,
+    asks_journal: bool,
+    missing: &mut Missing,
+) -> CommandResult {
+    let Keys { client, flags: p } = keys;
+    let is_tree = p.is_on("recurse");
     let all = saved::select(p, client).await;
     if all.is_err() && asks_journal {
         check_readable(keys, &name).await?;
@@ -139,7 +171,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     // bring back keys that were deleted earlier, perhaps on purpose.
     let mut reverted = None;
     for saved in &all {
-        let Some(found) = wanted.read(saved, &all)? else { continue };
+        let Some(mut found) = wanted.read(saved, &all)? else { continue };
+        found.retain(|(old, _)| !missing.is_rest || missing.keys.contains(&old.key));
         let is_current =
             |(old, _): &SavedKey| wanted.current.get(&old.key).is_some_and(|now| is_same(now, old));
         if is_chosen && !found.is_empty() && found.iter().all(is_current) {
@@ -169,6 +202,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             ));
         }
         saved.announce();
+        for write in &writes {
+            missing.keys.remove(&write.key);
+        }
         if p.is_on("dry-run") {
             let line = |write: &Import| format!("Would revert: {}", write.key);
             return Ok(output::print(&text::lines(writes.iter().map(line))));

@@ -32,10 +32,10 @@ use super::{
 use crate::{
     access::{
         Access::{Read, Write},
-        Need, RecordEdit, records,
+        Need, records,
     },
     authority::{Account, AcmeLeaf},
-    journal::{Cursor, Page, Selection, UndoStep},
+    journal::{Page, Selection, UndoPage},
     pairs::Sighting,
     state::{
         Key,
@@ -161,9 +161,8 @@ routes! {
     ReadJournal { selection: Selection as json } -> Page, Agents =
     GET "/v1/quorate/journal" Token, Shows, Stays, Cluster, Here =>
         |cx, _| journal::read::plan(cx, selection).map(Step::Plan), "";
-    /// Reads a page of the steps that undo a write, with the cursor of the next page.
-    PreviewUndo { selection: Selection as json }
-        -> (Vec<UndoStep>, Vec<RecordEdit>, Option<Cursor>), Agents =
+    /// Reads a page of the steps that undo a write.
+    PreviewUndo { selection: Selection as json } -> UndoPage, Agents =
     GET "/v1/quorate/journal/undo" Token, Shows, Copied, Cluster, Here =>
         |cx, _| journal::undo::preview(cx, &selection), "";
     /// Undoes a write of records, by its ID and whether later changes are overwritten.

@@ -296,6 +296,12 @@ impl Journal {
         self.has_begun() && self.lanes(lane).iter().all(|lane| lane.complete_after <= place)
     }
 
+    /// The write of KV keys at `index` if it keeps its values only while it is among the latest,
+    /// and how many bytes of further changes end that.
+    pub(crate) fn large_write(&self, index: u64) -> Option<(&Write, u64)> {
+        self.lanes[LaneId::Keys as usize].large_write(index, self.budget(LaneId::Keys))
+    }
+
     fn lanes(&self, lane: Option<LaneId>) -> &[Lane] {
         lane.map_or(&self.lanes[..], |lane| std::slice::from_ref(&self.lanes[lane as usize]))
     }

@@ -19,7 +19,7 @@ use crate::client::{
 };
 
 /// The KV flags with which Consul's client marks the keys of a semaphore.
-const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
+pub(super) const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 /// The value of `PREFIX/.lock`.
 #[derive(Debug, Deserialize, PartialEq, Eq, Serialize)]

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The KV flags with which Consul's client marks a key as a lock for one holder.
-const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
+pub(super) const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// A session ends if it is not renewed for this time.
 const SESSION_TTL: Duration = Duration::from_secs(15);
 /// Time between two renewals. The rest of the TTL is how long the agent can be away, and exceeds

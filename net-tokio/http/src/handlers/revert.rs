@@ -33,6 +33,10 @@ const BATCH_BYTES: usize = 256 << 10;
 const MAX_RETRIES: usize = 3;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+const DISPLACES_OTHERS: &str = "this undo would push the change out of the journal, so that its \
+                                other keys could no longer be undone; undo all keys at once, or \
+                                first raise 'quorate operator journal -kv-mib'";
+
 #[derive(Default)]
 struct Batch {
     ops: Vec<Op>,
@@ -49,6 +53,7 @@ struct Plan {
     batches: Vec<Batch>,
     has_records: bool,
     edits: Vec<RecordEdit>,
+    displaces_others: bool,
 }
 
 impl Plan {
@@ -94,6 +99,15 @@ impl Plan {
     }
 }
 
+/// The error for a write that could be undone only in part, which would leave keys that belong
+/// together in different states.
+fn without_old_value(id: u64, key: &str) -> ApiError {
+    ApiError::Parameter(format!(
+        "change {id} cannot be undone: the journal does not have its old values for the key \
+         {key:?}; select other keys, or use 'quorate kv revert', which also reads snapshots"
+    ))
+}
+
 async fn plan(
     server: &ServerState,
     call: &Call<'_>,
@@ -105,24 +119,30 @@ async fn plan(
     let mut plan = Plan::default();
     loop {
         let preview = PreviewUndo { selection: selection.clone() };
-        let (steps, edits, next) = ask(server, call.caller, preview).await?;
-        plan.edits.extend(edits);
-        for mut step in steps {
+        let page = ask(server, call.caller, preview).await?;
+        plan.edits.extend(page.edits);
+        plan.displaces_others |= page.displaces_others;
+        for mut step in page.steps {
             if step.kind != KV {
                 plan.has_records = true;
             } else if only_missing && step.current.is_some() {
                 step.status = Status::Kept;
-            } else if !is_dry && matches!(step.status, Status::Ready | Status::Conflict) {
+            } else if step.status == Status::Unknown {
+                if !only_missing {
+                    return Err(without_old_value(id, &step.name).into());
+                }
+                plan.report.unknown.push(step.name.clone());
+            } else if !is_dry && step.status.writes() {
                 // The leader checks this, too, but only after earlier batches were written.
                 call.who().check(Kind::Key, &step.name, Access::Write).map_err(ApiError::Denied)?;
                 plan.restore_key(&step);
             }
             plan.report(step);
         }
-        if next.is_none() {
+        if page.next.is_none() {
             return Ok(plan);
         }
-        selection.after = next;
+        selection.after = page.next;
     }
 }
 
@@ -187,12 +207,17 @@ async fn write_keys(
 async fn carry_out(server: &ServerState, call: &Call<'_>, id: u64) -> Result<UndoReport, Failure> {
     let force = is_on(call, "force")?;
     if is_on(call, "dry-run")? {
-        let Plan { report, edits, .. } = plan(server, call, id, true).await?;
-        let warnings = predict_edits(server, &call.who().clone().unobserved(), edits).await;
+        let Plan { report, edits, displaces_others, .. } = plan(server, call, id, true).await?;
+        let mut warnings = predict_edits(server, &call.who().clone().unobserved(), edits).await;
+        warnings.extend(displaces_others.then(|| DISPLACES_OTHERS.to_owned()));
         return Ok(UndoReport { warnings, ..report });
     }
     let turn = Arc::clone(&server.undoing).lock_owned().await;
-    let Plan { mut report, batches, has_records, .. } = plan(server, call, id, false).await?;
+    let Plan { mut report, batches, has_records, displaces_others, .. } =
+        plan(server, call, id, false).await?;
+    if displaces_others && !force {
+        return Err(Refusal::Conflict(format!("nothing was undone: {DISPLACES_OTHERS}")).into());
+    }
     if let Some(first) = report.steps.first()
         && report.conflicts > 0
         && !force

@@ -18,7 +18,7 @@ use crate::{
     },
     encoding::from_json,
     intentions::Intention,
-    journal::{Cursor, Place, Selection, Status, UndoStep},
+    journal::{Action, Keys, Place, Selection, Status, UndoPage, UndoStep},
     manage::{
         config, intention,
         names::rename,
@@ -34,14 +34,17 @@ use crate::{
     },
 };
 
+/// Fails if `change` keeps its whole write from being undone. A single key without its old value
+/// does not: it gets [`Status::Unknown`].
 fn check_undoable(id: u64, change: &Change) -> Result<(), Managed> {
+    let is_one_key = change.kind == Kind::Key && change.action() != Action::Bulk;
     let why = if !show::is_reversible(change.kind) {
         format!(
             "it has an entry of the kind {}, and only keys, intentions, policies, roles and config \
              entries can be taken back",
             change.kind.name()
         )
-    } else if !show::has_old_value(change) {
+    } else if !is_one_key && !show::has_old_value(change) {
         "the journal does not have its old values; see 'quorate operator journal', or use a \
          snapshot"
             .to_owned()
@@ -84,6 +87,8 @@ fn step(cx: &PlanContext<'_>, id: u64, change: &Change, has_values: bool) -> Und
         Status::Done
     } else if ttl_ms == Some(0) {
         Status::Expired
+    } else if !show::has_old_value(change) {
+        Status::Unknown
     } else if now.is_none() && deleted_at(cx, change) > Some(id) {
         Status::Conflict
     } else if index == Some(id) || content(&now) == content(&change.after) {
@@ -133,12 +138,25 @@ fn edits_of(cx: &PlanContext<'_>, change: &Change) -> Result<Vec<RecordEdit>, Ma
     })
 }
 
-/// A page of the steps that undo the selected write, their edits, and the cursor of the next page.
-pub(in crate::manage) fn preview(
-    cx: &PlanContext<'_>,
-    selection: &Selection,
-) -> Handled<(Vec<UndoStep>, Vec<RecordEdit>, Option<Cursor>)> {
+/// Whether an undo of only `keys` would push the write `id` out of the journal, although others of
+/// its keys can still be undone. The entries of an undo are about as large as those that it undoes.
+fn displaces_others(cx: &PlanContext<'_>, id: u64, keys: &Keys) -> bool {
+    let Some((write, room)) = cx.state.journal().large_write(id) else { return false };
+    let who = cx.who.clone().unobserved();
+    let is_pending = |change: &&Change| {
+        show::may_see(&who, change, Some(keys)) && step(cx, id, change, false).status.writes()
+    };
+    let selected = write.changes.iter().filter(|change| keys.contain(&change.id));
+    let mut others = write.changes.iter().filter(|change| !keys.contain(&change.id));
+    let added: u64 = selected.filter(is_pending).map(Change::bytes).sum();
+    added > room && others.any(|change| is_pending(&change))
+}
+
+/// A page of the steps that undo the selected write.
+pub(in crate::manage) fn preview(cx: &PlanContext<'_>, selection: &Selection) -> Handled<UndoPage> {
     let id = selection.id.unwrap_or(0);
+    let displaces_others = selection.after.is_none()
+        && selection.keys.as_ref().is_some_and(|keys| displaces_others(cx, id, keys));
     let after = selection.after.unwrap_or_default();
     // Without this check, an undo would end early if its write is dropped between two pages.
     let mut rest = cx.state.journal().writes(None, after.place, Direction::Forward);
@@ -152,7 +170,7 @@ pub(in crate::manage) fn preview(
         let change = &write.changes[number];
         let step = check_undoable(id, change).map(|()| step(cx, id, change, true));
         let cost = step.as_ref().map_or(0, |s| cost(&s.name, [&s.current, &s.restored]));
-        if step.as_ref().is_ok_and(|s| matches!(s.status, Status::Ready | Status::Conflict)) {
+        if step.as_ref().is_ok_and(|s| s.status.writes()) {
             // The undo itself reports an old record that cannot be read.
             edits.extend(edits_of(cx, change).unwrap_or_default());
         }
@@ -160,7 +178,8 @@ pub(in crate::manage) fn preview(
         cost
     });
     let steps = steps.into_iter().collect::<Result<Vec<_>, _>>()?;
-    Ok(Step::Done(Vec::new(), (steps, edits, page.more.then_some(page.cursor))))
+    let next = page.more.then_some(page.cursor);
+    Ok(Step::Done(Vec::new(), UndoPage { steps, edits, next, displaces_others }))
 }
 
 /// Undoes the changes of records in the write `id`. Answers with their number.
@@ -177,12 +196,12 @@ pub(in crate::manage) fn records(cx: &PlanContext<'_>, id: u64, force: bool) -> 
     let mut guards = Vec::new();
     let mut ops = Vec::new();
     for change in &changes {
-        match step(cx, id, change, false).status {
-            Status::Conflict if !force => {
-                return Err(conflict(change, "was changed again later"));
-            }
-            Status::Ready | Status::Conflict => {}
-            Status::Done | Status::Kept | Status::Locked | Status::Expired => continue,
+        let status = step(cx, id, change, false).status;
+        if status == Status::Conflict && !force {
+            return Err(conflict(change, "was changed again later"));
+        }
+        if !status.writes() {
+            continue;
         }
         let key = key(change.kind.name(), &change.id);
         let index = cx.state.own().get(&key).map(|entry| entry.modify_index);

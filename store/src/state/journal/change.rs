@@ -192,7 +192,7 @@ impl Change {
         }
     }
 
-    fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let sides = self.before.iter().chain(&self.after);
         let values: usize = sides.filter_map(|side| side.value.as_ref()).map(Bytes::len).sum();
         let scopes: usize = self.scopes.iter().map(Scope::bytes).sum();

@@ -96,9 +96,7 @@ impl Lane {
         let older_budget = budget / OLDER_DIVISOR;
         while let Some(write) = self.recent.pop_excess(recent_budget(budget), oldest) {
             self.complete_after = self.complete_after.max(write.last_place());
-            let free = older_budget.saturating_sub(self.older.bytes);
-            let share = (free / SHARE_DIVISOR).max(older_budget / MIN_SHARE_DIVISOR);
-            self.keep_within_share(write, share);
+            self.keep_within_share(write, self.share(budget));
         }
         while let Some(write) = self.older.pop_excess(older_budget, oldest) {
             let used = self.shares.remove(write.owner()).unwrap_or(0);
@@ -106,6 +104,25 @@ impl Lane {
                 self.shares.insert(write.owner().to_owned(), used - write.bytes());
             }
         }
+    }
+
+    /// How many bytes each owner may have among the older writes. One write may take half of it.
+    fn share(&self, budget: u64) -> u64 {
+        let older_budget = budget / OLDER_DIVISOR;
+        let free = older_budget.saturating_sub(self.older.bytes);
+        (free / SHARE_DIVISOR).max(older_budget / MIN_SHARE_DIVISOR)
+    }
+
+    /// The recent write at `index` if it is too large to keep its values among the older ones, and
+    /// how many bytes may follow before it moves there.
+    pub(super) fn large_write(&self, index: u64, budget: u64) -> Option<(&Write, u64)> {
+        let writes = &self.recent.writes;
+        let place = writes.binary_search_by_key(&index, |write| write.index).ok()?;
+        if writes[place].bytes() <= self.share(budget) / 2 {
+            return None;
+        }
+        let used = writes.range(place..).map(|write| write.bytes()).sum();
+        Some((&writes[place], recent_budget(budget).saturating_sub(used)))
     }
 
     fn keep_within_share(&mut self, mut write: Arc<Write>, share: u64) {
