@@ -284,7 +284,7 @@ pub enum Status {
     Conflict,
     /// The object is already as it was before the write.
     Done,
-    /// The key exists, and the client wants only missing keys back.
+    /// The key exists or was deleted again, and the client wants only missing keys back.
     Kept,
     /// The key is or was a lock, which belongs to its holder. An undo skips it.
     Locked,

@@ -185,13 +185,17 @@ fn an_undo_of_keys_shows_the_difference_and_spares_later_changes() {
 }
 
 #[test]
-fn a_released_lock_hides_no_deletion() {
+fn locks_and_keys_with_a_ttl_hide_no_deletion() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);
     ok(&agent, "kv put app/a x");
+    ok(&agent, "kv put -ttl=9h app/beat 1");
     ok(&agent, "kv delete -recurse app/");
-    let token = format!("-token={MANAGEMENT}");
-    assert_eq!(agent.run(&["lock", &token, "app/job", "true"]).code, Some(0));
+    let [address, token] = [format!("-http-addr={}", agent.http()), format!("-token={MANAGEMENT}")];
+    let locked = crate::support::quorate(&["lock", &address, &token, "app/job", "true"]);
+    assert_eq!(locked.code, Some(0), "{locked:?}");
+    ok(&agent, "kv put -ttl=9h app/beat 2");
+    ok(&agent, "kv delete app/beat");
     assert_eq!(ok(&agent, "kv revert -recurse app/"), "Reverted: app/a\n");
 }
 
@@ -207,11 +211,15 @@ fn the_undo_of_some_keys_does_not_displace_the_others() {
     ok(&agent, &format!("kv import @{}", file.display()));
     let before = ok(&agent, "kv get -recurse app/");
     ok(&agent, "kv delete -recurse app/");
-    let undo = format!("history -undo={}", last_id(&agent));
+    let id = last_id(&agent);
+    let undo = format!("history -undo={id}");
     let why = "other keys could no longer be undone";
     assert!(run(&agent, &format!("{undo} -prefix=app/0/ -dry-run")).stderr.contains(why));
     fails(&agent, &format!("{undo} -prefix=app/0/"), why);
     fails(&agent, "kv revert -recurse app/0/", why);
+    let (team, _) = token(&agent, "team", r#"key_prefix "app/0/" { policy = "write" }"#);
+    let path = format!("{JOURNAL}/undo/{id}?prefix=app/0/");
+    assert_eq!(ask(&agent, &team, "PUT", &path, "").0, 409);
     assert!(ok(&agent, &format!("{undo} -key=app/0/0")).contains("Undone: 1 of 1"));
     assert!(ok(&agent, &format!("{undo} -prefix=app/")).contains("Undone: 95 of 96"));
     assert_eq!(ok(&agent, "kv get -recurse app/"), before);

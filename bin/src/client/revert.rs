@@ -8,7 +8,7 @@ use super::{
     error::{CommandError, CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     import::{Import, write_all},
-    journal::revert::{self as from_journal, Missing, Progress},
+    journal::revert::{self as from_journal, Missing, Progress, REVERTED},
     keys::{Entry, Keys, on_if},
     kv::{self, NO_KEY, QUERY_FAILED},
     request::CHANGE_TIMEOUT,
@@ -172,7 +172,6 @@ async fn from_snapshots(
     let mut reverted = None;
     for saved in &all {
         let Some(mut found) = wanted.read(saved, &all)? else { continue };
-        found.retain(|(old, _)| !missing.is_rest || missing.keys.contains(&old.key));
         let is_current =
             |(old, _): &SavedKey| wanted.current.get(&old.key).is_some_and(|now| is_same(now, old));
         if is_chosen && !found.is_empty() && found.iter().all(is_current) {
@@ -180,6 +179,7 @@ async fn from_snapshots(
             return Ok(output::print("Nothing to revert: the snapshot has the current values\n"));
         }
         let has_returned = is_tree && found.iter().any(|old| wanted.has_returned(old));
+        found.retain(|(old, _)| !missing.is_rest || missing.keys.contains(&old.key));
         let writes: Vec<_> = found.into_iter().filter_map(|old| wanted.write(old)).collect();
         if writes.is_empty() {
             reverted = reverted.or(has_returned.then_some(saved));
@@ -209,7 +209,10 @@ async fn from_snapshots(
             let line = |write: &Import| format!("Would revert: {}", write.key);
             return Ok(output::print(&text::lines(writes.iter().map(line))));
         }
-        return write_all(keys, &writes, ["Reverted", "reverted", "revert"]).await;
+        return write_all(keys, &writes, REVERTED).await;
+    }
+    if missing.is_rest {
+        return refuse("Error! No snapshot has the keys whose old values the journal lacks");
     }
     refuse(wanted.not_found(&all))
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, process::ExitCode};
 
-use store::journal::{Action, Entry, KV, Page, Status, UndoReport, Version};
+use store::journal::{Action, Entry, KV, Page, Status, UndoReport, UndoStep, Version};
 
 use super::{
     entries,
@@ -13,12 +13,17 @@ use crate::{
     client::{
         error::{CommandResult, Context as _, refuse},
         http::{Client, HttpError},
+        import::{Import, write_all},
+        keys::Keys,
         lock,
         request::Parameters,
     },
     output,
     text::{self, printable},
 };
+
+/// The words with which [`write_all`] reports on reverted keys.
+pub(in crate::client) const REVERTED: [&str; 3] = ["Reverted", "reverted", "revert"];
 
 /// How far the journal has brought a `kv revert`.
 pub(in crate::client) enum Progress {
@@ -94,15 +99,23 @@ fn join_replacements(entries: &mut Vec<Entry>) {
     });
 }
 
+/// The write that gives a key its old value, unless it has changed since `step` was planned.
+fn check_and_set(step: &UndoStep) -> Option<Import> {
+    let old = step.restored.as_ref()?;
+    Some(Import {
+        key: step.name.clone(),
+        flags: old.flags,
+        value: old.bytes()?,
+        cas: Some(step.modify_index),
+        ttl: step.ttl_ms.map(|ms| format!("{ms}ms")),
+    })
+}
+
 /// Carries out an undo whose preview was `plan`, or with `-dry-run` does not. Prints the keys.
-async fn carry_out(
-    undo: &Undo<'_>,
-    plan: UndoReport,
-    force: bool,
-) -> CommandResult<(UndoReport, ExitCode)> {
+async fn carry_out(undo: &Undo<'_>, plan: UndoReport) -> CommandResult<(UndoReport, ExitCode)> {
     let (report, verb) = match undo.p.is_on("dry-run") {
         true => (plan, "Would revert"),
-        false => (undo.send("force", force).await?, "Reverted"),
+        false => (undo.send("force", false).await?, "Reverted"),
     };
     confirm::warn(&report.warnings);
     let written = report.steps.iter().filter(|step| step.status.writes());
@@ -146,13 +159,18 @@ pub(in crate::client) async fn key(
     let Some(step) = plan.steps.first_mut().filter(|step| step.status.writes()) else {
         return Ok(NO_PROGRESS);
     };
-    // The undo of a deletion counts the creation that has followed as a conflict.
-    let is_replacement = latest_id != Some(last.id) && latest_id == Some(step.modify_index);
-    if is_replacement {
+    // The undo of a deletion counts the creation that has followed as a conflict. A check-and-set
+    // overwrites that creation, and nothing later.
+    let mut replacement = None;
+    if latest_id != Some(last.id) && latest_id == Some(step.modify_index) {
         step.status = Status::Ready;
+        replacement = check_and_set(step).filter(|_| !p.is_on("dry-run"));
     }
     output::note(&format!("Undoing {}{}", entries::line(last), describe(&plan)));
-    let (_, code) = carry_out(&undo, plan, is_replacement).await?;
+    let code = match replacement {
+        Some(write) => write_all(Keys { client, flags: p }, &[write], REVERTED).await?,
+        None => carry_out(&undo, plan).await?.1,
+    };
     Ok(Progress::Finished(code))
 }
 
@@ -183,14 +201,15 @@ pub(in crate::client) async fn tree(
     }
     let undo = Undo { p, client, id: &id, keys: &[keys, ("only-missing", Some("true"))] };
     let plan = undo.preview().await;
-    if !page.entries.iter().any(|entry| entry.id == last.id && entry.undoable) {
+    let is_cut = page.more && page.entries[0].id == last.id;
+    if !is_cut && !page.entries.iter().any(|entry| entry.id == last.id && entry.undoable) {
         // The names only serve a warning, so the snapshots are searched without them, too.
         let keys = BTreeSet::from_iter(plan.unwrap_or_default().unknown);
         return Ok(Progress::NeedsSnapshot(Missing { keys, is_rest: false }));
     }
     let plan = plan?;
     output::note(&format!("Undoing {}{}", entries::line(last), describe(&plan)));
-    let (report, code) = carry_out(&undo, plan, false).await?;
+    let (report, code) = carry_out(&undo, plan).await?;
     if !report.unknown.is_empty() {
         let keys = BTreeSet::from_iter(report.unknown);
         return Ok(Progress::NeedsSnapshot(Missing { keys, is_rest: true }));

@@ -43,6 +43,7 @@ pub(super) fn describe(report: &UndoReport) -> String {
         let what = match (step.status, &step.current, &step.restored) {
             (Status::Conflict, ..) => "was changed again later",
             (Status::Done, ..) => "is already as it was",
+            (Status::Kept, None, _) => "is skipped, because it was deleted again later",
             (Status::Kept, ..) => "keeps its current value",
             (Status::Locked, ..) => "is skipped, because it is a lock",
             (Status::Expired, ..) => "is skipped, because its TTL is over",

@@ -125,7 +125,7 @@ async fn plan(
         for mut step in page.steps {
             if step.kind != KV {
                 plan.has_records = true;
-            } else if only_missing && step.current.is_some() {
+            } else if only_missing && (step.current.is_some() || step.status == Status::Conflict) {
                 step.status = Status::Kept;
             } else if step.status == Status::Unknown {
                 if !only_missing {

@@ -143,11 +143,11 @@ fn edits_of(cx: &PlanContext<'_>, change: &Change) -> Result<Vec<RecordEdit>, Ma
 fn displaces_others(cx: &PlanContext<'_>, id: u64, keys: &Keys) -> bool {
     let Some((write, room)) = cx.state.journal().large_write(id) else { return false };
     let who = cx.who.clone().unobserved();
-    let is_pending = |change: &&Change| {
-        show::may_see(&who, change, Some(keys)) && step(cx, id, change, false).status.writes()
-    };
-    let selected = write.changes.iter().filter(|change| keys.contain(&change.id));
-    let mut others = write.changes.iter().filter(|change| !keys.contain(&change.id));
+    let is_pending = |change: &&Change| step(cx, id, change, false).status.writes();
+    let is_selected = |c: &&Change| keys.contain(&c.id) && show::may_see(&who, c, Some(keys));
+    let selected = write.changes.iter().filter(is_selected);
+    // These include the keys that the token may not read, such as those of other teams.
+    let mut others = write.changes.iter().filter(|change| !is_selected(change));
     let added: u64 = selected.filter(is_pending).map(Change::bytes).sum();
     added > room && others.any(|change| is_pending(&change))
 }
