@@ -9,8 +9,6 @@ use std::{fmt, str::FromStr};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 
-use crate::access::RecordEdit;
-
 /// The default for [`Settings::kv_bytes`].
 const DEFAULT_KV_BYTES: u64 = 16 << 20;
 const MIN_KV_BYTES: u64 = 16 << 10;
@@ -320,20 +318,6 @@ pub struct UndoStep {
     /// What is left of the TTL of the old value, in milliseconds.
     #[serde(default, rename = "TTLMillis", skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-}
-
-/// A part of what an undo would do, as the leader tells it to an agent.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct UndoPage {
-    /// The next selected objects.
-    pub steps: Vec<UndoStep>,
-    /// What these steps would write, in the form from which agents predict outages.
-    pub edits: Vec<RecordEdit>,
-    /// Where the next page begins.
-    pub next: Option<Cursor>,
-    /// On the first page: whether the undo's own entries would push the old values of keys that are
-    /// not selected out of the journal.
-    pub displaces_others: bool,
 }
 
 /// The result of an undo, or of its dry run.

@@ -107,5 +107,5 @@ pub(crate) use routes::{finish, handed_over, plan};
 /// The typed operations that agents send to the leader, and the types of a [`Route`]'s fields.
 #[doc(hidden)]
 pub mod ops {
-    pub use super::routes::*;
+    pub use super::{journal::undo::UndoPage, routes::*};
 }

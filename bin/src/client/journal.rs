@@ -4,14 +4,12 @@
 //!
 //! - `settings` changes what the journal keeps, and purges old values.
 //! - `suspects` finds the changes before an outage.
-//! - `revert` finds the change that `kv revert` takes back.
 //! - `undo` takes a change back.
 //! - `entries` reads and prints entries.
 //! - `diff` compares two values.
 
 mod diff;
 pub(super) mod entries;
-pub(super) mod revert;
 pub(super) mod settings;
 pub(super) mod suspects;
 pub(super) mod undo;

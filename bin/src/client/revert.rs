@@ -1,5 +1,7 @@
 //! `kv revert`: writes KV keys as the journal or a snapshot has them. All other data stays.
 
+mod from_journal;
+
 use std::collections::BTreeMap;
 
 use quorate_host::clock::now_ms;
@@ -8,7 +10,6 @@ use super::{
     error::{CommandError, CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     import::{Import, write_all},
-    journal::revert::{self as from_journal, Missing, Progress, REVERTED},
     keys::{Entry, Keys, on_if},
     kv::{self, NO_KEY, QUERY_FAILED},
     request::CHANGE_TIMEOUT,
@@ -18,6 +19,7 @@ use crate::{
     cli::{confirm, parse::Parsed},
     output, text,
 };
+use from_journal::{Missing, Progress, REVERTED};
 
 /// The KV keys that the user wants to restore.
 struct Wanted {

@@ -35,7 +35,7 @@ use crate::{
         Need, records,
     },
     authority::{Account, AcmeLeaf},
-    journal::{Page, Selection, UndoPage},
+    journal::{Page, Selection},
     pairs::Sighting,
     state::{
         Key,
@@ -162,7 +162,7 @@ routes! {
     GET "/v1/quorate/journal" Token, Shows, Stays, Cluster, Here =>
         |cx, _| journal::read::plan(cx, selection).map(Step::Plan), "";
     /// Reads a page of the steps that undo a write.
-    PreviewUndo { selection: Selection as json } -> UndoPage, Agents =
+    PreviewUndo { selection: Selection as json } -> journal::undo::UndoPage, Agents =
     GET "/v1/quorate/journal/undo" Token, Shows, Copied, Cluster, Here =>
         |cx, _| journal::undo::preview(cx, &selection), "";
     /// Undoes a write of records, by its ID and whether later changes are overwritten.

@@ -76,7 +76,7 @@ fn time(entry: &Entry) -> Timestamp {
 }
 
 /// An entry as a line that is safe to print.
-pub(super) fn line(entry: &Entry) -> String {
+pub(in crate::client) fn line(entry: &Entry) -> String {
     let time = time(entry).to_zoned(TimeZone::system());
     let text = printable(&entry.text, &[]);
     format!("{}  change {}: {text}\n", time.strftime("%Y-%m-%d %H:%M:%S"), entry.id)

@@ -15,29 +15,33 @@ use crate::{
 };
 
 /// The undo of one write.
-pub(super) struct Undo<'a> {
-    pub(super) p: &'a Parsed,
-    pub(super) client: &'a Client,
-    pub(super) id: &'a str,
+pub(in crate::client) struct Undo<'a> {
+    pub(in crate::client) p: &'a Parsed,
+    pub(in crate::client) client: &'a Client,
+    pub(in crate::client) id: &'a str,
     /// The parameters that select some of the write's keys.
-    pub(super) keys: Parameters<'a>,
+    pub(in crate::client) keys: Parameters<'a>,
 }
 
 impl Undo<'_> {
-    pub(super) async fn send(&self, switch: &str, is_on: bool) -> CommandResult<UndoReport> {
+    pub(in crate::client) async fn send(
+        &self,
+        switch: &str,
+        is_on: bool,
+    ) -> CommandResult<UndoReport> {
         let parameters = [self.keys, &[(switch, is_on.then_some("true"))]].concat();
         let path = self.p.with_query(&format!("{PATH}/undo/{}", escape(self.id)), &parameters);
         let body = self.client.put(&path, "").await.context("Error undoing the change")?;
         Ok(serde_json::from_slice(&body)?)
     }
 
-    pub(super) async fn preview(&self) -> CommandResult<UndoReport> {
+    pub(in crate::client) async fn preview(&self) -> CommandResult<UndoReport> {
         self.send("dry-run", true).await
     }
 }
 
 /// What the undo would do, with the difference between each object and its old version.
-pub(super) fn describe(report: &UndoReport) -> String {
+pub(in crate::client) fn describe(report: &UndoReport) -> String {
     let mut out = String::new();
     for step in &report.steps {
         let what = match (step.status, &step.current, &step.restored) {

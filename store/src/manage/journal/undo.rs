@@ -4,7 +4,7 @@
 //! KV keys it only lists the steps. There may be many thousands, so the agent writes them in
 //! batches.
 
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use super::{
@@ -18,7 +18,7 @@ use crate::{
     },
     encoding::from_json,
     intentions::Intention,
-    journal::{Action, Keys, Place, Selection, Status, UndoPage, UndoStep},
+    journal::{Action, Cursor, Keys, Place, Selection, Status, UndoStep},
     manage::{
         config, intention,
         names::rename,
@@ -33,6 +33,20 @@ use crate::{
         own::key,
     },
 };
+
+/// A part of what an undo would do, as the leader tells it to an agent.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct UndoPage {
+    /// The next selected objects.
+    pub steps: Vec<UndoStep>,
+    /// What these steps would write, in the form from which agents predict outages.
+    pub edits: Vec<RecordEdit>,
+    /// Where the next page begins.
+    pub next: Option<Cursor>,
+    /// On the first page: whether the undo's own entries would push the old values of keys that are
+    /// not selected out of the journal.
+    pub displaces_others: bool,
+}
 
 /// Fails if `change` keeps its whole write from being undone. A single key without its old value
 /// does not: it gets [`Status::Unknown`].

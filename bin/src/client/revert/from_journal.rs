@@ -4,16 +4,16 @@ use std::{collections::BTreeSet, process::ExitCode};
 
 use store::journal::{Action, Entry, KV, Page, Status, UndoReport, UndoStep, Version};
 
-use super::{
-    entries,
-    undo::{Undo, describe},
-};
 use crate::{
     cli::{confirm, parse::Parsed},
     client::{
         error::{CommandResult, Context as _, refuse},
         http::{Client, HttpError},
         import::{Import, write_all},
+        journal::{
+            entries,
+            undo::{Undo, describe},
+        },
         keys::Keys,
         lock,
         request::Parameters,
@@ -23,20 +23,20 @@ use crate::{
 };
 
 /// The words with which [`write_all`] reports on reverted keys.
-pub(in crate::client) const REVERTED: [&str; 3] = ["Reverted", "reverted", "revert"];
+pub(super) const REVERTED: [&str; 3] = ["Reverted", "reverted", "revert"];
 
 /// How far the journal has brought a `kv revert`.
-pub(in crate::client) enum Progress {
+pub(super) enum Progress {
     Finished(ExitCode),
     NeedsSnapshot(Missing),
 }
 
 /// The deleted keys of which the journal knows the names, but not the old values.
 #[derive(Default)]
-pub(in crate::client) struct Missing {
-    pub(in crate::client) keys: BTreeSet<String>,
+pub(super) struct Missing {
+    pub(super) keys: BTreeSet<String>,
     /// Whether the journal has brought back the other keys, so that a snapshot must add only these.
-    pub(in crate::client) is_rest: bool,
+    pub(super) is_rest: bool,
 }
 
 const NO_PROGRESS: Progress =
@@ -127,11 +127,7 @@ async fn carry_out(undo: &Undo<'_>, plan: UndoReport) -> CommandResult<(UndoRepo
 }
 
 /// Takes back the last change of a key.
-pub(in crate::client) async fn key(
-    p: &Parsed,
-    client: &Client,
-    name: &str,
-) -> CommandResult<Progress> {
+pub(super) async fn key(p: &Parsed, client: &Client, name: &str) -> CommandResult<Progress> {
     let keys = ("key", Some(name));
     let search = [keys, ("values", Some("true")), ("limit", Some("100"))];
     let Some(mut page) = read_if_served(p, client, &search).await? else { return Ok(NO_PROGRESS) };
@@ -175,11 +171,7 @@ pub(in crate::client) async fn key(
 }
 
 /// Takes back the last deletion below a prefix.
-pub(in crate::client) async fn tree(
-    p: &Parsed,
-    client: &Client,
-    prefix: &str,
-) -> CommandResult<Progress> {
+pub(super) async fn tree(p: &Parsed, client: &Client, prefix: &str) -> CommandResult<Progress> {
     let keys = ("prefix", Some(prefix));
     let search = [keys, ("kind", Some(KV)), ("limit", Some("10000"))];
     let Some(page) = read_if_served(p, client, &search).await? else { return Ok(NO_PROGRESS) };
