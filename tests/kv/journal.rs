@@ -200,6 +200,31 @@ fn locks_and_keys_with_a_ttl_hide_no_deletion() {
 }
 
 #[test]
+fn a_mistake_behind_a_lock_or_an_expiry_is_not_reverted_from_an_older_snapshot() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let refuses = |key: &str, mistake: &Value, why: &str| {
+        fails(&agent, &format!("kv revert {key}"), why);
+        fails(&agent, &format!("kv revert {key}"), &format!("'quorate history -key={key}'"));
+        ok(&agent, &format!("history -undo={mistake} -force"));
+        assert_eq!(ok(&agent, &format!("kv get {key}")), "right\n");
+    };
+    let created = send(&agent, MANAGEMENT, "PUT", "/v1/session/create", "{}");
+    let session = created["ID"].as_str().unwrap();
+    ok(&agent, "kv put locked right");
+    ok(&agent, &format!("kv put -acquire -session={session} locked wrong"));
+    let mistake = last_id(&agent);
+    ok(&agent, &format!("kv put -release -session={session} locked wrong"));
+    refuses("locked", &mistake, "because it is a lock");
+
+    ok(&agent, "kv put expiring right");
+    ok(&agent, "kv put -ttl=1s expiring wrong");
+    eventually("the key expires", SOON, || run(&agent, "kv get expiring").code == Some(1));
+    let changes = entries(&agent, MANAGEMENT, "key=expiring");
+    refuses("expiring", &changes[1]["ID"], "because its TTL is over");
+}
+
+#[test]
 fn the_undo_of_some_keys_does_not_displace_the_others() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);

@@ -152,15 +152,26 @@ pub(super) async fn key(p: &Parsed, client: &Client, name: &str) -> CommandResul
     }
     let undo = Undo { p, client, id: &id, keys: &[keys] };
     let mut plan = undo.preview().await?;
-    let Some(step) = plan.steps.first_mut().filter(|step| step.status.writes()) else {
+    let Some(step) = plan.steps.first_mut().filter(|step| step.status != Status::Unknown) else {
         return Ok(NO_PROGRESS);
     };
+    // The mistake is then an earlier change, whose old value may be newer than any snapshot.
+    if !step.status.writes() {
+        let name = printable(name, &[]);
+        return refuse(format!(
+            "Error! Change {id} cannot be reverted: {}; find the mistake with 'quorate history \
+             -key={name}' and -undo it, or choose a snapshot with -at",
+            describe(&plan).trim_end()
+        ));
+    }
     // The undo of a deletion counts the creation that has followed as a conflict. A check-and-set
     // overwrites that creation, and nothing later.
     let mut replacement = None;
     if latest_id != Some(last.id) && latest_id == Some(step.modify_index) {
         step.status = Status::Ready;
-        replacement = check_and_set(step).filter(|_| !p.is_on("dry-run"));
+        if !p.is_on("dry-run") {
+            replacement = check_and_set(step);
+        }
     }
     output::note(&format!("Undoing {}{}", entries::line(last), describe(&plan)));
     let code = match replacement {
