@@ -156,6 +156,8 @@ fn every_change_of_a_member_is_logged_once() {
     one.line("[INFO]  agent: member alive: agent-one 127.0.0.10:8301", SOON);
     let mut two = lab.agent("agent-two", "127.0.0.11").arg("-join=127.0.0.10").start();
     one.line("[INFO]  agent: member alive: agent-two 127.0.0.11:8301", SOON);
+    // Until the answer to its join has arrived, an agent knows nobody to tell that it leaves.
+    two.line("[INFO]  agent: member alive: agent-one 127.0.0.10:8301", SOON);
 
     two.interrupt();
     one.line("[INFO]  agent: member left: agent-two", SOON);
