@@ -119,7 +119,7 @@ fn a_single_server_forms_a_quorum_at_once() {
     let line = agent.line("bootstrap: quorum ", SOON);
     println!("a quorum {:?} after the start", line.at.duration_since(up.at));
     assert!(line.text.contains("of 1 voter: 127.0.0.10:8300; this agent is one of them"));
-    assert_eq!(agent.get("/v1/status/leader").body, "\"127.0.0.10:8300\"");
+    agent.says("/v1/status/leader", "\"127.0.0.10:8300\"", SOON);
 }
 
 #[test]

@@ -322,7 +322,8 @@ impl Agent {
         self.process.kill();
     }
 
-    /// Waits for a log line that contains `part`.
+    /// Waits for a log line that contains `part`. An agent logs a change a moment before HTTP and
+    /// DNS show it, so a test must wait for their answer too.
     ///
     /// # Panics
     /// If no such line is logged before `within` has passed.

@@ -266,6 +266,7 @@ fn labels_run_commands_only_if_the_operator_allows_it() {
     mock.set_down(false);
     one.line("container a: SERVICE_CHECK_SCRIPT may not run a command", SOON);
     one.line("docker connected", SOON);
+    eventually("a check is registered", SOON, || one.get("/v1/agent/checks").json() != json!({}));
     let checks = one.get("/v1/agent/checks").json();
     let ids: Vec<_> = checks.as_object().unwrap().keys().collect();
     assert_eq!(ids, ["service:one:a:80:labels"]);

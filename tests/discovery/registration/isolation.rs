@@ -94,6 +94,7 @@ fn allowed_services_protects_the_ports_and_dns_names_of_other_services() {
     let is_protected = |one: &Agent| {
         one.line("id=one:a:80: the port 8001 belongs to db", SOON);
         one.line("tag not registered: admin id=one:b:80", SOON);
+        eventually("b is registered", SOON, || port_of(one, "one:b:80").is_some());
         assert_eq!(port_of(one, "one:a:80"), None);
         assert_eq!(one.get("/v1/agent/services").json()["one:b:80"]["Tags"], json!(["v1"]));
     };
