@@ -83,7 +83,8 @@ fn the_advice_for_a_client_that_was_configured_by_hand_is_to_join() {
     let copied = settings.lines().filter(|line| keys.iter().any(|key| line.starts_with(key)));
     let file = lab.write("by-hand.hcl", &Vec::from_iter(copied).join("\n"));
     let spec = lab.agent("c2", "127.0.0.13").arg("-retry-join=127.0.0.11");
-    let _client = spec.arg(format!("-config-file={}", file.display())).start();
+    // The server refuses it, so it never receives the tokens that `start` waits for.
+    let _client = spec.arg(format!("-config-file={}", file.display())).spawn();
     server.line("this cluster admits only enrolled hosts", SOON);
     eventually("doctor advises no eviction of an unknown name", SOON, || {
         s1.run("doctor").stdout.contains("'quorate keyring -rotate' if it has none")
