@@ -95,6 +95,7 @@ fn tokens_work_while_all_servers_are_down() {
     let (reader, _) = token(&agent, "reader", rules);
     let (old, accessor) = token(&agent, "old", rules);
     let myself = "/v1/agent/self";
+    eventually("gossip has turned ACLs on", SOON, || status(&other, "", myself) == 403);
     for (n, agent) in [&agent, &other, &servers[0]].into_iter().enumerate() {
         // A new token must work immediately, also on an agent other than the one that created it.
         let new = token(agent, &format!("new-{n}"), rules).0;

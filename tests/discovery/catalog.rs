@@ -293,6 +293,13 @@ fn a_service_that_an_agent_does_not_have_can_be_registered_on_its_node_for_a_whi
     has_port(Some(3));
     assert_eq!(put(&two, "/v1/agent/service/register", r#"{"Name": "web", "Port": 4}"#).0, 200);
     has_port(Some(4));
+    // The end of the temporary record may reach `one` later. This request shows when it has, and
+    // writes nothing before that, because its address is wrong.
+    let probe = r#"{"Node": "two", "Address": "192.0.2.1", "Service": {"Service": "web"}}"#;
+    until("the service belongs to the agent", SOON, || {
+        let (_, why) = put(&one, "/v1/catalog/register", probe);
+        if why.contains("the service 'web' belongs") { Ok(()) } else { Err(why) }
+    });
     let (status, why) = register(5);
     let advice = "change it there: PUT /v1/agent/service/register at 127.0.0.11";
     assert!(status == 400 && why.contains(advice), "{why}");

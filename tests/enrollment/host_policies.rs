@@ -221,8 +221,8 @@ fn a_limit_names_the_services_that_have_tokens_of_their_own() {
     c1.ok("services register -name=web");
     assert!(!shows(&s1, "hosts -limit-all", "c1 * web\n").contains("tokens of their own"));
     c1.ok(&format!("services register -name=job-1 -token={}", token(&lab, &s1, "jobs", JOBS)));
-    let preview = shows(&s1, "hosts -limit-all", "\n c1: job-1\n");
-    assert!(preview.contains("c1 * job-1,web\nThese services have tokens"), "{preview}");
+    let preview = shows(&s1, "hosts -limit-all", "c1 * job-1,web\nThese services have tokens");
+    assert!(preview.contains("\n c1: job-1\n"), "{preview}");
 }
 
 #[test]
