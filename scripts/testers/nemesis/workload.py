@@ -257,8 +257,9 @@ class Workload:
                 self._follow(rng, session)
 
     def check_session(self, host: Host, rng: random.Random) -> None:
+        own: set[str] = set()  # the checks whose deregistration the agent has not confirmed
         for _ in self._every(rng, 1):
-            name = f"guard-{next(self.numbers)}"
+            own.add(name := f"guard-{next(self.numbers)}")
             check = {"Name": name, "ServiceID": "guard", "TTL": "1h", "Status": "passing"}
             is_made = host.http("PUT", "agent/check/register", check).status == 200
             session = is_made and self._create(host, "check", {"Checks": ["serfHealth", name]})
@@ -267,10 +268,15 @@ class Workload:
                 if self._call("lifetime", "fail-check", host, "PUT", path, id=session)[0].ok:
                     self._follow(rng, session)
             for _ in self._every(rng, 0.5):
-                if host.http("PUT", f"agent/check/deregister/{name}").status:
+                status = host.http("PUT", f"agent/check/deregister/{name}").status
+                if status == 200:
+                    own.remove(name)
+                if status:
                     break
-            else:
-                host.http("PUT", f"agent/check/deregister/{name}")
+        # An agent with a full disk answers that it cannot save a deregistration, and its next start
+        # brings the check back. `doctor` would rightly report such a check if it is critical.
+        for name in own:
+            host.http("PUT", f"agent/check/deregister/{name}")
 
     def tick_kv(self, _: Host, rng: random.Random) -> None:
         # A tick with an unknown outcome may take effect late. With cas, it cannot undo a later one.
