@@ -220,7 +220,8 @@ def check_lifetime(h: History, made: Op, ops: list[Op]) -> Anomalies:
     else:
         failed = first(op for op in ops if op.f == "fail-check" and op.outcome != "fail")
         away = [(a, b) for a, b in h.spells(is_away) if b - a > GRACE - MARGIN]
-        away += losses
+        # consistency.md: a new leader waits for GRACE before it ends a replaced host's sessions.
+        away += [(a, b + GRACE if made.start < a else b) for a, b in losses]
         is_early = (
             gone
             and not (failed and failed.start < gone.end)
