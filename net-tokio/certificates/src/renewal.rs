@@ -102,8 +102,23 @@ where
 
     /// Renews the certificate forever. `meets_unknown_ca` forces a renewal by reporting that a
     /// server and this agent do not trust each other's CAs, as after all servers were replaced.
-    pub async fn run(mut self, meets_unknown_ca: impl Fn() -> bool) {
+    pub async fn run(self, meets_unknown_ca: impl Fn() -> bool) {
+        self.run_with_servers(meets_unknown_ca, || ()).await;
+    }
+
+    /// Like [`Self::run`]. `servers` describes the servers that can be asked, and the backoff
+    /// starts over whenever its result changes.
+    ///
+    /// Failures say nothing about a server that was down at the time. An agent whose certificate
+    /// has expired during an outage can reach no server without a new one, so it must not sit out
+    /// a pause that has grown in that outage.
+    pub async fn run_with_servers<S: PartialEq>(
+        mut self,
+        meets_unknown_ca: impl Fn() -> bool,
+        servers: impl Fn() -> S,
+    ) {
         let mut failures = 0;
+        let mut pause = 0;
         let mut next = Instant::now();
         loop {
             self.load().await;
@@ -111,16 +126,31 @@ where
                 next = Instant::now() + UNKNOWN_CA_INTERVAL;
                 self.saved.clear();
             }
+            let asked = servers();
             match self.renew().await {
-                Ok(()) => failures = 0,
+                Ok(()) => {
+                    failures = 0;
+                    pause = 0;
+                }
                 Err(why) => {
                     failures += 1;
+                    pause = MAX_PAUSE.min(pause + 1);
                     if failures == WARN_AFTER_FAILURES {
                         tracing::warn!(error = %why, "no certificate from the cluster: {why}");
                     }
                 }
             }
-            sleep(POLL_INTERVAL * failures.clamp(1, MAX_PAUSE)).await;
+            let end = Instant::now() + POLL_INTERVAL * pause;
+            loop {
+                sleep(POLL_INTERVAL).await;
+                if servers() != asked {
+                    pause = 0;
+                    break;
+                }
+                if Instant::now() >= end {
+                    break;
+                }
+            }
         }
     }
 

@@ -5,12 +5,13 @@ use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
 use quorate_agent::{handle::AgentHandle, rpc::keys::ServerTls, services::CheckTls};
 use quorate_base::task::Task;
-use quorate_catalog::view::AgentInfo;
+use quorate_catalog::view::{AgentInfo, View};
 use quorate_certificates::{
     issuer::Issuer,
     renewal::{AutoEncrypt, Renewal},
     tls::{Certificates, TlsSettings},
 };
+use quorate_core::NodeId;
 
 use super::{address_watch::ChooseAddrs, error::StartError};
 
@@ -131,9 +132,27 @@ impl Tls {
             let renewal = renewal.expecting(role_names(handle));
             let store = Arc::clone(handle.store());
             let has_other_cas = move || store.meets_unknown_ca() || store.is_distrusted();
-            tasks.push(Task::start(renewal.run(has_other_cas)));
+            let agent = handle.clone();
+            let servers = move || KnownServers::of(&agent.view());
+            tasks.push(Task::start(renewal.run_with_servers(has_other_cas, servers)));
         }
         tasks
+    }
+}
+
+/// What gossip says about the servers. After a change, a request for a certificate that has failed
+/// may succeed.
+#[derive(PartialEq)]
+struct KnownServers {
+    /// Each live server with its generation, which rises when the server restarts.
+    live: Vec<(NodeId, u64)>,
+    leader: Option<NodeId>,
+}
+
+impl KnownServers {
+    fn of(view: &View) -> Self {
+        let live = view.live_servers().map(|m| (m.record.id, m.record.version.generation));
+        Self { live: live.collect(), leader: view.lead().map(|(id, _)| id) }
     }
 }
 

@@ -37,6 +37,22 @@ async fn an_unknown_ca_causes_a_renewal_every_ten_seconds() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_backoff_starts_over_when_a_server_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = Instant::now();
+    let second = || start.elapsed().as_secs();
+    let attempts = RefCell::new(Vec::new());
+    let apply = |_| {
+        attempts.borrow_mut().push(second());
+        ready(Err(io::Error::other("no answer")))
+    };
+    let renewal = Renewal::new(dir.path().into(), false, false, Vec::new, apply);
+    let run = renewal.run_with_servers(|| false, || second() >= 17);
+    timeout(Duration::from_secs(25), run).await.unwrap_err();
+    assert_eq!(*attempts.borrow(), [0, 1, 3, 6, 10, 15, 17, 18, 20, 23]);
+}
+
 #[tokio::test]
 async fn an_agent_with_its_own_certificate_saves_only_the_cas() {
     let dir = tempfile::tempdir().unwrap();
