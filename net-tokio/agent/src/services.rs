@@ -33,10 +33,10 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_base::{persist::set_aside, task::Task};
-use quorate_catalog::{record::CheckStatus, services::output::shorten, view::View};
+use quorate_catalog::{record::CheckStatus, services::output::shorten, topics::Topic, view::View};
 use quorate_certificates::tls::Certificates;
 use quorate_core::catalog::RecordKey;
-use quorate_host::sync::Lock as _;
+use quorate_host::{clock, sync::Lock as _};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, timeout},
@@ -61,6 +61,8 @@ pub use registry::{
 
 /// Time limit at shutdown for saving the latest check results.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often an agent that waits for its cluster checks whether it has stopped expecting one.
+const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the configuration says about services and checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -122,6 +124,9 @@ pub struct Local {
     /// Whether the agent is stopping. If so, the next save rewrites `services.json` instead of
     /// appending to its journal.
     stops: AtomicBool,
+    /// Whether the agent knows its cluster's catalog, or expects no cluster. Until then, new
+    /// services get no `CreateIndex`, because it must exceed those of their other instances.
+    has_joined: AtomicBool,
     published: watch::Receiver<Progress>,
     saved: watch::Receiver<Progress>,
     /// The cluster's catalog, for alias checks of other nodes.
@@ -155,6 +160,7 @@ impl Local {
             changes: watch::Sender::new(0),
             urgent: watch::Sender::new(0),
             stops: AtomicBool::new(false),
+            has_joined: AtomicBool::new(false),
             published,
             saved,
             view,
@@ -205,9 +211,12 @@ impl Local {
         })
     }
 
-    /// After a registry change, starts or stops the affected checks and wakes the subscribers.
-    /// Returns the change's sequence number.
+    /// After a registry change, numbers new services, starts or stops the affected checks, and
+    /// wakes the subscribers. Returns the change's sequence number.
     fn signal(self: &Arc<Self>, registry: &mut Registry) -> u64 {
+        if self.has_joined.load(Ordering::Relaxed) {
+            registry.assign_create_indexes(&self.view.load(), clock::since_epoch());
+        }
         for id in registry.take_unsettled() {
             runner::settle(self, registry, &id);
         }
@@ -555,7 +564,7 @@ async fn reached(
 #[derive(Debug)]
 pub struct LocalTasks {
     local: Arc<Local>,
-    _tasks: [Task; 4],
+    _tasks: [Task; 5],
 }
 
 /// Restores the saved services and checks, adds those from the configuration, and starts all
@@ -574,6 +583,7 @@ pub fn start(
     let stored = dir.as_deref().map(load).transpose()?.unwrap_or_default();
     local.files.locked().clone_from(&config);
     let (errors, _) = local.edit(|registry| {
+        local.has_joined.store(has_joined(node), Ordering::Relaxed);
         registry.settings = config.settings;
         stored.restore(registry, config.services, config.checks)
     });
@@ -585,7 +595,25 @@ pub fn start(
     let clock = Task::start(downtime::record(Arc::clone(local), dir.clone()));
     let saver = Task::start(store::save(Arc::clone(local), dir, parts.saved));
     let remover = Task::start(obey(Arc::clone(local), node.clone()));
-    Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover, clock] })
+    let joiner = Task::start(number_after_join(Arc::clone(local), node.clone()));
+    Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover, clock, joiner] })
+}
+
+fn has_joined(node: &NodeHandle) -> bool {
+    node.history().is_complete(node.view().is_synced)
+}
+
+/// Gives a `CreateIndex` to the services that were registered before the agent has joined its
+/// cluster. As in Consul, their age counts from when they enter the cluster's catalog.
+async fn number_after_join(local: Arc<Local>, node: NodeHandle) {
+    if local.has_joined.load(Ordering::Relaxed) {
+        return;
+    }
+    while !has_joined(&node) {
+        node.changes().wait_until(&Topic::Members, JOIN_POLL_INTERVAL, || has_joined(&node)).await;
+    }
+    let ((), number) = local.edit(|_| local.has_joined.store(true, Ordering::Relaxed));
+    local.urgent.send_replace(number);
 }
 
 /// Reads the saved services and checks. An unreadable file is set aside under another name.

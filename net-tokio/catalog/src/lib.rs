@@ -13,6 +13,7 @@
 //! - [`prepared`] finds the instances for prepared queries.
 //! - [`consul`] derives Consul's tags from a member's record.
 //! - [`view`] is the member list for readers, with external nodes.
+//! - [`creation`] numbers service instances by their age.
 //! - [`topics`] names what blocking queries wait for.
 //! - [`locality`] is the region and zone of a node or service.
 //! - [`record`] is the content of services and checks in the catalog, and [`url`] reads addresses.
@@ -20,6 +21,7 @@
 #![forbid(unsafe_code)]
 
 pub mod consul;
+pub mod creation;
 pub mod dns;
 pub mod doctor;
 pub mod events;

@@ -115,12 +115,29 @@ pub struct ServiceRecord {
     pub enable_tag_override: bool,
     /// Optional fields of Consul's API, such as `Kind` or `Proxy`: the name, and the value as JSON.
     pub extra: Vec<(String, String)>,
-    /// Trailing bytes with fields that only later versions know. They are written back unchanged.
+    /// The encoded fields that follow those above: the instance's `CreateIndex`, and any fields
+    /// that only later versions know.
     #[serde(skip)]
     pub more: Vec<u8>,
 }
 
 impl ServiceRecord {
+    /// The `CreateIndex` that the registering agent has chosen. `None` if that agent has not joined
+    /// its cluster yet, or has version 0.7 or older.
+    pub fn create_index(&self) -> Option<u64> {
+        postcard::from_bytes(&self.more).ok()
+    }
+
+    /// Like [`Self::encode`], with `index` as the instance's `CreateIndex`. The size limit for
+    /// registrations does not count that number, so it is left out if it does not fit.
+    ///
+    /// # Errors
+    /// Fails if the other fields take more than [`Body::MAX`] bytes.
+    pub fn encode_with_create_index(&self, index: Option<u64>) -> Result<Body, TooLong> {
+        let Some(index) = index else { return self.encode() };
+        encode(&(self, index), &[]).or_else(|_| self.encode())
+    }
+
     /// Parses one of the optional fields in `extra`, such as `Kind`.
     pub fn extra(&self, name: &str) -> Option<Value> {
         let found = self.extra.iter().find(|(known, _)| known == name);
@@ -327,6 +344,8 @@ pub(crate) struct ServiceRef<'a> {
     pub(crate) address: &'a str,
     /// The whole encoded record, if its `extra` is not empty.
     with_extra: Option<&'a [u8]>,
+    /// See [`ServiceRecord::create_index`].
+    pub(crate) create_index: Option<u64>,
 }
 
 impl<'a> ServiceRef<'a> {
@@ -345,7 +364,8 @@ impl<'a> ServiceRef<'a> {
         let _meta = skip_list(rest, skip_pair)?;
         take::<(Weights, bool)>(rest)?;
         let extra = skip_list(rest, skip_pair)?;
-        Some(Self { name, head, address, with_extra: (extra > 0).then_some(body) })
+        let create_index = take(rest);
+        Some(Self { name, head, address, with_extra: (extra > 0).then_some(body), create_index })
     }
 
     pub(crate) fn offers(&self) -> Option<String> {
@@ -503,6 +523,20 @@ mod tests {
         let again = ServiceRecord::decode(&read.encode().unwrap()).unwrap();
         assert_eq!((again.port, again.more), (81, vec![7, 8, 9]));
         assert_eq!(ServiceRecord::decode(&web.encode().unwrap()), Some(web));
+    }
+
+    #[test]
+    fn the_create_index_follows_the_fields_of_earlier_versions_if_it_fits() {
+        let web = ServiceRecord { name: "web".into(), ..ServiceRecord::default() };
+        let body = web.encode_with_create_index(Some(300)).unwrap();
+        assert_eq!(*body, [&web.encode().unwrap()[..], b"\xac\x02"].concat());
+        assert_eq!(ServiceRecord::decode(&body).unwrap().create_index(), Some(300));
+        assert_eq!(ServiceRef::decode(&body).unwrap().create_index, Some(300));
+        assert_eq!(web.create_index(), None);
+
+        let with_address = |len| ServiceRecord { address: "x".repeat(len), ..web.clone() };
+        let largest = (0..Body::MAX).rev().map(with_address).find(|r| r.encode().is_ok()).unwrap();
+        assert_eq!(largest.encode_with_create_index(Some(300)).ok(), largest.encode().ok());
     }
 
     #[test]

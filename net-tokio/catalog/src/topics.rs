@@ -19,9 +19,9 @@ pub const STEP: u64 = 1024;
 /// An index counts time in units of `UNIT_MS` since `START_MS`, the beginning of 2026. That keeps
 /// indexes below 10^14 until 2056, which matters because clients in Lua print only 14 digits of a
 /// number.
-const UNIT_MS: u64 = 10;
-const START_MS: u64 = 1_767_225_600_000;
-const INDEX_LIMIT: u64 = 100_000_000_000_000;
+pub(crate) const UNIT_MS: u64 = 10;
+pub(crate) const START_MS: u64 = 1_767_225_600_000;
+pub(crate) const INDEX_LIMIT: u64 = 100_000_000_000_000;
 /// A portable index is a blocking-query index that any agent can check, because
 /// `index % DIGEST_RANGE` is a digest of the answer. Each change raises it by up to this much, so a
 /// larger range would reach [`INDEX_LIMIT`] in fewer than ten million changes.

@@ -55,6 +55,10 @@ pub(super) struct Stored {
     /// Tag overrides from the catalog API, for services that are defined in configuration files.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     tags: BTreeMap<String, Tags>,
+    /// The `CreateIndex` of services by ID, also of those from configuration files and containers.
+    /// Version 0.7 does not save them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    create_indexes: BTreeMap<String, u64>,
 }
 
 /// An override of a service's tags through the catalog API (`enable_tag_override`).
@@ -83,6 +87,7 @@ pub(super) struct JournalEntry {
     checks: BTreeMap<String, Option<CheckDefinition>>,
     results: BTreeMap<String, Option<SavedResult>>,
     tags: BTreeMap<String, Option<Tags>>,
+    create_indexes: BTreeMap<String, Option<u64>>,
 }
 
 impl JournalEntry {
@@ -94,6 +99,7 @@ impl JournalEntry {
             if key.kind == RecordKind::SERVICE {
                 let service = registry.services().get(&id);
                 changed.tags.insert(id.clone(), service.and_then(Tags::of));
+                changed.create_indexes.insert(id.clone(), saved_create_index(registry, &id));
                 let service = service.filter(|s| s.source == Source::Api);
                 changed.services.insert(id, service.map(|s| s.record.clone()));
             } else {
@@ -104,6 +110,14 @@ impl JournalEntry {
             }
         }
         changed
+    }
+}
+
+/// The `CreateIndex` of a service, unless the service ends with a client's connection.
+fn saved_create_index(registry: &Registry, id: &str) -> Option<u64> {
+    match registry.services().get(id)?.source {
+        Source::Connection(_) => None,
+        _ => registry.create_index(id),
     }
 }
 
@@ -160,6 +174,9 @@ impl Stored {
         let services = registry.services().iter().filter(|(_, s)| s.source == Source::Api);
         let tags =
             registry.services().iter().filter_map(|(id, s)| Some((id.clone(), Tags::of(s)?)));
+        let ids = registry.services().keys();
+        let create_indexes =
+            ids.filter_map(|id| Some((id.clone(), saved_create_index(registry, id)?)));
         let checks = registry.checks().values();
         let results = checks
             .clone()
@@ -173,6 +190,7 @@ impl Stored {
             checks: registered.map(|c| c.definition.clone()).collect(),
             results: results.collect(),
             tags: tags.collect(),
+            create_indexes: create_indexes.collect(),
         }
     }
 
@@ -215,6 +233,7 @@ impl Stored {
             apply(&mut checks, changed.checks);
             apply(&mut self.results, changed.results);
             apply(&mut self.tags, changed.tags);
+            apply(&mut self.create_indexes, changed.create_indexes);
         }
         self.checks = checks.into_values().collect();
     }
@@ -242,6 +261,9 @@ impl Stored {
             // Stop here, because these errors abort the agent's start. Restoring the rest would
             // only add warnings about checks without a service.
             return errors;
+        }
+        for (id, index) in self.create_indexes {
+            registry.restore_create_index(id, index);
         }
         for (id, Tags { from, to }) in self.tags {
             if registry.services().get(&id).is_some_and(|s| s.record.tags == from) {

@@ -4,6 +4,7 @@
 
 mod capacity;
 mod checks;
+mod creation;
 mod discovered;
 mod host;
 mod ports;
@@ -143,6 +144,10 @@ pub struct StatusChange {
 #[derive(Debug, Default)]
 pub struct Registry<R: Runtime> {
     services: BTreeMap<String, Service>,
+    /// The `CreateIndex` of each service by its ID, apart from those in `unnumbered`.
+    create_indexes: BTreeMap<String, u64>,
+    /// The IDs of the services that have no `CreateIndex` yet.
+    unnumbered: BTreeSet<String>,
     ports: Ports,
     checks: Checks<R>,
     /// Settings for all checks.
@@ -253,6 +258,9 @@ impl<R: Runtime> Registry<R> {
             self.unsaved.insert(key.clone());
         }
         self.unpublished.insert(key);
+        if !self.create_indexes.contains_key(&id) {
+            self.unnumbered.insert(id.clone());
+        }
         self.ports.add(service.record.port);
         self.tag_count += service.record.tags.len();
         if let Some(old) = self.services.insert(id, service) {
@@ -371,6 +379,8 @@ impl<R: Runtime> Registry<R> {
     /// existed.
     pub fn remove_service(&mut self, id: &str) -> bool {
         let Some(old) = self.services.remove(id) else { return false };
+        self.create_indexes.remove(id);
+        self.unnumbered.remove(id);
         self.tag_count -= old.record.tags.len();
         self.ports.remove(old.record.port);
         if let Ok(key) = RecordKey::service(id) {
@@ -619,7 +629,7 @@ impl<R: Runtime> Registry<R> {
                 return None;
             }
             let service = self.services.get(key.id())?;
-            return service.record.encode().ok();
+            return service.record.encode_with_create_index(self.create_index(key.id())).ok();
         }
         let check =
             self.checks.get(key.id()).filter(|c| !self.is_withheld(&c.definition.service_id))?;

@@ -182,6 +182,12 @@ impl Services {
         find(&self.services, name).or(find(&self.secure, name)).is_some()
     }
 
+    /// A number that no `CreateIndex` in the service with this name exceeds. It decompresses no
+    /// records.
+    pub fn newest_create_index(&self, name: &str) -> u64 {
+        find(&self.services, name).map_or(0, Service::newest_create_index)
+    }
+
     /// The mesh endpoints of the service with this name: its proxies and Connect-native instances.
     pub fn secure(&self, name: &str) -> Option<&Service> {
         self.get_if(name, true, |_| true)

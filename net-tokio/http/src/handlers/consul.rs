@@ -36,7 +36,7 @@ impl ExternalNodes {
             return Err(ApiError::Body("its node is left out".into()));
         }
         let r = definition::Registration { is_address_optional: true, ..r };
-        for (key, body) in register::records(r, exists)? {
+        for (key, body) in register::records(r, None, exists)? {
             self.extras.external.push((key.kind.0, key.id().into(), Bytes::copy_from_slice(&body)));
         }
         self.known.insert((node, service));

@@ -177,6 +177,12 @@ fn of_node(name: &str, change: &Change) -> Option<ChangeJson> {
     Some(ChangeJson::of("node", status, text))
 }
 
+/// Whether an instance has only gained, lost or changed its `CreateIndex`, as when its agent joins
+/// the cluster or is upgraded.
+fn is_only_numbered(old: &ServiceRecord, new: &ServiceRecord) -> bool {
+    old.more != new.more && *old == ServiceRecord { more: old.more.clone(), ..new.clone() }
+}
+
 fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<ChangeJson> {
     let decode = |body: &Option<Body>| body.as_ref().and_then(|b| ServiceRecord::decode(b));
     let before = decode(&change.before);
@@ -185,6 +191,7 @@ fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<ChangeJson
     let (status, verb) = match (&before, &after) {
         (None, Some(_)) => ("registered", "was registered on"),
         (_, None) => ("removed", "was removed from"),
+        (Some(old), Some(new)) if is_only_numbered(old, new) => return None,
         _ => ("changed", "has changed on"),
     };
     let id = key.id().to_owned();

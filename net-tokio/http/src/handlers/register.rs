@@ -10,6 +10,7 @@ use quorate_agent::{
     services::{SERVICE_MAINTENANCE, ServiceDefinition},
 };
 use quorate_catalog::{
+    creation::next_create_index,
     record::{CheckRecord, CheckStatus, NodeRecord, ServiceRecord},
     view::{
         Member, Status, View,
@@ -22,6 +23,7 @@ use quorate_core::{
     Name, NodeId, Pairs, TooLong,
     catalog::{Body, Entry, RecordKey, RecordKind},
 };
+use quorate_host::clock;
 use serde_json::Value;
 use store::{
     access::{Access, Denied, Kind},
@@ -76,9 +78,10 @@ fn check_node(node: &NodeRecord, needs_address: bool) -> Result<(), ApiError> {
 
 /// The catalog records to write for an external node: the node, its service and its checks.
 /// `exists` tells whether the node has the service with a given ID, or for an empty ID whether the
-/// node exists.
+/// node exists. `create_index` is for the service.
 pub(crate) fn records(
     r: Registration,
+    create_index: Option<u64>,
     exists: impl Fn(&str) -> bool,
 ) -> Result<Vec<(RecordKey, Body)>, ApiError> {
     let name = r.node.name.clone();
@@ -95,7 +98,8 @@ pub(crate) fn records(
             .replacing(r.replaced.as_ref());
         new_service = Some(id.clone());
         let key = RecordKey::service(&id).and_then(|key| key_on(&name, &key));
-        records.push((key.map_err(invalid)?, record.encode().map_err(invalid)?));
+        let body = record.encode_with_create_index(create_index);
+        records.push((key.map_err(invalid)?, body.map_err(invalid)?));
     }
     for (id, check) in r.checks {
         check_service(&check, new_service.as_ref(), &name, &exists)?;
@@ -113,6 +117,7 @@ fn records_for_agent(
     view: &View,
     m: &Member,
     r: Registration,
+    create_index: Option<u64>,
     exists: impl Fn(&str) -> bool,
 ) -> Result<Vec<(RecordKey, Body)>, ApiError> {
     let name = m.record.name.to_string();
@@ -132,7 +137,7 @@ fn records_for_agent(
         let key = RecordKey::service(&id).map_err(invalid)?;
         let own_instance = if is_own(&key) { of_node.and_then(|n| n.instance(&id)) } else { None };
         match own_instance {
-            None => records.push(temporary(key, new.encode())?),
+            None => records.push(temporary(key, new.encode_with_create_index(create_index))?),
             Some(instance) if has_free_tags(&instance.record(), &new) => {
                 // As in Consul, only the tags change, and the other fields remain the agent's.
                 if new.tags == instance.record().tags {
@@ -316,17 +321,23 @@ pub(crate) fn additions(
         "" => known.is_some(),
         _ => of_node.is_some_and(|n| n.instance(service).is_some()),
     };
+    let mut create_index = None;
     if let Some(service) = &r.service {
         check_meta(service)?;
         if let Some(old) = service_id(service).and_then(|id| of_node?.instance(id)) {
             r.replaced = Some(old.record());
+            create_index = Some(old.shown_create_index());
+        } else {
+            let name = service.name.as_deref().unwrap_or_default();
+            let newest = view.services.newest_create_index(name);
+            create_index = Some(next_create_index(newest, clock::since_epoch(), view.index));
         }
     }
     let own = Ownership::new(call.who(), view, &r.node.name);
     own.check_share(usize::from(r.service.is_some()) + r.checks.len()).map_err(invalid)?;
     let mut writes = Vec::new();
     let records = match known.filter(|m| m.external.is_none()) {
-        Some(m) => records_for_agent(view, m, r, exists)?,
+        Some(m) => records_for_agent(view, m, r, create_index, exists)?,
         None => {
             own.check_external()?;
             check_reserved(view, &r)?;
@@ -336,7 +347,7 @@ pub(crate) fn additions(
                 call.who().check(Kind::Node, name, Access::Write)?;
                 writes.extend(removals(view, old, &Registration::default())?);
             }
-            records(r, exists)?
+            records(r, create_index, exists)?
         }
     };
     writes.extend(records.into_iter().map(|(key, body)| (key, Some(body))));

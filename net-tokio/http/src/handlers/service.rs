@@ -121,7 +121,7 @@ impl<'a> ServiceJson<'a> {
                 warning: record.weights.warning,
             },
             enable_tag_override: record.enable_tag_override,
-            create_index: instance.create_index,
+            create_index: instance.shown_create_index(),
             modify_index: instance.modify_index,
         }
     }

@@ -36,7 +36,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
 /// The number of clients that a drill needs.
 const fn clients(drill: usize) -> usize {
     match drill {
-        41 | 43..=45 => 2,
+        41 | 43..=45 | 47 => 2,
         42 | 46 => 3,
         _ => 1,
     }

@@ -39,6 +39,7 @@ mod journal;
 mod links;
 mod members;
 mod mesh;
+mod oldest;
 mod secrets;
 mod serverless;
 mod servers;
@@ -107,6 +108,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("lost-credential", credentials::lose),
     ("contested-host", dishonest::contend),
     ("false-failures", dishonest::accuse),
+    ("oldest-instance", oldest::agree),
 ];
 
 impl World {

@@ -217,7 +217,8 @@ impl Publisher {
         }
         // Load catalog records in bulk only before the first sync with another agent. Afterwards
         // they are applied one by one, so that the change history records each.
-        let mut all = if self.view.is_synced { None } else { self.take_packed(node) };
+        let was_synced = self.view.is_synced;
+        let mut all = if was_synced { None } else { self.take_packed(node) };
         if now >= self.released + UNPACKED_IDLE_TIME {
             self.released = now;
             if self.view.services.release_idle() {
@@ -242,6 +243,10 @@ impl Publisher {
             let has_leader = self.view.lead().is_some();
             if std::mem::replace(&mut self.has_leader, has_leader) != has_leader {
                 self.published.changes.wake(&Topic::acls());
+            }
+            // Nor does the end of the first sync, for which new local services wait.
+            if self.view.is_synced && !was_synced {
+                self.published.changes.wake(&Topic::Members);
             }
         }
     }

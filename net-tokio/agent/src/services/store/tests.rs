@@ -57,6 +57,36 @@ fn a_result_comes_back_with_its_stamp_and_without_a_password() {
 }
 
 #[test]
+fn a_create_index_comes_back_from_the_file_and_from_the_journal() {
+    let definition = |name: &str| {
+        let fields = ServiceFields { name: Some(name.into()), ..ServiceFields::default() };
+        ServiceDefinition::new(fields).unwrap()
+    };
+    let view = quorate_catalog::testing::view(20);
+    let mut registry = Registry::new("one");
+    let add = |registry: &mut Registry, name, source| {
+        registry.put_service(definition(name), source, false).unwrap();
+        registry.assign_create_indexes(&view, Duration::from_millis(now_ms()));
+    };
+    add(&mut registry, "file", Source::File);
+    add(&mut registry, "dropped", Source::File);
+    add(&mut registry, "held", Source::Connection(1));
+    let mut stored = Stored::of(&registry, false);
+    registry.take_unsaved();
+    add(&mut registry, "api", Source::Api);
+    let keys = registry.take_unsaved();
+    stored.apply(vec![JournalEntry::of(&registry, &keys)]);
+
+    let mut after = Registry::new("one");
+    let files = vec![definition("file"), definition("held")];
+    assert_eq!(stored.restore(&mut after, files, Vec::new()), []);
+    for id in ["file", "api"] {
+        assert_eq!(after.create_index(id), Some(registry.create_index(id).unwrap()), "{id}");
+    }
+    assert_eq!(["dropped", "held"].map(|id| after.create_index(id)), [None, None]);
+}
+
+#[test]
 fn the_copy_takes_no_space() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = json!({"version": 1}).to_string();

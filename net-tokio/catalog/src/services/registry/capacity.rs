@@ -86,7 +86,8 @@ impl<R: Runtime> Registry<R> {
         let mut new = 0;
         for service in services {
             old += size(RecordKey::service(&service.id).ok().and_then(|key| self.body(&key)));
-            new += size(service.record.encode().ok());
+            let create_index = self.create_index(&service.id);
+            new += size(service.record.encode_with_create_index(create_index).ok());
         }
         for check in limited() {
             let first = Outcome { status: check.status, output: String::new() };

@@ -105,6 +105,26 @@ fn a_new_registration_keeps_the_status_and_removes_old_checks_on_request() {
 }
 
 #[test]
+fn instances_that_are_numbered_together_get_different_create_indexes() {
+    let mut registry = Registry::default();
+    for id in ["a", "b"] {
+        let service = ServiceDefinition { id: id.into(), ..web(Vec::new()) };
+        registry.put_service(service, Source::Api, false).unwrap();
+    }
+    let published = |registry: &mut Registry| {
+        let bodies = registry.take_changes().into_iter().map(|(_, body)| body.unwrap());
+        Vec::from_iter(bodies.map(|body| ServiceRecord::decode(&body).unwrap().create_index()))
+    };
+    assert_eq!(published(&mut registry), [None, None]);
+    let view = crate::testing::view(20);
+    registry.assign_create_indexes(&view, Duration::from_secs(Frozen::unix_seconds()));
+    let indexes = published(&mut registry);
+    assert!(matches!(indexes[..], [Some(a), Some(b)] if a < b), "{indexes:?}");
+    registry.assign_create_indexes(&view, Duration::MAX);
+    assert_eq!(published(&mut registry), []);
+}
+
+#[test]
 fn a_reload_changes_only_what_is_different() {
     let mut registry = Registry::default();
     let own = |id| CheckDefinition::new(ttl(id, 9)).unwrap();

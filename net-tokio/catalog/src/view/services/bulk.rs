@@ -10,6 +10,7 @@ use quorate_core::{
 
 use super::{Services, ip_key, packed_node::PackedNode};
 use crate::{
+    creation::shown_create_index,
     record::ServiceRef,
     topics::{Topic, Touched},
     view::SERVER_SERVICE,
@@ -20,12 +21,27 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct BulkLoad {
     nodes: Vec<(NodeId, Arc<PackedNode>)>,
-    /// The node of each instance, grouped by encoded name and tags ([`ServiceRef::head`]).
-    instances: HashMap<Box<[u8]>, Vec<u32>>,
-    /// The node of each mesh endpoint, grouped by the service that it leads to, and by its own
-    /// encoded name and tags.
-    secure: HashMap<(String, Box<[u8]>), Vec<u32>>,
+    /// The instances, grouped by encoded name and tags ([`ServiceRef::head`]).
+    instances: HashMap<Box<[u8]>, Group>,
+    /// The mesh endpoints, grouped by the service that they lead to, and by their own encoded name
+    /// and tags.
+    secure: HashMap<(String, Box<[u8]>), Group>,
     addresses: Vec<(u32, u32)>,
+}
+
+/// Instances with the same name and tags.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    /// The node of each instance.
+    nodes: Vec<u32>,
+    newest_create_index: u64,
+}
+
+impl Group {
+    fn add(&mut self, node: u32, create_index: u64) {
+        self.nodes.push(node);
+        self.newest_create_index = self.newest_create_index.max(create_index);
+    }
 }
 
 impl BulkLoad {
@@ -42,12 +58,13 @@ impl BulkLoad {
         let (Some(node), Some(instances)) = (node, instances) else { return false };
         self.nodes.push((id, Arc::new(node)));
         for instance in instances {
+            let created = shown_create_index(instance.create_index, index);
             match self.instances.get_mut(instance.head) {
-                Some(nodes) => nodes.push(at),
-                None => drop(self.instances.insert(instance.head.into(), vec![at])),
+                Some(group) => group.add(at, created),
+                None => self.instances.entry(instance.head.into()).or_default().add(at, created),
             }
             if let Some(name) = instance.offers() {
-                self.secure.entry((name, instance.head.into())).or_default().push(at);
+                self.secure.entry((name, instance.head.into())).or_default().add(at, created);
             }
             self.addresses.extend(instance.address.parse().map(|ip| (ip_key(ip), at)));
         }
@@ -58,25 +75,29 @@ impl BulkLoad {
     /// must wake. Queries about a single node are left to the caller.
     pub fn finish(mut self, services: &mut Services, touched: &mut Touched) {
         let id = |at: u32| self.nodes[at as usize].0;
-        let own = self.instances.iter().map(|(head, nodes)| (None, head, nodes));
-        let secure = self.secure.iter().map(|((name, head), nodes)| (Some(&**name), head, nodes));
-        let groups = own.chain(secure).map(|(offered, head, nodes)| {
+        let own = self.instances.iter().map(|(head, group)| (None, head, group));
+        let secure = self.secure.iter().map(|((name, head), group)| (Some(&**name), head, group));
+        let groups = own.chain(secure).map(|(offered, head, group)| {
             let (name, tags): (&str, Vec<&str>) = postcard::from_bytes(head).unwrap_or_default();
-            ((offered.is_some(), offered.unwrap_or(name)), tags, nodes)
+            ((offered.is_some(), offered.unwrap_or(name)), tags, group)
         });
         let mut groups: Vec<_> = groups.collect();
         groups.sort_unstable();
         for same in groups.chunk_by(|a, b| a.0 == b.0) {
             let (is_secure, name) = same[0].0;
-            let mut nodes: Vec<u32> = same.iter().flat_map(|group| group.2).copied().collect();
+            let mut nodes: Vec<u32> =
+                same.iter().flat_map(|(.., group)| &group.nodes).copied().collect();
             nodes.sort_unstable();
             services.edit(is_secure, name, |service| {
                 let packed = service.packed.get_or_insert_default();
                 packed.complete.value.take();
                 packed.len += nodes.len();
                 nodes.into_iter().for_each(|at| packed.nodes.count(id(at), true));
-                for (_, tags, nodes) in same {
-                    tags.iter().for_each(|tag| packed.tags.add((*tag).into(), nodes.len() as u32));
+                for (_, tags, group) in same {
+                    let count = group.nodes.len() as u32;
+                    tags.iter().for_each(|tag| packed.tags.add((*tag).into(), count));
+                    packed.newest_create_index =
+                        packed.newest_create_index.max(group.newest_create_index);
                 }
             });
             if is_secure {

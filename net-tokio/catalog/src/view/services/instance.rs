@@ -10,7 +10,8 @@ use store::names::same;
 
 use super::Check;
 use crate::{
-    record::{CheckStatus, MeshRole, ServiceRecord, TaggedAddress, Weights},
+    creation::shown_create_index,
+    record::{CheckStatus, MeshRole, ServiceRecord, ServiceRef, TaggedAddress, Weights},
     view::{sorted::HasId, version_tag},
 };
 
@@ -45,7 +46,8 @@ pub struct Instance {
     /// The record as it is gossiped.
     pub body: Body,
     pub(super) checks: Box<[Arc<Check>]>,
-    /// The index at which the instance appeared.
+    /// The index at which the instance appeared at this agent. Clients get
+    /// [`Self::shown_create_index`] instead.
     pub create_index: u64,
     /// The index at which the instance last changed. Changes of its checks do not count.
     pub modify_index: u64,
@@ -110,6 +112,13 @@ impl Instance {
     /// The ID, unique on its node.
     pub fn id(&self) -> &str {
         self.key.id()
+    }
+
+    /// The instance's `CreateIndex` in the HTTP API, on which all agents agree. See
+    /// [`crate::creation`].
+    pub fn shown_create_index(&self) -> u64 {
+        let published = ServiceRef::decode(&self.body).and_then(|record| record.create_index);
+        shown_create_index(published, self.create_index)
     }
 
     /// The instance's own IP address, if it has one.

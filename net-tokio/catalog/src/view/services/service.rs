@@ -1,6 +1,6 @@
 //! All instances with the same name.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use quorate_core::NodeId;
 
@@ -31,6 +31,8 @@ pub struct Service {
     weights: BTreeMap<u16, usize>,
     /// Number of instances that have an IPv6 address or a host name of their own.
     non_ipv4_count: usize,
+    /// Number of instances by `CreateIndex`, the highest first.
+    create_indexes: Tree<Reverse<u64>, u32>,
     /// The instances whose records are stored compressed, which the other fields leave out. Lookups
     /// such as `Services::get` return a copy of the service that includes them.
     pub(super) packed: Option<Box<PackedInstances>>,
@@ -44,6 +46,9 @@ pub(super) struct PackedInstances {
     pub(super) tags: Tree<Arc<str>, u32>,
     /// The total number of compressed instances.
     pub(super) len: usize,
+    /// The highest `CreateIndex` that a compressed instance has had. It does not fall at a removal,
+    /// because that would take memory for each instance.
+    pub(super) newest_create_index: u64,
     /// A cached copy of the service with all its instances decoded.
     pub(super) complete: Unpacked<Service>,
 }
@@ -70,6 +75,13 @@ impl Service {
 
     pub(super) const fn is_empty(&self) -> bool {
         self.instances.is_empty() && self.packed.is_none()
+    }
+
+    /// A number that the `CreateIndex` of no instance exceeds, whether it is compressed or not.
+    pub(super) fn newest_create_index(&self) -> u64 {
+        let plain = self.create_indexes.iter().next().map_or(0, |(Reverse(index), _)| *index);
+        let packed = self.packed.as_ref().map_or(0, |packed| packed.newest_create_index);
+        plain.max(packed)
     }
 
     /// The instances with a tag. Its case does not matter.
@@ -117,6 +129,8 @@ impl Service {
         if is_packed {
             let packed = self.packed.get_or_insert_default();
             packed.nodes.count(instance.node, is_added);
+            packed.newest_create_index =
+                packed.newest_create_index.max(instance.shown_create_index());
             packed.len = packed.len.saturating_add_signed(if is_added { 1 } else { -1 });
             for tag in instance.name_and_tags().1 {
                 packed.tags.count(tag.into(), is_added);
@@ -136,6 +150,7 @@ impl Service {
     pub(super) fn add(&mut self, instance: &Arc<Instance>) {
         write(&mut self.instances, instance, Some(instance));
         *self.weights.entry(heavier(instance)).or_default() += 1;
+        self.create_indexes.count(Reverse(instance.shown_create_index()), true);
         self.non_ipv4_count += usize::from(!is_ipv4(instance));
         for tag in instance.name_and_tags().1 {
             if let Some(tagged) = self.tags.get_mut(tag) {
@@ -158,6 +173,7 @@ impl Service {
                 self.weights.remove(&weight);
             }
         }
+        self.create_indexes.count(Reverse(instance.shown_create_index()), false);
         self.non_ipv4_count -= usize::from(!is_ipv4(instance));
         for tag in instance.name_and_tags().1 {
             if let Some(tagged) = self.tags.get_mut(tag) {

@@ -25,7 +25,10 @@ fn service() -> impl Strategy<Value = (RecordKey, Body)> {
             extra: Vec::from_iter(native.then(|| ("Connect".into(), r#"{"Native":true}"#.into()))),
             ..ServiceRecord::default()
         };
-        (RecordKey::service(&format!("s{id}")).unwrap(), record.encode().unwrap())
+        // A published `CreateIndex` can be lower or higher than the index of arrival.
+        let create_index = [None, Some(1 << 41), Some(1 << 43), None][tags];
+        let body = record.encode_with_create_index(create_index).unwrap();
+        (RecordKey::service(&format!("s{id}")).unwrap(), body)
     })
 }
 
@@ -201,6 +204,12 @@ proptest! {
                 packed.release_idle();
             }
             prop_assert_eq!(read(&packed, reader), read(&plain, reader));
+            for name in NAMES {
+                let instances = plain.get(name).into_iter().flat_map(|s| s.instances().iter());
+                let newest = instances.map(|i| i.shown_create_index()).max().unwrap_or(0);
+                prop_assert_eq!(plain.newest_create_index(name), newest);
+                prop_assert!(packed.newest_create_index(name) >= newest);
+            }
         }
         for reader in 0..10 {
             prop_assert_eq!(read(&packed, reader), read(&plain, reader));
