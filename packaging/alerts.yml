@@ -88,7 +88,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A server in {{ $labels.datacenter }} is down, or lags behind.
+          summary: A server in {{ $labels.datacenter }} is down, lags behind, or has a bad disk.
           description: Run 'quorate doctor'.
       - alert: QuorateLeaderChanges
         expr: sum by (datacenter) (increase(consul_raft_state_leader{job="quorate"}[1h])) > 5

@@ -13,7 +13,8 @@
 //! - `keepalive` has the packets that stand for heartbeats during a long step.
 //! - `clock` is the time by which keys expire.
 //! - `locks` has what a leader writes for sessions and fencing tokens.
-//! - `report` says how a server is doing.
+//! - `latency` times disk writes, and adapts elections to slow disks.
+//! - `report` says how this server is doing, and `verdict` judges the health of all servers.
 //! - `leader` has the regular work of a leader: it ends sessions and lock delays, and adds and
 //!   removes servers, as `autopilot` says.
 //!
@@ -30,6 +31,7 @@ mod convert;
 mod flow;
 mod image;
 mod keepalive;
+mod latency;
 mod leader;
 mod locks;
 mod log;
@@ -38,6 +40,7 @@ mod ready;
 mod report;
 mod requests;
 mod transfer;
+mod verdict;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -58,11 +61,13 @@ use crate::{
 use apply::Applier;
 use clock::ExpiryClock;
 use flow::Flow;
+use latency::Latency;
 use leader::{Leader, SessionPass};
 use log::Log;
 use ready::InFlight;
 use requests::{Proposals, Reads};
 use transfer::{Decoded, Incoming, SentSnapshot, Transfer};
+use verdict::Baseline;
 
 pub(crate) use apply::{FinishedJob, Job};
 pub use autopilot::Autopilot;
@@ -75,6 +80,7 @@ pub use leader::Judge;
 pub use packets::{Body, Packet};
 pub use report::{Progress, Role};
 pub use requests::{Ack, Refusal, Reply, Ticket};
+pub use verdict::{Fault, Verdict, failure_tolerance};
 
 /// Time between two ticks.
 pub const TICK: Duration = Duration::from_millis(50);
@@ -261,6 +267,17 @@ pub struct Replica {
     /// The tick since which the disk has made no progress: when it last finished a write, or got
     /// one while it was idle.
     written_at: u64,
+    /// The tick at which this server last asked for votes, after its own vote was on disk.
+    voted_at: u64,
+    /// The times of this server's finished disk writes.
+    finished_writes: Latency,
+    /// The write times that other servers have reported to this candidate or leader, by Raft ID.
+    latencies: BTreeMap<u64, Latency>,
+    /// The servers that cannot write to their disks: others by gossip, this one by its own error.
+    failed_disks: BTreeSet<NodeId>,
+    /// The tick at which this leader steps down, because its disk is too slow.
+    gives_way_at: Option<u64>,
+    baseline: Baseline,
     next_token: u64,
     proposals: Proposals,
     reads: Reads,
@@ -323,6 +340,12 @@ impl Replica {
             written_vote: (0, 0),
             in_flight: VecDeque::new(),
             written_at: 0,
+            voted_at: 0,
+            finished_writes: Latency::default(),
+            latencies: BTreeMap::new(),
+            failed_disks: BTreeSet::new(),
+            gives_way_at: None,
+            baseline: Baseline::default(),
             next_token: 1,
             proposals: Proposals::default(),
             reads: Reads::default(),
@@ -375,16 +398,20 @@ impl Replica {
             self.confirm();
             return;
         }
-        if self.now.is_multiple_of(self.settings.restart_ticks) {
+        if self.now.is_multiple_of(self.settings.restart_ticks) || self.is_recheck_due() {
             self.count_start();
         }
         if self.is_installing() {
             return;
         }
-        if let Some(raft) = &mut self.raft {
+        if !self.election_awaits_disk()
+            && let Some(raft) = &mut self.raft
+        {
             raft.tick();
         }
         self.settle();
+        self.give_way_if_outpaced();
+        self.baseline.tick(self.now, self.committed());
         self.flow.tick();
         self.tick_reads();
         self.tick_proposals();

@@ -43,7 +43,7 @@ mod transactions;
 mod waiting;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     sync::Arc,
 };
@@ -366,6 +366,27 @@ impl<C> Server<C> {
         self.problem = problem;
     }
 
+    /// Why nothing can be written to the disk: its error, or that it hangs.
+    fn disk_problem(&self) -> Option<String> {
+        if self.problem.is_none() && self.replica().is_some_and(Replica::is_stuck) {
+            return Some("a write hangs".into());
+        }
+        self.problem.clone()
+    }
+
+    /// The servers that cannot write to their disks. For this server, only an error counts, because
+    /// the replica notices a hang by itself.
+    fn failed_disks(&self) -> BTreeSet<NodeId> {
+        let local = self.members.local;
+        let others = self.members.leads.iter().filter(|(id, _)| **id != local);
+        let mut failed: BTreeSet<NodeId> =
+            others.filter(|(_, lead)| lead.disk_failed).map(|(id, _)| *id).collect();
+        if self.problem.is_some() {
+            failed.insert(local);
+        }
+        failed
+    }
+
     /// Takes a reading of the wall clock, since 1970, and of a monotonic clock. Returns by how much
     /// the wall clock has stepped since the previous reading, if it has. All are in milliseconds.
     pub fn set_clocks(&mut self, wall: u64, monotonic: u64) -> Option<i64> {
@@ -413,10 +434,12 @@ impl<C> Server<C> {
             self.first_start();
         }
         let has_problem = self.problem.is_some();
+        let failed_disks = self.failed_disks();
         let wall = self.clock;
         let monotonic = self.monotonic;
         let is_cut_off = self.obstacle.is_some();
         if let Some(replica) = self.running() {
+            replica.set_failed_disks(failed_disks);
             if is_cut_off {
                 replica.hand_over_if_unseen();
             }
@@ -657,9 +680,9 @@ impl<C> Server<C> {
     }
 
     /// The Raft status that this server gossips to all agents. Term 0 means that it has no data.
-    fn lead(&self) -> Option<Lead> {
+    pub fn lead(&self) -> Option<Lead> {
         let lead = Lead {
-            disk_failed: self.problem.is_some(),
+            disk_failed: self.disk_problem().is_some(),
             is_controlled: self.ledger.acls.is_on(),
             wanted: self.control.switch,
             ..Lead::default()

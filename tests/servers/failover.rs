@@ -14,7 +14,7 @@ use crate::{
 const SOON: Duration = Duration::from_secs(60);
 
 /// One of three servers. The number is the last part of its address.
-fn server(lab: &Lab, n: usize) -> Spec {
+pub(super) fn server(lab: &Lab, n: usize) -> Spec {
     let mut spec = lab.agent(&format!("n{n}"), &format!("127.0.0.{n}"));
     for other in [11, 12, 13].into_iter().filter(|other| *other != n) {
         spec = spec.arg(format!("-retry-join=127.0.0.{other}"));
@@ -28,7 +28,7 @@ fn send(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, String) {
 }
 
 /// Writes a value, and repeats that until it works.
-fn write(agent: &Agent, key: &str, value: &str) {
+pub(super) fn write(agent: &Agent, key: &str, value: &str) {
     until(&format!("{} writes {key}", agent.name), SOON, || {
         match send(agent, "PUT", &format!("/v1/kv/{key}"), value) {
             (200, body) if body == "true" => Ok(()),
@@ -47,7 +47,7 @@ fn voters(agent: &Agent) -> usize {
 }
 
 /// Waits for a leader, and returns its position in `agents`.
-fn leader(agents: &[Agent]) -> usize {
+pub(super) fn leader(agents: &[Agent]) -> usize {
     let find = || {
         let leader = agents[0].get("/v1/status/leader").body;
         let is_it = |a: &Agent| leader == format!("\"{}:8300\"", a.ip);

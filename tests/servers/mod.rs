@@ -4,5 +4,6 @@ mod bootstrap;
 mod failover;
 mod operator;
 mod scheduled_snapshots;
+mod slow_disks;
 mod snapshots;
 mod stalls;

@@ -18,7 +18,10 @@ use quorate_catalog::{
     view::{Status, View},
 };
 use serde::{Deserialize, Serialize};
-use store::access::{Access, AclEdit, Kind, RecordEdit, Who, Whole};
+use store::{
+    access::{Access, AclEdit, Kind, RecordEdit, Who, Whole},
+    replica::Fault,
+};
 
 use crate::handle::AgentHandle;
 pub use connections::IntentionEdit;
@@ -123,15 +126,31 @@ pub async fn predict_edits(handle: &AgentHandle, who: &Who, all: Vec<RecordEdit>
 
 fn quorum(handle: &AgentHandle, view: &View, who: &Who) -> Option<String> {
     let may_know = who.may(Kind::Agent, handle.info.name.as_str(), Access::Read);
-    if !may_know || !view.quorum_needs(handle.info.id) {
+    let (own, others): (Vec<_>, Vec<_>) =
+        view.voters().into_iter().partition(|id| *id == handle.info.id);
+    let healthy = others.iter().filter(|id| view.server_fault(**id).is_none()).count();
+    if !may_know || own.is_empty() || 2 * healthy > others.len() {
         return None;
     }
-    Some(
+    let mut warning = String::from(if view.quorum_needs(handle.info.id) {
         "The cluster has no quorum without this server, so keys, sessions and ACLs cannot be \
          changed while it is away. Keep its data directory. To avoid the outage, first repair or \
          remove the failed servers, or add a server."
-            .into(),
-    )
+    } else {
+        "Without this server, the quorum depends on servers that are not healthy, so changes of \
+         keys, sessions and ACLs may be slow or fail. First repair those servers, or add a server."
+    });
+    // `members` shows which servers are down, but lists those with other faults as alive.
+    for member in others.iter().filter_map(|id| view.by_id(*id)) {
+        let name = member.record.name.as_str();
+        if let Some(fault) = view.server_fault(member.record.id)
+            && fault != Fault::Down
+            && who.may(Kind::Node, name, Access::Read)
+        {
+            warning += &format!(" The server {name} {fault}.");
+        }
+    }
+    Some(warning)
 }
 
 /// Members that are down may lack the remaining gossip keys. Enrolled hosts fetch those by

@@ -6,7 +6,7 @@ use quorate_core::{
     catalog::{Body, RecordKey, RecordKind},
 };
 use store::{
-    replica::Presence,
+    replica::{Fault, Presence, Verdict},
     server::{Lead, Member, Members, Obstacle},
 };
 
@@ -24,7 +24,15 @@ const FOLLOW_SUCCESSORS: &str =
 
 /// The catalog record with which a server publishes its [`Lead`].
 pub fn record(lead: &Lead) -> Result<(RecordKey, Option<Body>), TooLong> {
-    Ok((RecordKey::new(LEAD, "")?, Some(Body::new(lead.encode())?)))
+    record_with(lead, None)
+}
+
+/// Like [`record`], with a leader's verdict on the servers' health.
+pub fn record_with(
+    lead: &Lead,
+    verdict: Option<&Verdict>,
+) -> Result<(RecordKey, Option<Body>), TooLong> {
+    Ok((RecordKey::new(LEAD, "")?, Some(Body::new(lead.encode_with(verdict))?)))
 }
 
 /// Collects what is needed to tell whether a leader can be elected: each server's gossip status,
@@ -93,8 +101,9 @@ pub fn broken_disks(view: &View) -> Option<String> {
 pub fn outage(view: &View, health_index: impl Fn(&view::Member) -> u64) -> Option<(u64, String)> {
     let Some(obstacle) = members(view).obstacle() else {
         let voters = view.voters();
-        let has_failed_disk = |id| view.leads().get(&id).is_some_and(|lead| lead.disk_failed);
-        let writes = |id: &&NodeId| view.is_alive(**id) && !has_failed_disk(**id);
+        let writes = |id: &&NodeId| {
+            view.is_alive(**id) && view.server_fault(**id) != Some(Fault::DiskFailed)
+        };
         let is_enough = 2 * voters.iter().filter(writes).count() > voters.len();
         if is_enough {
             return None;

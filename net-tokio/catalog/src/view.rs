@@ -28,7 +28,7 @@ use std::{
 use quorate_core::{BootstrapStatus, ClusterId, Knowledge, Label, Name, NodeId, QuorumVoter, Role};
 use store::{
     names::{canonical, key},
-    replica::Presence,
+    replica::{Fault, Presence, Verdict},
     server::{Lead, Leads, current_voters, is_counted, leader},
 };
 
@@ -330,11 +330,40 @@ impl View {
 
     /// Sets or removes the Raft status that a server has published.
     pub fn set_lead(&mut self, server: NodeId, lead: Option<Lead>) {
-        let leads = &mut Arc::make_mut(&mut self.members).leads;
+        let members = Arc::make_mut(&mut self.members);
+        members.verdicts.remove(&server);
         match lead {
-            Some(lead) => drop(leads.insert(server, lead)),
-            None => drop(leads.remove(&server)),
+            Some(lead) => drop(members.leads.insert(server, lead)),
+            None => drop(members.leads.remove(&server)),
         }
+    }
+
+    /// Like [`View::set_lead`], from the body of the server's catalog record. A leader's record
+    /// also has its verdict on the servers' health.
+    pub fn set_lead_record(&mut self, server: NodeId, body: Option<&[u8]>) {
+        let (lead, verdict) = body.and_then(Lead::decode_with_verdict).unzip();
+        self.set_lead(server, lead);
+        if let Some(verdict) = verdict.flatten() {
+            Arc::make_mut(&mut self.members).verdicts.insert(server, verdict);
+        }
+    }
+
+    /// The leader's verdict on the servers' health. `None` if there is no leader, or if it runs
+    /// version 0.7 or older.
+    pub fn verdict(&self) -> Option<&Verdict> {
+        self.members.verdicts.get(&self.lead()?.0)
+    }
+
+    /// What is wrong with a server, by the leader's verdict. That the server is down or cannot
+    /// write is in gossip anyway, so this agent knows these two faults without a leader, too.
+    pub fn server_fault(&self, id: NodeId) -> Option<Fault> {
+        if !self.member(id).is_some_and(|m| matches!(m.status, Status::Alive | Status::Leaving)) {
+            return Some(Fault::Down);
+        }
+        if self.leads().get(&id).is_some_and(|lead| lead.disk_failed) {
+            return Some(Fault::DiskFailed);
+        }
+        self.verdict()?.fault(id)
     }
 
     /// The Raft status that each server has published.
@@ -396,12 +425,14 @@ impl View {
             || is_counted(&self.members.leads, self.cluster(), own, presence)
     }
 
-    /// Whether this member votes, and the other voters would have no quorum without it.
+    /// Whether this member votes, and the other voters would have no quorum without it. A voter
+    /// that is slow or lags counts towards that quorum, because it still stores writes.
     pub fn quorum_needs(&self, id: NodeId) -> bool {
         let (own, others): (Vec<_>, Vec<_>) = self.voters().into_iter().partition(|v| *v == id);
-        let members = others.iter().filter_map(|id| self.member(*id));
-        let alive = members.filter(|m| matches!(m.status, Status::Alive | Status::Leaving));
-        !own.is_empty() && 2 * alive.count() <= others.len()
+        let stores = |id: &&NodeId| {
+            matches!(self.server_fault(**id), None | Some(Fault::DiskSlow | Fault::Lagging))
+        };
+        !own.is_empty() && 2 * others.iter().filter(stores).count() <= others.len()
     }
 
     /// The addresses of the voters that have not left. Empty until they are known.

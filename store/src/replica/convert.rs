@@ -69,7 +69,7 @@ pub struct RaftMessage {
     commit_term: u64,
     request_snapshot: u64,
     reject: bool,
-    reject_hint: u64,
+    pub(super) reject_hint: u64,
     pub(super) context: Bytes,
 }
 
@@ -137,11 +137,15 @@ impl RaftMessage {
         Some(m)
     }
 
+    pub(super) fn is(&self, kind: MessageType) -> bool {
+        KINDS.get(usize::from(self.kind)) == Some(&kind)
+    }
+
     pub(super) fn is_append(&self) -> bool {
-        KINDS.get(usize::from(self.kind)) == Some(&MessageType::MsgAppend)
+        self.is(MessageType::MsgAppend)
     }
 
     pub(super) fn is_heartbeat(&self) -> bool {
-        KINDS.get(usize::from(self.kind)) == Some(&MessageType::MsgHeartbeat)
+        self.is(MessageType::MsgHeartbeat)
     }
 }

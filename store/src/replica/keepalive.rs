@@ -10,7 +10,7 @@
 use quorate_core::NodeId;
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Body, Packet, RaftMessage, Replica};
+use super::{Packet, RaftMessage, Replica};
 
 impl Replica {
     /// The packets, with their receivers, that the driver should repeat while a later call of this
@@ -30,7 +30,7 @@ impl Replica {
     }
 
     fn keepalive(&self, kind: MessageType, to: u64) -> Option<(NodeId, Box<Packet>)> {
-        let body = Body::Raft(Box::new(self.bare_message(kind, to)?));
+        let body = self.raft_body(self.bare_message(kind, to)?);
         Some((self.node_of(to)?, self.packet(body)))
     }
 

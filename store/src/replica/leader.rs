@@ -16,11 +16,15 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::NodeId;
-use raft::eraftpb::{ConfChange, ConfChangeType};
+use raft::{
+    StateRole,
+    eraftpb::{ConfChange, ConfChangeType},
+};
 
 use super::{
     Body, ELECTION_TICKS, HEARTBEAT_TICKS, Identity, Presence, REVIEW_TICKS, Replica, TICK, Ticket,
     autopilot::{Autopilot, MAX_TRAILING_ENTRIES},
+    verdict::Baseline,
 };
 use crate::{
     encoding::encode,
@@ -229,7 +233,8 @@ impl Leader {
     /// A departing voter can help to commit its own removal, even if too few of the others are
     /// alive to go on afterwards. Gossip would report their failure too late. So a quorum of the
     /// remaining voters must have sent a packet since the removal became due, or since the
-    /// departing voter has been silent for an election timeout, whichever was first.
+    /// departing voter has been silent for an election timeout, whichever was first. The voters in
+    /// `stalled` send packets but store nothing, so they do not count.
     fn can_spare(
         &mut self,
         id: u64,
@@ -237,12 +242,14 @@ impl Leader {
         now: u64,
         servers: &Servers,
         heard: &BTreeMap<u64, u64>,
+        stalled: &BTreeSet<u64>,
     ) -> bool {
         let last = heard.get(&id).map_or(0, |at| now.min(at + ELECTION_TICKS as u64));
         let since = *self.departing.entry(id).or_insert(last);
         let others = || servers.voters().filter(|other| *other != id);
         let is_alive = |other: &u64| *other == me || heard.get(other).is_some_and(|at| *at > since);
-        2 * others().filter(is_alive).count() > others().count()
+        let working = others().filter(is_alive).filter(|other| !stalled.contains(other));
+        2 * working.count() > others().count()
     }
 
     /// Whether the upload of a snapshot restore has been stuck at `restoring` bytes for too long.
@@ -305,6 +312,12 @@ impl Replica {
     /// Resets the leader's timers and snapshot transfers after a change of the term or the role.
     pub(super) fn role_changed(&mut self) {
         self.leader = self.is_leader().then(Leader::default);
+        self.baseline = Baseline::new(self.now);
+        self.gives_way_at = None;
+        // A candidate needs the write times that it has collected with its pre-vote.
+        if self.raft.as_ref().is_none_or(|raft| raft.raft.state != StateRole::Candidate) {
+            self.latencies.clear();
+        }
         self.clock.forget_rebase(self.state.index());
         self.unstarted_transfers.clear();
         self.transfers.clear();
@@ -426,10 +439,12 @@ impl Replica {
     /// Transfers leadership to `to`, or to any live voter. Returns whether a successor was found,
     /// or `to` is this server.
     ///
-    /// Of the voters that are up to date, those with the newest protocol version come first, and
-    /// among them the next one by Raft ID. If several servers leave at the same time, leadership
-    /// therefore reaches each in turn, and does not bounce between two of them.
+    /// Of the voters that are up to date, the healthiest come first, then those with the newest
+    /// protocol version, and among them the next one by Raft ID. If several servers leave at the
+    /// same time, leadership therefore reaches each in turn, and does not bounce between two of
+    /// them.
     pub fn hand_over(&mut self, to: Option<NodeId>) -> bool {
+        let verdict = self.verdict().unwrap_or_default();
         let Some(raft) = &mut self.raft else { return false };
         if to == Some(self.identity.node) {
             return true;
@@ -440,12 +455,12 @@ impl Replica {
         let is_meant = |node: &NodeId| to.is_none_or(|to| to == *node) && is_alive(node);
         let others = servers.filter(|(id, s)| s.is_voter && *id != me && is_meant(&s.node));
         let progress = |id| raft.raft.prs().get(id).map_or(0, |p| p.matched);
-        let version = |node| self.versions.get(node).copied();
-        let others: Vec<_> = others.map(|(id, s)| (id, progress(id), version(&s.node))).collect();
+        let rank = |node| (verdict.fault(node), Reverse(self.versions.get(&node).copied()));
+        let others: Vec<_> = others.map(|(id, s)| (id, progress(id), rank(s.node))).collect();
         let latest = others.iter().map(|(_, matched, _)| *matched).max().unwrap_or(0);
         let ready =
             others.iter().filter(|(_, matched, _)| matched + MAX_TRAILING_ENTRIES >= latest);
-        let next = ready.min_by_key(|(id, _, version)| (Reverse(*version), *id < me, *id));
+        let next = ready.min_by_key(|(id, _, rank)| (*rank, *id < me, *id));
         let Some((id, ..)) = next else { return false };
         raft.transfer_leader(*id);
         self.settle();
@@ -524,6 +539,7 @@ impl Replica {
 
     /// The next server to remove or to promote.
     fn next_change(&mut self) -> Option<ServerChange> {
+        let stalled = self.stalled_servers();
         let now = self.now;
         let me = self.identity.id;
         let raft = self.raft.as_ref()?;
@@ -565,7 +581,8 @@ impl Replica {
                 None => leader.dead.contains(&id) || now >= since + UNKNOWN_SERVER_TICKS,
             };
             if is_replaced || is_gone || leader.unwanted.contains_key(&id) {
-                if !server.is_voter || leader.can_spare(id, me, now, servers, &self.heard) {
+                if !server.is_voter || leader.can_spare(id, me, now, servers, &self.heard, &stalled)
+                {
                     return Some(ServerChange::Remove(id));
                 }
                 continue;
@@ -576,7 +593,7 @@ impl Replica {
             // Require `matched > 0`: a server that has acknowledged no entry may not know yet that
             // it was added.
             let is_close = progress.is_some_and(|p| {
-                let is_active = is_heard && p.matched > 0;
+                let is_active = is_heard && p.matched > 0 && !stalled.contains(&id);
                 is_active && p.matched + MAX_TRAILING_ENTRIES >= raft.raft.raft_log.committed
             });
             // Do not promote a node that still votes under an older Raft ID. With two votes on one

@@ -230,6 +230,15 @@ impl Replica {
         if self.is_installing() {
             return self.answer_while_installing(from, message);
         }
+        // The candidate that waits for this server's vote may be about to win. A pre-vote granted
+        // now would leave together with that vote, and let its receiver unseat the winner.
+        if message.is(MessageType::MsgRequestPreVote) && self.is_voting() {
+            return;
+        }
+        if self.would_mislead(message) {
+            return;
+        }
+        self.note_latency(message);
         if message.is_heartbeat() {
             self.leader_commit = self.leader_commit.max(message.index);
             self.note_time_of_heartbeat(message);
@@ -258,7 +267,7 @@ impl Replica {
         }
         if let Some(mut answer) = self.bare_message(MessageType::MsgHeartbeatResponse, from.id) {
             answer.context = message.context.clone();
-            self.send(from.node, Body::Raft(Box::new(answer)));
+            self.send(from.node, self.raft_body(answer));
         }
     }
 

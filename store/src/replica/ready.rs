@@ -27,10 +27,6 @@ use crate::{
 /// One in this many disk writes includes the commit index, so that a restarted server can apply
 /// most of its log without waiting for a leader.
 const WRITES_PER_COMMIT_INDEX: u64 = 64;
-const WRITE_TIMEOUT_TICKS: u64 = 60;
-/// Ticks after which a disk that writes the leader's snapshot counts as stuck. That write gets more
-/// time than others, because its duration grows with the data.
-const INSTALL_TIMEOUT_TICKS: u64 = 1200;
 
 /// A disk write in progress, with everything that has to wait until it is durable.
 #[derive(Debug, Default)]
@@ -99,14 +95,10 @@ impl Replica {
         self.outputs.push_back(Output::Write(Box::new(write)));
     }
 
-    /// Whether a write is overdue, because the disk is full or hangs. The server then ignores Raft
-    /// messages, so that it steps down if it leads, and another server takes over.
-    pub(super) fn is_stuck(&self) -> bool {
-        let waited = self.now.saturating_sub(self.written_at);
-        if self.in_flight.is_empty() || waited < WRITE_TIMEOUT_TICKS {
-            return false;
-        }
-        !self.is_installing() || waited >= INSTALL_TIMEOUT_TICKS
+    /// Whether this server's answer to a candidate still waits for the disk.
+    pub(super) fn is_voting(&self) -> bool {
+        let is_vote = |m: &Message| m.get_msg_type() == MessageType::MsgRequestVoteResponse;
+        self.in_flight.iter().flat_map(|f| &f.messages).any(|m| is_vote(m) && !m.reject)
     }
 
     /// Whether a snapshot from the leader is still being written. The `raft` crate must get no
@@ -117,7 +109,7 @@ impl Replica {
 
     /// Tells the replica that all writes up to the one with this `Write::token` are on disk.
     pub fn written(&mut self, token: u64) {
-        self.written_at = self.now;
+        self.time_write();
         while !self.has_stopped
             && let Some(done) = self.in_flight.pop_front_if(|f| f.token <= token)
         {
@@ -238,7 +230,10 @@ impl Replica {
                     message.index = self.committed();
                     message.log_term = self.time_for_heartbeat().unwrap_or(0);
                 }
-                self.send(node, Body::Raft(Box::new(message)));
+                if message.is(MessageType::MsgRequestVote) {
+                    self.voted_at = self.now;
+                }
+                self.send(node, self.raft_body(message));
             }
         }
     }

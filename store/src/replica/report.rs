@@ -3,7 +3,7 @@
 use quorate_core::NodeId;
 use raft::StateRole;
 
-use super::{Position, Presence, Replica, autopilot::MAX_TRAILING_ENTRIES};
+use super::{Position, Replica, autopilot::MAX_TRAILING_ENTRIES};
 
 /// Ticks after its start during which a follower does not report itself as ready, because it may
 /// not know yet how far it lags behind the leader.
@@ -90,29 +90,8 @@ impl Replica {
     pub fn is_ready(&self) -> bool {
         let votes = self.state.servers().get(self.identity.id).is_some_and(|s| s.is_voter);
         let is_settled = self.is_serving() || (self.is_confirmed && self.now >= STARTUP_TICKS);
-        votes && is_settled && self.leader().is_some() && self.behind() < MAX_TRAILING_ENTRIES
-    }
-
-    /// If this server leads: whether all servers are alive and keep up, and how many voters may
-    /// fail before nothing can be written any more.
-    pub fn fitness(&self) -> Option<(bool, usize)> {
-        if !self.is_serving() {
-            return None;
-        }
-        let raft = &self.raft.as_ref()?.raft;
-        let is_fit = |id: u64, node| {
-            let is_alive = self.presence.get(node) == Some(&Presence::Alive);
-            let keeps_up = |p: &raft::Progress| {
-                Self::is_heard(&self.heard, id, self.now)
-                    && p.matched + MAX_TRAILING_ENTRIES >= raft.raft_log.committed
-            };
-            id == self.identity.id || (is_alive && raft.prs().get(id).is_some_and(keeps_up))
-        };
-        let servers = self.state.servers();
-        let is_healthy = servers.iter().all(|(id, s)| s.is_voter && is_fit(id, &s.node));
-        let fit = servers.iter().filter(|(id, s)| s.is_voter && is_fit(*id, &s.node)).count();
-        let needed = servers.voters().count() / 2 + 1;
-        Some((is_healthy, fit.saturating_sub(needed)))
+        let keeps_up = self.behind() < MAX_TRAILING_ENTRIES && !self.latency().is_overdue();
+        votes && is_settled && self.leader().is_some() && keeps_up
     }
 
     /// The leader's commit index, as of this server's last contact with it.

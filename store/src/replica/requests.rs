@@ -261,9 +261,11 @@ impl Replica {
     }
 
     /// Answers pending writes with [`Reply::Unknown`] if there has been no leader, or the disk has
-    /// been stuck, for too long. This server cannot learn their outcome then.
+    /// been stuck, for too long. This server cannot learn their outcome then. A former leader does
+    /// not wait for an overdue disk either, because its clients can ask the new leader.
     pub(super) fn tick_proposals(&mut self) {
-        let has_leader = self.leader().is_some() && !self.is_stuck();
+        let is_left_behind = !self.is_leader() && self.latency().is_overdue();
+        let has_leader = self.leader().is_some() && !self.is_stuck() && !is_left_behind;
         if self.proposals.waiting.is_empty() || has_leader {
             self.proposals.leaderless = 0;
             return;

@@ -132,7 +132,7 @@ impl<C> Server<C> {
     ) {
         let is_late = attempt.is_some_and(|attempt| !self.counts(&attempt));
         self.finish_recovery();
-        let has_problem = self.problem.clone();
+        let has_problem = self.disk_problem();
         let newest_term = self.members.leads.values().map(|lead| lead.term).max().unwrap_or(0);
         let recovery = if request == Request::Recover { self.random() } else { 0 };
         let wall = self.clock;

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     access::Switch,
-    encoding::{decode, decode_start, encode},
-    replica::Presence,
+    encoding::{decode_start, encode},
+    replica::{Presence, Verdict},
 };
 
 /// The Raft status that a server announces to all agents through gossip.
@@ -129,20 +129,32 @@ impl Lead {
         bytes
     }
 
+    /// Like [`Lead::encode`], followed by a leader's verdict on the servers' health.
+    pub fn encode_with(&self, verdict: Option<&Verdict>) -> Vec<u8> {
+        let mut bytes = self.encode();
+        // Fields are known only by their position, so none before the verdict may be missing.
+        if self.cluster.is_some() && self.shortest_ttl_ms.is_some() {
+            bytes.extend(verdict.into_iter().flat_map(Verdict::encode));
+        }
+        bytes
+    }
+
     /// Decodes a gossiped Raft status, as written by [`Lead::encode`]. `None` if it is malformed.
     pub fn decode(body: &[u8]) -> Option<Self> {
+        Self::decode_with_verdict(body).map(|(lead, _)| lead)
+    }
+
+    /// Decodes what [`Lead::encode_with`] has written. `None` if it is malformed. There is no
+    /// verdict from a follower, or from a leader of version 0.7 or older.
+    pub fn decode_with_verdict(body: &[u8]) -> Option<(Self, Option<Verdict>)> {
         let (lead, rest) = decode_start::<Self>(body)?;
         type More = (ClusterId, bool, bool, Option<Switch>);
-        let Some((more, rest)) = decode_start::<More>(rest) else { return Some(lead) };
+        let Some((more, rest)) = decode_start::<More>(rest) else { return Some((lead, None)) };
         let (cluster, disk_failed, is_controlled, wanted) = more;
-        Some(Self {
-            cluster: Some(cluster),
-            disk_failed,
-            is_controlled,
-            wanted,
-            shortest_ttl_ms: decode(rest),
-            ..lead
-        })
+        let (shortest_ttl_ms, rest) = decode_start::<u64>(rest).unzip();
+        let cluster = Some(cluster);
+        let lead = Self { cluster, disk_failed, is_controlled, wanted, shortest_ttl_ms, ..lead };
+        Some((lead, rest.and_then(Verdict::decode)))
     }
 }
 
@@ -322,6 +334,17 @@ mod tests {
                 down: vec![failed],
             };
             assert_eq!(members.obstacle(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_verdict_follows_what_version_0_7_0_reads() {
+        let lead = Lead { shortest_ttl_ms: Some(1000), ..lead(5, Some(1)) };
+        let slow = (NodeId::from_bytes([2; 16]), crate::replica::Fault::DiskSlow);
+        for verdict in [None, Some(Verdict::default()), Some(Verdict::from_iter([slow]))] {
+            let body = lead.encode_with(verdict.as_ref());
+            assert!(body.starts_with(&lead.encode()));
+            assert_eq!(Lead::decode_with_verdict(&body), Some((lead.clone(), verdict)));
         }
     }
 

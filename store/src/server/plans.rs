@@ -108,7 +108,7 @@ impl<C> Server<C> {
         // names.
         let needs_names = request.is_about(Subject::Queries) && !request.is_read();
         let ended = if needs_names { self.ended_queries(&[]) } else { Vec::new() };
-        if !ended.is_empty() && self.problem.is_none() {
+        if !ended.is_empty() && self.disk_problem().is_none() {
             return self.await_write(Pending::Plan(client, caller, request), &Command::Own(ended));
         }
         let term = self.replica().map_or(0, Replica::term);
@@ -128,7 +128,7 @@ impl<C> Server<C> {
         let Some(index) = self.state().map(State::index) else { return };
         let is_deposed = !self.leads_in(term);
         let is_late = request.attempt.is_some_and(|attempt| !self.counts(&attempt));
-        let response = match (plan, self.problem.clone()) {
+        let response = match (plan, self.disk_problem()) {
             (Plan::Answer(managed), _) => Response::Managed(index, managed),
             (Plan::Ask(question), _) => Response::Ask(question),
             // Do not forward a retry: the primary datacenter cannot tell whether it has applied an

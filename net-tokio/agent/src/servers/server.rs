@@ -26,7 +26,7 @@ use quorate_host::{clock::now_ms, fs, net::TcpListener, random, standby, sync::L
 use store::{
     disk::DiskError,
     manage::ops::BootstrapAcls,
-    replica::{Autopilot, Image, Packet, Replica, Settings, TICK, Why},
+    replica::{Autopilot, Fault, Image, Packet, Replica, Settings, TICK, Why},
     server::{Control, Event, Lead, Output, Request, Response, Server},
     state::{Answer, Query},
 };
@@ -65,6 +65,8 @@ const CLEANUP_TICKS: u64 = 200;
 /// Time before this server tries again to gossip who the Raft leader is, after the local gossip
 /// node has refused that record.
 const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
+/// Ticks between checks of whether the leader has to gossip a new verdict on the servers' health.
+const VERDICT_TICKS: u64 = 4;
 /// Ticks between attempts to open missing connections to other servers.
 const CONNECT_TICKS: u64 = 40;
 /// Ticks between checks of whether the leader runs an older version than this server.
@@ -232,6 +234,8 @@ struct Driver {
     members: MembersVersion,
     is_announcing: Arc<AtomicBool>,
     has_skipped_rebase: bool,
+    /// The fault of this server's disk, as of the previous tick.
+    disk_fault: Option<Fault>,
     /// The earliest tick at which a leader that gossip lists as failed is asked again to step down.
     relieves_from: u64,
     overload_log: LogLimit,
@@ -264,6 +268,7 @@ impl Driver {
             members: view.members_version(),
             is_announcing: Arc::default(),
             has_skipped_rebase: false,
+            disk_fault: None,
             relieves_from: 0,
             overload_log: LogLimit::default(),
             ticks: 0,
@@ -386,6 +391,10 @@ impl Driver {
         if let Some(replica) = replica {
             self.store.follow_freshness(replica);
         }
+        self.report_disk();
+        if self.ticks.is_multiple_of(VERDICT_TICKS) {
+            self.announce_verdict(&view);
+        }
         self.answer_copy_request(&view);
         self.answer_sessions_request();
         if let Some(change) = self.store.entries_change.locked().take() {
@@ -419,6 +428,42 @@ impl Driver {
         if self.ticks.is_multiple_of(CLEANUP_TICKS) {
             self.server.forget_clients(|client| client.reply.is_closed());
             self.remove_replaced(&view);
+        }
+    }
+
+    /// Logs that the disk has become slow, hangs, or has recovered. The disk thread cannot, because
+    /// it is the one that waits. That thread logs the disk's errors.
+    fn report_disk(&mut self) {
+        let fault = self.server.replica().and_then(Replica::disk_fault);
+        let before = std::mem::replace(&mut self.disk_fault, fault);
+        if fault == before || self.writer.problem().is_some() {
+            return;
+        }
+        let Some(path) = self.store.stats.file.get().map(|file| file.display()) else { return };
+        match fault {
+            None => tracing::info!(%path, "store: writes to {path} are fast again"),
+            Some(Fault::DiskSlow) => tracing::warn!(
+                %path,
+                "store: writes to {path} take more than a second, so this server is not healthy; \
+                 check its disk"
+            ),
+            Some(_) => tracing::error!(
+                %path,
+                "store: a write to {path} hangs, so this server takes no part in Raft; check its \
+                 disk"
+            ),
+        }
+    }
+
+    /// On the leader, gossips its Raft status again if its verdict on the servers has changed.
+    fn announce_verdict(&self, view: &View) {
+        let Some(verdict) = self.server.replica().and_then(Replica::verdict) else { return };
+        let is_known_leader = view.lead().is_some_and(|(id, _)| id == view.local_id);
+        if is_known_leader
+            && view.verdict() != Some(&verdict)
+            && let Some(lead) = self.server.lead()
+        {
+            self.announce(&lead);
         }
     }
 
@@ -568,7 +613,8 @@ impl Driver {
 
     fn announce(&self, lead: &Lead) {
         let is_busy = Arc::clone(&self.is_announcing);
-        let Ok(record) = lead::record(lead) else { return };
+        let verdict = self.server.replica().and_then(Replica::verdict);
+        let Ok(record) = lead::record_with(lead, verdict.as_ref()) else { return };
         if is_busy.swap(true, Ordering::Relaxed) {
             return;
         }

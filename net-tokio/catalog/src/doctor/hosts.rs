@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::BUILD_TAG;
+use store::replica::Fault;
 
 use super::{
     finding::{CLOCK_SKEW, Finding, blames},
@@ -33,7 +34,7 @@ pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in survey.reports() {
         let fix = "free space in data_dir, or repair its disk: df -h; journalctl -u quorate";
         let (free, total) = report.disk.unwrap_or((u64::MAX, u64::MAX));
-        let has_failed = survey.view.leads().get(&m.record.id).is_some_and(|l| l.disk_failed);
+        let fault = survey.view.server_fault(m.record.id);
         if report.notes(DATA_REMOVED) {
             let cause = "the files in its data_dir are gone, so a restart loses its data";
             let fix = "first run 'quorate snapshot save FILE'; then run 'quorate join' there with \
@@ -41,8 +42,12 @@ pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
             found.push(Finding::fault("disk-failed", cause, fix).on(m));
         } else if free < FULL_DISK_BYTES {
             found.push(Finding::fault("disk-full", "the disk of data_dir is full", fix).on(m));
-        } else if has_failed {
+        } else if fault == Some(Fault::DiskFailed) {
             found.push(Finding::fault("disk-failed", "it cannot write its Raft log", fix).on(m));
+        } else if fault == Some(Fault::DiskSlow) {
+            let cause = "writes of its Raft log take more than a second, or hang";
+            let fix = "check the disk of data_dir, and what else uses it: iostat -x 1; dmesg";
+            found.push(Finding::fault("disk-slow", cause, fix).on(m));
         } else if free < LOW_DISK_BYTES.min(total / 20) {
             let cause = "the disk of data_dir has less than 5% free";
             found.push(Finding::advice("disk-low", cause, fix).on(m));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::Role;
-use store::server::Obstacle;
+use store::{replica::Fault, server::Obstacle};
 
 use super::{
     finding::{Finding, blames, listed},
@@ -14,8 +14,8 @@ use crate::{
     view::{Member, View},
 };
 
-/// A follower that is more Raft entries than this behind the leader gets the finding
-/// `server-lagging`.
+/// Under a leader of version 0.7 or older, which publishes no verdict, a follower that is more Raft
+/// entries than this behind gets the finding `server-lagging`.
 const MAX_LAG: u64 = 100;
 /// Seconds allowed for saving a snapshot and running `snapshots.command`. A snapshot is overdue
 /// after two intervals plus this time.
@@ -52,8 +52,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in &servers {
         if is_cut_off(survey, m) || blames(found, m) {
             continue;
-        } else if report.lag > MAX_LAG {
-            let cause = format!("it is {} Raft entries behind the leader", report.lag);
+        } else if let Some(cause) = lag(view, m, report) {
             let fix = "wait if it is new; otherwise check its disk and load: iostat -x 1";
             found.push(Finding::fault("server-lagging", cause, fix).on(m));
         }
@@ -65,6 +64,23 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         let fix = "set snapshots { interval = \"1h\" } on the servers (docs/recovery.md)";
         let finding = Finding::advice("no-snapshots", "no server saves scheduled snapshots", fix);
         found.push(servers.iter().map(|(m, _)| *m).fold(finding, Finding::on));
+    }
+}
+
+/// How the server `m` fails to follow the leader, if it does. Faults of its disk have their own
+/// findings.
+fn lag(view: &View, m: &Member, report: &Report) -> Option<String> {
+    let fault = match view.verdict() {
+        Some(verdict) => verdict.fault(m.record.id)?,
+        None if report.lag > MAX_LAG => Fault::Lagging,
+        None => return None,
+    };
+    match fault {
+        Fault::Lagging if report.lag > 0 => {
+            Some(format!("it is {} Raft entries behind the leader", report.lag))
+        }
+        Fault::Lagging | Fault::Silent => Some(format!("it {fault}")),
+        _ => None,
     }
 }
 

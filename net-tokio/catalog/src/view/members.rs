@@ -1,10 +1,15 @@
 //! The members, indexed for lookups. After a change, the new view shares all unchanged members with
 //! the previous one.
 
-use std::{cmp::Reverse, collections::HashMap, net::IpAddr, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, HashMap},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use quorate_core::{BootstrapStatus, NodeId, Standing};
-use store::server::Leads;
+use store::{replica::Verdict, server::Leads};
 
 use super::{Member, Status, digest, steps::counted, tree::Tree};
 
@@ -62,6 +67,8 @@ pub(super) struct Members {
     /// The Raft status that each server has published. If several claim to be the leader, the one
     /// with the highest term is believed.
     pub(super) leads: Leads,
+    /// The verdict on the servers' health that came with a server's entry in `leads`.
+    pub(super) verdicts: BTreeMap<NodeId, Verdict>,
 }
 
 /// Ranks members that share a name or an address: a lookup returns the highest one. Live members

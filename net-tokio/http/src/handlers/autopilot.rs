@@ -17,7 +17,7 @@ use quorate_core::BUILD_TAG;
 use serde_json::{Map, Value, json};
 use store::{
     manage::ops::ReadAutopilot,
-    replica::{Autopilot, Position},
+    replica::{Autopilot, Position, failure_tolerance},
     state::{Answer, Query, migration::Phase},
     text::duration::go_duration,
 };
@@ -47,8 +47,8 @@ const SHARED_FIELDS: [&str; 9] = [
 /// quorum. `servers` has `(is_healthy, is_voter)` for each server.
 fn summary(servers: &[(bool, bool)]) -> (bool, usize) {
     let voters = || servers.iter().filter(|(_, is_voter)| *is_voter);
-    let needed = voters().count() / 2 + 1;
-    let tolerance = voters().filter(|(is_healthy, _)| *is_healthy).count().saturating_sub(needed);
+    let healthy = voters().filter(|(is_healthy, _)| *is_healthy).count();
+    let tolerance = failure_tolerance(healthy, voters().count());
     (servers.iter().all(|(is_healthy, _)| *is_healthy), tolerance)
 }
 
@@ -126,16 +126,19 @@ pub(crate) async fn state(handle: &ServerState, call: &Call<'_>) -> Result<Reply
     })))
 }
 
-/// Asks all servers for their Raft status, and returns the response body of [`health`].
+/// Returns the response body of [`health`]: the leader's verdict, and the end of each server's log.
+/// A server that does not answer is never shown as healthy, because it may have stopped after the
+/// verdict.
 async fn examine(handle: &ServerState, call: &Call<'_>) -> Result<Value, ApiError> {
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let Answer::Servers(all) = answer else {
         return Err(ApiError::internal("the leader did not list the servers"));
     };
-    let wanted = wanted(handle, call).await;
     let consul = of_consul(handle, call).await;
     let view = handle.view();
+    // A leader of version 0.7 or older publishes no verdict, so the answers have to stand for it.
+    let limits = if view.verdict().is_none() { Some(wanted(handle, call).await) } else { None };
     let leader = view.lead().map(|(id, _)| id);
     let mut ends = Vec::with_capacity(all.len());
     for (_, server) in &all {
@@ -144,16 +147,15 @@ async fn examine(handle: &ServerState, call: &Call<'_>) -> Result<Value, ApiErro
     }
     let of_leader = all.iter().zip(&ends).find(|((_, s), _)| leader == Some(s.node));
     let latest = of_leader.and_then(|(_, end)| *end).map(|(end, _)| end).unwrap_or_default();
-    let disk_failed = |id| view.leads().get(&id).is_some_and(|lead| lead.disk_failed);
     let servers = all.iter().zip(ends).map(|((_, s), end)| {
         let member = view.by_id(s.node);
         let text = |of: &dyn Fn(&Member) -> String| member.map(of).unwrap_or_default();
         let is_leader = leader == Some(s.node);
         let (last, time) = end.unwrap_or_default();
-        let is_healthy = end.is_some()
-            && time <= wanted.last_contact_threshold
-            && keeps_up(&wanted, last, latest)
-            && !disk_failed(s.node);
+        let is_within_limits = limits.is_none_or(|limits| {
+            time <= limits.last_contact_threshold && keeps_up(&limits, last, latest)
+        });
+        let is_healthy = view.server_fault(s.node).is_none() && end.is_some() && is_within_limits;
         let shown = json!({
             "ID": s.node.to_string(),
             "Name": text(&|m| m.record.name.to_string()),

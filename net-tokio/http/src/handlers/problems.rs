@@ -24,6 +24,7 @@ use quorate_core::Standing;
 use store::{
     access::{self, Access},
     names::{key, same},
+    replica::Fault,
 };
 
 use crate::{
@@ -357,12 +358,18 @@ impl VisibleCatalog<'_> {
     fn nodes(&self) -> Vec<Problem> {
         let Self { view, info, call } = *self;
         let mut all = Vec::new();
-        let has_failed_disk = |id| view.leads().get(&id).is_some_and(|lead| lead.disk_failed);
+        let disk_fault = |m: &Member| {
+            if !m.record.role.is_server() {
+                return None;
+            }
+            let fault = view.server_fault(m.record.id);
+            fault.filter(|fault| matches!(fault, Fault::DiskSlow | Fault::DiskFailed))
+        };
         let is_notable = |m: &&Member| {
             let id = m.record.id;
             !m.is_passing()
                 || view.services.node_status(id) != CheckStatus::Passing
-                || has_failed_disk(id)
+                || disk_fault(m).is_some()
         };
         let nodes = view.nodes_by_id().filter(|m| m.status != Status::Left && self.has(m));
         let mut nodes: Vec<_> = nodes.filter(is_notable).collect();
@@ -382,8 +389,8 @@ impl VisibleCatalog<'_> {
                 let services = seen.into_iter().map(String::from).collect();
                 let is_last_resort = view.standing(m.record.id) == Standing::Silent;
                 all.push(Problem { node, instances, services, is_last_resort, ..problem });
-            } else if has_failed_disk(m.record.id) {
-                let text = "this server cannot write to its disk; see its log".to_owned();
+            } else if let Some(fault) = disk_fault(m) {
+                let text = format!("this server {fault}; see its log");
                 let status = CheckStatus::Warning;
                 let cause = Cause { status, ..Cause::critical(0, text) };
                 all.push(Problem { node, ..problem(Kind::Node, name, &[vec![cause]]) });

@@ -76,6 +76,10 @@ pub(super) struct ServerHost {
     pub(super) disk_rate: Option<usize>,
     /// The bytes of the first pending write that a disk with a `disk_rate` has written.
     disk_progress: usize,
+    /// The milliseconds that the disk needs for a batch: all writes that wait when it begins one.
+    pub(super) sync_time: u64,
+    /// When the current batch began, and how many writes it has. Only with a `sync_time`.
+    batch: Option<(u64, usize)>,
     pub(super) uplink: Uplink,
     /// Whether gossip reports this host as a client agent.
     pub(super) is_client: bool,
@@ -232,6 +236,7 @@ impl Cluster {
     pub(super) fn stop(&mut self, n: usize, presence: Presence) {
         self.hosts[n].server = None;
         self.hosts[n].writing.clear();
+        self.hosts[n].batch = None;
         self.tell(n, Some(presence));
     }
 
@@ -344,6 +349,13 @@ impl Cluster {
             let is_tick = self.now % TICK == host.phase;
             let has_input = std::mem::take(&mut host.has_input) || !host.writing.is_empty();
             let mut may_write = !host.is_full && !host.is_stuck && (is_tick || !host.is_slow);
+            if host.sync_time > 0 && host.batch.is_none() && !host.writing.is_empty() {
+                host.batch = Some((self.now, host.writing.len()));
+            }
+            let synced = host.batch.take_if(|(began, _)| self.now >= *began + host.sync_time);
+            may_write &= host.batch.is_none();
+            let mut left = synced.map_or(usize::MAX, |(_, writes)| writes);
+            let mut last_token = 0;
             let progress = std::mem::take(&mut host.disk_progress);
             let mut budget =
                 host.disk_rate.map_or(usize::MAX, |rate| progress + rate * STEP as usize);
@@ -355,13 +367,15 @@ impl Cluster {
                     break;
                 }
                 budget -= bytes;
-                may_write = !host.is_slow;
+                left -= 1;
+                may_write = !host.is_slow && left > 0;
                 let empty = write.identity.map(|i| Image::empty(i.node, i.log_id, i.start.disk));
                 host.disk = host.disk.take().or(empty);
                 host.disk.as_mut().ok_or("the first write has no identity")?.apply(&write);
-                if write.token > 0 {
-                    server.written(write.token);
-                }
+                last_token = last_token.max(write.token);
+            }
+            if last_token > 0 {
+                server.written(last_token);
             }
             if is_tick {
                 server.set_problem(host.is_full.then(|| "full".into()));

@@ -25,6 +25,7 @@ mod replicas;
 mod rules;
 mod servers;
 mod setup;
+mod slow_disks;
 mod switch;
 mod transfers;
 
@@ -115,6 +116,10 @@ const SEPARATE: &[Drill<Draws>] = &[
     ("handover", leaders::pass_on),
     ("handover", leaders::lose_gossip),
     ("full-disk", leaders::keep_lead),
+    ("slow-disk", slow_disks::hang_follower),
+    ("slow-disk", slow_disks::avoid_follower),
+    ("slow-disk", slow_disks::hang_leader),
+    ("slow-disk", slow_disks::slow_down_all),
     ("autopilot", leaders::review),
     ("quorum-loss", leaders::recover),
     ("quorum-loss", leaders::explain),
@@ -140,6 +145,7 @@ const COSTLY: &[Drill<Draws>] = &[
     ("overload", overload::hold_back),
     ("overload", overload::stall),
     ("overload", overload::depose),
+    ("slow-disk", slow_disks::stay_busy),
 ];
 /// This many consecutive seeds run each of [`COSTLY`] once.
 const COSTLY_PERIOD: u64 = 20;

@@ -91,3 +91,20 @@ fn the_library_gets_the_entries_that_fit_and_at_least_one() {
         assert!(counts.contains(&count), "{count} of {bytes} bytes, at most {limit:?}");
     }
 }
+
+#[test]
+fn a_follower_with_an_overdue_write_answers_only_a_leader_that_reads_write_times() {
+    let mut cluster = Cluster::led_by_first(3);
+    cluster.stalled_disks.insert(node(2));
+    cluster.write(&set("a", "1"));
+    cluster.run(70);
+    let leader = cluster.server(1);
+    let id = leader.state().servers().iter().find(|(_, s)| s.node == node(2)).unwrap().0;
+    let heartbeat = leader.bare_message(raft::eraftpb::MessageType::MsgHeartbeat, id).unwrap();
+    let of_old_leader = leader.packet(Body::Raft(Box::new(heartbeat.clone())));
+    let of_new_leader = leader.packet(leader.raft_body(heartbeat));
+    for (packet, answers) in [(of_old_leader, 0), (of_new_leader, 1)] {
+        cluster.server(2).receive(*packet);
+        assert_eq!(outputs(cluster.server(2)).len(), answers);
+    }
+}

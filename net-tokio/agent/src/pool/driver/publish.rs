@@ -23,7 +23,6 @@ use quorate_core::{
     Coordinate, Instant, Label, LocalState, Node, NodeId, Record, Role, Standing, State,
     catalog::{PackedRecords, RecordChange, RecordKind, is_shared},
 };
-use store::server::Lead;
 
 use super::meta::Meta;
 use crate::{
@@ -354,7 +353,7 @@ impl Publisher {
         let is_synced = node.catalog().is_synced();
         let mut is_news = std::mem::replace(&mut self.view.is_synced, is_synced) != is_synced;
         for r in records.extract_if(.., |r| r.key.kind == LEAD) {
-            self.view.set_lead(r.owner, r.body.as_ref().and_then(|body| Lead::decode(body)));
+            self.view.set_lead_record(r.owner, r.body.as_ref().map(|body| &body[..]));
             is_news = true;
         }
         let mut changed = self.meta.take(&mut records);

@@ -20,7 +20,7 @@ use quorate_core::{
 use quorate_host::{net::TcpListener, sync::Lock as _};
 use store::{
     access::Caller,
-    server::{Call, Control, Lead, Response},
+    server::{Call, Control, Response},
     state::Session,
 };
 use tokio::{
@@ -251,8 +251,8 @@ impl Gossip {
             }
             Request::SetRecords { changes, reply, .. } => {
                 let own = self.published.view.load().local_id;
-                let lead = changes[0].1.as_ref().and_then(|body| Lead::decode(body));
-                self.rig.edit(|view| view.set_lead(own, lead.clone()));
+                let body = changes[0].1.as_ref().map(|body| &body[..]);
+                self.rig.edit(|view| view.set_lead_record(own, body));
                 drop(reply.send(Ok(())));
             }
             Request::SetShared { entries, reply } => {
