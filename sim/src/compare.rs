@@ -34,7 +34,9 @@ pub fn profiles() -> Vec<Profile> {
 /// The cases that `sim compare` measures: a name, and the scenario lines that inject a fault. Most
 /// faults begin at 30 s, when the cluster has formed. In the lines, `{last}` is the last node,
 /// `{others}` all other nodes, `{eight}` the last eight, `{all}` all, `{half}` and `{rest}` are the
-/// halves of the cluster, and `{blocked}` pauses the last eight again and again.
+/// halves of the cluster, `{few}` are the first tenth and `{most}` the others, and `{blocked}` pauses
+/// the last eight again and again. `{soon}` is a time from 31 s to 41 s that depends on the seed, so
+/// that the runs end a fault in each stage of failure detection.
 pub const CASES: &[(&str, &str)] = &[
     ("quiet", "at 30s heal\n"),
     (REST, ""),
@@ -44,6 +46,7 @@ pub const CASES: &[(&str, &str)] = &[
     ("crash", "at 30s crash n{last}\n"),
     ("poweroff", "at 30s poweroff n{last}\n"),
     ("poweroff-loss-10", "at 5s net loss 10%\nat 30s poweroff n{last}\n"),
+    ("most-lost", "at 30s poweroff {most}\n"),
     ("pause-5s", "at 30s pause n{last} for 5s\n"),
     ("pause-10s", "at 30s pause n{last} for 10s\n"),
     ("pause-20s", "at 30s pause n{last} for 20s\n"),
@@ -54,6 +57,16 @@ pub const CASES: &[(&str, &str)] = &[
     ("starve-all", "at 30s starve {all} 20x for 20s\n"),
     ("saturated", "cores 2\nat 60s saturate 1000 for 20s\n"),
     ("partition", "at 30s partition {half} | {rest}\nat 60s heal\n"),
+    ("halves-heal", "at 30s partition {half} | {rest}\nat {soon} heal\n"),
+    ("minority-heals", "at 30s partition {few} | {most}\nat {soon} heal\n"),
+    (
+        "minority-heals-loss-10",
+        "at 5s net loss 10%\nat 30s partition {few} | {most}\nat {soon} heal\n",
+    ),
+    ("one-heals", "at 30s isolate n{last}\nat {soon} heal\n"),
+    ("deaf", "at 30s cut {most} -> {few}\nat {soon} heal\n"),
+    ("mute", "at 30s cut {few} -> {most}\nat {soon} heal\n"),
+    ("one-way-loss", "at 30s link {most} -> {few} loss 70%\n"),
     ("blip-3s", "at 30s isolate n{last}\nat 33s heal\n"),
     ("isolate", "at 30s isolate n{last}\nat 60s heal\n"),
     ("cut", "at 30s cut n1 <-> n{last}\n"),
@@ -192,7 +205,11 @@ pub fn runs(what: &Comparison) -> u64 {
 pub fn scenario(size: u32, lines: &str, tail: &str, seed: u64) -> String {
     let half = size / 2;
     let eight = size.saturating_sub(7).max(2);
+    let few = (size / 10).max(2).min(size.saturating_sub(1));
     let lines = lines
+        .replace("{few}", &format!("n1..n{few}"))
+        .replace("{most}", &format!("n{}..n{size}", few + 1))
+        .replace("{soon}", &format!("{}ms", 31_000 + seed * 3819 % 10_000))
         .replace("{last}", &size.to_string())
         .replace("{others}", &format!("n1..n{}", size.saturating_sub(1).max(1)))
         .replace("{half}", &format!("n1..n{half}"))

@@ -75,6 +75,11 @@ pub(crate) enum Reason {
     /// To find out whether a verdict that the member has failed is true. The probe includes a TCP
     /// connection, but no indirect pings.
     DirectCheck,
+    /// To find the next members in the ring that answer, in a census. The probe is a single ping, and
+    /// a missing answer causes no suspicion.
+    Search,
+    /// The member has not answered the search of a census.
+    Census,
 }
 
 /// Work that one part of the node, such as failure detection, leaves for `Node` to pass to another
@@ -83,7 +88,7 @@ pub(crate) enum Reason {
 pub(crate) enum Action {
     /// Merge a claim into the member list, if it overrides the known claim about that member.
     Learn(Arc<Packed>, Origin),
-    /// Send a claim of this node about itself to everybody.
+    /// Gossip a claim.
     Spread(Arc<Packed>),
     /// Stop spreading what this node said about a member.
     Withdraw(NodeId),

@@ -165,7 +165,7 @@ impl Node {
         let cx = &mut self.cx;
         let answered = self.detect.on_ack(cx, &self.members, from, a, by_stream);
         if let (Some(answered), Some(place)) = (answered, place) {
-            let round_trip = if answered.regular { answered.round_trip } else { None };
+            let round_trip = if answered.is_regular() { answered.round_trip } else { None };
             self.coordinates.on_ack(cx, answered.target, place, round_trip);
         }
     }
@@ -234,15 +234,15 @@ impl Node {
             Timer::ProbeRepeat(c) => detect.probes.on_repeat(cx, members, c),
             Timer::ProbeLate(c) => detect.probes.on_late(cx, members, c),
             Timer::ProbeNack(c) => detect.probes.on_nack_timer(cx, members, c),
-            Timer::ProbeSilent(c) => detect.probes.on_silent_timer(cx, members, c),
-            Timer::ProbeEnd(c) => {
-                detect.probes.on_end(cx, members, c, detect.isolation.is_isolated());
-            }
+            Timer::ProbeSilent(c) => detect.on_silent_timer(cx, members, c),
+            Timer::ProbeEnd(c) => detect.on_probe_end(cx, members, c),
+            Timer::Census => detect.on_census_timer(cx, members),
+            Timer::PassOn(id) => detect.suspicions.pass_on(cx, id),
             Timer::FinalProbe(id) => detect.suspicions.on_final_probe(cx, members, id),
             Timer::DirectCheck(id) => detect.direct.on_timer(cx, id),
             Timer::DirectCheckEnd(id) => detect.direct.on_timeout(cx, id),
             Timer::Suspicion(id) => detect.suspicions.on_timeout(cx, members, id),
-            Timer::Isolation => detect.isolation.on_timer(cx, members),
+            Timer::Isolation => detect.on_isolation_timer(cx, members),
             Timer::Observers => detect.liveness.on_timer(cx, members),
             Timer::Overdue(id) => detect.on_overdue(cx, members, id),
             Timer::Down(id) => self.sharing.catalog.set_down(id, true),

@@ -450,9 +450,7 @@ impl Node {
         }
         match members.learn(cx, claim, origin) {
             Verdict::Changed(c) => self.on_change(&c),
-            Verdict::Known if self.detect.suspicions.confirm(cx, members, claim) => {
-                self.spread.push(cx, id, Arc::clone(claim.message()));
-            }
+            Verdict::Known if self.detect.suspicions.confirm(cx, members, claim) => {}
             Verdict::Known if matches!(origin, Origin::Datagram(_)) => {
                 self.spread.received(cx, members, id);
             }
@@ -479,7 +477,9 @@ impl Node {
     fn on_change(&mut self, c: &Change) {
         let cx = &mut self.cx;
         let members = &mut self.members;
-        if c.spreads() {
+        if c.is_hearsay() {
+            self.spread.withdraw(c.id());
+        } else if c.spreads() {
             self.spread.push(cx, c.id(), Arc::clone(c.after.message()));
         }
         self.detect.on_change(cx, members, c);

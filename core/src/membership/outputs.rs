@@ -73,7 +73,13 @@ impl Node {
                         append(own, buf);
                     }
                 }
-                self.piggyback(target, buf);
+                // Each copy of an update counts towards its retransmit limit. After a loss of many
+                // hosts, the pings to them would use that up before any survivor has the update.
+                let is_doubtful = self.detect.probes.is_for_census(cookie);
+                if members.is_alive(target) && !is_doubtful {
+                    self.spread.fill(cx, members, target, buf);
+                }
+                self.append_catalog_digest(target, buf);
             }
             Outgoing::Heartbeat { id, next_ms, steady } => {
                 let from = members.sender();
@@ -118,6 +124,10 @@ impl Node {
     /// Fills the rest of a datagram with updates, and with the digest of the catalog.
     fn piggyback(&mut self, to: NodeId, buf: &mut Vec<u8>) {
         self.spread.fill(&self.cx, &self.members, to, buf);
+        self.append_catalog_digest(to, buf);
+    }
+
+    fn append_catalog_digest(&mut self, to: NodeId, buf: &mut Vec<u8>) {
         if let Some(d) = self.sharing.digest(&self.cx, &self.members, to)
             && buf.len() + sharing::DIGEST_BYTES <= self.cx.datagram_room()
         {

@@ -21,6 +21,10 @@ pub(crate) enum Timer {
     ProbeSilent(Cookie),
     /// End a probe.
     ProbeEnd(Cookie),
+    /// Begin a census of this node's successors in the ring, or take its next step.
+    Census,
+    /// Gossip an unconfirmed suspicion, which the suspected member has had time to refute.
+    PassOn(NodeId),
     /// Probe a suspected member once more.
     FinalProbe(NodeId),
     /// Ask a member directly whether it runs, before it is listed as failed.

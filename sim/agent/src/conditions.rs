@@ -20,8 +20,6 @@ pub(crate) use migration::{CONSUL_DELAY, Migration};
 /// Time within which the other agents must notice that an agent has stopped or started, and elect a
 /// new leader if necessary.
 pub(crate) const DETECTION: Duration = Duration::from_secs(6);
-/// The loss of fewer hosts is noticed within [`DETECTION`] even if they were most of the cluster.
-const MANY_HOSTS: usize = 4;
 /// Time in which an agent that is reachable again has caught up.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
 /// An agent that is down for less than this is back before its sessions end.
@@ -111,8 +109,6 @@ pub(crate) struct Conditions {
     incident: Option<Incident>,
     /// The host of a calm cluster whose agent the latest step has killed, and when.
     crash: Option<(usize, Duration)>,
-    /// The number of hosts without power.
-    pub(crate) powerless: usize,
     /// The last time at which any server had a process.
     server_ran_at: Option<Duration>,
     now: Duration,
@@ -387,18 +383,7 @@ impl Conditions {
         (0..self.hosts.len())
             .filter(|other| *other != host)
             .find_map(|o| self.linked_since(host, o))?;
-        let since = self.since(0..self.hosts.len())? + self.detection_delay();
-        (since <= self.now).then_some(since)
-    }
-
-    /// How much longer than [`DETECTION`] the survivors may need after a loss of many hosts. Each
-    /// has to probe more of the lost ones, and slows down because it suspects its own network.
-    fn detection_delay(&self) -> Duration {
-        let survivors = self.hosts.len() - self.powerless;
-        if self.powerless < survivors.max(MANY_HOSTS) {
-            return Duration::ZERO;
-        }
-        DETECTION * self.powerless as u32 / survivors.max(1) as u32
+        self.since(0..self.hosts.len())
     }
 
     /// Since when all requests to the agent of `host` must succeed: it reaches a server that is

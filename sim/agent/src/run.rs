@@ -350,10 +350,7 @@ impl World {
                 has_wrong_clock: skew_ms.abs() > MAX_SKEW_MS && self.scenario.has("tls"),
             }
         };
-        let hosts = self.scenario.primary();
-        let powerless = lock(&self.network).links[..hosts].iter().filter(|l| l.is_off).count();
         let mut checks = lock(&self.checks);
-        checks.conditions.powerless = powerless;
         let now = checks.now();
         let consul = lock(&self.consul);
         checks.migration.update(now, consul.has_leader, consul.slow_percent > 0);

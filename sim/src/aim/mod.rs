@@ -6,6 +6,7 @@ mod datacenters;
 mod dishonest;
 mod keys;
 mod large;
+mod losses;
 
 use crate::{generate::generate, scenario::Scenario};
 
@@ -27,6 +28,8 @@ pub enum Aim {
     Clusters,
     /// A cluster that enforces signatures, in which one client forges messages.
     Dishonest,
+    /// The loss of any share of the hosts, partitions that look like one, and crash loops.
+    Losses,
 }
 
 /// Coverage goals of the default scenarios: each of these situations must occur in at least one of
@@ -60,6 +63,7 @@ impl Aim {
             Self::Large => large::large(seed),
             Self::Clusters => clusters::clusters(seed),
             Self::Dishonest => dishonest::dishonest(seed),
+            Self::Losses => losses::losses(seed),
         }
     }
 
@@ -73,6 +77,7 @@ impl Aim {
             Self::Large => " --aim large",
             Self::Clusters => " --aim clusters",
             Self::Dishonest => " --aim dishonest",
+            Self::Losses => " --aim losses",
         }
     }
 
@@ -85,7 +90,8 @@ impl Aim {
             | Self::Datacenters
             | Self::Large
             | Self::Clusters
-            | Self::Dishonest => 100,
+            | Self::Dishonest
+            | Self::Losses => 100,
             Self::Bootstrap => 300,
         }
     }
@@ -101,6 +107,7 @@ impl Aim {
             Self::Large => large::REQUIRED,
             Self::Clusters => clusters::REQUIRED,
             Self::Dishonest => dishonest::REQUIRED,
+            Self::Losses => losses::REQUIRED,
         }
     }
 }

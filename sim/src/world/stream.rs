@@ -2,8 +2,8 @@
 //!
 //! A connection is attempted at 0, 1, 3 and 7 seconds and times out after ten. Bytes travel in
 //! order, in segments, one at a time in each direction. Lost segments are sent again with growing
-//! delays, for at most thirty seconds. A killed process resets its streams, a host without power
-//! does not answer, and a host that comes back answers with resets.
+//! delays, for at most thirty seconds. A killed process closes its idle streams and resets the
+//! others, a host without power does not answer, and a host that comes back answers with resets.
 //!
 //! A stream belongs to the two kernels and can outlive both processes, because queued bytes, a FIN
 //! or a reset must still be delivered. Its slot is freed only when both ends are closed and both
@@ -571,7 +571,7 @@ impl World {
         self.queue.plan(self.now + delay, plan);
     }
 
-    /// The process at `h` has ended. Its kernel resets its streams, unless the host has no power.
+    /// The process at `h` has ended. Its kernel ends its streams, unless the host has no power.
     pub(super) fn drop_streams(&mut self, h: usize, silent: bool) {
         let held = std::mem::take(&mut self.hosts[h].streams);
         for (number, slot) in held {
@@ -584,6 +584,8 @@ impl World {
             if silent {
                 d.queue.clear();
                 d.busy = false;
+            } else if d.queue.is_empty() {
+                d.queue.push_back(Chunk::Fin);
             } else {
                 d.queue.truncate(usize::from(d.busy));
                 d.queue.push_back(Chunk::Rst);

@@ -1,8 +1,8 @@
 //! Members that caused trouble lately get longer suspicion timeouts.
 //!
-//! A member that keeps failing and coming back (flapping) has a bad network or crashes in a loop.
-//! Longer timeouts keep it from flooding the cluster with updates. A member that has recently
-//! refuted a suspicion gets more time too, because it is probably just slow.
+//! A member that keeps failing and coming back (flapping) probably has a bad network. Longer
+//! timeouts keep it from flooding the cluster with updates. A member that has recently refuted a
+//! suspicion gets more time too, because it is probably just slow. Neither delays a proven exit.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;

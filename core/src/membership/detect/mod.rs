@@ -3,8 +3,10 @@
 //! `probe` pings a member, directly and through others. `suspicion` gives a member that did not
 //! answer time to refute, and `timeout` computes that time. `liveness` notices a dead process by
 //! its closed TCP connections. `isolation` and `pause` notice that this node itself was cut off or
-//! stopped. `direct` keeps false reports from separating servers and members.
+//! stopped. `census` finds the members that were lost together with their observers. `direct` keeps
+//! false reports from separating servers and members.
 
+mod census;
 mod degraded;
 mod direct;
 mod health;
@@ -19,8 +21,14 @@ mod timeout;
 use core::{net::SocketAddr, time::Duration};
 
 use self::{
-    degraded::Degraded, direct::DirectChecks, isolation::Isolation, liveness::Liveness,
-    pause::Delays, probe::Probes, suspicion::Suspicions,
+    census::Census,
+    degraded::Degraded,
+    direct::DirectChecks,
+    isolation::Isolation,
+    liveness::Liveness,
+    pause::Delays,
+    probe::{Probes, Silence},
+    suspicion::Suspicions,
 };
 use super::{
     context::{Action, Context, Outgoing, Reason},
@@ -36,7 +44,7 @@ use crate::{
     stats::Counter,
     stream::{StreamError, StreamId},
     time::Instant,
-    wire::{Ack, Heartbeat, Mark, Message, NotMe, Ping, PlacedAck, Sender},
+    wire::{Ack, Cookie, Heartbeat, Mark, Message, NotMe, Ping, PlacedAck, Sender},
 };
 pub(crate) use probe::{Answered, REPEATED};
 
@@ -61,6 +69,7 @@ pub(crate) struct Detector {
     pub(super) liveness: Liveness,
     pub(super) degraded: Degraded,
     pub(super) isolation: Isolation,
+    census: Census,
     delays: Delays,
     /// The target of the last regular probe. Probes follow the ring of IDs from a random start.
     probed: Option<NodeId>,
@@ -81,6 +90,7 @@ impl Detector {
 
     pub(crate) fn stop(&mut self, cx: &mut Context) {
         self.probes.cancel_all(cx);
+        self.census.stop(cx);
         cx.timers.stop(Timer::Probe);
         self.liveness.stop(cx);
     }
@@ -93,6 +103,7 @@ impl Detector {
             // The isolation has just ended. Cancel the probes that began during it, because they
             // would suspect healthy members.
             self.probes.cancel_all(cx);
+            self.census.restart(cx);
         }
     }
 
@@ -205,12 +216,13 @@ impl Detector {
         let id = answered.target;
         self.heard(cx, members);
         cx.act(Action::Verified(id));
-        if answered.is_direct_check {
+        self.census.on_answer(cx, &mut self.probes, &answered);
+        if answered.reason == Reason::DirectCheck {
             self.direct.on_answer(cx, members, id, a.version);
         }
         let known = members.is_at(id, from);
         let directly = known && !by_stream;
-        if answered.regular {
+        if answered.is_regular() {
             health::better(cx);
             let round_trip = if directly { answered.round_trip } else { None };
             self.may_rest = round_trip.is_some() && cx.stats.awareness == 0;
@@ -219,7 +231,7 @@ impl Detector {
                 self.troubled = Some(cx.now);
             }
         }
-        if directly || answered.regular {
+        if directly || answered.is_regular() {
             self.degraded.answered(cx, members, id, directly);
         }
         correct_sender(cx, members, from, Sender { id, version: a.version });
@@ -241,6 +253,7 @@ impl Detector {
             self.degraded.forget(cx, c.id());
         }
         self.liveness.on_change(cx, members, c);
+        self.census.on_change(cx, members, c);
     }
 
     // ---- streams ----
@@ -268,6 +281,39 @@ impl Detector {
     }
 
     // ---- time ----
+
+    /// Fails a probe that has got no ack by its deadline, and asks what the silence says about this
+    /// node. An isolated node knows that already.
+    pub(crate) fn on_probe_end(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
+        let silence = self.probes.on_end(cx, members, cookie);
+        if self.isolation.is_isolated() {
+            return;
+        }
+        match silence {
+            Silence::OnlyTarget => {}
+            Silence::MayBeLoss => self.census.request(cx),
+            Silence::MayBeLossOrSlowness => self.census.explain_silent_helpers(cx),
+            Silence::MayBeSlowness => health::worse(cx),
+        }
+    }
+
+    pub(crate) fn on_silent_timer(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
+        if self.probes.on_silent_timer(cx, members, cookie) == Silence::MayBeLoss {
+            self.census.request(cx);
+        }
+    }
+
+    pub(crate) fn on_census_timer(&mut self, cx: &mut Context, members: &Members) {
+        let is_isolated = self.isolation.is_isolated();
+        self.census.on_timer(cx, members, &mut self.probes, &self.suspicions, is_isolated);
+    }
+
+    pub(crate) fn on_isolation_timer(&mut self, cx: &mut Context, members: &Members) {
+        self.isolation.on_timer(cx, members);
+        if self.isolation.is_isolated() && !members.live_ids().is_empty() {
+            self.census.request(cx);
+        }
+    }
 
     /// Probes an observed member whose heartbeat is overdue. The probe is urgent (faster) only if
     /// neither that member nor this node has had packet loss or delays lately.
@@ -316,6 +362,7 @@ impl Detector {
         cx.renew_key();
         self.extend_deadlines(cx, pause);
         self.probes.cancel_all(cx);
+        self.census.restart(cx);
         if pause >= SUSPENSION {
             cx.stats.awareness = 0;
         }

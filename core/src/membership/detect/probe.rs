@@ -2,7 +2,8 @@
 //! and a TCP stream. This module also runs the probes for which this node is a helper.
 //!
 //! A failed probe records how it failed: see [`Evidence`]. One refused connection does not prove
-//! that the target is dead. If a helper's connection is refused too, the probe fails immediately.
+//! that the target is dead. If a helper's connection is refused too, or the target's host has just
+//! closed its liveness connection, the probe fails immediately.
 //!
 //! A probe is urgent if its target has missed a heartbeat without earlier packet loss or delays. It
 //! fails early if no helper reaches the target either, and otherwise runs to the normal deadline.
@@ -80,10 +81,28 @@ struct Probe {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answered {
     pub(crate) target: NodeId,
-    pub(crate) regular: bool,
-    pub(crate) is_direct_check: bool,
+    pub(crate) reason: Reason,
     /// The round-trip time. `None` if the ack answers a repeated ping, whose send time is unknown.
     pub(crate) round_trip: Option<Duration>,
+}
+
+impl Answered {
+    pub(crate) fn is_regular(&self) -> bool {
+        self.reason == Reason::Regular
+    }
+}
+
+/// What an unanswered probe suggests beyond its target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Silence {
+    /// Nothing.
+    OnlyTarget,
+    /// Helpers were silent too, so more members may be lost.
+    MayBeLoss,
+    /// This node may be slow itself, so its health score gets worse (Lifeguard).
+    MayBeSlowness,
+    /// Either of the two.
+    MayBeLossOrSlowness,
 }
 
 #[derive(Debug, Default)]
@@ -108,6 +127,18 @@ impl Probes {
         self.0.get(&cookie).map(|p| p.target)
     }
 
+    /// Whether the ping with this cookie belongs to a census, and so probably reaches nobody.
+    pub(crate) fn is_for_census(&self, cookie: Cookie) -> bool {
+        let reason = self.0.get(&(cookie & !REPEATED)).and_then(Probe::reason);
+        matches!(reason, Some(Reason::Search | Reason::Census))
+    }
+
+    /// The running probe that a sign of this member's failure has triggered.
+    fn doubting(&self, target: NodeId) -> Option<Cookie> {
+        let is_it = |p: &Probe| p.target == target && p.reason() == Some(Reason::Doubt);
+        self.0.iter().find(|(_, p)| is_it(p)).map(|(cookie, _)| *cookie)
+    }
+
     pub(crate) fn start(
         &mut self,
         cx: &mut Context,
@@ -116,9 +147,7 @@ impl Probes {
         reason: Reason,
     ) -> Option<Cookie> {
         let m = members.get(target)?;
-        let doubted =
-            |p: &Probe| p.target == target && p.requester == Requester::Own(Reason::Doubt);
-        if reason == Reason::Doubt && self.0.values().any(doubted) {
+        if reason == Reason::Doubt && self.doubting(target).is_some() {
             return None;
         }
         // If many clients fail at once, their checks must leave room for all other probes.
@@ -129,7 +158,7 @@ impl Probes {
         let (cookie, _) = self.add(cx, target, m.addr(), Requester::Own(reason))?;
         if reason == Reason::DirectCheck {
             cx.timers.set(Timer::ProbeLate(cookie), cx.now + urgent_step(cx));
-        } else if reason != Reason::Contact {
+        } else if !matches!(reason, Reason::Contact | Reason::Search) {
             cx.count(Counter::Probes);
             let late = health::scaled(cx, cx.config.tuning.probe_timeout);
             cx.timers.set(Timer::ProbeLate(cookie), cx.now + late);
@@ -138,7 +167,7 @@ impl Probes {
         cx.timers.set(Timer::ProbeEnd(cookie), cx.now + end);
         cx.send(m.addr(), Outgoing::Ping { target, cookie });
         // Do not repeat pings to an unresponsive member: each packet makes a slow process slower.
-        if !is_unresponsive(m) {
+        if !is_unresponsive(m) && reason != Reason::Search {
             self.arm_repeat(cx, cookie);
         }
         Some(cookie)
@@ -183,6 +212,17 @@ impl Probes {
         id: NodeId,
         was_closed: bool,
     ) {
+        if let Some(cookie) = self.doubting(id) {
+            match self.0.get_mut(&cookie) {
+                // The other liveness connection with this member broke a moment earlier.
+                Some(p) if p.after_break => {
+                    p.after_close |= was_closed;
+                    return self.end_if_certain(cx, members, cookie);
+                }
+                // What this probe has found is from before the break.
+                _ => drop(self.end(cx, cookie)),
+            }
+        }
         let Some(cookie) = self.start(cx, members, id, Reason::Doubt) else { return };
         cx.timers.stop(Timer::ProbeLate(cookie));
         if let Some(p) = self.0.get_mut(&cookie) {
@@ -190,6 +230,22 @@ impl Probes {
             p.after_close = was_closed;
         }
         self.on_late(cx, members, cookie);
+    }
+
+    /// Probes a member that has not answered the search of a census. Indirect pings and the TCP
+    /// fallback start immediately. The helpers are chosen among the `witnesses`, which have answered.
+    pub(super) fn start_for_census(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        id: NodeId,
+        witnesses: &[NodeId],
+    ) {
+        let Some(cookie) = self.start(cx, members, id, Reason::Census) else { return };
+        cx.timers.stop(Timer::ProbeLate(cookie));
+        let count = cx.config.tuning.indirect_checks as usize;
+        let helpers = cx.rng.pick(witnesses, count, |_| true);
+        self.ask_helpers(cx, members, cookie, helpers);
     }
 
     /// Probes a member that has missed a heartbeat without earlier packet loss or delays. It may
@@ -217,8 +273,14 @@ impl Probes {
 
     /// Fails a probe after a missed heartbeat early, if neither the TCP connection nor any indirect
     /// ping has reached the target. Otherwise the probe runs to the normal deadline.
-    pub(crate) fn on_silent_timer(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
-        let Some(p) = self.0.get_mut(&cookie) else { return };
+    pub(super) fn on_silent_timer(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        cookie: Cookie,
+    ) -> Silence {
+        let Some(p) = self.0.get_mut(&cookie) else { return Silence::OnlyTarget };
+        let silence = if p.suggests_loss() { Silence::MayBeLoss } else { Silence::OnlyTarget };
         p.urgent &= p.stream.is_some()
             && p.nacks.len() == p.helpers.len()
             && p.findings().all(|r| r == NackReason::Unreachable);
@@ -227,6 +289,7 @@ impl Probes {
         {
             p.fail(cx, members, Evidence::Unreachable);
         }
+        silence
     }
 
     fn arm_repeat(&self, cx: &mut Context, cookie: Cookie) {
@@ -262,7 +325,6 @@ impl Probes {
         let Some(p) = self.0.get_mut(&cookie) else { return };
         let target = p.target;
         let addr = p.addr;
-        let urgent = p.urgent;
         if members.get(target).is_none_or(|m| m.state() == State::Left) {
             self.end(cx, cookie);
             return;
@@ -274,14 +336,28 @@ impl Probes {
             }
             return;
         }
+        let count = cx.config.tuning.indirect_checks as usize;
+        let usable = |m: &Member| m.state() == State::Alive && m.claim.id() != target;
+        let helpers = members.random_live(&mut cx.rng, count, usable);
+        self.ask_helpers(cx, members, cookie, helpers);
+    }
+
+    /// Asks `helpers` to ping the target of a probe, and opens a TCP connection to the target.
+    fn ask_helpers(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        cookie: Cookie,
+        helpers: Vec<NodeId>,
+    ) {
+        let Some(p) = self.0.get_mut(&cookie) else { return };
+        let target = p.target;
+        let addr = p.addr;
         cx.count(Counter::ProbesLate);
         let t = &cx.config.tuning;
         let rest = health::scaled(cx, t.probe_interval - t.probe_timeout);
-        let budget = if urgent { urgent_step(cx) * URGENT_STEPS.1 } else { rest };
+        let budget = if p.urgent { urgent_step(cx) * URGENT_STEPS.1 } else { rest };
         let budget_ms = u32::try_from(budget.as_millis()).unwrap_or(u32::MAX);
-        let k = t.indirect_checks as usize;
-        let usable = |m: &Member| m.state() == State::Alive && m.claim.id() != target;
-        let helpers = members.random_live(&mut cx.rng, k, usable);
         let from = members.sender();
         for id in &helpers {
             let Some(to) = members.addr(*id) else { continue };
@@ -296,29 +372,26 @@ impl Probes {
     }
 
     /// Fails a probe that has got no ack by its deadline.
-    pub(crate) fn on_end(
+    pub(super) fn on_end(
         &mut self,
         cx: &mut Context,
         members: &Members,
         cookie: Cookie,
-        isolated: bool,
-    ) {
-        let Some(p) = self.end(cx, cookie) else { return };
-        let counts = match p.requester {
-            // The failed probe worsens this node's own health score if a member that was asked for
-            // an indirect ping (a helper) has not even sent a nack, or if none could be asked.
-            Requester::Own(Reason::Regular) => {
-                p.helpers.is_empty() || p.nacks.len() < p.helpers.len()
-            }
-            Requester::Own(Reason::Doubt) => p.helpers.is_empty(),
-            _ => false,
-        };
-        if counts && !isolated {
-            // Missing nacks suggest that this node is slow itself. They count once, however many
-            // are missing, and not at all while the node is isolated.
-            health::worse(cx);
-        }
+    ) -> Silence {
+        let Some(p) = self.end(cx, cookie) else { return Silence::OnlyTarget };
         p.fail(cx, members, p.evidence());
+        match p.reason() {
+            // With a third member, there are no helpers only if all others are suspected.
+            Some(Reason::Regular | Reason::Doubt) if p.helpers.is_empty() => {
+                let may_be_loss =
+                    members.live_count() > 2 && p.evidence() != Evidence::Unresponsive;
+                if may_be_loss { Silence::MayBeLossOrSlowness } else { Silence::MayBeSlowness }
+            }
+            Some(Reason::Regular) if p.suggests_loss() => Silence::MayBeLossOrSlowness,
+            Some(Reason::Regular) if p.lacks_nacks() => Silence::MayBeSlowness,
+            Some(Reason::Doubt | Reason::RollCall) if p.suggests_loss() => Silence::MayBeLoss,
+            _ => Silence::OnlyTarget,
+        }
     }
 
     fn end(&mut self, cx: &mut Context, cookie: Cookie) -> Option<Probe> {
@@ -337,8 +410,13 @@ impl Probes {
     /// could not have received their acks. Direct checks go on, because only an ack saves their
     /// targets.
     pub(crate) fn cancel_all(&mut self, cx: &mut Context) {
-        let ended =
-            self.0.iter().filter(|(_, p)| p.requester != Requester::Own(Reason::DirectCheck));
+        self.cancel(cx, |reason| reason != Some(Reason::DirectCheck));
+    }
+
+    /// Ends the probes whose reason matches, without suspecting anybody. The reason is `None` for
+    /// the probes of other members.
+    pub(super) fn cancel(&mut self, cx: &mut Context, matches: impl Fn(Option<Reason>) -> bool) {
+        let ended = self.0.iter().filter(|(_, p)| matches(p.reason()));
         let all: Vec<Cookie> = ended.map(|(cookie, _)| *cookie).collect();
         all.into_iter().for_each(|cookie| drop(self.end(cx, cookie)));
     }
@@ -362,7 +440,7 @@ impl Probes {
                 return None;
             }
         };
-        if p.late && !p.after_break {
+        if p.late && !p.after_break && reason != Reason::Census {
             cx.count(Counter::ProbesRescued);
             if by_stream {
                 cx.count(Counter::ProbesByStream);
@@ -371,12 +449,7 @@ impl Probes {
         }
         let first = a.cookie & REPEATED == 0;
         let round_trip = if first { Some(cx.now.since(p.started)) } else { None };
-        Some(Answered {
-            target: p.target,
-            regular: reason == Reason::Regular,
-            is_direct_check: reason == Reason::DirectCheck,
-            round_trip,
-        })
+        Some(Answered { target: p.target, reason, round_trip })
     }
 
     /// Handles a `NotMe`: another node answers at the target's address, so the target's process is
@@ -525,6 +598,25 @@ impl Probes {
 }
 
 impl Probe {
+    /// Why this node runs the probe. `None` if it does so for another member.
+    const fn reason(&self) -> Option<Reason> {
+        match self.requester {
+            Requester::Own(reason) => Some(reason),
+            Requester::Member { .. } => None,
+        }
+    }
+
+    /// Whether a helper has not even sent a nack.
+    const fn lacks_nacks(&self) -> bool {
+        self.nacks.len() < self.helpers.len()
+    }
+
+    /// Whether both the target and a helper seem to be gone. A target whose host accepts
+    /// connections is not gone, and more pings would only add to the load on slow hosts.
+    fn suggests_loss(&self) -> bool {
+        self.lacks_nacks() && self.evidence() != Evidence::Unresponsive
+    }
+
     /// What this node's TCP connection and the helpers' nacks have shown about the target.
     fn findings(&self) -> impl Iterator<Item = NackReason> {
         self.found.into_iter().chain(self.nacks.iter().map(|n| n.1))
@@ -541,14 +633,22 @@ impl Probe {
         self.late && self.helpers.is_empty() && self.found == Some(NackReason::Refused)
     }
 
+    /// Whether the target's host has closed a connection and then refused one, which proves that the
+    /// process has exited.
+    fn has_exited(&self) -> bool {
+        self.after_close && self.found == Some(NackReason::Refused)
+    }
+
     /// Whether two independent signs show that the process is gone. If there are no helpers, a
     /// broken liveness connection takes the place of the second refusal.
     fn is_certain(&self) -> bool {
-        self.refused_twice() || self.after_break && self.refused_without_helpers()
+        self.has_exited()
+            || self.refused_twice()
+            || self.after_break && self.refused_without_helpers()
     }
 
     fn evidence(&self) -> Evidence {
-        if self.refused_twice() || self.refused_without_helpers() {
+        if self.is_certain() || self.refused_without_helpers() {
             Evidence::Refused
         } else if self.findings().any(|r| r == NackReason::Unresponsive) {
             Evidence::Unresponsive
@@ -560,7 +660,10 @@ impl Probe {
     /// Suspects the target of this unanswered probe, and tells the target so. Does nothing if the
     /// probe ran for another member, or was not meant to detect a failure.
     fn fail(&self, cx: &mut Context, members: &Members, evidence: Evidence) {
-        let Requester::Own(Reason::Regular | Reason::Doubt) = self.requester else { return };
+        let Some(reason @ (Reason::Regular | Reason::Doubt | Reason::Census)) = self.reason()
+        else {
+            return;
+        };
         let Some(m) = members.get(self.target).filter(|m| m.state() != State::Left) else { return };
         cx.count(Counter::ProbesFailed);
         // If the member has moved during the probe, silence at its old address proves nothing.
@@ -570,11 +673,13 @@ impl Probe {
         cx.count(Counter::Suspicions);
         let nacks = u8::try_from(self.nacks.len()).unwrap_or(u8::MAX).min(Statement::EXITED - 1);
         let is_silent = self.urgent && evidence == Evidence::Unreachable;
-        let has_exited = self.after_close && self.found == Some(NackReason::Refused);
-        let confirmations = if has_exited && cx.config.tuning.graded_evidence {
+        let confirmations = if self.has_exited() && cx.config.tuning.graded_evidence {
             Statement::EXITED
         } else if is_silent {
             Statement::SILENT
+        } else if reason == Reason::Census {
+            // The helpers are on this node's side of a partition, so their nacks confirm nothing.
+            0
         } else {
             nacks
         };

@@ -1,7 +1,12 @@
 //! Suspicions (SWIM §4.2): a member that fails a probe is suspected. It is declared failed unless
 //! it refutes the suspicion before a timeout.
+//!
+//! A report that a member is unreachable, which no helper has confirmed, is *hearsay*: the reporter
+//! may have been cut off itself. When a partition heals, its small side brings such a report about
+//! nearly every member. If these spread, some refutations would come too late for somebody. So a node
+//! sends hearsay to the suspected member first, and gossips it only if no refutation comes back.
 
-use alloc::{collections::BTreeMap, vec::Vec};
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::time::Duration;
 
 use super::{
@@ -16,9 +21,10 @@ use crate::{
         members::{Change, Members},
         timers::Timer,
     },
-    record::{Claim, Evidence, State, Statement},
+    record::{Evidence, State, Statement},
     stats::Counter,
     time::Instant,
+    wire::Packed,
 };
 
 /// Several members ping a suspected member once more before it is declared failed. Their number is
@@ -40,6 +46,8 @@ struct Suspicion {
     /// Whether the timer for the final probe, which gives the member a last chance to refute, has
     /// fired.
     final_probe: bool,
+    /// The latest report, while it is hearsay that the member still has time to refute.
+    hearsay: Option<Arc<Packed>>,
 }
 
 impl Suspicion {
@@ -52,10 +60,11 @@ impl Suspicion {
 }
 
 /// Ranks the evidence for a suspicion: if members report different evidence, the highest rank sets
-/// the timeout. Refused connections rank highest. Getting no answer at all ranks low, because the
-/// suspecting member's own network may be at fault.
+/// the timeout. A proven exit ranks highest, and refused connections next. Getting no answer at all
+/// ranks low, because the suspecting member's own network may be at fault.
 const fn weight(e: Evidence, confirmations: u8) -> u8 {
     match (e, confirmations) {
+        (_, Statement::EXITED) => 4,
         (Evidence::Unreachable, Statement::SILENT) => 1,
         (Evidence::Unreachable, _) => 0,
         (Evidence::Unresponsive, _) => 2,
@@ -74,10 +83,20 @@ impl Suspicions {
         let id = c.id();
         if let Statement::Suspect { by, evidence, confirmations } = c.after.statement {
             self.history.suspected(cx.now, id);
-            let started = cx.now;
-            let by = alloc::vec![by];
-            let final_probe = false;
-            self.all.insert(id, Suspicion { started, evidence, confirmations, by, final_probe });
+            let mut suspicion = Suspicion {
+                started: cx.now,
+                evidence,
+                confirmations,
+                by: alloc::vec![by],
+                final_probe: false,
+                hearsay: None,
+            };
+            if c.is_hearsay() {
+                suspicion.hearsay = Some(Arc::clone(&c.after));
+                cx.send(c.after.record.addr, Outgoing::Claim { about: id });
+                cx.timers.set(Timer::PassOn(id), cx.now + cx.config.tuning.refused_grace / 2);
+            }
+            self.all.insert(id, suspicion);
             self.set_timers(cx, members, id);
         } else {
             self.stop(cx, id);
@@ -93,9 +112,40 @@ impl Suspicions {
         }
     }
 
-    /// Adds another member's report to a running suspicion, which may change its timeout. Returns
-    /// whether the report adds anything, and should be gossiped.
-    pub(crate) fn confirm(&mut self, cx: &mut Context, members: &Members, claim: &Claim) -> bool {
+    /// Gossips hearsay that the suspected member has not refuted in time.
+    pub(crate) fn pass_on(&mut self, cx: &mut Context, id: NodeId) {
+        if let Some(claim) = self.all.get_mut(&id).and_then(|s| s.hearsay.take()) {
+            cx.act(Action::Spread(claim));
+        }
+    }
+
+    /// Gossips a suspicion again if this node has raised it.
+    pub(super) fn repeat_own_report(&self, cx: &mut Context, members: &Members, id: NodeId) {
+        if self.all.get(&id).is_some_and(|s| s.by.first() == Some(&members.my_id()))
+            && let Some(claim) = members.claim(id)
+        {
+            cx.act(Action::Spread(Arc::clone(claim)));
+        }
+    }
+
+    /// Whether a failed probe by this node would be news: the member is not suspected yet, or its
+    /// suspicion still needs confirmations and has none from this node.
+    pub(super) fn lacks_report(&self, cx: &Context, members: &Members, id: NodeId) -> bool {
+        let needed = cx.config.tuning.suspicion_confirmations as usize;
+        match self.all.get(&id) {
+            Some(s) => s.by.len() <= needed && !s.by.contains(&members.my_id()),
+            None => members.is_live(id),
+        }
+    }
+
+    /// Adds another report to a running suspicion, which may change its timeout. Returns whether the
+    /// report adds anything. It is then gossiped.
+    pub(crate) fn confirm(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        claim: &Arc<Packed>,
+    ) -> bool {
         let Statement::Suspect { by, evidence, confirmations } = claim.statement else {
             return false;
         };
@@ -103,19 +153,31 @@ impl Suspicions {
         let Some(s) = self.all.get_mut(&claim.id()) else { return false };
         let stronger = weight(evidence, confirmations) > weight(s.evidence, s.confirmations);
         let another = !s.by.contains(&by) && s.by.len() <= k;
+        if !stronger && !another {
+            return false;
+        }
         if stronger {
+            // The proof of an exit does not restart the time that refused connections have begun.
+            if s.evidence != Evidence::Refused {
+                s.started = cx.now;
+            }
             s.evidence = evidence;
-            s.started = cx.now;
             s.final_probe = false;
-            s.confirmations = s.confirmations.max(confirmations);
+            s.confirmations = match confirmations {
+                Statement::EXITED => Statement::EXITED,
+                _ => s.confirmations.max(confirmations),
+            };
+            s.hearsay = None;
         }
         if another {
             s.by.push(by);
         }
-        if stronger || another {
-            self.set_timers(cx, members, claim.id());
+        match &mut s.hearsay {
+            Some(held) => *held = Arc::clone(claim),
+            None => cx.act(Action::Spread(Arc::clone(claim))),
         }
-        stronger || another
+        self.set_timers(cx, members, claim.id());
+        true
     }
 
     fn set_timers(&self, cx: &mut Context, members: &Members, id: NodeId) {
@@ -123,11 +185,15 @@ impl Suspicions {
         let others = u32::try_from(s.by.len()).unwrap_or(u32::MAX).saturating_sub(1);
         let own = s.by.first() == Some(&members.my_id());
         let (flaps, slow) = self.history.of(s.started, id);
+        // Suspected members confirm nothing. But unless the cluster has only two members, a node
+        // that suspects all others must not take its own word as confirmed.
+        let unsuspected = members.live_count().saturating_sub(self.all.len() - 1);
         let case = Case {
             evidence: s.evidence,
             confirmations: u32::from(s.confirmations) + others,
             silent: s.confirmations == Statement::SILENT,
-            members: members.live_count(),
+            exited: s.confirmations == Statement::EXITED,
+            members: unsuspected.max(members.live_count().min(3)),
             health: if own { cx.stats.awareness } else { 0 },
             flaps,
             slow,
@@ -185,6 +251,7 @@ impl Suspicions {
         if self.all.remove(&id).is_some() {
             cx.timers.stop(Timer::Suspicion(id));
             cx.timers.stop(Timer::FinalProbe(id));
+            cx.timers.stop(Timer::PassOn(id));
         }
     }
 

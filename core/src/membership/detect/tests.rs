@@ -44,7 +44,7 @@ fn silence_at_the_former_address_of_a_member_raises_no_suspicion() {
         let record = Arc::new(Record { addr: address, ..record(1, version(2, 0)) });
         w.learn(0, Claim { record, statement: Statement::Alive }, Origin::Own);
         let node = &mut w.hosts[0].node;
-        node.detect.probes.on_end(&mut node.cx, &node.members, cookie, false);
+        node.detect.on_probe_end(&mut node.cx, &node.members, cookie);
         assert_eq!(w.count(0, Counter::Suspicions), suspicions);
     }
 }
@@ -484,4 +484,88 @@ fn a_member_that_observes_enough_others_refuses_more_and_is_asked_rarely() {
     let more = w.count(3, Counter::WatchesRefused) - refused;
     assert!((4..=12).contains(&more), "two members asked {more} times in a minute");
     assert_eq!((0..3).filter(|i| observers(&w, *i).contains(&id(3))).count(), 1);
+}
+
+// ---- exits ----
+
+#[test]
+fn an_exit_counts_at_once_although_all_helpers_are_gone() {
+    let mut w = World::joined(4);
+    w.stop_probes();
+    w.cut.extend([2, 3]);
+    w.kill(1);
+    assert!(time_to_failure(&mut w, 1) <= ms(350));
+}
+
+#[test]
+fn an_exit_ends_the_long_suspicion_of_a_flapping_member() {
+    let mut w = World::joined(4);
+    w.stop_probes();
+    w.cut.extend(1..4);
+    let now = w.now;
+    for _ in 0..6 {
+        w.hosts[0].node.detect.suspicions.history.came_back(now, id(1));
+    }
+    let refused = w.claim(1, suspicion(2, Evidence::Refused, 1));
+    w.learn(0, refused, Origin::Datagram(addr(2)));
+    w.run(secs(1));
+    assert_eq!(w.state(0, 1), Some(State::Suspect));
+    let exited = w.claim(1, suspicion(2, Evidence::Refused, Statement::EXITED));
+    w.learn(0, exited, Origin::Datagram(addr(2)));
+    assert!(time_to_failure(&mut w, 1) <= ms(50));
+}
+
+// ---- the loss of many members ----
+
+#[test]
+fn hearsay_is_gossiped_only_if_the_suspected_member_does_not_refute_it() {
+    for (is_lost, suspecting) in [(false, 1), (true, 7)] {
+        let mut w = World::joined(8);
+        w.stop_probes();
+        if is_lost {
+            w.cut.insert(7);
+        }
+        let hearsay = w.claim(7, suspicion(6, Evidence::Unreachable, 0));
+        w.learn(0, hearsay, Origin::Datagram(addr(6)));
+        w.drain();
+        w.run(secs(1));
+        let has_suspected = |i: &usize| w.events(*i, |e| matches!(e, Event::Suspected { .. })) > 0;
+        assert_eq!((0..7).filter(has_suspected).count(), suspecting);
+    }
+}
+
+#[test]
+fn silent_helpers_worsen_the_health_score_only_if_no_member_is_lost() {
+    for (lost, score) in [(vec![], 1), (vec![1, 2], 0)] {
+        let mut w = World::joined(12);
+        w.stop_probes();
+        w.cut.extend(lost);
+        let node = &mut w.hosts[0].node;
+        node.detect.census.explain_silent_helpers(&mut node.cx);
+        w.run(secs(2));
+        assert_eq!(w.hosts[0].node.cx.stats.awareness, score);
+    }
+}
+
+#[test]
+fn a_census_of_a_healthy_cluster_costs_four_pings() {
+    let mut w = World::joined(12);
+    w.stop_probes();
+    w.sent.clear();
+    let node = &mut w.hosts[0].node;
+    node.detect.census.request(&mut node.cx);
+    w.run(ms(300));
+    let pings: Vec<_> = (1..12).map(|i| w.sent(0, i, "Ping")).collect();
+    assert_eq!(pings, [1, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0]);
+}
+
+#[test]
+fn a_short_interruption_makes_a_node_suspect_only_those_that_it_was_probing() {
+    let mut w = World::joined(24);
+    w.cut.insert(0);
+    w.run(ms(2900));
+    w.cut.clear();
+    w.run(secs(10));
+    assert!(w.count(0, Counter::Suspicions) <= 6, "{}", w.count(0, Counter::Suspicions));
+    assert_eq!(w.alive(0), 23);
 }

@@ -37,7 +37,9 @@ pub(crate) struct Case {
     /// Whether the member fell silent suddenly, without earlier packet loss or delays, as after a
     /// loss of power.
     pub(crate) silent: bool,
-    /// Number of live members, this node included.
+    /// Whether the member's process is proven to have exited.
+    pub(crate) exited: bool,
+    /// Number of members that could confirm the suspicion, plus this node and the suspected one.
     pub(crate) members: usize,
     /// Health score of this node if the suspicion is its own, else 0.
     pub(crate) health: u32,
@@ -49,6 +51,11 @@ pub(crate) struct Case {
 
 /// The timeout of a suspicion, counted from its start.
 pub(crate) fn suspicion_timeout(t: &Tuning, c: &Case) -> Duration {
+    // Longer timeouts give a member with a bad network the time to refute. A process that has exited
+    // refutes nothing, and its instances would only stay in DNS.
+    if c.exited && t.graded_evidence {
+        return t.refused_grace;
+    }
     let (base, health, slow) = match c.evidence {
         Evidence::Refused if t.graded_evidence => (t.refused_grace, 0, false),
         Evidence::Unresponsive if t.graded_evidence => {
@@ -123,6 +130,7 @@ mod tests {
             evidence,
             confirmations,
             silent: false,
+            exited: false,
             members: 50,
             health: 0,
             flaps: 0,
@@ -146,7 +154,8 @@ mod tests {
             ("two flaps are free", Case { flaps: 2, ..silent(2) }, 1500),
             ("the third one is not", Case { flaps: 3, ..silent(2) }, 6000),
             ("at most 30 s more", Case { flaps: 6, health: 8, ..silent(2) }, 31_500),
-            ("a flapping process", Case { flaps: 5, ..case(Refused, 0) }, 19_200),
+            ("a flapping firewall", Case { flaps: 5, ..case(Refused, 0) }, 19_200),
+            ("a crash loop", Case { flaps: 5, exited: true, ..case(Refused, 0) }, 300),
             ("it answered late before", Case { slow: true, ..case(Unresponsive, 2) }, 42_000),
             ("slow does not mean unreachable", Case { slow: true, ..silent(2) }, 1500),
         ];
@@ -167,10 +176,10 @@ mod tests {
             ]),
             (confirmations, members) in (0u32..300, 1usize..20_000),
             (health, flaps) in (0u32..=8, 0u32..=6),
-            (slow, silent) in any::<(bool, bool)>(),
+            (slow, silent, exited) in any::<(bool, bool, bool)>(),
         ) {
             let t = Tuning::default();
-            let case = Case { evidence, confirmations, silent, members, health, flaps, slow };
+            let case = Case { evidence, confirmations, silent, exited, members, health, flaps, slow };
             let timeout = suspicion_timeout(&t, &case);
             prop_assert!(timeout >= t.refused_grace);
             prop_assert!(timeout <= t.unresponsive.max + MAX_EXTENSION);

@@ -73,6 +73,16 @@ impl Change {
         self.is_live() != self.was_live() || self.before.as_ref().is_some_and(renamed)
     }
 
+    /// Whether the change is another member's unconfirmed suspicion, which this node gossips only
+    /// after the suspected member has had the chance to refute it.
+    pub(crate) fn is_hearsay(&self) -> bool {
+        let is_unconfirmed = matches!(
+            self.after.statement,
+            Statement::Suspect { evidence: Evidence::Unreachable, confirmations: 0, .. }
+        );
+        is_unconfirmed && self.origin != Origin::Own && self.spreads()
+    }
+
     /// Whether this node should gossip the change.
     pub(crate) const fn spreads(&self) -> bool {
         use Origin::{Introduction, Stream};

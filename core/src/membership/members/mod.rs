@@ -232,6 +232,11 @@ impl Members {
         self.get(id).is_some_and(Member::is_live)
     }
 
+    /// Whether `id` is a live member that is not suspected.
+    pub(crate) fn is_alive(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(|m| m.state() == State::Alive)
+    }
+
     /// Whether `id` is a live member with this address.
     pub(crate) fn is_at(&self, id: NodeId, addr: SocketAddr) -> bool {
         self.get(id).is_some_and(|m| m.is_live() && m.addr() == addr)

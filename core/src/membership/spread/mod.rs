@@ -14,7 +14,7 @@ use core::time::Duration;
 use self::queue::Queue;
 use super::{
     context::{Context, Outgoing},
-    members::Members,
+    members::{Member, Members},
     timers::Timer,
     window::EventKey,
 };
@@ -250,14 +250,26 @@ fn two_rounds(cx: &Context) -> u32 {
 /// after those. The rest are random. Random targets spread an update in few hops but miss some
 /// members, while the ring reaches all (`RingCast`: Voulgaris and van Steen 2007, "Hybrid
 /// Dissemination").
+///
+/// Suspected members are left out while there are others. After a loss of most hosts, nearly all
+/// gossip would go to them, and the ring would have gaps.
 fn targets(cx: &mut Context, members: &Members, sent: u32) -> Vec<NodeId> {
     let t = &cx.config.tuning;
     let k = t.gossip_fanout;
     let ring = t.ring_targets.min(t.gossip_fanout);
     let round = sent as usize / k.max(1);
     let followers = members.followers(members.my_id());
-    let mut to: Vec<NodeId> = followers.skip(round % 2 * ring).take(ring).collect();
-    let more = members.random_live(&mut cx.rng, k - to.len(), |m| !to.contains(&m.claim.id()));
+    let alive: Vec<NodeId> = followers.filter(|id| members.is_alive(*id)).take(2 * k).collect();
+    if alive.is_empty() {
+        return members.random_live(&mut cx.rng, k, |_| true);
+    }
+    // Random choices would miss a few members that are alive among many suspected ones.
+    if alive.len() <= k {
+        return alive;
+    }
+    let mut to: Vec<NodeId> = alive.into_iter().skip(round % 2 * ring).take(ring).collect();
+    let is_usable = |m: &Member| m.state() == State::Alive && !to.contains(&m.claim.id());
+    let more = members.random_live(&mut cx.rng, k - to.len(), is_usable);
     to.extend(more);
     to
 }
