@@ -141,7 +141,7 @@ const BENCHMARKS: [&str; 20] = [
 ];
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.
-const HELPERS: [(&str, &str); 10] = [
+const HELPERS: [(&str, &str); 11] = [
     ("compare-with-consul", "tests/compatibility/recorded_answers.rs"),
     ("debian-packages", "scripts/image"),
     ("harness.py", "scripts/agent-memory"),
@@ -149,6 +149,7 @@ const HELPERS: [(&str, &str); 10] = [
     ("manual_lab.py", "scripts/try-recipes"),
     ("recipe-stand-ins", "scripts/try-recipes"),
     ("many-envoys", "scripts/try-envoy"),
+    ("power_loss.py", "scripts/compare-speed"),
     ("screenshot", "tests/ui/readme_picture.rs"),
     ("systemd_lab.py", "scripts/try-boot"),
     ("two-hosts", "tests/manual/tours.rs"),
