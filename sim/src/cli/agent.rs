@@ -27,7 +27,7 @@ const COMPLETE_SWEEP: u64 = 100;
 
 /// The state of the clusters that `quorate doctor` has to diagnose.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum DoctorCase {
+pub(super) enum DoctorCase {
     Faults,
     Healthy,
     Recovered,

@@ -13,6 +13,7 @@ mod corpus;
 mod files;
 mod find;
 mod flags;
+mod fresh;
 mod out;
 mod show;
 mod trace;
@@ -101,6 +102,8 @@ enum Command {
     /// Generate clusters of whole agents with faults, and check what their users see.
     #[cfg(feature = "turmoil")]
     Agent(agent::AgentFlags),
+    /// Run unused seeds of all generators for a given time, and keep each failure.
+    Fresh(fresh::FreshFlags),
     /// Reduce a failing scenario to a few lines.
     Shrink {
         /// A scenario file.
@@ -284,6 +287,7 @@ fn for_others(command: Command) -> Result<bool, Error> {
         Command::Sweep { aim, range, keep, program_flags } => {
             find::sweep(aim, &range, keep.as_deref(), &program_flags)
         }
+        Command::Fresh(flags) => fresh::run(&flags),
         Command::Drill { subject, strict, range } => find::drill(subject, &range, strict),
         Command::Store { range, profile, events: true } => find::store_events(range.first, profile),
         Command::Store { range, profile, events: false } => find::store(&range, profile),

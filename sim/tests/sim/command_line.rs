@@ -240,3 +240,27 @@ fn missing_scenarios_and_events_are_errors() {
         assert_eq!((out.status.code(), out.stdout.len()), (Some(2), 0), "{args:?}");
     }
 }
+
+#[test]
+fn fresh_seeds_leave_only_their_failures_behind_and_shrink_them() {
+    let folder = folder();
+    let folder = folder.path();
+    let fresh = ["fresh", "--only", "--aim losses", "--first", "43", "--batches", "1"];
+    let kept = || Vec::from_iter(fs::read_dir(folder.join("target/fresh")).unwrap().flatten());
+    let (code, out, _) = said(folder, &fresh);
+    assert!(code == Some(0) && out.contains("10       0  sweep --aim losses"), "{out}");
+    assert_eq!(kept().len(), 0);
+
+    // With this constant, the crashes of the first seed are noticed too late.
+    let broken = ["--set", "refused_grace=3000"];
+    let (code, out, _) = said(folder, &[&fresh[..], &broken].concat());
+    assert!(code == Some(1) && out.contains("kept in target/fresh/"), "{out}");
+    let failure = kept().pop().unwrap().path();
+    let report = fs::read_to_string(failure.join("report.txt")).unwrap();
+    assert!(report.contains("--first 43 --seeds 10") && report.contains(" became "), "{report}");
+    let replay = ["run", failure.to_str().unwrap()];
+    assert_eq!(said(folder, &[&replay[..], &broken].concat()).0, Some(1));
+
+    refuses(folder, &["fresh", "--only", "nothing"], "no generator's command contains");
+    refuses(folder, &["fresh", "--keep", "ok.scn/kept"], "sim: ok.scn/kept: ");
+}
