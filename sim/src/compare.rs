@@ -34,9 +34,9 @@ pub fn profiles() -> Vec<Profile> {
 /// The cases that `sim compare` measures: a name, and the scenario lines that inject a fault. Most
 /// faults begin at 30 s, when the cluster has formed. In the lines, `{last}` is the last node,
 /// `{others}` all other nodes, `{eight}` the last eight, `{all}` all, `{half}` and `{rest}` are the
-/// halves of the cluster, `{few}` are the first tenth and `{most}` the others, and `{blocked}` pauses
-/// the last eight again and again. `{soon}` is a time from 31 s to 41 s that depends on the seed, so
-/// that the runs end a fault in each stage of failure detection.
+/// halves of the cluster, `{few}` are the first tenth and `{most}` the others, and `{blocked}`
+/// pauses the last eight again and again. `{soon}` is a time from 31 s to 41 s that depends on the
+/// seed, so that the runs end a fault in each stage of failure detection.
 pub const CASES: &[(&str, &str)] = &[
     ("quiet", "at 30s heal\n"),
     (REST, ""),

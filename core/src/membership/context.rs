@@ -75,8 +75,8 @@ pub(crate) enum Reason {
     /// To find out whether a verdict that the member has failed is true. The probe includes a TCP
     /// connection, but no indirect pings.
     DirectCheck,
-    /// To find the next members in the ring that answer, in a census. The probe is a single ping, and
-    /// a missing answer causes no suspicion.
+    /// To find the next members in the ring that answer, in a census. The probe is a single ping,
+    /// and a missing answer causes no suspicion.
     Search,
     /// The member has not answered the search of a census.
     Census,

@@ -1,7 +1,8 @@
 //! Scenarios in which a healthy cluster loses any share of its hosts, or seems to.
 //!
-//! A real loss must be known to all survivors in time. A partition looks the same from each side, and
-//! heals at any stage of failure detection. Then no member may fail at a member of its own side.
+//! A real loss must be known to all survivors in time. A partition looks the same from each side,
+//! and heals at any stage of failure detection. Then no member may fail at a member of its own
+//! side.
 
 use crate::{
     keyed::{Draws, Purpose},

@@ -1,7 +1,7 @@
 //! `sim fresh` runs seeds that nobody has used, with all generators, for a given time.
 //!
-//! A generator is a command line of `sim`. Each batch of seeds runs in a process of its own, so a run
-//! that aborts or hangs ends only its batch, and the command line repeats a failure.
+//! A generator is a command line of `sim`. Each batch of seeds runs in a process of its own, so a
+//! run that aborts or hangs ends only its batch, and the command line repeats a failure.
 
 use std::{
     fs::{self, File},
@@ -167,8 +167,8 @@ fn take_turn(all: &Mutex<Vec<Generator>>, max_batches: Option<u64>) -> Option<(u
     Some((index, before))
 }
 
-/// Runs a batch of seeds from `first`. If one fails, keeps a folder below `keep` with the report and
-/// the shrunk scenario, and returns false.
+/// Runs a batch of seeds from `first`. If one fails, keeps a folder below `keep` with the report
+/// and the shrunk scenario, and returns false.
 fn run_batch(generator: &Generator, first: u64, keep: &Path) -> io::Result<bool> {
     let Generator { command, batch_size, .. } = generator;
     let words: Vec<&str> = command.split(' ').map(|word| word.trim_start_matches('-')).collect();

@@ -27,7 +27,8 @@ fn a_host_without_power_is_known_to_all_within_two_seconds() {
     }
 }
 
-/// Expects that the first `kept` of `size` hosts know within ten seconds that the others lost power.
+/// Expects that the first `kept` of `size` hosts know within ten seconds that the others lost
+/// power.
 fn survivors_know(kept: u32, size: u32, seed: u32) {
     let at = 6000 + seed * 263;
     let lost = format!("n{}..n{size}", kept + 1);

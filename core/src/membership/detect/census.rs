@@ -8,12 +8,13 @@
 //!    These are the *witnesses*. They show that this node's own network works.
 //! 2. It *probes* the members that were silent on the way, with the witnesses as helpers.
 //!
-//! Each lost member is thus probed by the three survivors before it in the ring, and the work of all
-//! survivors together is proportional to the loss. If nothing is lost, a census costs four pings.
+//! Each lost member is thus probed by the three survivors before it in the ring, and the work of
+//! all survivors together is proportional to the loss. If nothing is lost, a census costs four
+//! pings.
 //!
-//! The small side of a partition takes a census, too, and suspects the whole other side. Therefore a
-//! census reports its suspicions as unconfirmed, which every receiver checks before it passes them
-//! on: see `suspicion`.
+//! The small side of a partition takes a census, too, and suspects the whole other side. Therefore
+//! a census reports its suspicions as unconfirmed, which every receiver checks before it passes
+//! them on: see `suspicion`.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
@@ -40,8 +41,8 @@ const FIRST_BATCH: usize = 4;
 const BATCHES_PER_TIMEOUT: u32 = 4;
 /// Maximum number of members that one search pings.
 const MAX_PINGED: usize = 1024;
-/// A search ends once this many members have answered. The first to suspect a member needs two others
-/// to confirm that, or the suspicion takes its longest timeout.
+/// A search ends once this many members have answered. The first to suspect a member needs two
+/// others to confirm that, or the suspicion takes its longest timeout.
 const WITNESSES: usize = 3;
 /// Maximum number of members that one census probes, because each probe needs a stream. The next
 /// census takes the rest.
@@ -97,9 +98,9 @@ impl Census {
         }
     }
 
-    /// Handles a failed probe whose helpers were silent, too. Lifeguard concludes from that that this
-    /// node is slow, but the helpers may have been lost with the target. So the local health score
-    /// gets worse only once a census has found no loss.
+    /// Handles a failed probe whose helpers were silent, too. Lifeguard concludes from that that
+    /// this node is slow, but the helpers may have been lost with the target. So the local health
+    /// score gets worse only once a census has found no loss.
     pub(super) fn explain_silent_helpers(&mut self, cx: &mut Context) {
         if !is_enabled(cx) {
             return health::worse(cx);
@@ -143,7 +144,8 @@ impl Census {
         }
         let run = self.running.get_or_insert_default();
         if run.probed > 0 {
-            // Gossip about the first suspicions went mostly to lost members. Now it finds survivors.
+            // Gossip about the first suspicions went mostly to lost members. Now it finds
+            // survivors.
             run.silent().for_each(|id| suspicions.repeat_own_report(cx, members, id));
             let has_found_loss = run.rescued < run.probed;
             return self.end(cx, has_found_loss);

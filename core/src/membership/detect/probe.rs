@@ -233,7 +233,8 @@ impl Probes {
     }
 
     /// Probes a member that has not answered the search of a census. Indirect pings and the TCP
-    /// fallback start immediately. The helpers are chosen among the `witnesses`, which have answered.
+    /// fallback start immediately. The helpers are chosen among the `witnesses`, which have
+    /// answered.
     pub(super) fn start_for_census(
         &mut self,
         cx: &mut Context,
@@ -633,8 +634,8 @@ impl Probe {
         self.late && self.helpers.is_empty() && self.found == Some(NackReason::Refused)
     }
 
-    /// Whether the target's host has closed a connection and then refused one, which proves that the
-    /// process has exited.
+    /// Whether the target's host has closed a connection and then refused one, which proves that
+    /// the process has exited.
     fn has_exited(&self) -> bool {
         self.after_close && self.found == Some(NackReason::Refused)
     }

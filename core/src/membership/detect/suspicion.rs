@@ -3,8 +3,9 @@
 //!
 //! A report that a member is unreachable, which no helper has confirmed, is *hearsay*: the reporter
 //! may have been cut off itself. When a partition heals, its small side brings such a report about
-//! nearly every member. If these spread, some refutations would come too late for somebody. So a node
-//! sends hearsay to the suspected member first, and gossips it only if no refutation comes back.
+//! nearly every member. If these spread, some refutations would come too late for somebody. So a
+//! node sends hearsay to the suspected member first, and gossips it only if no refutation comes
+//! back.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -138,8 +139,8 @@ impl Suspicions {
         }
     }
 
-    /// Adds another report to a running suspicion, which may change its timeout. Returns whether the
-    /// report adds anything. It is then gossiped.
+    /// Adds another report to a running suspicion, which may change its timeout. Returns whether
+    /// the report adds anything. It is then gossiped.
     pub(crate) fn confirm(
         &mut self,
         cx: &mut Context,

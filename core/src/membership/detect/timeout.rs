@@ -51,8 +51,8 @@ pub(crate) struct Case {
 
 /// The timeout of a suspicion, counted from its start.
 pub(crate) fn suspicion_timeout(t: &Tuning, c: &Case) -> Duration {
-    // Longer timeouts give a member with a bad network the time to refute. A process that has exited
-    // refutes nothing, and its instances would only stay in DNS.
+    // Longer timeouts give a member with a bad network the time to refute. A process that has
+    // exited refutes nothing, and its instances would only stay in DNS.
     if c.exited && t.graded_evidence {
         return t.refused_grace;
     }
@@ -179,7 +179,8 @@ mod tests {
             (slow, silent, exited) in any::<(bool, bool, bool)>(),
         ) {
             let t = Tuning::default();
-            let case = Case { evidence, confirmations, silent, exited, members, health, flaps, slow };
+            let case =
+                Case { evidence, confirmations, silent, exited, members, health, flaps, slow };
             let timeout = suspicion_timeout(&t, &case);
             prop_assert!(timeout >= t.refused_grace);
             prop_assert!(timeout <= t.unresponsive.max + MAX_EXTENSION);
