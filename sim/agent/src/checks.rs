@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// All invariants. docs/internals/simulator.md says what they mean.
-pub const INVARIANTS: [&str; 64] = [
+pub const INVARIANTS: [&str; 66] = [
     "foreign-instance",
     "empty-answer",
     "healthy-service",
@@ -41,6 +41,7 @@ pub const INVARIANTS: [&str; 64] = [
     "unavailable",
     "failover-time",
     "overload",
+    "fair-share",
     "no-quorum",
     "stale-read",
     "key-ttl",
@@ -73,6 +74,7 @@ pub const INVARIANTS: [&str; 64] = [
     "mesh-stays",
     "mesh-connects",
     "mesh-choice",
+    "mesh-failover",
     "mesh-ends",
     "leaf-renewed",
     "leaf-kept",
@@ -113,7 +115,8 @@ impl fmt::Display for Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The name of the broken invariant: one of [`INVARIANTS`], `exit`, `operator`, `panic`, or an
-    /// invariant that only scenarios with the feature `doctor`, `operator` or `drills` check.
+    /// invariant that only scenarios with the feature `doctor`, `operator`, `journal` or `drills`
+    /// check.
     pub invariant: &'static str,
     /// Describes the wrong behavior that was observed.
     pub message: String,

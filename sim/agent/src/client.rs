@@ -81,7 +81,17 @@ impl Client {
 
     /// Sends a request whose response does not end. Dropping the result closes the connection.
     pub(crate) async fn hold(&self, line: &str, body: String) -> Option<Incoming> {
-        let response = timeout(HTTP_TIMEOUT, self.begin(line, MANAGEMENT, body.into())).await;
+        self.hold_with(line, MANAGEMENT, body).await
+    }
+
+    /// Like [`Self::hold`], with another token than the management token.
+    pub(crate) async fn hold_with(
+        &self,
+        line: &str,
+        token: &str,
+        body: String,
+    ) -> Option<Incoming> {
+        let response = timeout(HTTP_TIMEOUT, self.begin(line, token, body.into())).await;
         let response = response.ok()?.ok().filter(|response| response.status() == 200)?;
         Some(response.into_body())
     }

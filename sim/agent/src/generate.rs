@@ -1,6 +1,7 @@
 //! Generates a random scenario (a cluster and its faults) from a seed.
 
 mod drills;
+mod evictions;
 mod outages;
 mod procedures;
 mod profile;
@@ -61,6 +62,9 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     if profile == Profile::Stress {
         return stress::generate(seed, is_dense);
     }
+    if profile == Profile::Evictions {
+        return evictions::generate(seed, is_dense);
+    }
     if profile.has_operations() && seed % 4 == 1 {
         return generate_migration(seed);
     }
@@ -84,7 +88,8 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     let first = general.clone().nth(turn).expect("it is in the range");
     let features = FEATURES.into_iter().filter(|feature| match *feature {
         _ if needed_feature(first) == Some(feature) => true,
-        "doctor" | "consul" | "operator" | "drills" | "outages" => false,
+        "doctor" | "consul" | "operator" | "drills" | "outages" | "steady" => false,
+        "journal" => profile == Profile::Journal,
         "trusting" | "enforced" => Random::new(seed, feature).percent(50),
         "packed" => Random::new(seed, feature).percent(40),
         "invite" => Random::new(seed, feature).percent(25),
@@ -478,6 +483,8 @@ mod tests {
             .chain([generate_drills(0), generate_link_fault(0)])
             .chain((0..20).map(generate_outage))
             .chain((0..30).map(|seed| stress::generate(seed, seed % 2 == 1)))
+            .chain((0..8).map(|seed| evictions::generate(seed, seed % 2 == 1)))
+            .chain([generate_with_profile(0, Profile::Journal, false)])
             .collect();
         for scenario in &all {
             assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));

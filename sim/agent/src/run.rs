@@ -4,6 +4,7 @@
 mod doctor;
 mod drills;
 mod enroll;
+mod keyrings;
 mod migration;
 mod procedures;
 mod rest;

@@ -11,7 +11,7 @@ const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
 /// Number of drills. The seeds below it begin with each of them once.
-pub const DRILL_COUNT: usize = 48;
+pub const DRILL_COUNT: usize = 49;
 /// The faults that the step `aim` can inject at the leader, each with its numeric argument.
 pub(crate) const LEADER_FAULTS: [(Kind, i64); 14] = [
     (Kind::Crash, 0),
@@ -85,6 +85,7 @@ steps! {
     Heal "heal" 0 None, "end all faults of links, disks and clocks, and continue frozen agents";
     Settle "settle" 0 None, "`heal` and `up`; later steps wait until the cluster has converged";
     Burst "burst" 1 Some(1..=512), "HOST KIB: 40 values of that size are written there at once";
+    Compete "compete" 2 Some(128..=256), "HOST HOST KIB: large and smaller writes fill slow links";
     Maintain "maintain" 1 Some(0..=30), "HOST SECONDS: its node is in maintenance mode";
     Empty "empty" 1 Some(0..=2), "HOST N: a last instance goes (0), fails (1), is maintained (2)";
     Toggle "toggle" 1 None, "HOST: its instance of web stops or starts listening";
@@ -180,7 +181,7 @@ impl Step {
 
 /// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
 /// each.
-pub(crate) const FEATURES: [&str; 17] = [
+pub(crate) const FEATURES: [&str; 19] = [
     "acl",
     "tls",
     "mesh",
@@ -198,6 +199,8 @@ pub(crate) const FEATURES: [&str; 17] = [
     "outages",
     "trusting",
     "enforced",
+    "journal",
+    "steady",
 ];
 
 /// A cluster, and what happens to it.

@@ -1,6 +1,7 @@
 //! The programs that use the cluster. They run on each host, all the time.
 
 mod access;
+mod competition;
 mod deployments;
 mod drains;
 mod external;
@@ -162,6 +163,10 @@ impl User {
         }
         if host < 2 {
             self.start("external", async |user, random| user.manage_external_nodes(random).await);
+        }
+        if host < 2 && scenario.has("journal") {
+            self.start("undo", async |user, random| user.undo_changes(random).await);
+            self.start("changes", async |user, random| user.read_changes(random).await);
         }
         if host == 0 {
             self.start("servers", async |user, random| user.monitor_servers(random).await);

@@ -211,8 +211,8 @@ fn missed_goals(all: &[(u64, Outcome)], profile: Profile) -> Vec<&'static str> {
         .chain(INVARIANTS)
         .filter(|goal| !OUTAGE_GOALS.contains(goal) && !STRESS_GOALS.contains(goal))
         .collect();
-    if profile == Profile::Stress {
-        goals = [STRESS_GOALS, &["failover-time", "stable-leader"]].concat();
+    if let Some(narrow) = profile.narrow_goals() {
+        goals = narrow;
     } else if profile.has_operations() {
         goals.extend(OPERATOR_INVARIANTS);
     } else {

@@ -1,5 +1,7 @@
 //! The named sets of features that a generated scenario can have.
 
+use super::{STRESS_GOALS, evictions};
+
 /// Selects the features of generated scenarios. Any seed works with any profile.
 ///
 /// A new feature changes the scenario of every seed that has it. Give the feature a new profile, so
@@ -11,9 +13,15 @@ pub enum Profile {
     /// Of four consecutive seeds, one imports a Consul snapshot, one migrates live from Consul, one
     /// runs an operator's procedures, and one is as in `basic`.
     Operations,
-    /// Slow links and disks, frozen agents, bursts of large writes, failovers and maintenance, one
-    /// at a time. Three consecutive seeds have every kind of episode.
+    /// Slow links and disks, frozen agents, large and competing writes, failovers and maintenance,
+    /// one at a time. Four consecutive seeds have every kind of episode.
     Stress,
+    /// As `basic`, with clients that undo changes, wait for transactions that span prefixes, and
+    /// read the journal with limited tokens.
+    Journal,
+    /// An operator evicts a host while a voter is down. Four consecutive seeds have every way in
+    /// which the wait ends.
+    Evictions,
 }
 
 /// The first seed that has [`Profile::Operations`] if the caller names no profile.
@@ -30,6 +38,19 @@ impl Profile {
         let row = RELEASED_SEEDS.into_iter().rfind(|(first, _)| *first <= seed);
         let (_, profile) = row.expect("the first range begins at 0");
         profile
+    }
+
+    /// The steps and invariants that a long sweep must reach, if the profile has a narrow purpose.
+    /// `None` for the profiles that cover all ordinary steps and invariants.
+    pub fn narrow_goals(self) -> Option<Vec<&'static str>> {
+        match self {
+            Self::Basic | Self::Operations => None,
+            Self::Stress => Some([STRESS_GOALS, &["failover-time", "stable-leader"]].concat()),
+            Self::Journal => {
+                Some(vec!["journal-undo", "journal-purge", "journal-watch", "journal-access"])
+            }
+            Self::Evictions => Some(evictions::GOALS.into()),
+        }
     }
 
     /// Whether some scenarios import a Consul snapshot, migrate from Consul or have an operator.

@@ -4,31 +4,37 @@
 //! during a fault apply.
 
 use crate::{
+    cluster::CACHE_WEIGHTS,
     random::Random,
     scenario::{Kind, LEADER_FAULTS, Scenario, Step},
 };
 
-/// The steps and invariants that only these scenarios reach.
+/// The steps and invariants that only these scenarios reach, or reach reliably.
 pub const STRESS_GOALS: &[&str] = &[
     "freeze",
     "slow-disk",
     "throttle",
     "burst",
+    "compete",
     "maintain",
     "empty",
     "settle",
     "overload",
+    "fair-share",
+    "mesh-failover",
     "stays-empty",
 ];
 
 /// Consecutive seeds take their first two episodes from this list in turn.
-const EPISODES: [fn(&mut Script); 6] = [
+const EPISODES: [fn(&mut Script); 8] = [
     Script::flood_links,
     Script::freeze_leader,
     Script::slow_down_disk,
     Script::lose_leader,
     Script::maintain,
     Script::lose_host,
+    Script::compete,
+    Script::disturb_mesh,
 ];
 
 /// A scenario under construction, the time of its next step, and the host of the current episode.
@@ -61,8 +67,6 @@ pub(super) fn generate(seed: u64, is_dense: bool) -> Scenario {
         episode(&mut script);
         script.add(Kind::Settle, &[0]);
     }
-    // Every run ends by settling.
-    script.scenario.steps.pop();
     script.scenario
 }
 
@@ -76,6 +80,12 @@ impl Script {
         let (_, hosts, _) = kind.form();
         let host = if hosts > 0 { self.host } else { 0 };
         self.scenario.steps.push(Step::new(self.at_ms, kind, host, self.random.pick(numbers)));
+    }
+
+    fn require(&mut self, feature: &'static str) {
+        if !self.scenario.has(feature) {
+            self.scenario.features.push(feature);
+        }
     }
 
     fn pause(&mut self, min_ms: u64, max_ms: u64) {
@@ -106,6 +116,40 @@ impl Script {
         let fitting = faults.filter(|(_, (kind, _))| kinds.contains(kind));
         self.add(Kind::Aim, &Vec::from_iter(fitting.map(|(number, _)| number)));
         self.hold();
+    }
+
+    /// Lets two callers compete, at two agents or with two tokens at one agent.
+    fn compete(&mut self) {
+        let hosts = self.scenario.primary();
+        let mut peer = self.host;
+        if self.random.percent(50) {
+            peer = (peer + self.random.between(1, hosts as u64 - 1) as usize) % hosts;
+        } else {
+            self.require("acl");
+        }
+        let kib = self.random.pick(&[128, 192, 256]);
+        self.scenario
+            .steps
+            .push(Step { peer, ..Step::new(self.at_ms, Kind::Compete, self.host, kib) });
+        self.pause(9000, 10_000);
+    }
+
+    /// Hits a server that has no part in the mesh, which must not change the choice of instances.
+    /// Then takes down the host or only the agent of an instance, which the proxies must avoid.
+    fn disturb_mesh(&mut self) {
+        self.require("mesh");
+        if self.random.percent(75) {
+            self.require("steady");
+        }
+        let instance = self.host % CACHE_WEIGHTS.len();
+        self.host = CACHE_WEIGHTS.len();
+        self.lose_host();
+        self.add(Kind::Settle, &[0]);
+        self.pause(3500, 5000);
+        self.host = instance;
+        let kind = self.random.pick(&[Kind::Crash, Kind::Poweroff]);
+        self.add(kind, &[0]);
+        self.pause(12_000, 15_000);
     }
 
     /// Lets a fault end in the middle of the failover, or after the bounds of requests have passed.

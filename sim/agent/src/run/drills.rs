@@ -40,6 +40,7 @@ mod links;
 mod members;
 mod mesh;
 mod oldest;
+mod rates;
 mod secrets;
 mod serverless;
 mod servers;
@@ -109,6 +110,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("contested-host", dishonest::contend),
     ("false-failures", dishonest::accuse),
     ("oldest-instance", oldest::agree),
+    ("rate-limit", rates::limit_writes),
 ];
 
 impl World {

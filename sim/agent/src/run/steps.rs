@@ -45,6 +45,8 @@ const WRITES: [&str; 7] = [
 ];
 /// Time in which client agents must find a server that was rebuilt with `init -restore`.
 const NEW_CLUSTER_TIME: Duration = Duration::from_secs(60);
+/// The bandwidth of the servers' links in the step `compete`, in Mbit/s.
+const COMPETITION_MBITS: i64 = 20;
 /// Time in which the health check of `web` notices a change.
 const WEB_CHECK_TIME: Duration = Duration::from_millis(2500);
 
@@ -119,6 +121,7 @@ impl World {
         let Step { kind, host, number, .. } = step;
         let user = self.users[host].clone();
         let has_acls = self.scenario.has("acl");
+        let is_in_primary = host.max(step.peer) < self.scenario.primary();
         lock(&self.checks).conditions.set_crash(None);
         match kind {
             Kind::Drill | Kind::Lead | Kind::Endure => self.drill(step)?,
@@ -126,6 +129,15 @@ impl World {
             Kind::Register => self.operate(|_| async move { user.register(number).await }),
             Kind::Settle => self.recover()?,
             Kind::Burst => self.operate(|_| async move { _ = user.burst(number as usize).await }),
+            // A single server would take the writes of its own host without using its link.
+            Kind::Compete if self.scenario.servers < 3 || !is_in_primary => {}
+            Kind::Compete => {
+                for host in 0..self.scenario.servers {
+                    self.inject(Step::new(step.at_ms, Kind::Throttle, host, COMPETITION_MBITS));
+                }
+                let rival = self.users[step.peer].client.clone();
+                self.operate(|_| async move { _ = user.compete(rival, number as usize).await });
+            }
             Kind::Maintain => self.operate(|_| async move {
                 user.maintain_node(Duration::from_secs(number as u64)).await;
             }),

@@ -1,4 +1,9 @@
-//! A watcher of the journal of changes, which asks another agent each time.
+//! Clients of the journal of changes. This file has a watcher that asks another agent each time,
+//! and starts the further clients of the feature `journal`.
+
+mod readers;
+mod round;
+mod undo;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,6 +12,7 @@ use tokio::time::sleep;
 
 use super::User;
 use crate::{client::Client, cluster::MANAGEMENT, random::Random};
+use round::Round;
 
 /// The `ModifyIndex` and the value of each key. The value is in Base64.
 type Listing = BTreeMap<String, (u64, String)>;
@@ -48,6 +54,35 @@ struct Watch {
 }
 
 impl User {
+    /// Keeps undoing changes of keys and records.
+    pub(super) async fn undo_changes(&self, mut random: Random) {
+        for number in 0.. {
+            sleep(Duration::from_millis(random.between(200, 1500))).await;
+            let name = format!("undo-{number}-n{}", self.host() + 1);
+            let Some(mut round) = Round::begin(self, name).await else { continue };
+            match random.between(0, 6) {
+                0 if self.scenario.has("acl") => round.undo_loss_of_policy().await,
+                0..=2 => round.undo_record().await,
+                3 => round.purge_values().await,
+                _ => round.undo_keys().await,
+            };
+        }
+    }
+
+    /// Keeps waiting for transactions, and reading with limited tokens.
+    pub(super) async fn read_changes(&self, mut random: Random) {
+        for number in 0.. {
+            sleep(Duration::from_millis(random.between(200, 1500))).await;
+            let name = format!("read-{number}-n{}", self.host() + 1);
+            let Some(mut round) = Round::begin(self, name).await else { continue };
+            if self.scenario.has("acl") && random.percent(50) {
+                round.read_with_limited_token().await;
+            } else {
+                round.watch_across_prefixes().await;
+            }
+        }
+    }
+
     /// Keeps watching the keys that other clients write, delete and let expire.
     pub(super) async fn watch_journal(&self, mut random: Random) {
         loop {

@@ -2,13 +2,9 @@
 //! time. Meanwhile an administrator changes the intentions, deletes the token of the proxies of
 //! `cache`, and stops its instances.
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    rc::Rc,
-    time::Duration,
-};
+mod choice;
+
+use std::{cell::RefCell, collections::BTreeSet, net::SocketAddr, rc::Rc, time::Duration};
 
 use quorate_host::net::{TcpListener, TcpStream};
 use serde_json::json;
@@ -24,10 +20,11 @@ use super::{
     versions::Versions,
 };
 use crate::{
-    cluster::{self, CACHE_PORT, CACHE_UPSTREAM_PORT, CACHE_WEIGHTS, PROXY_TOKEN},
+    cluster::{self, CACHE_PORT, CACHE_UPSTREAM_PORT, PROXY_TOKEN},
     random::Random,
     scenario::Kind,
 };
+use choice::{Attempt, Choices};
 
 /// Deadline for a change of intentions, tokens or instances to reach a proxy. The manual promises
 /// that this happens "at once".
@@ -36,12 +33,7 @@ const AT_ONCE: Duration = Duration::from_secs(2);
 /// each.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(12);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which a proxy stops avoiding an instance that it has failed to reach.
-const PENALTY: Duration = Duration::from_secs(6);
 const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of consecutive connections after which each instance's share of them is compared with its
-/// load-balancing weight.
-const SAMPLE: usize = 8;
 /// Time within which a proxy must close a connection whose remote host sends no more packets.
 const DEAD_HOST: Duration = Duration::from_secs(20);
 const MAX_OPEN: usize = 3;
@@ -283,6 +275,10 @@ impl Round<'_> {
             Permissions { has_token: true, is_known: true, ..*self.versions.borrow().last() };
         self.versions.borrow_mut().propose(first);
         self.versions.borrow_mut().acknowledge(self.now());
+        if self.user.scenario.has("steady") {
+            // Each change would keep the choice of instances from being judged for some seconds.
+            return std::future::pending().await;
+        }
         loop {
             let is_open = self.allows(self.versions.borrow().last());
             let longest = if is_open { random.pick(&[2000, 8000]) } else { 4000 };
@@ -425,21 +421,27 @@ impl Round<'_> {
         let has_restarts = GENTLE[..3].iter().any(|kind| self.user.has_had(*kind));
         let ready = instances.iter().enumerate().filter(is_ready).count();
         let needed = if has_restarts && !is_calm { instances.len() } else { 1 };
-        let floor =
-            floors[..instances.len()].iter().min().map_or(0, |f| floors[self.source].min(*f));
         let has_clocks = is_calm || !self.user.has_had(Kind::Clock);
         let has_stopped = instances.iter().any(|one| one.stopped_since(began));
         (is_calm || is_gentle)
             && !has_stopped
             && has_clocks
             && ready >= needed
-            && self.is_open_since(floor)
+            && self.is_open_everywhere(floors)
+    }
+
+    /// Whether the proxies of `web` and of all instances must allow a connection, given the oldest
+    /// version of the permissions that each host may have.
+    fn is_open_everywhere(&self, floors: &[usize]) -> bool {
+        let destinations = &floors[..self.instances.borrow().len()];
+        let oldest = destinations.iter().fold(floors[self.source], |a, b| a.min(*b));
+        self.is_open_since(oldest)
     }
 
     /// Keeps opening connections from `web` to `cache`, and checks each outcome. Leaves up to
     /// `MAX_OPEN` of them open for `hold`.
     async fn connect(&self, mut random: Random) {
-        let mut sample = Vec::new();
+        let mut choices = Choices::default();
         for number in self.epoch << 16.. {
             sleep(Duration::from_millis(random.between(100, 600))).await;
             let floors = self.floors();
@@ -455,13 +457,20 @@ impl Round<'_> {
                     format!("web on n{} reaches no cache: {answer:?}", self.source + 1)
                 });
             }
-            let Some((stream, Ok(instance))) = stream.zip(answer) else {
-                sample.clear();
-                continue;
+            let reached = answer.and_then(Result::ok);
+            if let Some(instance) = reached {
+                self.instances.borrow_mut()[instance].was_reached = true;
+            }
+            let calm = self.user.checks().conditions.calm_since();
+            let attempt = Attempt {
+                began,
+                instance: reached,
+                floors: &floors,
+                is_calm: is_due && calm.is_some_and(|since| since <= began),
             };
+            self.expect_choice(&mut choices, &attempt);
+            let Some((stream, instance)) = stream.zip(reached) else { continue };
             self.expect_permission(&floors, instance, "a new", self.now() - began);
-            self.instances.borrow_mut()[instance].was_reached = true;
-            self.expect_choice(&mut sample, instance, is_due.then_some(began));
             if self.open.borrow().len() < MAX_OPEN {
                 let floor = floors[self.source].min(floors[instance]);
                 self.open.borrow_mut().push(Connection {
@@ -472,41 +481,6 @@ impl Round<'_> {
                     floor,
                 });
             }
-        }
-    }
-
-    /// Checks that without faults, only healthy instances get connections, in proportion to their
-    /// weights.
-    fn expect_choice(&self, sample: &mut Vec<usize>, instance: usize, began: Option<Duration>) {
-        let instances = self.instances.borrow();
-        let calm = self.user.checks().conditions.calm_since();
-        let Some((began, calm)) = began.zip(calm).filter(|(began, calm)| calm <= began) else {
-            return sample.clear();
-        };
-        let chosen = &instances[instance];
-        let is_hidden = chosen.is_in_maintenance && chosen.changed_at + AT_ONCE <= began;
-        self.check("mesh-choice", !is_hidden, || format!("n{} is in maintenance", instance + 1));
-        let is_steady = |one: &Instance| {
-            let is_up = one.server.is_some() && !one.is_in_maintenance && one.was_reached;
-            is_up && one.changed_at.max(calm) + PENALTY <= began
-        };
-        let versions = self.versions.borrow();
-        let is_open =
-            self.is_open_since(versions.acknowledged(began.saturating_sub(PENALTY + AT_ONCE)));
-        if !is_open || !instances.iter().all(is_steady) {
-            return sample.clear();
-        }
-        sample.push(instance);
-        if sample.len() == SAMPLE {
-            let mut counts = BTreeMap::new();
-            sample.drain(..).for_each(|host| *counts.entry(host).or_insert(0_u64) += 1);
-            let total: u64 = CACHE_WEIGHTS[..instances.len()].iter().sum();
-            let is_fair = |(host, count): (&usize, &u64)| {
-                count.abs_diff(SAMPLE as u64 * CACHE_WEIGHTS[*host] / total) <= 1
-            };
-            self.check("mesh-choice", counts.iter().all(is_fair), || {
-                format!("the weights {CACHE_WEIGHTS:?} give the connections {counts:?}")
-            });
         }
     }
 

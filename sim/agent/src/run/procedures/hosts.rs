@@ -192,7 +192,20 @@ impl Operator {
         let due = if self.world.scenario.enforces() { 2 } else { 1 };
         let keys = BTreeSet::from_iter(listed.split_whitespace().filter(|w| w.ends_with('=')));
         let why = || format!("two rotations at once leave {} gossip keys, not {due}", keys.len());
-        self.check("procedure", keys.len() == due, why).map(drop)
+        self.check("procedure", keys.len() == due, why)?;
+        self.expect_twins()
+    }
+
+    /// Checks that the WAN pool of each live voter has followed a rotation of the LAN pool's key.
+    fn expect_twins(&mut self) -> Option<()> {
+        let end = self.world.now() + PATIENCE;
+        for server in self.model.live_voters() {
+            while let Err(why) = self.world.compare_keyrings(server) {
+                self.check("procedure", self.world.now() < end, || why)?.then_some(())?;
+                self.world.wait(RETRY_INTERVAL)?;
+            }
+        }
+        Some(())
     }
 
     pub(super) fn has_dead_voter(&self) -> bool {
@@ -226,7 +239,7 @@ impl Operator {
         self.model.has_exposed_key = false;
         let removed = self.model.hosts.values_mut().filter(|h| h.status == Status::Removed);
         removed.for_each(|host| host.status = Status::LockedOut);
-        Some(())
+        self.expect_twins()
     }
 
     /// The primary gossip key on the disk of a machine.
@@ -261,6 +274,35 @@ impl Operator {
         let is_out = |host: &HostModel| host.status == Status::Removed && !host.is_up();
         for machine in self.model.machines(is_out) {
             self.host(machine).status = Status::LockedOut;
+        }
+        self.expect_twins()
+    }
+
+    /// Checks that `quorate hosts` shows the eviction of `name` as waiting for the voters that are
+    /// down, and that no server has switched to a gossip key which those voters lack.
+    fn expect_waiting_eviction(&mut self, name: &str) -> Option<()> {
+        let dead = self.model.machines(|host| self.model.votes(host) && !host.is_up());
+        let dead = Vec::from_iter(dead.iter().map(|voter| self.model.hosts[voter].name.clone()));
+        let end = self.world.now() + PATIENCE;
+        loop {
+            let listed = self.administer("hosts")?;
+            let is_evicting = |row: &str| row.starts_with(name) && row.contains(" evicting");
+            let obstacle = listed.split_once("gossip key waits: ").map(|(_, obstacle)| obstacle);
+            // An obstacle names a voter that gossip has forgotten only by its ID.
+            let is_explained = obstacle.is_some_and(|obstacle| {
+                obstacle.contains("is no member") || dead.iter().all(|n| obstacle.contains(n))
+            });
+            if listed.lines().any(is_evicting) && is_explained {
+                break;
+            }
+            let why = || format!("the eviction of {name} does not wait for {dead:?}: {listed}");
+            self.check("eviction-waits", self.world.now() < end, why)?.then_some(())?;
+            self.world.wait(RETRY_INTERVAL)?;
+        }
+        for server in self.model.live_voters() {
+            let is_kept = self.gossip_key(server) == self.model.doomed_key;
+            let why = || format!("n{} has a new gossip key while {dead:?} are down", server + 1);
+            self.check("eviction-waits", is_kept, why)?;
         }
         Some(())
     }
@@ -318,6 +360,8 @@ impl Operator {
                 [machine, server].map(|m| self.read(m, KEYRING).unwrap_or_default());
             let has_key = current.split('"').nth(1).is_none_or(|key| own.contains(key));
             self.check("removed-host", !has_key, || format!("{name} has the new gossip key"))?;
+        } else if has_record && self.has_dead_voter() {
+            self.expect_waiting_eviction(&name)?;
         }
         self.expect_no_vote(&name)
     }

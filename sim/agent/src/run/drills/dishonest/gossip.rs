@@ -156,6 +156,7 @@ pub(super) fn evict(w: &mut World, client: usize, name: &str) -> Checked<String>
     for server in 1..w.scenario.servers {
         ensure!(only_key(w, server, "wan/")? == wan, "the servers have different WAN keys");
     }
+    w.compare_keyrings(0)?;
     Ok(lan)
 }
 

@@ -89,6 +89,9 @@ pub(super) fn rotated_key(w: &mut World, old: &str) -> Checked<String> {
     let GossipKeys { lan, outside } = gossip_keys(w)?;
     ensure!(lan != old && outside != old, "the gossip key stays");
     ensure!(!w.scenario.enforces() || lan != outside, "the new key has left the LAN pool");
+    for server in 0..w.scenario.servers {
+        w.compare_keyrings(server)?;
+    }
     Ok(lan)
 }
 
