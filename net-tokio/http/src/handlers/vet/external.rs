@@ -19,11 +19,17 @@ use quorate_agent::{
     handle::AgentHandle,
     servers::access::AccessError,
 };
-use quorate_catalog::view::{
-    Status, View,
-    shared::{About, key_on, removal_key, tags_key, temporary_key},
+use quorate_catalog::{
+    record::NodeRecord,
+    view::{
+        Status, View,
+        shared::{About, key_on, removal_key, tags_key, temporary_key},
+    },
 };
-use quorate_core::catalog::{RecordKey, SharedRecord};
+use quorate_core::{
+    NodeId,
+    catalog::{Body, Entry, RecordKey, RecordKind, SharedRecord},
+};
 use store::{
     access::{Caller, Sender, Who},
     server::Response,
@@ -71,12 +77,41 @@ pub(super) async fn check(
     } else if caller.secret().is_empty() && is_upgrading(&handle.view()) {
         return Ok(());
     }
-    if change.writes.is_empty() || check_token(handle, admitted, caller, change).await.is_ok() {
+    if change.writes.is_empty() {
         return Ok(());
     }
-    // The client's replica of the ACLs may be a moment ahead of this agent's.
-    handle.access().catch_up().await;
-    check_token(handle, admitted, caller, change).await
+    let client_copies = change.seen.len();
+    if check_token(handle, admitted, caller, change).await.is_err() {
+        // The client's replica of the ACLs may be a moment ahead of this agent's.
+        handle.access().catch_up().await;
+        check_token(handle, admitted, caller, change).await?;
+    }
+    let missed = replaced_nodes(&change.seen[client_copies..], &change.writes);
+    if !missed.is_empty() {
+        *change = Change::outdated(missed, change.now_ms);
+    }
+    Ok(())
+}
+
+/// The nodes among `pinned` whose node ID `writes` give to another name, without writing them.
+///
+/// A client that is behind may not know such a node, and then plans no removal for it. The log
+/// notices that only by the missing copy. Once the leader has pinned that copy, the log would take
+/// the change, and both nodes would stay.
+fn replaced_nodes(pinned: &[SharedRecord], writes: &[Entry]) -> Vec<RecordKey> {
+    let nodes = || writes.iter().filter(|(key, _)| key.kind == RecordKind::NODE);
+    let written = BTreeSet::from_iter(nodes().map(|(key, _)| key));
+    let claimed = BTreeSet::from_iter(nodes().filter_map(|(_, body)| node_id(body.as_ref()?)));
+    let is_replaced = |copy: &&SharedRecord| {
+        copy.key.kind == RecordKind::NODE
+            && !written.contains(&copy.key)
+            && copy.body.as_ref().and_then(node_id).is_some_and(|id| claimed.contains(&id))
+    };
+    pinned.iter().filter(is_replaced).map(|copy| copy.key.clone()).collect()
+}
+
+fn node_id(node: &Body) -> Option<NodeId> {
+    NodeRecord::decode(node)?.id.parse().ok()
 }
 
 /// A write of a few bytes can make the servers decode a large record, so the size of the request

@@ -124,6 +124,17 @@ fn allows(records: &[Entry], writes: &[Entry]) -> bool {
     vet(&log, &log, blind(writes)).is_some()
 }
 
+#[test]
+fn a_client_must_learn_of_the_node_whose_id_it_takes() {
+    let id = "00000000-0000-4000-8000-00000000000a";
+    let old = node("old", id);
+    let log = Log::from_iter([old.clone(), node("new", id), node("plain", "")]);
+    let pinned = Vec::from_iter(log.keys().map(|key| copy(&log, key)));
+    let rename = node("new", &id.to_uppercase());
+    assert_eq!(replaced_nodes(&pinned, &[rename.clone(), node("other", "")]), [old.0.clone()]);
+    assert_eq!(replaced_nodes(&pinned, &[(old.0, None), rename]), []);
+}
+
 /// The reference model: whether a record is none of the business of the service `web`, in a catalog
 /// that `view` shows.
 fn is_foreign(view: &View, key: &RecordKey, body: &Body) -> bool {
