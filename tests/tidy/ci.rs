@@ -117,7 +117,7 @@ fn all_injected_bugs_apply() {
 }
 
 /// Benchmark scripts, which CI need not run.
-const BENCHMARKS: [&str; 20] = [
+const BENCHMARKS: [&str; 21] = [
     "access-cost",
     "agent-memory",
     "build-cost",
@@ -136,6 +136,7 @@ const BENCHMARKS: [&str; 20] = [
     "register-many",
     "request-cost",
     "route-costs",
+    "sim-coverage",
     "tls-cost",
     "write-stalls",
 ];
