@@ -71,6 +71,7 @@ pub const CASES: &[(&str, &str)] = &[
     ("isolate", "at 30s isolate n{last}\nat 60s heal\n"),
     ("cut", "at 30s cut n1 <-> n{last}\n"),
     ("lossy-host", "at 30s link {others} <-> n{last} loss 70%\nfor 5m n1 not left on n1\n"),
+    ("congested-host", "at 30s link {others} <-> n{last} latency 2s..2500ms\n"),
     ("far", "at 30s link {half} <-> {rest} latency 200ms..300ms\n"),
     ("restart", "at 30s crash n{last}\nat 30.2s restart n{last}\n"),
     ("leave", "at 30s leave n{last}\n"),

@@ -21,6 +21,7 @@ use core::time::Duration;
 
 use super::{
     health,
+    isolation::Isolation,
     probe::{Answered, Probes},
     suspicion::Suspicions,
 };
@@ -47,7 +48,7 @@ const WITNESSES: usize = 3;
 /// Maximum number of members that one census probes, because each probe needs a stream. The next
 /// census takes the rest.
 const MAX_PROBED: usize = 128;
-/// A node that is alone in a larger cluster than that searches only this often.
+/// A node that nobody answers searches only this often if it has more members than it could probe.
 const LONELY_PAUSE: Duration = Duration::from_secs(30);
 /// Suspicions within this time of each other count as one loss.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
@@ -74,14 +75,26 @@ pub(crate) struct Census {
 
 #[derive(Debug, Default)]
 struct Run {
+    began: Instant,
     /// The members that the search has pinged, in the order of the ring.
     pinged: Vec<NodeId>,
-    /// Those of them that have answered the ping.
+    /// Those of them that have answered the ping promptly.
     witnesses: Vec<NodeId>,
     /// Number of silent members that are being probed. Zero during the search.
     probed: usize,
-    /// Number of those that have answered their probe after all.
-    rescued: usize,
+    /// Number of answers that came after the probe timeout, or only to a probe.
+    late_answers: usize,
+}
+
+/// What a census has found out about the silent helpers that have led to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// Members are lost, or this node is cut off from them.
+    Loss,
+    /// No member is missing, so this node is slow or loses packets.
+    OwnFault,
+    /// Nothing yet. The next census decides.
+    Open,
 }
 
 impl Census {
@@ -137,21 +150,26 @@ impl Census {
         members: &Members,
         probes: &mut Probes,
         suspicions: &Suspicions,
-        is_isolated: bool,
+        isolation: &Isolation,
     ) {
         if self.running.is_none() {
             self.is_due = false;
         }
-        let run = self.running.get_or_insert_default();
+        let run = self.running.get_or_insert_with(|| Run { began: cx.now, ..Run::default() });
         if run.probed > 0 {
             // Gossip about the first suspicions went mostly to lost members. Now it finds
             // survivors.
             run.silent().for_each(|id| suspicions.repeat_own_report(cx, members, id));
-            let has_found_loss = run.rescued < run.probed;
-            return self.end(cx, has_found_loss);
+            let outcome =
+                if run.late_answers < run.probed { Outcome::Loss } else { Outcome::OwnFault };
+            return self.end(cx, outcome);
         }
         if run.witnesses.len() < WITNESSES && run.search(cx, members, probes) {
             return;
+        }
+        // Packets of members arrive, but no answer in time: this node's link is congested.
+        if run.witnesses.is_empty() && isolation.has_heard_since(run.began) {
+            return self.end(cx, Outcome::OwnFault);
         }
         // A node that nobody answers is more likely cut off than the only survivor, and each member
         // that it suspects has to refute that later. So it waits until a short interruption is
@@ -159,17 +177,17 @@ impl Census {
         if run.witnesses.is_empty() {
             if members.live_ids().len() > MAX_PROBED {
                 self.not_before = cx.now + LONELY_PAUSE;
-                return self.end(cx, true);
+                return self.end(cx, Outcome::Loss);
             }
-            if !is_isolated {
-                return self.end(cx, true);
+            if !isolation.is_isolated() {
+                return self.end(cx, Outcome::Open);
             }
         }
         let is_open = |id: &NodeId| suspicions.lacks_report(cx, members, *id);
         let silent: Vec<NodeId> = run.silent().filter(is_open).take(MAX_PROBED).collect();
         if silent.is_empty() {
-            let has_found_loss = run.silent().next().is_some();
-            return self.end(cx, has_found_loss);
+            let is_any_silent = run.silent().next().is_some();
+            return self.end(cx, if is_any_silent { Outcome::Loss } else { Outcome::OwnFault });
         }
         for id in &silent {
             probes.start_for_census(cx, members, *id, &run.witnesses);
@@ -181,24 +199,26 @@ impl Census {
 
     /// Counts the answer to a ping or probe of the census.
     ///
-    /// Where hosts are lost, a member answers the first ping or never. If more members answer only
-    /// the probe, packets are being lost instead. Silence then proves little, so the census ends
-    /// without suspecting anybody.
+    /// Where hosts are lost, a member answers the first ping promptly or never. If more members
+    /// answer late, packets are being lost or delayed instead. Silence then proves little, so the
+    /// census ends without suspecting anybody.
     pub(super) fn on_answer(&mut self, cx: &mut Context, probes: &mut Probes, answer: &Answered) {
         let Some(run) = &mut self.running else { return };
+        let is_prompt = answer.round_trip.is_some_and(|t| t <= cx.config.tuning.probe_timeout);
         match answer.reason {
+            Reason::Search if !is_prompt => run.late_answers += 1,
             Reason::Search if !run.witnesses.contains(&answer.target) => {
                 run.witnesses.push(answer.target);
                 if run.probed == 0 {
                     cx.timers.set_earlier(Timer::Census, cx.now + batch_time(cx));
                 }
             }
-            Reason::Census => run.rescued += 1,
+            Reason::Census => run.late_answers += 1,
             _ => {}
         }
-        if run.rescued > run.witnesses.len() {
+        if run.late_answers > run.witnesses.len() {
             probes.cancel(cx, |reason| reason == Some(Reason::Census));
-            self.end(cx, false);
+            self.end(cx, Outcome::OwnFault);
         }
     }
 
@@ -210,15 +230,20 @@ impl Census {
         }
     }
 
-    /// Ends the census. `explains_silence` says whether it has found members that do not answer.
-    fn end(&mut self, cx: &mut Context, explains_silence: bool) {
+    fn end(&mut self, cx: &mut Context, outcome: Outcome) {
         self.running = None;
         cx.timers.stop(Timer::Census);
-        let unexplained = core::mem::take(&mut self.unexplained);
-        if explains_silence {
-            self.explained_until = cx.now + LOSS_WINDOW;
-        } else {
-            (0..unexplained).for_each(|_| health::worse(cx));
+        match outcome {
+            Outcome::Loss => {
+                self.unexplained = 0;
+                self.explained_until = cx.now + LOSS_WINDOW;
+            }
+            Outcome::OwnFault => {
+                (0..self.unexplained).for_each(|_| health::worse(cx));
+                self.unexplained = 0;
+                self.explained_until = cx.now;
+            }
+            Outcome::Open => {}
         }
         let pause = health::scaled(cx, cx.config.tuning.probe_timeout);
         self.not_before = self.not_before.max(cx.now + pause);

@@ -33,6 +33,10 @@ impl Isolation {
         self.isolated
     }
 
+    pub(super) fn has_heard_since(&self, time: Instant) -> bool {
+        self.last_heard > time
+    }
+
     /// Starts the timer after which a node that has heard no member counts as isolated.
     pub(crate) fn start(&mut self, cx: &mut Context) {
         self.last_heard = cx.now;

@@ -216,7 +216,9 @@ impl Detector {
         let id = answered.target;
         self.heard(cx, members);
         cx.act(Action::Verified(id));
+        let score = cx.stats.awareness;
         self.census.on_answer(cx, &mut self.probes, &answered);
+        self.follow_health(cx, members, score);
         if answered.reason == Reason::DirectCheck {
             self.direct.on_answer(cx, members, id, a.version);
         }
@@ -304,8 +306,17 @@ impl Detector {
     }
 
     pub(crate) fn on_census_timer(&mut self, cx: &mut Context, members: &Members) {
-        let is_isolated = self.isolation.is_isolated();
-        self.census.on_timer(cx, members, &mut self.probes, &self.suspicions, is_isolated);
+        let score = cx.stats.awareness;
+        self.census.on_timer(cx, members, &mut self.probes, &self.suspicions, &self.isolation);
+        self.follow_health(cx, members, score);
+    }
+
+    /// A census worsens the health score only after the probes that led to it have raised their
+    /// suspicions. Those need the longer timeouts most, so they get them now.
+    fn follow_health(&self, cx: &mut Context, members: &Members, earlier_score: u32) {
+        if cx.stats.awareness > earlier_score {
+            self.suspicions.reschedule(cx, members);
+        }
     }
 
     pub(crate) fn on_isolation_timer(&mut self, cx: &mut Context, members: &Members) {

@@ -181,6 +181,11 @@ impl Suspicions {
         true
     }
 
+    /// Computes the timeouts of all suspicions again.
+    pub(super) fn reschedule(&self, cx: &mut Context, members: &Members) {
+        self.all.keys().for_each(|id| self.set_timers(cx, members, *id));
+    }
+
     fn set_timers(&self, cx: &mut Context, members: &Members, id: NodeId) {
         let Some(s) = self.all.get(&id) else { return };
         let others = u32::try_from(s.by.len()).unwrap_or(u32::MAX).saturating_sub(1);

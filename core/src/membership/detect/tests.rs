@@ -547,6 +547,22 @@ fn silent_helpers_worsen_the_health_score_only_if_no_member_is_lost() {
     }
 }
 
+/// Behind a congested link, packets still arrive, but every answer comes too late.
+#[test]
+fn a_node_that_hears_others_but_gets_no_answer_in_time_blames_itself() {
+    let mut w = World::joined(8);
+    w.stop_probes();
+    w.cut.insert(0);
+    let node = &mut w.hosts[0].node;
+    node.detect.census.explain_silent_helpers(&mut node.cx);
+    w.run(ms(100));
+    let from = Sender { id: id(1), version: version(1, 0) };
+    let target = wire::Mark::new(8, id(0));
+    w.send(0, addr(1), &[Message::Ping(wire::Ping { cookie: 8, from, target, root: 0 })]);
+    w.run(ms(700));
+    assert_eq!((w.hosts[0].node.cx.stats.awareness, w.count(0, Counter::Suspicions)), (1, 0));
+}
+
 #[test]
 fn a_census_of_a_healthy_cluster_costs_four_pings() {
     let mut w = World::joined(12);
