@@ -140,6 +140,14 @@ impl Replica {
             };
             self.latencies.insert(message.from, latency);
         }
+        // This voter's disk has done its part. After a split vote, the candidate would otherwise
+        // wait for it as long as an earlier stall has taken.
+        let is_current = self.raft.as_ref().is_some_and(|raft| {
+            raft.raft.state == StateRole::Candidate && raft.raft.term == message.term
+        });
+        if is_current && message.is(MessageType::MsgRequestVoteResponse) {
+            self.latencies.remove(&message.from);
+        }
     }
 
     /// Sets the servers, including this one, that are known to be unable to write to their disks.
