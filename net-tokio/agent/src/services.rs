@@ -599,8 +599,10 @@ pub fn start(
     Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover, clock, joiner] })
 }
 
+/// A restarted agent first looks for its cluster, because its saved catalog may lack instances.
 fn has_joined(node: &NodeHandle) -> bool {
-    node.history().is_complete(node.view().is_synced)
+    let view = node.view();
+    view.is_synced || node.is_complete(&view)
 }
 
 /// Gives a `CreateIndex` to the services that were registered before the agent has joined its
