@@ -599,10 +599,11 @@ pub fn start(
     Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover, clock, joiner] })
 }
 
-/// A restarted agent first looks for its cluster, because its saved catalog may lack instances.
+/// Whether the agent has synced with its cluster, or is the only member. A saved catalog does not
+/// count, because it lacks the instances that were registered meanwhile.
 fn has_joined(node: &NodeHandle) -> bool {
     let view = node.view();
-    view.is_synced || node.is_complete(&view)
+    view.is_synced || (node.is_complete(&view) && view.member_count() == 1)
 }
 
 /// Gives a `CreateIndex` to the services that were registered before the agent has joined its

@@ -17,6 +17,7 @@ use std::{
 
 use quorate_core::catalog::{Body, RecordKey, RecordKind};
 use serde::{Deserialize, Serialize};
+use store::names::same;
 
 use super::{
     CheckDefinition, LocalError, Probe, ServiceDefinition,
@@ -258,6 +259,10 @@ impl<R: Runtime> Registry<R> {
             self.unsaved.insert(key.clone());
         }
         self.unpublished.insert(key);
+        // An ID that moves to another service is a newcomer there.
+        if self.services.get(&id).is_some_and(|old| !same(&old.record.name, &service.record.name)) {
+            self.create_indexes.remove(&id);
+        }
         if !self.create_indexes.contains_key(&id) {
             self.unnumbered.insert(id.clone());
         }

@@ -105,6 +105,19 @@ fn a_new_registration_keeps_the_status_and_removes_old_checks_on_request() {
 }
 
 #[test]
+fn an_id_that_moves_to_another_service_loses_its_create_index() {
+    let mut registry = Registry::default();
+    let mut service = web(Vec::new());
+    registry.put_service(service.clone(), Source::Api, false).unwrap();
+    registry.restore_create_index(service.id.clone(), 7);
+    for (name, index) in [("WEB", Some(7)), ("other", None)] {
+        service.record.name = name.into();
+        registry.put_service(service.clone(), Source::Api, false).unwrap();
+        assert_eq!(registry.create_index(&service.id), index);
+    }
+}
+
+#[test]
 fn instances_that_are_numbered_together_get_different_create_indexes() {
     let mut registry = Registry::default();
     for id in ["a", "b"] {

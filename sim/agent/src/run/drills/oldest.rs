@@ -100,6 +100,20 @@ fn register_before_join(w: &mut World, host: usize, port: u64) -> Checked {
     Ok(())
 }
 
+/// Registers a broker at an agent that has restarted with its saved catalog and without a network,
+/// and a later one at n1. The later one enters the cluster's catalog first.
+fn register_before_return(w: &mut World, host: usize, port: u64, later_port: u64) -> Checked {
+    w.power_off(host);
+    w.set_isolated(host, true);
+    w.bring_up(host)?;
+    w.within(SPREAD_MS, |w| register(w, host, port, "a"))?;
+    w.pass(5000)?;
+    register(w, 0, later_port, "a")?;
+    w.pass(1000)?;
+    w.set_isolated(host, false);
+    Ok(())
+}
+
 /// Registers instances at agents with wrong clocks, changes them, and restarts their agents.
 pub(super) fn agree(w: &mut World, host: usize) -> Checked {
     let hosts = w.scenario.primary();
@@ -160,5 +174,11 @@ pub(super) fn agree(w: &mut World, host: usize) -> Checked {
     for (at, port) in [(0, 1), (behind, 2), (ahead, 3), (behind, 5), (ahead, 6), (behind, 7)] {
         w.deregister(at, &format!("broker-{port}"))?;
     }
+    have_order(w, &[])?;
+
+    register_before_return(w, behind, 9, 8)?;
+    have_order(w, &[8, 9])?;
+    w.deregister(0, "broker-8")?;
+    w.deregister(behind, "broker-9")?;
     have_order(w, &[]).map(drop)
 }
