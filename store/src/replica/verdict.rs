@@ -4,7 +4,7 @@
 //! [`Verdict`] with its Raft status. Metrics, autopilot's endpoints, `doctor` and the warning of
 //! `leave` all show that verdict, so they agree. No verdict removes a server.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use quorate_core::NodeId;
 use raft::ProgressState;
@@ -14,6 +14,9 @@ use crate::encoding::{decode, encode};
 
 /// Ticks between two samples of the leader's commit index.
 const SAMPLE_TICKS: u64 = 20;
+/// Ticks are too coarse to measure a contact that has just happened. It still counts as this old,
+/// so that no follower meets a threshold near zero, as in Consul.
+const MIN_LAST_CONTACT: Duration = Duration::from_millis(1);
 
 /// Why a server is not healthy. Later variants are worse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,7 +178,8 @@ impl Replica {
         }
         let heard = self.heard.get(&id).copied().unwrap_or(0).max(self.baseline.elected_at);
         let silence = (self.now - heard).saturating_sub(HEARTBEAT_TICKS as u64);
-        if TICK * u32::try_from(silence).unwrap_or(u32::MAX) > wanted.last_contact_threshold {
+        let last_contact = TICK * u32::try_from(silence).unwrap_or(u32::MAX);
+        if last_contact.max(MIN_LAST_CONTACT) > wanted.last_contact_threshold {
             return Some(Fault::Silent);
         }
         if self.latency_of(id).is_slow() {
