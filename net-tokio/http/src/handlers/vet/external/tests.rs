@@ -131,8 +131,8 @@ fn a_client_must_learn_of_the_node_whose_id_it_takes() {
     let log = Log::from_iter([old.clone(), node("new", id), node("plain", "")]);
     let pinned = Vec::from_iter(log.keys().map(|key| copy(&log, key)));
     let rename = node("new", &id.to_uppercase());
-    assert_eq!(replaced_nodes(&pinned, &[rename.clone(), node("other", "")]), [old.0.clone()]);
-    assert_eq!(replaced_nodes(&pinned, &[(old.0, None), rename]), []);
+    assert_eq!(replaced_nodes(&pinned, &[(old.0.clone(), None), rename.clone()]), []);
+    assert_eq!(replaced_nodes(&pinned, &[rename, node("other", "")]), [old.0]);
 }
 
 /// The reference model: whether a record is none of the business of the service `web`, in a catalog
