@@ -511,6 +511,7 @@ impl Node {
             return;
         }
         if let Some(claim) = members.remove(cx, id) {
+            self.life.on_change(cx);
             self.coordinates.remove(id);
             self.detect.direct.forget(cx, id);
             self.sharing.forget(id);

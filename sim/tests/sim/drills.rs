@@ -30,6 +30,15 @@ fn gossip_passes_its_drills() {
     passes(Subject::Gossip, 16);
 }
 
+/// In these seeds, a host takes the name of a dead member, restarts, and is then renamed. It must
+/// not remember that member among its saved peers.
+#[test]
+fn a_replaced_member_does_not_come_back_as_failed() {
+    for seed in [900_496, 307_287_284_733] {
+        assert_eq!(Subject::Gossip.run(seed).err(), None, "seed {seed}");
+    }
+}
+
 /// Runs a sample of the scenarios that block the traffic between two agents. `.ci/run release`
 /// runs all of them.
 #[cfg(feature = "turmoil")]

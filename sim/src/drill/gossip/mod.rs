@@ -83,8 +83,11 @@ fn have_records(p: &Pool) -> Checked {
 fn settle(p: &mut Pool) -> Checked {
     p.within(5000, |p| are_alive(p).and_then(|()| have_records(p)))?;
     p.within(2 * LEFT_KEPT, |p| {
-        let has_gone = |n| p.node(n).is_ok_and(|node| node.members().any(|m| !m.state.is_live()));
-        ensure!(!p.running().into_iter().any(has_gone), "a member that is gone is not reaped");
+        for n in p.running() {
+            if let Some(gone) = p.node(n)?.members().find(|m| !m.state.is_live()) {
+                return Err(format!("n{n} has not reaped a member that is gone: {gone:?}"));
+            }
+        }
         Ok(())
     })?;
     let pause = p.draws.between(2000, 3000);
