@@ -163,11 +163,12 @@ impl Pool {
         self.order(n, Command::SetRecords { changes, replace: true })
     }
 
+    /// Ends the process of `n`. Its kernel closes its streams, which proves the exit to the others.
     pub(super) fn kill(&mut self, n: usize) {
         self.hosts[n].node = None;
         self.network.retain(|(to, _)| *to != n);
         for id in Vec::from_iter(self.hosts[n].streams.keys().copied()) {
-            self.act(n, StreamAction::Abort { id });
+            self.act(n, StreamAction::Close { id });
         }
     }
 
