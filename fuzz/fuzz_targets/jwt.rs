@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use store::login::{Config, Method};
 
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../net-tokio/agent/src/servers/login/jwt.rs"]
+#[path = "../../net-tokio/agent/src/login/jwt.rs"]
 mod jwt;
 
 extern crate self as quorate_certificates;

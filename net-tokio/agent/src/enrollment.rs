@@ -52,15 +52,12 @@ use tokio::{sync::watch, time::sleep};
 #[doc(hidden)]
 pub use crate::keyring::gossip_key_ids;
 use crate::{
-    eviction, external,
-    handle::AgentHandle,
-    keyring,
+    acl::AccessConfig, admission::MAX_SERVERS, eviction, external, handle::AgentHandle, keyring,
     rpc::enroll::Candidate,
-    servers::{access::AccessConfig, enroll::MAX_SERVERS},
 };
 pub use crate::{
+    admission::Standing,
     rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
-    servers::enroll::Standing,
 };
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]

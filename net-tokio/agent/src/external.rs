@@ -41,9 +41,8 @@ use store::{
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    handle::AgentHandle,
-    pool::node::RequestError,
-    servers::{StoreError, followed_session},
+    handle::AgentHandle, pool::node::RequestError, raft::sessions::followed_session,
+    store_error::StoreError,
 };
 #[doc(hidden)]
 pub use confirm::{confirm_copies, current_records};

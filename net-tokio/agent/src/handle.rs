@@ -23,16 +23,15 @@ use tokio::{
 };
 
 use crate::{
+    acl::{AccessConfig, AclResolver},
     catalog::published::Published,
+    federation::Datacenters,
     pool::{
         near::{Distances, Unknown},
         node::{Coordinates, NodeHandle, Request, RequestError},
     },
     rpc::{keys::Keys, remote::Links},
-    servers::{
-        self, Datacenters, LocalRequest, Store,
-        access::{AccessConfig, AclResolver},
-    },
+    servers::{self, LocalRequest, Store},
     services::{CheckTls, Local, LocalParts},
 };
 

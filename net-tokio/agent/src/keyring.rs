@@ -18,10 +18,11 @@ use serde_json::{Value, json};
 use store::{access::Caller, client::REQUEST_TIMEOUT, manage::ops::Rotation};
 
 use crate::{
+    federation::Datacenters,
     handle::AgentHandle,
     pool::node::{NodeHandle, RequestError},
     rpc::message::{Asked, Replied},
-    servers::{Datacenters, StoreError},
+    store_error::StoreError,
 };
 pub use delivery::update_own_wan;
 pub(crate) use delivery::{

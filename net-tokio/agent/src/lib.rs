@@ -23,6 +23,9 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]
 
+mod acl;
+mod admission;
+mod ca;
 pub mod catalog;
 pub mod dns;
 pub mod doctor;
@@ -31,17 +34,29 @@ pub mod enrollment;
 pub mod eviction;
 #[doc(hidden)]
 pub mod external;
+mod federation;
 pub mod handle;
+mod history_sync;
 #[doc(hidden)]
 pub mod impact;
 #[doc(hidden)]
 pub mod keyring;
+mod leader;
+mod local_server;
+mod login;
 pub mod metrics;
 #[doc(hidden)]
 pub mod migration;
+mod own_host;
 pub mod pool;
 pub mod proxy_config;
+mod raft;
 pub mod rpc;
+mod server_links;
+mod server_port;
 pub mod servers;
 pub mod services;
 pub mod snapshots;
+mod store_error;
+#[cfg(test)]
+mod tests;

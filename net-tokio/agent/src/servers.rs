@@ -2,56 +2,12 @@
 //!
 //! Every agent takes every request. `Store` passes it to the leader, through a connection to its
 //! server port if the leader is another agent.
-//!
-//! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
-//! - `reads` has queries, and avoids servers that lag.
-//! - `detour` lets another server forward requests if this agent cannot reach the leader.
-//! - `reconnect` spreads out the connections of a large cluster's agents to a new leader.
-//! - `leader_transfer` transfers Raft leadership before a shutdown and during an upgrade.
-//! - `server` runs the server of this agent, which is in [`store::server`].
-//! - `outbox` sends that server's packets, and keeps its heartbeats going during long steps.
-//! - `jobs` applies that server's large entries on another thread.
-//! - `sessions` decides whether a session's node and health checks invalidate it.
-//! - `disk` writes in the background, many changes at a time.
-//! - `datacenters` forwards requests to other datacenters.
-//! - `listener` accepts connections of other agents.
-//! - `peer` says who is at the other end of such a connection.
-//! - `history` synchronizes this agent's history of changes with the leader's.
-//! - `sign` signs certificates for agents. `leaves` caches the certificates of local services.
-//! - `enroll` answers hosts with an invitation.
-//! - `stats` has the metrics.
-//! - `stream` lets servers answer requests for snapshots.
-//! - `replication` copies tokens from another datacenter.
-//! - `trust` accepts certificates that other datacenters have issued.
-//! - [`access`] enforces ACLs. `login` verifies the bearer tokens of auth methods.
 
 pub mod access;
-mod datacenters;
-mod detour;
-mod disk;
-pub(crate) mod enroll;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz_tests;
-mod history;
-mod jobs;
-mod leader_client;
-mod leader_transfer;
 pub mod leaves;
-mod listener;
 pub mod login;
-mod outbox;
-mod peer;
-mod reads;
-mod reconnect;
-mod replication;
-mod server;
-mod sessions;
-mod sign;
-mod stats;
-mod stream;
-#[cfg(test)]
-pub(crate) mod tests;
-mod trust;
 
 use std::{
     ops::ControlFlow,
@@ -70,7 +26,7 @@ use quorate_core::{ClusterId, NodeId};
 use quorate_host::{random, standby::Standby, sync::Lock as _};
 use store::{
     access::{Caller, Sender},
-    client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
+    client::{Delivery, LEADER_POLL_INTERVAL, REQUEST_TIMEOUT, WriteIds},
     manage::{
         Manage, Managed, Proof, Question, UNKNOWN_TOKEN,
         ops::{FetchGossipKeys, Operation, Refusal, SignLeaf},
@@ -85,19 +41,27 @@ use tokio::{
 };
 
 use crate::{
+    acl, admission, ca,
     catalog::history::History,
+    federation::replication::PrimaryState,
+    leader::reads,
+    local_server::stats::StoreStats,
+    login::Logins,
     rpc::{keys::Keys, remote::Links},
+    server_links::detour,
 };
-use login::Logins;
-use replication::PrimaryState;
 
-pub use datacenters::{Answers, Datacenter, Datacenters};
-pub use reads::Read;
-pub use server::{StoreParts, StoreServer, channel, start};
-pub(crate) use sessions::followed_session;
-pub use sessions::{NODE_CHECK, anchor, rules_out};
-pub use sign::CertifyError;
-pub(crate) use stats::{Metric, StoreStats, Summary, Value};
+pub use crate::{
+    ca::agents::CertifyError,
+    federation::{Datacenter, Datacenters, datacenters::Answers},
+    leader::reads::Read,
+    raft::{
+        StoreParts, StoreServer, channel,
+        sessions::{NODE_CHECK, anchor, rules_out},
+        start,
+    },
+    store_error::StoreError,
+};
 pub use store::client::ReadOptions;
 
 /// Time that a leaving server waits for its removal from the Raft configuration.
@@ -105,48 +69,10 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time to wait for a server to report the last entry of its Raft log.
 pub(crate) const LOG_END_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a request to the store failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StoreError {
-    /// There is no leader, and the text says why.
-    #[error("No cluster leader: {0}")]
-    NoLeader(String),
-    /// The outcome of a write is unknown: it may or may not have been committed.
-    #[error(
-        "the leader did not confirm this write: it may have been carried out or not; read the key \
-         before you repeat it"
-    )]
-    Unknown,
-    /// The caller lacks an ACL permission, which the text names.
-    #[error("{0}")]
-    Denied(String),
-    /// The servers are overloaded, or the request exceeds a rate limit. It had no effect.
-    #[error(
-        "too many writes are waiting for the servers' disks or network, or rate limit exceeded \
-         (limits.request_limits); try again"
-    )]
-    Busy,
-    /// The leader cannot write to its disk. Holds the leader's name and the reason.
-    #[error("the leader {0} cannot write to its disk: {1}")]
-    Disk(String, String),
-    /// The requested datacenter is unknown.
-    #[error("No path to datacenter")]
-    NoDatacenter,
-    /// The named datacenter is known, but none of its servers answers.
-    #[error("the datacenter {0} cannot be reached; see 'members -wan' and the log of a server")]
-    CutOff(String),
-    /// No local server answers, so the request cannot be forwarded to the named datacenter.
-    #[error("no server of this datacenter answers, and only they can ask {0}")]
-    NoServer(String),
-    /// Some servers are too old to understand the request. Holds their names.
-    #[error("these servers are too old for this request: {0}; upgrade them, and try again")]
-    Upgrade(String),
-}
-
 /// A request of this agent to the server in this process.
 pub type LocalRequest = (Call, oneshot::Sender<Response>);
 /// A request of another agent to the server in this process.
-type RemoteRequest = (Sender, LocalRequest);
+pub(crate) type RemoteRequest = (Sender, LocalRequest);
 
 /// A copy of the local Raft server's state, from which a snapshot is saved.
 pub(crate) struct ReplicaCopy {
@@ -159,49 +85,49 @@ pub(crate) struct ReplicaCopy {
 /// The client of the replicated store. Every agent has one, which sends its requests to the
 /// servers.
 pub struct Store {
-    view: Arc<ArcSwap<View>>,
+    pub(crate) view: Arc<ArcSwap<View>>,
     /// Sends requests to the Raft server in this process. `None` on a client agent.
-    server: Option<mpsc::Sender<LocalRequest>>,
+    pub(crate) server: Option<mpsc::Sender<LocalRequest>>,
     /// Sends the requests of other agents to that server, once it has started.
-    remote: Mutex<Option<mpsc::Sender<RemoteRequest>>>,
+    pub(crate) remote: Mutex<Option<mpsc::Sender<RemoteRequest>>>,
     /// Whether the local server is still loading its database file.
     pub(crate) is_reading: AtomicBool,
     /// The local server's statement of which leader it follows. It is attached to reads, so that
     /// the leader can count this server toward the quorum that confirms its leadership. It must be
     /// updated before this server sends a Raft packet that contradicts it, such as a vote.
-    ack: Mutex<Option<Ack>>,
+    pub(crate) ack: Mutex<Option<Ack>>,
     /// The leader and the term according to the local server's Raft replica.
-    raft_leader: Mutex<Option<(NodeId, u64)>>,
+    pub(crate) raft_leader: Mutex<Option<(NodeId, u64)>>,
     /// The servers that gossip lists as failed, although the local Raft replica hears them.
-    falsely_failed: Mutex<Vec<NodeId>>,
-    freshness: Mutex<reads::Freshness>,
+    pub(crate) falsely_failed: Mutex<Vec<NodeId>>,
+    pub(crate) freshness: Mutex<reads::Freshness>,
     /// Whether the local server lags although the cluster has a leader.
-    is_left_behind: watch::Sender<bool>,
+    pub(crate) is_left_behind: watch::Sender<bool>,
     /// The pending call of [`Self::copy_replica`], which the local server answers on a tick.
     pub(crate) copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
     /// The pending call of [`Self::own_sessions`], which the local server answers on a tick.
-    sessions_request: Mutex<Option<oneshot::Sender<Vec<Session>>>>,
+    pub(crate) sessions_request: Mutex<Option<oneshot::Sender<Vec<Session>>>>,
     /// The rate limits, which the local server reads before each request.
-    request_limits: Mutex<RequestLimits>,
+    pub(crate) request_limits: Mutex<RequestLimits>,
     /// The tasks of the local Raft server, which go on while the event loop is stalled.
-    standby: Standby,
+    pub(crate) standby: Standby,
     /// A change of `config_entries.bootstrap`, which the local server takes on a tick.
-    entries_change: Mutex<Option<EntriesChange>>,
-    links: Links,
-    detour: Mutex<Option<detour::Detour>>,
+    pub(crate) entries_change: Mutex<Option<EntriesChange>>,
+    pub(crate) links: Links,
+    pub(crate) detour: Mutex<Option<detour::Detour>>,
     /// The WAN pool, if this agent is a server in it.
-    datacenters: Option<Arc<Datacenters>>,
-    logins: Logins,
+    pub(crate) datacenters: Option<Arc<Datacenters>>,
+    pub(crate) logins: Logins,
     /// This agent's replica of the ACLs, by which a server knows the hosts that call it.
-    pub(crate) resolver: OnceLock<Weak<access::AclResolver>>,
-    pub(crate) host: enroll::OwnHost,
+    pub(crate) resolver: OnceLock<Weak<acl::AclResolver>>,
+    pub(crate) host: admission::OwnHost,
     /// The certificates of services.
     pub leaves: leaves::Leaves,
-    domain: String,
+    pub(crate) domain: String,
     /// The state of replication from the primary datacenter.
-    replication: Mutex<PrimaryState>,
-    write_ids: Arc<WriteIds>,
-    history: Arc<History>,
+    pub(crate) replication: Mutex<PrimaryState>,
+    pub(crate) write_ids: Arc<WriteIds>,
+    pub(crate) history: Arc<History>,
     /// The local server's counters and timings, which the metrics report.
     pub stats: Arc<StoreStats>,
 }
@@ -209,9 +135,9 @@ pub struct Store {
 store::shows!(Store {});
 
 /// The config entries in `config_entries.bootstrap` before and after a reload, in JSON.
-struct EntriesChange {
-    old: Vec<Vec<u8>>,
-    new: Vec<Vec<u8>>,
+pub(crate) struct EntriesChange {
+    pub(crate) old: Vec<Vec<u8>>,
+    pub(crate) new: Vec<Vec<u8>>,
 }
 
 impl Store {
@@ -254,7 +180,7 @@ impl Store {
             request_limits: Mutex::default(),
             logins: Logins::default(),
             resolver: OnceLock::new(),
-            host: enroll::OwnHost::default(),
+            host: admission::OwnHost::default(),
             replication: Mutex::default(),
             // The default is never used: an agent without a source of randomness does not start.
             write_ids: Arc::new(WriteIds::new(random::u64().unwrap_or_default())),
@@ -263,7 +189,7 @@ impl Store {
     }
 
     /// The channel to the local Raft server. `None` on a client, and while the database is loading.
-    fn server(&self) -> Option<&mpsc::Sender<LocalRequest>> {
+    pub(crate) fn server(&self) -> Option<&mpsc::Sender<LocalRequest>> {
         if self.is_reading.load(Ordering::Relaxed) {
             return None;
         }
@@ -349,7 +275,7 @@ impl Store {
         caller: &Caller,
         operation: O,
     ) -> Result<Result<O::Output, Refusal>, StoreError> {
-        Ok(self.manage(caller, operation.encode(leaves::random()?)).await?.1.decode::<O>())
+        Ok(self.manage(caller, operation.encode(ca::leaves::random()?)).await?.1.decode::<O>())
     }
 
     /// Removes a server from the Raft configuration.
@@ -363,7 +289,7 @@ impl Store {
     }
 
     /// This agent as the sender of a request to its own server.
-    fn own_sender(&self) -> Sender {
+    pub(crate) fn own_sender(&self) -> Sender {
         let name = self.view.load().local().map(|own| own.record.name.to_string());
         Sender::new(true, self.keys().host_proof(), name.unwrap_or_default())
     }
@@ -447,7 +373,7 @@ impl Store {
                         return Some(Response::Managed(index, answer));
                     }
                     response => {
-                        enroll::log_replacement(&asked, &response);
+                        admission::log_replacement(&asked, &response);
                         return Some(response);
                     }
                 }
@@ -484,7 +410,7 @@ impl Store {
         }
     }
 
-    async fn hand_in(&self, sender: Option<Sender>, call: Call) -> Option<Response> {
+    pub(crate) async fn hand_in(&self, sender: Option<Sender>, call: Call) -> Option<Response> {
         let (tx, rx) = oneshot::channel();
         let local = self.server()?;
         if let Some(sender) = sender {
@@ -547,7 +473,7 @@ impl Store {
 
     /// Picks a server for a stale read: the local server, or else a live one, preferably
     /// unsuspected and with an open connection.
-    fn any_server(&self) -> Option<NodeId> {
+    pub(crate) fn any_server(&self) -> Option<NodeId> {
         let view = self.view.load();
         let own = self.server().map(|_| view.local_id);
         let best =
@@ -557,6 +483,6 @@ impl Store {
 }
 
 /// The live servers besides this agent.
-fn other_servers(view: &View) -> impl Iterator<Item = NodeId> {
+pub(crate) fn other_servers(view: &View) -> impl Iterator<Item = NodeId> {
     view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id)
 }

@@ -2,7 +2,7 @@
 //!
 //! The gossip task reports each change to [`History`], with the state before and after it. An agent
 //! can therefore reconstruct the catalog of an earlier time (`past`). `Log` has the changes in
-//! memory, `file` on disk. Agents compare their histories with the leader's (`servers/history.rs`),
+//! memory, `file` on disk. Agents compare their histories with the leader's (`history_sync.rs`),
 //! and thereby get the changes that they have missed.
 //!
 //! Times are whole seconds, as in the records of checks, so most agents record identical entries

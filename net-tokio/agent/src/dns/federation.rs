@@ -21,7 +21,7 @@ use super::responder::forwarded;
 use crate::{
     handle::AgentHandle,
     rpc::message::{Asked, Replied},
-    servers::StoreError,
+    store_error::StoreError,
 };
 
 /// Limits of the cache for other datacenters' answers. Each answer counts with its packet size.

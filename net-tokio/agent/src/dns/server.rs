@@ -290,7 +290,7 @@ mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
     use super::*;
-    use crate::servers::access::AccessConfig;
+    use crate::acl::AccessConfig;
     use quorate_catalog::testing::{info, view};
 
     #[tokio::test]

@@ -81,7 +81,7 @@ fn info() -> AgentInfo {
 }
 
 fn agent(view: View) -> (AgentHandle, HandleParts) {
-    AgentHandle::new(info(), view, crate::servers::access::AccessConfig::default())
+    AgentHandle::new(info(), view, crate::acl::AccessConfig::default())
 }
 
 const UDP: Context =

@@ -55,7 +55,7 @@ mod tests {
     use quorate_catalog::testing;
 
     use super::*;
-    use crate::servers::access::AccessConfig;
+    use crate::acl::AccessConfig;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_catalog_that_stays_away_is_noted() {

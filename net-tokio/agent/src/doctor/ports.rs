@@ -15,8 +15,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::routing;
-use super::wire::{Dialer, MAX_MESSAGE_BYTES, OpenError, REPORTS_SINCE, Session, SessionKind};
+use super::{
+    routing,
+    wire::{Dialer, MAX_MESSAGE_BYTES, OpenError, REPORTS_SINCE, Session, SessionKind},
+};
 use crate::pool::gossip::DatagramCounter;
 
 /// How many members this agent tests the ports of, taking those that follow it in node ID order.

@@ -29,8 +29,8 @@ use super::{
 };
 use crate::{
     handle::AgentHandle,
+    own_host::signing::Trust,
     rpc::{enroll::Anchor, keys::Keys},
-    servers::enroll::trust::Trust,
 };
 
 const FILE: &str = "gossip-credential";

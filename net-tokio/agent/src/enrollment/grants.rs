@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::{has_leader, install};
 use crate::{
     handle::AgentHandle,
-    servers::enroll::trust::{Claim, Trust},
+    own_host::signing::{Claim, Trust},
     services::ServiceDefinition,
 };
 

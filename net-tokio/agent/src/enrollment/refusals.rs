@@ -18,7 +18,7 @@ use quorate_core::{
 use quorate_host::sync::Lock as _;
 use tokio::time::sleep;
 
-use crate::{handle::AgentHandle, servers::enroll::trust::Refused};
+use crate::{handle::AgentHandle, own_host::signing::Refused};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a refused statement is reported. A hidden service is reported as long as it is there.

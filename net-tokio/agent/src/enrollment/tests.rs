@@ -21,9 +21,7 @@ use crate::{
         enroll::{EnrollRequest, EnrollResponse, receive, send},
         keys::Keys,
     },
-    servers::access::tests::agent::{
-        Agent, LEADER, SECRET, Setup, authority, pass, server_tls, switch, token,
-    },
+    tests::agent::{Agent, LEADER, SECRET, Setup, authority, pass, server_tls, switch, token},
 };
 
 const SERVER_NAME: &str = "server.dc1.consul";

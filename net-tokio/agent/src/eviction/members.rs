@@ -8,7 +8,7 @@ use store::access::Caller;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::records::enrolled_names;
-use crate::{handle::AgentHandle, pool::node::RequestError, servers::StoreError};
+use crate::{handle::AgentHandle, pool::node::RequestError, store_error::StoreError};
 
 /// Time for a live host to learn that it was removed, and to leave.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(12);

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     handle::AgentHandle,
     keyring::{KeyringError, key_id},
-    servers::StoreError,
+    store_error::StoreError,
 };
 
 /// An obstacle is reported only once a request is this old. Earlier ones usually pass by

@@ -10,7 +10,7 @@ use store::{
     state::{Command, Entry, Op, Outcome},
 };
 
-use crate::{handle::AgentHandle, servers::StoreError};
+use crate::{handle::AgentHandle, store_error::StoreError};
 
 pub(super) fn leads(handle: &AgentHandle) -> bool {
     handle.view().lead().is_some_and(|(id, _)| id == handle.info.id)

@@ -12,7 +12,7 @@ use super::members::{
     remove_voter,
 };
 use crate::{
-    handle::AgentHandle, keyring::gossip_key_ids, pool::node::RequestError, servers::StoreError,
+    handle::AgentHandle, keyring::gossip_key_ids, pool::node::RequestError, store_error::StoreError,
 };
 
 /// How much `force-leave` removes.

@@ -19,7 +19,7 @@ use store::{
 };
 
 use super::{tombstones::MAX_TOMBSTONES, *};
-use crate::servers::tests::rig::{
+use crate::tests::rig::{
     Agent, CATALOG_BYTES, Rig, client, just, managed, ms, old_server, secs, server, session,
     simulate, timed, until,
 };

@@ -6,7 +6,7 @@ use quorate_base::clock::date_and_time;
 use serde::Serialize;
 
 use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, labels};
-use crate::servers::{Summary, Value};
+use crate::local_server::stats::{Summary, Value};
 
 impl Snapshot {
     /// All metrics. `now` is the time since 1970, `uptime` the time since the agent started.

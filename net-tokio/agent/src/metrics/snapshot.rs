@@ -14,7 +14,7 @@ use quorate_proxy::plan::Count;
 
 use crate::{
     handle::AgentHandle,
-    servers::{Metric, Value},
+    local_server::stats::{Metric, Value},
 };
 
 /// The first part of every metric's name.

@@ -11,7 +11,7 @@ use quorate_proxy::plan::Count;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, Sources, labels};
-use crate::{handle::AgentHandle, servers::Value};
+use crate::{handle::AgentHandle, local_server::stats::Value};
 
 /// Time between two reports, as in Consul.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -187,7 +187,7 @@ async fn send(to: &str, lines: &[String]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::servers::Summary;
+    use crate::local_server::stats::Summary;
 
     #[test]
     fn counters_and_times_are_those_since_the_last_report() {

@@ -12,7 +12,7 @@ use quorate_host::process::usage;
 use quorate_proxy::plan::Count;
 
 use super::snapshot::{GaugeFamily, OF_PAIRS, PREFIX, Snapshot, labels};
-use crate::servers::{Metric, Value};
+use crate::local_server::stats::{Metric, Value};
 
 /// A text format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

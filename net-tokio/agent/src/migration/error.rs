@@ -2,10 +2,7 @@
 
 use hyper::StatusCode;
 
-use crate::{
-    external::WriteError,
-    servers::{StoreError, access::AccessError},
-};
+use crate::{acl::AccessError, external::WriteError, store_error::StoreError};
 
 /// Why a step of a live migration has failed.
 #[derive(Debug, thiserror::Error)]

@@ -17,10 +17,7 @@ use super::{
     consul_api::{ConsulApi, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, collect, consul_index},
     error::MigrationError,
 };
-use crate::{
-    handle::AgentHandle,
-    servers::{StoreError, access::AccessError},
-};
+use crate::{acl::AccessError, handle::AgentHandle, store_error::StoreError};
 
 /// Time between two polls of the migration's phase while Consul works on a forwarded write. It is
 /// well below the leader's `DRAIN_TIME`, so that the agent can delay Consul's final snapshot until

@@ -14,6 +14,7 @@ use quorate_host::thread;
 use serde_json::{Value, json};
 use store::{
     access::Caller,
+    client::ReadOptions,
     consul::caveats::Caveat,
     live_acls::AclKind,
     server::{Call, Request, Response},
@@ -35,10 +36,7 @@ use super::{
     inventory::{Inventory, MAX_QUEUED_PARTS, read_snapshot},
     tags,
 };
-use crate::{
-    handle::AgentHandle,
-    servers::{NODE_CHECK, ReadOptions},
-};
+use crate::{handle::AgentHandle, raft::sessions::NODE_CHECK};
 
 /// Time between two reads of the migration's record in the store.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -28,8 +28,8 @@ use super::{
     updates::{News, WatchedState, follow, rules},
 };
 use crate::{
+    ca::leaves::LEAF_POLL_INTERVAL,
     handle::{AgentHandle, CachedEndpoints},
-    servers::leaves::LEAF_POLL_INTERVAL,
 };
 
 /// When a prepared query selects only some of a host's instances, the connecting proxy names them

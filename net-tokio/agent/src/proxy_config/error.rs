@@ -6,8 +6,9 @@ use quorate_proxy::plan::Problem;
 use store::{access::Denied, prepared::NotPrepared};
 
 use crate::{
-    servers::{StoreError, access::AccessError},
+    acl::AccessError,
     services::{DefinitionError, LocalError},
+    store_error::StoreError,
 };
 
 /// Why a proxy gets no configuration. Do not reword the messages, because proxies of all versions

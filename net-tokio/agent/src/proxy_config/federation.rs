@@ -120,7 +120,7 @@ mod tests {
     use super::*;
     use crate::{
         rpc::message::{Request, Response},
-        servers::tests::rig::{Peer, Reaction, client, secs, server, simulate},
+        tests::rig::{Peer, Reaction, client, secs, server, simulate},
     };
 
     /// A server that knows `dc2`, which has a CA from the time `ready` on.

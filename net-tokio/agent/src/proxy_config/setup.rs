@@ -32,11 +32,13 @@ use super::{
     updates::{News, WatchedState, follow, rules},
 };
 use crate::{
+    acl::AccessError,
+    ca::leaves::LEAF_POLL_INTERVAL,
     handle::AgentHandle,
-    servers::{StoreError, access::AccessError, leaves::LEAF_POLL_INTERVAL},
     services::{
         self, CheckFields, Outcome, Registry, ServiceDefinition, ServiceFields, endpoints::NOMAD,
     },
+    store_error::StoreError,
 };
 
 /// Time for which the TCP check of the host's proxy may be critical before it is deregistered.

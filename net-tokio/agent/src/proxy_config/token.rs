@@ -7,10 +7,7 @@ use store::{
 };
 
 use super::error::ProxyConfigError;
-use crate::{
-    handle::AgentHandle,
-    servers::{StoreError, access::AccessError},
-};
+use crate::{acl::AccessError, handle::AgentHandle, store_error::StoreError};
 
 /// Resolves a proxy's ACL token to its permissions.
 ///

@@ -63,7 +63,7 @@ pub enum Request {
     Sign(Application),
     /// A request to forward to a datacenter, with the client's ACL identity.
     Pass(Caller, Box<Passed>),
-    /// Synchronizes the sender's history of cluster changes with the leader's. `servers/history.rs`
+    /// Synchronizes the sender's history of cluster changes with the leader's. `history_sync.rs`
     /// defines the payload.
     History(Bytes),
     /// A store request that the receiver should forward to the leader with this ID.

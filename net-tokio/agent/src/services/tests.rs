@@ -26,11 +26,8 @@ fn passing() -> Outcome {
 fn alone(dir: Option<PathBuf>, config: LocalConfig) -> (Arc<Local>, LocalTasks) {
     let info = quorate_catalog::testing::info();
     let view = quorate_catalog::testing::view(20);
-    let (handle, parts) = crate::handle::AgentHandle::new(
-        info,
-        view,
-        crate::servers::access::AccessConfig::default(),
-    );
+    let (handle, parts) =
+        crate::handle::AgentHandle::new(info, view, crate::acl::AccessConfig::default());
     let mut requests = parts.requests;
     tokio::spawn(async move {
         while let Some(request) = requests.recv().await {

@@ -6,7 +6,7 @@ use quorate_certificates::succession::Endorsement;
 use quorate_core::wire::Keyring;
 
 use super::*;
-use crate::{rpc::enroll::Introduction, servers::access::tests::agent::datacenters};
+use crate::{rpc::enroll::Introduction, tests::agent::datacenters};
 
 /// Time in which an agent in trouble asks exactly once.
 const FIRST_REQUEST_MS: u64 = 5500;

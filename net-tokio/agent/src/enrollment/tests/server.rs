@@ -8,7 +8,7 @@ use store::manage::{
 };
 
 use super::*;
-use crate::servers::access::tests::agent::{OTHER_SECRET as INITIAL, Record, managed};
+use crate::tests::agent::{OTHER_SECRET as INITIAL, Record, managed};
 
 /// The first server, which has an initial management token.
 fn server() -> (Agent, Vec<Task>) {

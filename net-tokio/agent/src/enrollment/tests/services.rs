@@ -4,11 +4,9 @@ use quorate_catalog::doctor::SERVICE_WITHHELD;
 
 use super::*;
 use crate::{
-    servers::access::tests::{
-        agent::{OTHER_SECRET, policy},
-        denying,
-    },
+    acl::tests::denying,
     services::{self, LocalConfig, LocalTasks, ServiceDefinition, ServiceFields},
+    tests::agent::{OTHER_SECRET, policy},
 };
 
 /// An agent with these services, and without a copy of the ACLs. Its guard has not started yet.

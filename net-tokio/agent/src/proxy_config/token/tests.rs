@@ -3,9 +3,9 @@
 use quorate_fixtures::TestHost;
 
 use super::*;
-use crate::servers::access::tests::{
-    agent::{Agent, LEADER, SECRET, pass, switch},
-    denying,
+use crate::{
+    acl::tests::denying,
+    tests::agent::{Agent, LEADER, SECRET, pass, switch},
 };
 
 #[tokio::test(start_paused = true)]

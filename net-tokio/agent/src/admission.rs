@@ -1,0 +1,391 @@
+//! The server's side of enrollment.
+
+mod evidence;
+mod issue;
+mod records;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
+};
+
+use quorate_base::{task::BoxFuture, transport::Duplex};
+use quorate_catalog::{
+    doctor::report::{Notice, subject::HOST_REFUSED},
+    lead,
+    view::{Status, View},
+};
+use quorate_certificates::{issuer::Application, succession::Endorsement, tls::Authority};
+use quorate_core::{NodeId, PROTOCOL_VERSIONS};
+use store::{
+    access::Caller,
+    client::REQUEST_TIMEOUT,
+    manage::{
+        EnrolledHost, HostRequest, Manage,
+        ops::{Binary, ConfirmServer, EnrollHost, FindHost, Refusal, ServerReport, proof_of},
+    },
+    server::{Request, Response},
+    state::{Command, Entry},
+    versions::FORWARDING,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    rpc::enroll::{
+        Admission, Anchor, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName,
+        Grant, Installation, Introduction, MAX_ENDORSEMENTS, REPLACED, receive, send,
+    },
+    servers::Store,
+};
+use evidence::Evidence;
+
+/// Time for a host to send its request, or to take the response.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of the scans for expired hosts. An ephemeral host expires once it was no member in two
+/// scans in a row.
+const REAP_INTERVAL: Duration = Duration::from_secs(600);
+/// How long an ephemeral host is kept that this server has never seen as a member: as long as
+/// gossip keeps a failed member. After `init -restore`, the gossip pool lacks the hosts that are
+/// down.
+const UNSEEN_TIME: Duration = Duration::from_secs(72 * 3600);
+/// Maximum number of servers that an agent asks, besides the configured ones.
+pub(crate) const MAX_SERVERS: usize = 16;
+
+/// What the leader has last said about the token of this host.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Standing {
+    #[default]
+    Enrolled,
+    /// The cluster does not know the token.
+    Unknown,
+    /// This host was removed, or has a successor.
+    Removed,
+    /// An ephemeral host has taken the name of this host.
+    Replaced,
+}
+
+/// Asks the member with an ID and a gossip address to fetch the gossip key with an ID. Returns
+/// whether the member has that key now.
+pub(crate) type KeyPrompt =
+    dyn Fn(NodeId, SocketAddr, u32) -> BoxFuture<'static, bool> + Send + Sync;
+
+/// The enrollment of this host.
+#[derive(Default)]
+pub(crate) struct OwnHost {
+    /// The number that identifies this host in the certificates of its services.
+    pub(crate) tag: OnceLock<u64>,
+    /// The secret of the host token.
+    pub(crate) token: OnceLock<String>,
+    /// Comes from the module `doctor`, which has the connections between clients.
+    pub(crate) key_prompt: Mutex<Option<Arc<KeyPrompt>>>,
+    /// The server ports at which this host can ask for the gossip key, besides the configured ones.
+    pub(crate) servers: watch::Sender<Vec<SocketAddr>>,
+    pub(crate) standing: watch::Sender<Standing>,
+    /// The ACL tokens in this host's service definitions.
+    pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
+    pub(crate) signing: crate::own_host::signing::Signing,
+    /// After `init -restore`: the agent CA, in PEM, with which the lost Raft log has begun.
+    pub(crate) first_ca: OnceLock<String>,
+}
+
+impl OwnHost {
+    /// Adds to the known servers, as long as there is room.
+    pub(crate) fn add_servers(&self, new: impl IntoIterator<Item = SocketAddr>) {
+        self.servers.send_if_modified(|known| {
+            let before = known.len();
+            for addr in new {
+                if known.len() < MAX_SERVERS && !known.contains(&addr) {
+                    known.push(addr);
+                }
+            }
+            known.len() > before
+        });
+    }
+}
+
+/// Logs on the leader that an enrollment has replaced a host.
+pub(crate) fn log_replacement(request: &Manage, response: &Response) {
+    if let Response::Managed(_, answer) = response
+        && let Some(node) = EnrollHost::replaced(request, answer)
+    {
+        tracing::warn!(
+            %node,
+            "host replaced: {node} (another host has enrolled with its name, so its tokens are \
+             revoked)"
+        );
+    }
+}
+
+impl Store {
+    /// Whether this agent belongs to a cluster that admits hosts by invitation.
+    pub fn is_enrolled(&self) -> bool {
+        self.keys().tls().is_some_and(|tls| tls.is_enrolled)
+    }
+
+    /// Notes the address of a certified server that connects while this one knows no member. The
+    /// settings of the first server name no other one, so after a loss of its data directory, only
+    /// the leader's attempts to reach it lead back to the cluster.
+    pub(crate) fn note_calling_server(&self, ip: IpAddr) {
+        let view = self.view.load();
+        let Some(own) = view.local().and_then(View::server_addr) else { return };
+        if view.member_count() == 1 && lead::cluster(&view).is_none() {
+            self.host.add_servers([SocketAddr::new(ip.to_canonical(), own.port())]);
+        }
+    }
+
+    /// The agent CA, if this agent is a server that enrolls hosts.
+    pub(crate) fn enrollment_ca(&self) -> Option<&Authority> {
+        if !self.is_enrolled() {
+            return None;
+        }
+        self.keys().issuer()?.settings.authority.as_ref()
+    }
+
+    /// The CAs, the datacenter and the domain, for a new host. `None` if this agent enrolls no
+    /// hosts.
+    pub async fn cluster_info(&self) -> Option<ClusterInfo> {
+        self.enrollment_ca()?;
+        let cas = self.certify(&Application::for_authorities()).await.ok()?;
+        let datacenter = self.view.load().label.to_string();
+        Some(ClusterInfo { cas, datacenter, domain: self.domain.clone() })
+    }
+
+    /// Whether all live servers keep revoked secrets revoked.
+    pub(crate) fn revokes(&self) -> bool {
+        self.view.load().live_servers().all(|m| m.record.protocol.1 >= FORWARDING)
+    }
+
+    /// The signatures with which the agent CAs vouch for their successors, up to the `skipped`
+    /// latest ones.
+    async fn endorsements(&self, skipped: usize) -> Vec<Endorsement> {
+        let Some(tls) = self.keys().tls() else { return Vec::new() };
+        let name = tls.server_name(self.view.load().label.as_str());
+        let all = self.known_cas().await.unwrap_or_default();
+        let end = all.len().saturating_sub(skipped);
+        let pairs = all[end.saturating_sub(MAX_ENDORSEMENTS + 1)..end].windows(2);
+        pairs.filter_map(|pair| Endorsement::new(&pair[0].1, &pair[1].1, &name)).collect()
+    }
+
+    /// Lets the leader enroll a host, or confirm it. Returns whether it has replaced another one.
+    pub(crate) async fn enroll(
+        &self,
+        caller: &Caller,
+        host: &HostRequest,
+        installation: Option<(&Installation, IpAddr)>,
+    ) -> Result<bool, Refusal> {
+        Ok(self.enroll_from(caller, host, installation, None, None).await?.0)
+    }
+
+    /// The name under which a host that asks for new secrets is enrolled, if it asks under another
+    /// one.
+    async fn former_name(
+        &self,
+        host: &HostRequest,
+        installation: Option<&Installation>,
+    ) -> Result<Option<FormerName>, Refusal> {
+        if host.invitation.is_none() || !self.revokes() {
+            return Ok(None);
+        }
+        let Some(&Installation { tag: Some(tag), node_id, .. }) = installation else {
+            return Ok(None);
+        };
+        let found = self.run(&Caller::Anybody, FindHost { tag }).await;
+        let found = found.map_err(|e| Refusal::Failed(e.to_string()))??;
+        Ok(found.filter(|(node, _)| !node.eq_ignore_ascii_case(&host.node)).map(|(node, voter)| {
+            let member = self.view.load().member_by_name(&node).map(|m| m.record.id);
+            let owner = member.or_else(|| voter?.parse().ok());
+            FormerName { node, is_copy: owner.is_some() && owner != node_id }
+        }))
+    }
+
+    /// Like [`Store::enroll`], and also returns the host's former name. `agent` is the node ID of
+    /// the running agent that asks, and `from` the source of a request over the network.
+    async fn enroll_from(
+        &self,
+        caller: &Caller,
+        host: &HostRequest,
+        installation: Option<(&Installation, IpAddr)>,
+        agent: Option<NodeId>,
+        from: Option<IpAddr>,
+    ) -> Result<(bool, Option<FormerName>), Refusal> {
+        let name = self.former_name(host, installation.map(|(known, _)| known)).await?;
+        let Evidence { request, is_conflict } =
+            evidence::collect(&self.view.load(), host, installation, agent, from, name.as_ref());
+        match self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))? {
+            Err(Refusal::Unfit(why)) if is_conflict => Err(Refusal::Conflict(why)),
+            answer => answer.map(|is_alone| (!is_alone, name)),
+        }
+    }
+
+    /// Checks an enrollment without carrying it out. The leader looks at the obstacle
+    /// in a request last, so it answers with this one only if it would have admitted the host.
+    async fn dry_run(&self, host: &HostRequest, from: IpAddr) -> Result<(), Refusal> {
+        const OBSTACLE: &str = "this is a dry run";
+        if !self.revokes() {
+            // Such a leader would ignore the obstacle.
+            return Err(Refusal::Failed("a server has version 0.5.0".into()));
+        }
+        let mut request =
+            evidence::collect(&self.view.load(), host, None, None, Some(from), None).request;
+        request.obstacle.get_or_insert_with(|| OBSTACLE.into());
+        let answer = self.run(&Caller::Anybody, request).await;
+        match answer.map_err(|e| Refusal::Failed(e.to_string()))? {
+            Err(Refusal::Unfit(why)) if why == OBSTACLE => Ok(()),
+            answer => answer.map(drop),
+        }
+    }
+
+    /// Brings the record of this server up to date. Returns whether the leader has done that.
+    pub(crate) async fn confirm_server(&self, caller: &Caller, initial: Option<String>) -> bool {
+        let Some(ca) = self.enrollment_ca().map(|ca| proof_of(&ca.to_pem())) else { return false };
+        let cluster = lead::cluster(&self.view.load()).map(|cluster| cluster.to_string());
+        let report = ServerReport {
+            node_id: self.view.load().local_id.to_string(),
+            cluster,
+            ca,
+            initial,
+            protocol: Some(PROTOCOL_VERSIONS.1),
+        };
+        matches!(self.run(caller, ConfirmServer { report }).await, Ok(Ok(_)))
+    }
+
+    async fn admit(
+        &self,
+        Candidate { host, installation, cluster, agent, signs }: Candidate,
+        from: SocketAddr,
+    ) -> EnrollResponse {
+        // The servers from before and after `init -restore` share the CA and the tokens. Only
+        // their gossip keys keep them apart.
+        let own = lead::cluster(&self.view.load());
+        if cluster.zip(own).is_some_and(|(theirs, own)| theirs != own) {
+            return EnrollResponse::Failed(503, "it belongs to another Raft cluster".into());
+        }
+        if !signs && self.with_acls(|acls| acls.enforces_hosts()) {
+            let why = "this cluster enforces host policies, which needs a newer version; upgrade \
+                       this host, or run 'quorate hosts -enforce=false' on a server";
+            return EnrollResponse::Failed(403, why.into());
+        }
+        let installation = installation.as_ref().map(|known| (known, from.ip()));
+        let answer =
+            self.enroll_from(&Caller::Anybody, &host, installation, agent, Some(from.ip())).await;
+        let (replaces, former) = match answer {
+            Ok(done) => done,
+            Err(e) => {
+                let has_left = self
+                    .view
+                    .load()
+                    .member_by_name(&host.node)
+                    .is_some_and(|m| m.status == Status::Left);
+                if matches!(e, Refusal::Denied(_)) && agent.is_some() && has_left {
+                    let node = host.node.to_ascii_lowercase();
+                    self.history.notices.add(Notice::about(HOST_REFUSED, &node));
+                }
+                let is_removed =
+                    matches!(e, Refusal::Removed(_)) && host.is_returning && installation.is_none();
+                let is_replaced = is_removed
+                    && self.host_record(&host.node).await.is_some_and(|h| h.is_ephemeral);
+                let status = if is_replaced { REPLACED } else { e.status() };
+                return EnrollResponse::Failed(status, e.to_string());
+            }
+        };
+        let node = &host.node;
+        let server = host.management.is_some();
+        if !host.is_returning || installation.is_some() && host.invitation.is_some() {
+            tracing::info!(
+                %node, %from, server,
+                "host enrolled: {node} from={from} server={server}"
+            );
+        }
+        let is_enforced = self.enforces_hosts();
+        EnrollResponse::Granted(Admission {
+            grant: self.grant(server),
+            replaces,
+            former,
+            issues: true,
+            anchor: self.authority().map(|authority| Anchor { authority, is_enforced }),
+        })
+    }
+
+    fn grant(&self, is_server: bool) -> Grant {
+        let view = self.view.load();
+        let servers =
+            view.live_servers().filter_map(|m| Some((m.record.addr, View::server_addr(m)?)));
+        let ca = if is_server { self.enrollment_ca().map(Authority::to_pem) } else { None };
+        Grant { keys: self.keys().in_base64(), servers: servers.take(16).collect(), ca }
+    }
+
+    pub(crate) async fn serve_enrollment(
+        &self,
+        stream: &mut dyn Duplex,
+        from: SocketAddr,
+    ) -> io::Result<()> {
+        let response = match timeout(MESSAGE_TIMEOUT, receive(stream)).await?? {
+            EnrollRequest::Info => match self.cluster_info().await {
+                Some(info) => EnrollResponse::Info(Introduction { info, revokes: self.revokes() }),
+                None => EnrollResponse::Failed(500, "its CA is not valid; see its log".into()),
+            },
+            EnrollRequest::Enroll(candidate) => self.admit(*candidate, from).await,
+            EnrollRequest::Credential(request) => match self.issue(*request, from.ip()).await {
+                Ok(issued) => EnrollResponse::Issued(Box::new(Binary(issued))),
+                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
+            },
+            EnrollRequest::DryRun(host) => match self.dry_run(&host, from.ip()).await {
+                Ok(()) => EnrollResponse::Admissible,
+                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
+            },
+            EnrollRequest::Successors => EnrollResponse::Successors(self.endorsements(0).await),
+            EnrollRequest::EarlierSuccessors(skipped) => {
+                EnrollResponse::Successors(self.endorsements(skipped).await)
+            }
+        };
+        timeout(MESSAGE_TIMEOUT, send(stream, &response)).await?
+    }
+
+    /// Deletes the record of an ephemeral host. If that fails, the next scan repeats it.
+    async fn expire(&self, record: &Entry) -> Option<Response> {
+        let [token, policy] = EnrolledHost::of(record).credential_keys();
+        let token = self.own_entries(&token, false, REQUEST_TIMEOUT).await?;
+        let policy = self.own_entries(&policy, false, REQUEST_TIMEOUT).await?;
+        let found = [&token, &policy].map(|all| all.first().map(|(_, entry)| entry));
+        self.ask_self(Request::Write(Command::Own(EnrolledHost::expiry(record, found)))).await
+    }
+
+    /// While this server leads, deletes the tokens of ephemeral hosts that are no members any more.
+    pub(crate) async fn reap_hosts(self: Arc<Self>) {
+        // For each record: whether a scan has seen its member, and since when the member is gone.
+        let mut hosts = BTreeMap::<(u64, String), (bool, Option<Instant>)>::new();
+        loop {
+            sleep(REAP_INTERVAL).await;
+            // Followers scan, too, because they may lead later.
+            let Some(all) = self.host_entries("", true).await else { continue };
+            let before = std::mem::take(&mut hosts);
+            let own = self.view.load().local_id;
+            let leads = self.view.load().lead().is_some_and(|(id, _)| id == own);
+            for entry in all {
+                let host = EnrolledHost::of(&entry);
+                let key = (entry.modify_index, host.node.clone());
+                if !host.is_ephemeral {
+                    continue;
+                } else if self.view.load().member_by_name(&host.node).is_some() {
+                    hosts.insert(key, (true, None));
+                    continue;
+                }
+                let (was_seen, since) = before.get(&key).copied().unwrap_or_default();
+                hosts.insert(key, (was_seen, since.or_else(|| Some(Instant::now()))));
+                if leads && since.is_some_and(|since| was_seen || since.elapsed() >= UNSEEN_TIME) {
+                    self.expire(&entry).await;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,54 @@
+//! Spreads the connections to a new leader over time.
+//!
+//! Every agent keeps a blocking query for its replica of the ACLs at the leader. If all of them
+//! connected at once, the requests of clients would wait behind thousands of TLS handshakes. So
+//! that query waits for a random time, unless another request opens the connection first.
+
+use quorate_core::NodeId;
+use quorate_host::random;
+use store::{server::Request, state::Query};
+use tokio::time::{Duration, Instant, sleep_until};
+
+use crate::servers::Store;
+
+/// Time between checks of whether the leader has changed, or the connection has opened.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A random time below `max`.
+pub(crate) fn jitter(max: Duration) -> Duration {
+    max * (random::u32().unwrap_or_default() % 1000) / 1000
+}
+
+/// Whether a request is the blocking query that replicates ACLs. An agent's first ACL query does
+/// not block, so it is never delayed.
+pub(crate) const fn can_wait(request: &Request) -> bool {
+    matches!(request, Request::Query { query: Query::Access(_), after: Some(_), .. })
+}
+
+impl Store {
+    /// Sleeps for a random time if this client agent needs a new connection to the leader, so that
+    /// agents do not all connect together after an election. Only for requests that [`can_wait`].
+    pub(crate) async fn await_turn(&self) {
+        let mut turn: Option<(NodeId, Instant)> = None;
+        while let Some(leader) = self.unconnected_leader() {
+            let now = Instant::now();
+            turn.take_if(|(former, _)| *former != leader);
+            let (_, end) =
+                *turn.get_or_insert_with(|| (leader, now + jitter(self.links.handshake_time())));
+            if end <= now {
+                return;
+            }
+            sleep_until(end.min(now + POLL_INTERVAL)).await;
+        }
+    }
+
+    /// The leader, if this agent is a client that needs a new connection to reach it.
+    fn unconnected_leader(&self) -> Option<NodeId> {
+        let leader = self.known_leader()?.id;
+        if self.server.is_some() {
+            return None;
+        }
+        let next_hop = self.via(leader).unwrap_or(leader);
+        if self.links.is_open(next_hop) { None } else { Some(leader) }
+    }
+}

@@ -1,0 +1,227 @@
+//! Requests for the leader: where they go, how long they wait, and how failures are explained.
+
+use std::sync::Arc;
+
+use quorate_catalog::view::{Member, Status};
+use quorate_core::{Name, NodeId, Record};
+use quorate_host::{net::TcpListener, sync::Lock as _};
+use store::{
+    access::Caller,
+    client::{Delivery, ReadOptions},
+    server::{Request, Response},
+    state::{Answer, Query},
+};
+use tokio::{task::JoinSet, time::sleep};
+
+use crate::{
+    rpc::link::invalid,
+    server_links::tests::request,
+    servers::Store,
+    store_error::StoreError,
+    tests::rig::{
+        Agent, Peer, Reaction, Rig, client, id, just, ms, port, secs, server, session, simulate,
+        timed,
+    },
+};
+
+const BLOCKING: ReadOptions = ReadOptions { is_stale: false, blocking: Some((1, secs(60))) };
+
+/// Starts client 1 in a cluster with the servers 2, 3 and 4, of which server 2 leads.
+fn client_of_three(rig: &Rig) -> Agent {
+    rig.set([2, 3, 4].map(server));
+    rig.lead(2, 1);
+    rig.start(client(1))
+}
+
+fn answering(n: u8) -> Peer {
+    Peer::start(n, |_, _| Reaction::now(Response::Answer(2, Answer::Entries(Vec::new()))))
+}
+
+async fn read(store: &Store, reading: ReadOptions) -> Result<(), StoreError> {
+    store.query(&Caller::Anybody, Query::Key("a".into()), reading).await.map(drop)
+}
+
+#[test]
+fn a_blocking_query_takes_a_detour_to_a_leader_that_it_cannot_reach() {
+    simulate(async |rig| {
+        let agent = client_of_three(&rig);
+        let follower = answering(3);
+        assert_eq!(read(agent.store(), BLOCKING).await, Ok(()));
+        assert_eq!(follower.requests().len(), 1);
+    });
+}
+
+#[test]
+fn requests_on_a_detour_try_the_direct_connection_only_now_and_then() {
+    simulate(async |rig| {
+        let agent = client_of_three(&rig);
+        let _follower = answering(3);
+        for _ in 0..60 {
+            assert_eq!(read(agent.store(), ReadOptions::default()).await, Ok(()));
+            sleep(ms(300)).await;
+        }
+        assert!((2..10).contains(&rig.dials(2)), "{}", rig.dials(2));
+    });
+}
+
+#[test]
+fn a_late_failure_of_an_earlier_way_does_not_change_the_detour() {
+    simulate(async |rig| {
+        let agent = client_of_three(&rig);
+        for (failed, via) in [(None, 3), (Some(3), 4), (None, 4), (Some(3), 4)] {
+            agent.store().give_up(id(2), failed.map(id));
+            assert_eq!(agent.store().via(id(2)), Some(id(via)));
+        }
+    });
+}
+
+#[test]
+fn renewals_that_are_answered_keep_their_connection() {
+    simulate(async |rig| {
+        let agent = client_of_three(&rig);
+        let leader = Peer::start(2, |_, _| Reaction::now(Response::Done));
+        for _ in 0..3 {
+            assert_eq!(agent.store().renew(&Caller::Anybody, session().id).await, Ok(true));
+            sleep(secs(5)).await;
+        }
+        assert_eq!(leader.seen().connections.len(), 1);
+    });
+}
+
+#[test]
+fn a_renewal_on_a_detour_is_in_time_after_a_firewall_has_forgotten_all_connections() {
+    simulate(async |rig| {
+        let agent = client_of_three(&rig);
+        let forgetful = |connection, _: &_| match connection {
+            0 => Reaction::Silence,
+            _ => Reaction::now(Response::Done),
+        };
+        let _followers = [3, 4].map(|n| Peer::start(n, forgetful));
+        let store = agent.store();
+        tokio::join!(store.links.open(id(3)), store.links.open(id(4)));
+        sleep(secs(60)).await;
+        let (renewed, time) = timed(store.renew(&Caller::Anybody, session().id)).await;
+        assert!(renewed == Ok(true) && time < secs(5), "{renewed:?} after {time:?}");
+    });
+}
+
+#[test]
+fn in_a_large_cluster_only_queries_for_acls_wait_before_they_connect() {
+    simulate(async |rig| {
+        rig.set((1..400_u128).map(|n| {
+            let id = NodeId::from_bytes(n.to_be_bytes());
+            let name = format!("other{n}");
+            let record = Record::of_client(id, Name::new(name).unwrap(), port(9));
+            Member::new(Arc::new(record), Status::Alive)
+        }));
+        rig.set([server(2)]);
+        rig.lead(2, 1);
+        let _leader = answering(2);
+        for (query, waits) in [(Query::Access(1), true), (Query::Key("a".into()), false)] {
+            let mut times = JoinSet::new();
+            for n in 10..20 {
+                let store = Arc::clone(rig.start(client(n)).store());
+                let query = query.clone();
+                times.spawn(timed(async move {
+                    store.query(&Caller::Anybody, query, BLOCKING).await.unwrap();
+                }));
+            }
+            let ((), longest) = times.join_all().await.into_iter().max().unwrap();
+            assert_eq!(longest > ms(20), waits, "{longest:?}");
+        }
+    });
+}
+
+#[test]
+fn a_server_asks_the_leader_of_its_raft_if_that_is_newer_and_alive() {
+    simulate(async |rig| {
+        rig.set([server(2), server(3), just(Status::Failed, server(4))]);
+        rig.lead(2, 5);
+        let agent = rig.start(server(1));
+        for (followed, term, asked) in [(3, 6, 3), (3, 4, 2), (4, 6, 2)] {
+            *agent.store().raft_leader.locked() = Some((id(followed), term));
+            assert_eq!(agent.store().known_leader().unwrap().id, id(asked));
+        }
+    });
+}
+
+#[test]
+fn a_request_waits_until_its_server_has_failed_or_was_deposed() {
+    // Columns: whether the request needs the leader; who leads a moment later according to gossip
+    // and to local Raft; the asked server's status then; whether the request keeps waiting.
+    for case @ (leads, by_gossip, by_raft, status, waits) in [
+        (true, 2, 2, Status::Alive, true),
+        (true, 3, 3, Status::Alive, false),
+        (false, 3, 3, Status::Alive, true),
+        (true, 2, 3, Status::Alive, true),
+        (true, 3, 2, Status::Alive, true),
+        (false, 2, 2, Status::Failed, false),
+    ] {
+        simulate(async |rig| {
+            let agent = client_of_three(&rig);
+            let _slow = Peer::start(2, |_, _| Reaction::After(secs(3), Response::Done.into()));
+            let asked = agent.store().attempt(id(2), Request::LogEnd.into(), secs(10), leads);
+            let (delivery, ()) = tokio::join!(asked, async {
+                sleep(secs(1)).await;
+                rig.lead(by_gossip, 2);
+                *agent.store().raft_leader.locked() = Some((id(by_raft), 3));
+                rig.set([just(status, server(2))]);
+            });
+            assert_eq!(matches!(delivery, Delivery::Answered(_)), waits, "{case:?}");
+        });
+    }
+}
+
+#[test]
+fn a_request_without_an_answer_is_lost_after_its_time() {
+    simulate(async |rig| {
+        let agent = client_of_three(&rig);
+        let _leader = Peer::silent(2);
+        let asked = agent.store().attempt_there(id(2), request(Request::LogEnd), secs(3), true);
+        let (delivery, time) = timed(asked).await;
+        assert!(matches!(delivery, Delivery::Lost) && time.as_secs() == 3, "{time:?}");
+    });
+}
+
+#[test]
+fn the_error_names_tls_only_if_the_leader_closes_connections() {
+    for is_closed in [true, false] {
+        simulate(async |rig| {
+            rig.set([server(2)]);
+            rig.lead(2, 1);
+            let agent = rig.start(client(1));
+            if is_closed {
+                let port = TcpListener::bind(port(2)).unwrap();
+                tokio::spawn(async move { while port.accept().await.is_ok() {} });
+            } else {
+                agent.store().keys().failures.add("connection", port(2), &invalid("a wrong key"));
+            }
+            let why = read(agent.store(), ReadOptions::default()).await.unwrap_err().to_string();
+            assert!(why.contains("n2 leads, but the connection to 127.0.0.2:8300 fails"), "{why}");
+            assert_eq!(why.contains("whether it requires TLS"), is_closed, "{why}");
+            assert!(why.ends_with(&agent.store().trouble().unwrap()), "the agent remembers it");
+        });
+    }
+}
+
+#[test]
+fn a_server_that_is_alone_says_why_it_has_found_nobody() {
+    simulate(async |rig| {
+        let agent = rig.start(server(1));
+        agent.script(|_| Some(Response::NotLeader));
+        agent.history().looked(Some("the gossip key differs".into()));
+        let why = StoreError::NoLeader("the gossip key differs".into());
+        assert_eq!(read(agent.store(), ReadOptions::default()).await, Err(why));
+    });
+}
+
+#[test]
+fn a_server_that_stops_waits_only_for_seconds_and_a_client_not_at_all() {
+    simulate(async |rig| {
+        let busy = rig.start(server(1));
+        busy.script(|_| Some(Response::Busy));
+        let ((), time) = timed(busy.store().retire()).await;
+        assert!((secs(1)..secs(5)).contains(&time), "{time:?}");
+        assert!(timed(rig.start(client(2)).store().retire()).await.1.is_zero());
+    });
+}

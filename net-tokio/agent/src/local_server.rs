@@ -1,0 +1,3 @@
+//! The Raft server in this process, as the rest of the agent sees it.
+
+pub(crate) mod stats;

@@ -1,0 +1,3 @@
+//! The enrollment of this host.
+
+pub(crate) mod signing;

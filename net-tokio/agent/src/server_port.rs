@@ -1,0 +1,523 @@
+//! The server port: packets from other servers, and requests from all agents.
+//!
+//! Only cluster members may connect, and if gossip is encrypted they need a gossip key. An agent
+//! sends its node ID, because behind NAT its connections do not come from its advertised address.
+//! That ID proves nothing: a server is known by its certificate, and a host by its token.
+
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
+mod peer;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use quorate_base::{
+    limit::{ConnectionLimit, LogLimit, local_user},
+    task,
+};
+use quorate_catalog::view::Member;
+use quorate_certificates::tls::PeerCertificate;
+use quorate_core::NodeId;
+use quorate_host::{
+    net::{TcpListener, TcpStream},
+    process::ProcessLocal,
+    sync::Lock as _,
+    thread::spawn_blocking,
+};
+use store::{
+    access::Sender,
+    client::REQUEST_TIMEOUT,
+    replica::Packet,
+    server::{self, Call},
+    state::{Answer, State},
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    sync::{mpsc, oneshot},
+    task::yield_now,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    pool::node::NodeHandle,
+    rpc::{
+        enroll::FIRST_BYTE,
+        keys::ServerTls,
+        link::{self, Connection, PoolCredentials, Purpose, Reader, Writer, invalid},
+        message::{Received, Request, Response, decode_message, encode_response},
+    },
+    server_port::peer::{Certified, Peer},
+    servers::{Answers, Store},
+};
+
+/// Time between checks of whether this host's address has changed.
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that a connection from an unknown agent waits for gossip to make that agent a member.
+const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of connections accepted before yielding. It is small because Raft shares this thread,
+/// and would be delayed by a long run of TLS handshakes.
+const ACCEPT_BATCH: u64 = 4;
+
+/// The state that all connections on the server port share.
+pub(crate) struct ServerPort {
+    pub(crate) node: NodeHandle,
+    pub(crate) store: Arc<Store>,
+    /// Passes Raft packets from other servers to the local Raft server.
+    pub(crate) packets: mpsc::Sender<Packet>,
+    /// Answers HTTP and DNS requests that other agents forward.
+    pub(crate) answers: Weak<dyn Answers>,
+}
+
+/// Serves the server port, with up to `most` open connections. A listener that is bound to the
+/// advertised address is rebound when that address changes.
+pub(crate) async fn listen(port: ServerPort, mut listener: TcpListener, most: usize) {
+    let port = Arc::new(port);
+    let limit = ConnectionLimit::new(most);
+    let bound = listener.local_addr().map(|addr| addr.ip());
+    let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
+    let follows = bound.is_ok_and(is_own);
+    // Dropping this sender closes all connections when this task ends. The process may live on, and
+    // start another agent.
+    let running = tokio::sync::watch::Sender::new(());
+    let mut log = LogLimit::default();
+    for round in 1_u64.. {
+        if round.is_multiple_of(ACCEPT_BATCH) {
+            yield_now().await;
+        }
+        let (stream, from) = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
+            Ok(Ok(accepted)) => accepted,
+            Ok(Err(e)) => {
+                if log.admits() {
+                    tracing::warn!(error = %e, "store: cannot accept a connection: {e}");
+                }
+                sleep(ADDRESS_POLL_INTERVAL).await;
+                continue;
+            }
+            Err(_) => {
+                if follows {
+                    follow(&port.node, &mut listener);
+                }
+                continue;
+            }
+        };
+        let Some(permit) = limit.admit_user(from.ip(), || local_user(&stream)) else {
+            let why = invalid(
+                "too many connections are open, from this address or above limits.rpc_max_conns",
+            );
+            port.store.keys().failures.add("connection from agent", from, &why);
+            continue;
+        };
+        let port = Arc::clone(&port);
+        let mut running = running.subscribe();
+        task::spawn(async move {
+            let served = tokio::select! {
+                biased;
+                served = serve(&port, stream, from) => served,
+                _ = running.changed() => Ok(()),
+            };
+            if let Err(e) = served
+                && e.kind() != io::ErrorKind::UnexpectedEof
+            {
+                port.store.keys().failures.add("connection from agent", from, &e);
+            }
+            drop(permit);
+        });
+    }
+}
+
+fn follow(node: &NodeHandle, listener: &mut TcpListener) {
+    let Ok(bound) = listener.local_addr() else { return };
+    let view = node.view();
+    let own = view.local().map(|m| m.record.addr.ip()).filter(|ip| *ip != bound.ip());
+    if let Some(Ok(moved)) = own.map(|ip| TcpListener::bind(SocketAddr::new(ip, bound.port()))) {
+        *listener = moved;
+    }
+}
+
+/// A connection whose peer has completed the handshake and is a member.
+struct Accepted {
+    rd: Reader,
+    wr: Writer,
+    purpose: Purpose,
+    peer: Peer,
+}
+
+/// Whether a connecting agent is a member of `pool`. `named` is the node ID that it claims. Agents
+/// of version 0.4.0 send no ID, and are recognized by their address or by the gossip key.
+fn is_member(pool: &NodeHandle, ip: IpAddr, named: Option<NodeId>, has_key: bool) -> bool {
+    let view = pool.view();
+    let is_agent = |m: Option<&Member>| m.is_some_and(|m| m.external.is_none());
+    let is_known = has_key || is_agent(view.by_ip(ip));
+    let is_allowed = pool.allowed.is_empty() || pool.allowed.iter().any(|net| net.contains(&ip));
+    match named {
+        Some(id) => is_agent(view.by_id(id)) && (is_known || is_allowed),
+        None => is_known,
+    }
+}
+
+/// Fails unless the connecting agent is a member: of the LAN pool if `is_near`, else of the WAN
+/// pool.
+async fn admit(
+    port: &ServerPort,
+    from: SocketAddr,
+    is_near: bool,
+    named: Option<NodeId>,
+) -> io::Result<()> {
+    static LOG: ProcessLocal<std::sync::Mutex<LogLimit>> = ProcessLocal::new();
+    let ip = from.ip().to_canonical();
+    let has_key = port.store.keys().get().is_some();
+    let pool = match port.store.datacenters() {
+        Some(wan) if !is_near => wan.node(),
+        _ => &port.node,
+    };
+    // Wait briefly before refusing: a joining agent may connect before gossip has told this server
+    // about it.
+    let end = Instant::now() + UNKNOWN_PEER_TIMEOUT;
+    while !is_member(pool, ip, named, has_key) {
+        if Instant::now() >= end {
+            // Do not warn while this agent knows no other member, as is normal right after its
+            // start.
+            if port.node.view().members().nth(1).is_some() && LOG.get().locked().admits() {
+                tracing::warn!(
+                    %from,
+                    "store: connection refused: {from} (not the address of a member)"
+                );
+            }
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        sleep(UNKNOWN_PEER_TIMEOUT / 20).await;
+    }
+    Ok(())
+}
+
+/// A connection after the TLS handshake, if any, and what its peer is allowed to do.
+struct Secured {
+    connection: Connection,
+    purpose: Purpose,
+    certified: Certified,
+    certificate: Option<PeerCertificate>,
+}
+
+/// Accepts TLS where it is configured. If the peer is a host that wants to join by invitation,
+/// serves that request here and returns `None`.
+async fn secure(
+    port: &ServerPort,
+    stream: TcpStream,
+    from: SocketAddr,
+) -> io::Result<Option<Secured>> {
+    let keys = port.store.keys();
+    let role_in = |tls: &ServerTls, peer: &PeerCertificate| {
+        let name = tls.server_name(port.node.info.label.as_str());
+        if tls.certificates.is_server(peer, &name) { Certified::Server } else { Certified::Client }
+    };
+    let Some(tls) = keys.tls().filter(|tls| tls.is_enrolled) else {
+        let (connection, purpose, peer) =
+            link::accept(stream, keys.tls(), keys.get().is_some()).await?;
+        let certified = match keys.tls().zip(peer.as_ref()) {
+            Some((tls, peer)) if tls.certificates.current().verify_server_hostname => {
+                role_in(tls, peer)
+            }
+            _ => Certified::Nothing,
+        };
+        return Ok(Some(Secured { connection, purpose, certified, certificate: peer }));
+    };
+    let _ = stream.set_silence_timeout(link::DEAD_PEER_TIMEOUT);
+    let (stream, peer) = tls.certificates.accept_peer(stream).await?;
+    if let Some(peer) = peer {
+        let certified = role_in(tls, &peer);
+        if certified == Certified::Server {
+            port.store.note_calling_server(from.ip());
+        }
+        return Ok(Some(Secured {
+            connection: Connection::Tls(stream),
+            purpose: Purpose::Everything,
+            certified,
+            certificate: Some(peer),
+        }));
+    }
+    let mut stream = BufReader::new(stream);
+    if timeout(link::HANDSHAKE_TIMEOUT, stream.fill_buf()).await??.first() == Some(&FIRST_BYTE) {
+        return Box::pin(port.store.serve_enrollment(&mut stream, from)).await.map(|()| None);
+    }
+    let connection = Connection::Tls(Box::new(stream));
+    Ok(Some(Secured {
+        connection,
+        purpose: Purpose::Certificate,
+        certified: Certified::Client,
+        certificate: None,
+    }))
+}
+
+/// Whether `certificate` is that of a server in the datacenter of the WAN member `named`.
+fn is_remote_server(store: &Store, certificate: &PeerCertificate, named: Option<NodeId>) -> bool {
+    let Some((tls, wan)) = store.keys().tls().zip(store.datacenters()) else { return false };
+    let view = wan.node().view();
+    let mut claimed = view.members().filter(|m| named.is_none_or(|id| id == m.record.id));
+    claimed.any(|m| tls.certificates.is_server(certificate, &tls.server_name(view.datacenter(m))))
+}
+
+/// Corrects the advice for an agent without a certificate, if `auto_encrypt` alone would not help.
+fn advise_enrollment(store: &Store, e: io::Error) -> io::Error {
+    if e.kind() != io::ErrorKind::NotFound || !store.enforces_hosts() {
+        return e;
+    }
+    let why = "it has no certificate, and this cluster admits only enrolled hosts; if 'quorate \
+               hosts' does not list it, run 'quorate join' there with an invitation";
+    io::Error::new(e.kind(), why)
+}
+
+/// Runs the TLS and RPC handshakes. Returns `None` if the peer only wanted to join by invitation,
+/// and has already been answered.
+async fn begin(
+    port: &ServerPort,
+    stream: TcpStream,
+    from: SocketAddr,
+) -> io::Result<Option<Accepted>> {
+    let ServerPort { node, store, .. } = port;
+    let keys = store.keys().get();
+    // Members of the WAN pool connect with that pool's label and keys.
+    let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
+    let socket = stream.options()?;
+    let Some(secured) = secure(port, stream, from).await? else { return Ok(None) };
+    let Secured { connection, purpose, mut certified, certificate } = secured;
+    let own = &node.info.label;
+    let mut pools = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
+    if let Some((view, keys)) = &others {
+        pools.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
+    }
+    let mut claimed = None;
+    let admit = |label, named| {
+        claimed = named;
+        admit(port, from, label == own, named)
+    };
+    let answered = link::answer(connection, &pools, purpose, admit).await;
+    let (rd, wr, label, purpose) = answered.map_err(|e| advise_enrollment(store, e))?;
+    if purpose == Purpose::Stream {
+        // Allow more time, because the receiver of a snapshot stream may read slowly.
+        socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
+    }
+    let is_near = label == own;
+    if !is_near && certificate.is_some_and(|shown| is_remote_server(store, &shown, claimed)) {
+        certified = Certified::RemoteServer;
+    }
+    let ip = from.ip().to_canonical();
+    let peer = Peer { ip, named: claimed, is_near, certified, host: None, keys: keys.clone() };
+    Ok(Some(Accepted { rd, wr, purpose, peer }))
+}
+
+async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
+    let Some(accepted) = begin(port, stream, from).await? else { return Ok(()) };
+    if accepted.purpose == Purpose::Stream {
+        stream::answer(&port.answers, accepted.rd, accepted.wr, accepted.peer.is_near).await;
+        return Ok(());
+    }
+    if !accepted.peer.is_server(&port.node.view()) {
+        return receive(port, accepted, from).await;
+    }
+    // Raft packets may arrive here, which must be read even while the event loop is stalled.
+    let (ended, result) = oneshot::channel();
+    let standby = port.store.standby.clone();
+    let port = Arc::clone(port);
+    let receiving = async move { drop(ended.send(receive(&port, accepted, from).await)) };
+    standby.connection(receiving).await;
+    result.await.unwrap_or(Ok(()))
+}
+
+/// Reads messages until the connection ends, and starts a task for each request.
+async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -> io::Result<()> {
+    let Accepted { mut rd, mut wr, purpose, mut peer } = accepted;
+    let is_near = peer.is_near;
+    let (answers, mut waiting) = mpsc::channel(64);
+    let writer = tokio::spawn(async move {
+        let encode = |(number, response)| encode_response(number, &response);
+        wr.send_all(waiting.recv().await, &mut waiting, encode).await
+    });
+    let is_client = peer.certified == Certified::Client;
+    let result = loop {
+        let is_limited = (is_client || !is_near) && port.store.enforces_hosts();
+        let limit = if is_limited { link::MAX_CLIENT_BYTES } else { link::MAX_BYTES };
+        let message = match rd.receive_up_to(limit).await {
+            Ok(bytes) => decode_message(&bytes),
+            Err(e) => break Err(e),
+        };
+        let is_application =
+            matches!(message, Received::Host(_) | Received::Request(_, Request::Sign(_)));
+        if purpose == Purpose::Certificate && !is_application {
+            break Err(invalid("it only wanted a certificate"));
+        }
+        if !is_near && !is_allowed_over_wan(&message) {
+            break Err(invalid("other datacenters may only ask questions"));
+        }
+        // Clients may know the key of the WAN pool, and other datacenters may forward far more.
+        if !is_near && is_client && !is_application && port.store.enforces_hosts() {
+            break Err(invalid("it acts as another datacenter, but has no server's certificate"));
+        }
+        match message {
+            Received::Host(proof) => peer.host = Some(proof),
+            Received::Packet(_) if is_client => {
+                break Err(invalid("it acts as a server, but has the certificate of a client"));
+            }
+            Received::Packet(packet) => {
+                if port.packets.send(*packet).await.is_err() {
+                    break Ok(());
+                }
+            }
+            Received::Request(number, request) => {
+                let sender = peer.sender(&port.node.view());
+                if is_near && peer.is_evicted(&port.store, &sender) {
+                    break Ok(());
+                }
+                let port = Arc::clone(port);
+                let answers = answers.clone();
+                task::spawn(async move {
+                    // Cancel the request when its connection closes.
+                    tokio::select! {
+                        response = respond(&port, from, sender, request, is_near) => {
+                            let _ = answers.send((number, response)).await;
+                        }
+                        () = answers.closed() => {}
+                    }
+                });
+            }
+            Received::UnknownRequest(number) => {
+                let upgrade = server::Response::Upgrade(vec![port.node.view().local_id]);
+                if answers.send((number, upgrade.into())).await.is_err() {
+                    break Ok(());
+                }
+            }
+            Received::Unknown => {}
+        }
+    };
+    writer.abort();
+    result
+}
+
+/// Whether a server of another datacenter may send this message.
+fn is_allowed_over_wan(message: &Received) -> bool {
+    match message {
+        Received::Request(_, Request::Sign(wanted)) => wanted.is_for_authorities(),
+        Received::Request(_, Request::Pass(..)) => true,
+        Received::UnknownRequest(_) | Received::Unknown => true,
+        Received::Request(..) | Received::Packet(_) | Received::Host(_) => false,
+    }
+}
+
+/// Answers a request. `is_near`: the agent that sends it is in this datacenter. Each arm decides
+/// whether `sender` may ask, or passes `sender` to the code that does.
+async fn respond(
+    port: &ServerPort,
+    from: SocketAddr,
+    sender: Sender,
+    request: Request,
+    is_near: bool,
+) -> Response {
+    let store = &port.store;
+    match request {
+        Request::Store(mut call) => {
+            // Only a server can confirm that it still follows the leader.
+            if !sender.is_server()
+                && let server::Request::Query { ack, .. } = &mut call.request
+            {
+                *ack = None;
+            }
+            answer_call(port, sender, call).await
+        }
+        Request::Forward(leader, call) => Box::pin(store.forward(leader, sender, call)).await,
+        Request::Relayed(original, call) if sender.is_server() => {
+            answer_call(port, original, call).await
+        }
+        Request::Relayed(..) => server::Response::NotLeader.into(),
+        Request::Pass(caller, passed) => {
+            store.answer(&port.answers, &sender, &caller, *passed, is_near).await
+        }
+        Request::History(question) => {
+            store.answer_about_history(&store.vet_history(&sender, question))
+        }
+        Request::ForwardHistory(leader, question) => {
+            Box::pin(store.forward_history(leader, store.vet_history(&sender, question))).await
+        }
+        Request::Sign(mut application) => {
+            let Some(issuer) = store.keys().issuer() else {
+                return server::Response::NotLeader.into();
+            };
+            if store::limits::check_certificate_names(&application.names).is_err() {
+                return server::Response::NotLeader.into();
+            }
+            store.drop_foreign_names(issuer, &sender, from.ip(), &mut application);
+            store.answer_application(issuer, from.ip(), &application).await
+        }
+    }
+}
+
+/// Answers a request for the store. The store checks the permissions, except for those that depend
+/// on the catalog or on a signature.
+async fn answer_call(port: &ServerPort, sender: Sender, mut call: Call) -> Response {
+    let store = &port.store;
+    if !sender.is_server() && call.request.needs_vetting() {
+        // Vetting parses the request before the store has checked its size.
+        if let Some(why) = call.request.excess() {
+            return server::Response::Denied(why).into();
+        }
+        let Some(answers) = port.answers.upgrade() else {
+            return server::Response::NotLeader.into();
+        };
+        if let Err(response) = answers.vet(&sender, &mut call).await {
+            // Another server may have refused only because its data are outdated.
+            let leads =
+                store.known_leader().is_some_and(|leader| leader.id == port.node.view().local_id);
+            return Response::Store(if leads { response } else { server::Response::NotLeader });
+        }
+    }
+    match call.request {
+        server::Request::Query { is_stale: true, .. } => {
+            Box::pin(store.answer_stale(sender, call)).await
+        }
+        _ => ask_store(store, sender, call).await.into(),
+    }
+}
+
+/// Passes another agent's request to the local Raft server, and waits for the response.
+pub(crate) async fn ask_store(store: &Store, sender: Sender, call: Call) -> server::Response {
+    let time = match &call.request {
+        request if request.stays_here() => return server::Response::NotLeader,
+        server::Request::Query { time, .. } => *time,
+        _ => REQUEST_TIMEOUT,
+    };
+    match timeout(time, store.ask_self_for(Some(sender), call)).await {
+        Ok(Some(server::Response::Answer(index, Answer::Copy(state)))) => {
+            encoded(index, *state).await
+        }
+        Ok(response) => response.unwrap_or(server::Response::NotLeader),
+        // The client uses the same timeout, so it no longer waits for this response.
+        Err(_) => server::Response::Unknown,
+    }
+}
+
+/// Encodes a whole snapshot in one response, for agents of version 0.3.0, which lack streams.
+async fn encoded(index: u64, state: State) -> server::Response {
+    let encode = move || {
+        let mut all = Vec::new();
+        state.to_parts(link::FRAME_BYTES, |part, _| {
+            all.extend_from_slice(&part);
+            all.len() < link::MAX_BYTES - link::FRAME_BYTES
+        });
+        all
+    };
+    match spawn_blocking(encode).await {
+        Ok(all) if all.len() < link::MAX_BYTES - link::FRAME_BYTES => {
+            server::Response::Answer(index, Answer::Snapshot(all.into()))
+        }
+        _ => server::Response::Denied(
+            "the snapshot has more than 1 GiB: upgrade the agent that you ask, or ask the server \
+             that leads"
+                .into(),
+        ),
+    }
+}
