@@ -23,6 +23,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+mod backoff;
 mod bootstrap;
 mod bounded;
 pub mod catalog;
@@ -46,6 +47,8 @@ mod time;
 mod user;
 pub mod wire;
 
+#[doc(hidden)]
+pub use backoff::Backoff;
 pub use bootstrap::{
     Attempt, Ballot, BootstrapConflict, BootstrapState, BootstrapStatus, ClusterId, MAX_VOTERS,
     Memory, Outcome, Quorum, QuorumVoter, Stage, Voter,

@@ -13,6 +13,7 @@ use super::{
     timers::Timer,
 };
 use crate::{
+    backoff::Backoff,
     bootstrap::{
         Agreement, Attempt, BootstrapConflict, BootstrapState, BootstrapStatus, ClusterId, Memory,
         Quorum, QuorumVoter, Stage, Voter,
@@ -67,9 +68,9 @@ const MAX_REPORTS: usize = 32;
 /// its bootstrap timer. Further requests get no answer.
 const MAX_ANSWERS: u32 = 128;
 /// How long a node that takes no part in the bootstrap, such as a client, waits before it asks a
-/// server for the initial voters again. The time doubles from the first value up to the second
-/// until they are known.
-const OBSERVER_WAIT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// server for the initial voters again, until they are known.
+const OBSERVER_WAIT: Backoff =
+    Backoff::doubling(Duration::from_millis(250), Duration::from_secs(30));
 /// How often a node outside the agreement, such as a client, asks a server for the quorum again
 /// once it knows one.
 const OBSERVER_REFRESH: Duration = Duration::from_secs(60);
@@ -122,7 +123,7 @@ pub(crate) struct Bootstrap {
     /// Whether the disk has turned out to be outdated: other members know of a later run of this
     /// node than the disk records.
     stale: bool,
-    observer_wait: Duration,
+    observer_wait: Backoff,
     status: BootstrapStatus,
 }
 
@@ -172,7 +173,7 @@ impl Bootstrap {
             retry_jitter: Duration::ZERO,
             fresh,
             stale: false,
-            observer_wait: OBSERVER_WAIT.0,
+            observer_wait: OBSERVER_WAIT,
             status: BootstrapStatus::default(),
         }
     }
@@ -254,8 +255,7 @@ impl Bootstrap {
         for id in cx.rng.pick(&servers, 1, |_| true) {
             self.report_to(cx, members, id);
         }
-        let wait = self.observer_wait;
-        self.observer_wait = (wait * 2).min(OBSERVER_WAIT.1);
+        let wait = self.observer_wait.next_pause();
         if self.is_unsure(members) { wait } else { OBSERVER_REFRESH }
     }
 
@@ -269,8 +269,8 @@ impl Bootstrap {
     }
 
     pub(super) fn ask_soon(&mut self, cx: &mut Context) {
-        self.observer_wait = OBSERVER_WAIT.0;
-        cx.timers.set_earlier(Timer::Bootstrap, cx.now + OBSERVER_WAIT.0);
+        self.observer_wait.reset();
+        cx.timers.set_earlier(Timer::Bootstrap, cx.now + OBSERVER_WAIT.pause());
     }
 
     /// Updates the list of live servers after a member has changed.
@@ -300,7 +300,7 @@ impl Bootstrap {
         if self.is_unsure(members) {
             self.ask_soon(cx);
         } else {
-            cx.timers.set_if_idle(Timer::Bootstrap, cx.now + OBSERVER_WAIT.0);
+            cx.timers.set_if_idle(Timer::Bootstrap, cx.now + OBSERVER_WAIT.pause());
         }
     }
 

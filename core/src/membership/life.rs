@@ -17,6 +17,7 @@ use super::{
     timers::Timer,
 };
 use crate::{
+    backoff::Backoff,
     bounded::BoundedVec,
     error::{CommandError, JoinError},
     event::Event,
@@ -37,8 +38,8 @@ const SAVED_PEERS: usize = 128;
 const SAVED_SERVERS: usize = 3;
 /// Number of saved peers that are contacted at the same time after a restart.
 const REJOIN_PARALLEL: usize = 3;
-/// Time between two attempts to reach saved peers. It doubles from the first value to the second.
-const REJOIN_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(2));
+/// Time between two attempts to reach saved peers.
+const REJOIN_WAIT: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(2));
 /// Maximum time between two checks for failed or left members that are due to be reaped.
 const REAP_EVERY: Duration = Duration::from_secs(30);
 /// Number of members that are asked to confirm a leave, and number of confirmations to wait for.
@@ -55,18 +56,31 @@ struct Leaving {
     enough: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Life {
     /// The members that were saved on disk before the restart, and that this node still looks for.
     peers: Vec<Arc<Record>>,
     /// The saved members that this node tries although it has left. See [`comeback`].
     former_peers: Vec<Arc<Record>>,
-    rejoin_wait: Duration,
+    rejoin_wait: Backoff,
     /// When to stop looking for saved peers.
     rejoin_until: Instant,
     /// Whether a member has refused this node because of its name, its ID or its gossip key.
     was_refused: bool,
     leaving: Option<Leaving>,
+}
+
+impl Default for Life {
+    fn default() -> Self {
+        Self {
+            peers: Vec::new(),
+            former_peers: Vec::new(),
+            rejoin_wait: REJOIN_WAIT,
+            rejoin_until: Instant::ZERO,
+            was_refused: false,
+            leaving: None,
+        }
+    }
 }
 
 impl Life {
@@ -75,7 +89,7 @@ impl Life {
         if !cx.durable.left || cx.config.rejoin_after_leave {
             self.peers = saved_peers(cx, members);
         }
-        self.rejoin_wait = REJOIN_WAIT.0;
+        self.rejoin_wait.reset();
         self.rejoin_until = cx.now + cx.config.tuning.reconnect_timeout;
         cx.timers.set(Timer::Reconnect, cx.now + cx.config.tuning.reconnect_interval);
         self.arm_reap(cx);
@@ -121,8 +135,7 @@ impl Life {
         let parallel = if alone { REJOIN_PARALLEL } else { 1 }.min(self.peers.len());
         self.peers[..parallel].iter().for_each(|p| cx.act(Action::Contact(p.addr)));
         self.peers.rotate_left(parallel);
-        cx.timers.set(Timer::Rejoin, cx.now + self.rejoin_wait);
-        self.rejoin_wait = (self.rejoin_wait * 2).min(REJOIN_WAIT.1);
+        cx.timers.set(Timer::Rejoin, cx.now + self.rejoin_wait.next_pause());
     }
 
     /// Called when no agent of this cluster answers at `addr`. A saved peer with that address is

@@ -179,6 +179,7 @@ impl Node {
         }
         let bootstrap = Bootstrap::new(record.id, record.role, cx.durable.bootstrap.clone(), fresh);
         let sharing = Sharing::new(record.id);
+        let exchange = Exchange::new(&cx.config.tuning);
         let claim = Claim { record: Arc::new(record), statement: Statement::Alive };
         let mut own = Own::default();
         own.new_generation(&mut cx, 0);
@@ -190,7 +191,7 @@ impl Node {
             detect: Detector::default(),
             trust: None,
             spread: Spread::default(),
-            exchange: Exchange::default(),
+            exchange,
             events: Events::default(),
             keyrings: Keyrings::default(),
             bootstrap,

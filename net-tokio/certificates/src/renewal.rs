@@ -9,6 +9,7 @@ use quorate_base::persist::{
     checksum::{Checksum, Damaged},
     on_thread, read_file, replace_file,
 };
+use quorate_core::Backoff;
 use quorate_host::{sync::Lock as _, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use tokio::time::{Instant, sleep};
@@ -20,8 +21,8 @@ use crate::{
 
 /// Time between two checks whether the certificate needs renewal.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The largest factor by which repeated failures stretch [`POLL_INTERVAL`].
-const MAX_PAUSE: u32 = 30;
+/// The pause after a failed renewal.
+const RETRY: Backoff = Backoff::linear(POLL_INTERVAL, Duration::from_secs(30));
 /// Number of failures before a warning is logged. The first few are normal, because an agent that
 /// has just started knows no server yet.
 const WARN_AFTER_FAILURES: u32 = 5;
@@ -118,7 +119,7 @@ where
         servers: impl Fn() -> S,
     ) {
         let mut failures = 0;
-        let mut pause = 0;
+        let mut backoff = RETRY;
         let mut next = Instant::now();
         loop {
             self.load().await;
@@ -127,24 +128,25 @@ where
                 self.saved.clear();
             }
             let asked = servers();
-            match self.renew().await {
+            let pause = match self.renew().await {
                 Ok(()) => {
                     failures = 0;
-                    pause = 0;
+                    backoff.reset();
+                    Duration::ZERO
                 }
                 Err(why) => {
                     failures += 1;
-                    pause = MAX_PAUSE.min(pause + 1);
                     if failures == WARN_AFTER_FAILURES {
                         tracing::warn!(error = %why, "no certificate from the cluster: {why}");
                     }
+                    backoff.next_pause()
                 }
-            }
-            let end = Instant::now() + POLL_INTERVAL * pause;
+            };
+            let end = Instant::now() + pause;
             loop {
                 sleep(POLL_INTERVAL).await;
                 if servers() != asked {
-                    pause = 0;
+                    backoff.reset();
                     break;
                 }
                 if Instant::now() >= end {

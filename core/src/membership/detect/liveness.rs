@@ -15,6 +15,7 @@ use siphasher::sip::SipHasher13;
 
 use super::health;
 use crate::{
+    backoff::Backoff,
     error::JoinError,
     identity::NodeId,
     membership::{
@@ -32,9 +33,8 @@ use crate::{
 /// After a change of the member list, this node waits between one and two times this long before it
 /// chooses its observers again. A burst of joins then replaces its connections only once.
 const OBSERVER_DELAY: Duration = Duration::from_millis(500);
-/// Initial and maximum backoff after a failed attempt to connect to an observer. It doubles with
-/// each retry.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+/// The pause after a failed attempt to connect to an observer.
+const RETRY: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(15));
 /// The watched side sends a keep-alive this often, because a host that vanished cannot close its
 /// streams.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
@@ -69,19 +69,31 @@ struct Observed {
     steady: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Liveness {
     observers: BTreeMap<NodeId, Observer>,
     observed: BTreeMap<NodeId, Observed>,
-    /// The current backoff between attempts to connect to observers. Zero after a successful
-    /// attempt.
-    backoff: Duration,
+    /// The pause between attempts to connect to observers. A successful attempt resets it.
+    backoff: Backoff,
     /// Members that could not be reached or refused to observe this node. They are asked again at
     /// `retry_at`.
     unavailable: Vec<NodeId>,
     retry_at: Instant,
     /// Number of probes that broken liveness connections have triggered in this probe interval.
     probes_started: u32,
+}
+
+impl Default for Liveness {
+    fn default() -> Self {
+        Self {
+            observers: BTreeMap::new(),
+            observed: BTreeMap::new(),
+            backoff: RETRY,
+            unavailable: Vec::new(),
+            retry_at: Instant::ZERO,
+            probes_started: 0,
+        }
+    }
 }
 
 /// The rendezvous hash of two members: `member` chooses the observers with the highest weights.
@@ -174,12 +186,11 @@ impl Liveness {
         if !cx.is_running() {
             return;
         }
-        let wait = (self.backoff * 2).clamp(RETRY.0, RETRY.1);
-        let again = cx.now + wait;
+        let again = cx.now + self.backoff.pause();
         cx.timers.set_if_idle(Timer::Observers, again);
         if self.unavailable.is_empty() {
             self.retry_at = again;
-            self.backoff = wait;
+            self.backoff.grow();
         }
         if let Some(id) = observer.filter(|id| !self.unavailable.contains(id)) {
             self.unavailable.push(id);
@@ -290,7 +301,7 @@ impl Liveness {
                 let o = asked.ok_or(JoinError::NotQuorate)?;
                 o.accepted = Some(s.version.generation);
                 o.served = cx.now;
-                self.backoff = Duration::ZERO;
+                self.backoff.reset();
                 cx.timers.stop(Timer::Stream(id));
                 cx.timers.set_if_idle(Timer::KeepAlive, cx.now + KEEP_ALIVE);
                 if self.observers.len() > cx.config.tuning.observers {

@@ -9,6 +9,7 @@ use core::{net::SocketAddr, time::Duration};
 
 use super::Exchange;
 use crate::{
+    backoff::Backoff,
     cluster::Intent,
     command::JoinId,
     error::{CommandError, JoinError},
@@ -22,8 +23,8 @@ use crate::{
     stream::{StreamError, StreamId},
 };
 
-/// Upper bound of the random wait before the first retry of a join. It doubles with each retry.
-const FIRST_WAIT: Duration = Duration::from_millis(100);
+/// Upper bound of the random wait before a retry of a join. [`MAX_RETRIES`] ends its growth.
+const RETRY_WAIT: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::MAX);
 /// Maximum number of retries of a join. The waits before them add up to 1.5 s on average.
 const MAX_RETRIES: u32 = 5;
 
@@ -32,6 +33,7 @@ struct Join {
     addr: SocketAddr,
     intent: Intent,
     repeats: u32,
+    backoff: Backoff,
 }
 
 /// The joins that have not ended.
@@ -72,7 +74,7 @@ impl Joins {
         };
         match self.running.get_mut(&id) {
             Some(join) if may_work && join.repeats < MAX_RETRIES && cx.is_running() => {
-                let wait = cx.rng.part_of(FIRST_WAIT * (1 << join.repeats));
+                let wait = cx.rng.part_of(join.backoff.next_pause());
                 join.repeats += 1;
                 cx.timers.set(Timer::Join(id), cx.now + wait);
             }
@@ -100,7 +102,7 @@ impl Exchange {
         }
         joins.count += 1;
         let id = JoinId(joins.count);
-        joins.running.insert(id, Join { addr, intent, repeats: 0 });
+        joins.running.insert(id, Join { addr, intent, repeats: 0, backoff: RETRY_WAIT });
         if addr == members.me().addr {
             joins.finish(cx, id, Err(JoinError::Myself));
         } else if cx.state != LocalState::Starting {

@@ -26,7 +26,9 @@ use super::{
     timers::Timer,
 };
 use crate::{
+    backoff::Backoff,
     command::JoinId,
+    config::Tuning,
     error::JoinError,
     event::Event,
     identity::NodeId,
@@ -40,6 +42,8 @@ use crate::{
 /// Upper limit for the backoff between comparisons of member lists, which doubles while they change
 /// nothing.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
+/// The backoff between comparisons also grows to no more than this many times `digest_quiet`.
+const LONGEST_WAIT_FACTOR: u32 = 256;
 /// Minimum time since the last exchange of member lists before an unexpected datagram may trigger
 /// another one: see [`Exchange::on_invitation`].
 const MIN_INVITATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,7 +99,7 @@ enum Kind {
     Waiting(Box<Hello>),
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Exchange {
     sessions: BTreeMap<StreamId, Session>,
     joins: Joins,
@@ -109,12 +113,29 @@ pub(crate) struct Exchange {
     sync: Option<StreamId>,
     /// End of the backoff: no comparison of member lists begins before this time.
     not_before: Instant,
-    /// Number of comparisons in a row that changed nothing.
-    fruitless: u32,
+    /// The pause after a comparison. It grows while comparisons change nothing.
+    backoff: Backoff,
     budget: ComparisonBudget,
 }
 
 impl Exchange {
+    pub(crate) fn new(tuning: &Tuning) -> Self {
+        let quiet = tuning.digest_quiet;
+        let longest_wait = quiet.saturating_mul(LONGEST_WAIT_FACTOR).min(LONGEST_WAIT);
+        Self {
+            sessions: BTreeMap::new(),
+            joins: Joins::default(),
+            storm: JoinStorm::default(),
+            root: 0,
+            last_change: Instant::ZERO,
+            last_sync: Instant::ZERO,
+            sync: None,
+            not_before: Instant::ZERO,
+            backoff: Backoff::doubling(quiet, longest_wait),
+            budget: ComparisonBudget::default(),
+        }
+    }
+
     // ---- beginning ----
 
     /// Starts the timer for full exchanges, and the joins that were requested during startup.
@@ -396,7 +417,7 @@ impl Exchange {
     pub(crate) fn on_input(&mut self, cx: &mut Context, members: &Members, root: u64) {
         if core::mem::replace(&mut self.root, root) != root {
             self.last_change = cx.now;
-            self.fruitless = 0;
+            self.backoff.reset();
             self.not_before = self.not_before.min(cx.now);
             self.arm_settle(cx, members);
         }
@@ -456,11 +477,9 @@ impl Exchange {
         }
         let Some(to) = members.addr(with) else { return };
         self.sync = self.open(cx, to, Session::of(Kind::Differences(Box::default())));
-        let wait = (quiet * (1 << self.fruitless.min(8))).min(LONGEST_WAIT);
         self.budget.spend(cx.now, members.live_count());
-        self.fruitless += 1;
         self.last_sync = cx.now;
-        self.not_before = cx.now + wait;
+        self.not_before = cx.now + self.backoff.next_pause();
     }
 
     pub(crate) fn on_full_sync_timer(&mut self, cx: &mut Context, members: &Members) {

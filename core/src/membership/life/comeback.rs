@@ -44,7 +44,7 @@ impl Life {
         let parallel = REJOIN_PARALLEL.min(self.former_peers.len());
         self.former_peers[..parallel].iter().for_each(|p| cx.act(Action::Contact(p.addr)));
         self.former_peers.rotate_left(parallel);
-        cx.timers.set(Timer::Comeback, cx.now + REJOIN_WAIT.0);
+        cx.timers.set(Timer::Comeback, cx.now + REJOIN_WAIT.pause());
     }
 
     /// Ends the search, because this node has got a member list. Returns whether the node goes on

@@ -11,7 +11,10 @@ use quorate_catalog::{
     lead,
     view::{Status, View},
 };
-use quorate_core::signed::{SecretKey, Verifier};
+use quorate_core::{
+    Backoff,
+    signed::{SecretKey, Verifier},
+};
 use quorate_host::random;
 use store::{
     manage::ops::{CredentialRequest, Issued},
@@ -28,9 +31,8 @@ use crate::handle::AgentHandle;
 
 /// Shortest time between two looks at the local services.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause after a failed request doubles from the first of these times to the second.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// The pause after a failed request. Up to a quarter of it is taken off at random.
+const RETRY: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::from_secs(10));
 /// One command can change the policies of all hosts. They spread their requests over this time for
 /// each member, and their amendments stand in meanwhile.
 const SPREAD_PER_MEMBER: Duration = Duration::from_millis(5);
@@ -250,20 +252,25 @@ fn report(e: EnrollError, reported: &mut Option<EnrollError>) {
 /// Says when a request that is due may be sent.
 struct Schedule {
     last_request: Instant,
+    /// Shortest time between the last request and the next. Zero unless a request has failed.
     pause: Duration,
+    backoff: Backoff,
     /// When a request that can wait has its turn.
     turn: Option<Instant>,
 }
 
 impl Schedule {
     fn new() -> Self {
-        Self { last_request: Instant::now(), pause: Duration::ZERO, turn: None }
+        Self { last_request: Instant::now(), pause: Duration::ZERO, backoff: RETRY, turn: None }
     }
 
     fn back_off(&mut self) {
         self.last_request = Instant::now();
-        self.pause = (2 * self.pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-        self.pause -= up_to(self.pause / 4);
+        let full = self.backoff.pause();
+        self.pause = full - up_to(full / 4);
+        // The next pause grows from the shortened one, so hosts that fail together drift apart.
+        self.backoff.set(self.pause);
+        self.backoff.grow();
     }
 
     fn admits(&mut self, handle: &AgentHandle, is_urgent: bool, can_wait: bool) -> bool {

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_catalog::doctor::report::{Notice, subject::ROTATION_WAITING};
+use quorate_core::Backoff;
 use store::{access::Caller, manage::ops::Rotation};
 use tokio::time::{Instant, sleep};
 
@@ -31,7 +32,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 struct Work {
     request: u64,
     began: Instant,
-    pause: Duration,
+    backoff: Backoff,
     next_round: Instant,
     /// Keeps the obstacle in the reports for `doctor`.
     notice: Option<Arc<Notice>>,
@@ -108,7 +109,8 @@ async fn update(handle: &AgentHandle, change: impl Fn(&mut Rotation)) -> Result<
 impl Work {
     fn new(request: u64) -> Self {
         let now = Instant::now();
-        Self { request, began: now, pause: POLL_INTERVAL, next_round: now, notice: None }
+        let backoff = Backoff::doubling(2 * POLL_INTERVAL, LONGEST_PAUSE);
+        Self { request, began: now, backoff, next_round: now, notice: None }
     }
 
     /// Tries to complete the request, and records the result.
@@ -148,8 +150,7 @@ impl Work {
         }
         evicted.extend(aliases(handle, rotation));
         let rotated = rotate_alone(Rotator::new(handle, &caller, evicted), Driver::Leader).await;
-        self.pause = LONGEST_PAUSE.min(2 * self.pause);
-        self.next_round = Instant::now() + self.pause;
+        self.next_round = Instant::now() + self.backoff.next_pause();
         rotated.map(drop)
     }
 }

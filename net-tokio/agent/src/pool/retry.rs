@@ -19,7 +19,7 @@ use std::{
 };
 
 use hickory_proto::rr::Name;
-use quorate_core::{CommandError, JoinError, Role};
+use quorate_core::{Backoff, CommandError, JoinError, Role};
 use quorate_host::random;
 use tokio::{
     task::JoinSet,
@@ -266,14 +266,14 @@ async fn retry_rounds(
 ) -> Option<Stopped> {
     let mut attempts = 0_u32;
     let mut has_joined = false;
-    let mut pause = 1;
+    let mut intervals = Backoff::doubling(1, LONGEST_PAUSE);
     let mut known = JoinProgress::default();
     let mut had_server = false;
     loop {
         let is_alone = agent.is_alone();
         if is_alone {
             known = JoinProgress::default();
-            pause = 1;
+            intervals.reset();
         }
         let r = round(agent, targets, &known).await;
         if r.stopping {
@@ -318,6 +318,7 @@ async fn retry_rounds(
             let _ = timeout_at(next_round, attempts).await;
         }
         sleep_until(next_round).await;
+        let pause = intervals.next_pause();
         let mut waited = 1_u32;
         let is_done = || r.failures.is_empty() && agent.lost().is_disjoint(&known.answered);
         while !agent.is_alone() && !is_serverless() && (waited < pause || is_done()) {
@@ -325,7 +326,6 @@ async fn retry_rounds(
             waited = waited.saturating_add(1);
         }
         known.expire(agent, is_serverless());
-        pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
 
@@ -338,9 +338,10 @@ async fn retry_quickly(
     known: &mut JoinProgress,
     mut refused: Vec<SocketAddr>,
 ) {
-    let mut pause = QUICK_RETRY;
+    // The pause needs no limit, because the caller ends these attempts at the next round.
+    let mut backoff = Backoff::doubling(QUICK_RETRY, Duration::MAX);
     loop {
-        sleep(pause).await;
+        sleep(backoff.pause()).await;
         if !agent.is_searching() {
             return;
         }
@@ -358,7 +359,7 @@ async fn retry_quickly(
         }
         // Back off if a discovery program has failed, because each retry calls a rate-limited API.
         if targets.iter().any(|t| t.source.is_program() && !known.printed.contains_key(&t.text)) {
-            pause *= 2;
+            backoff.grow();
         }
     }
 }

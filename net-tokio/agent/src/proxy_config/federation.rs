@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use quorate_base::task;
+use quorate_core::Backoff;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use store::access::Caller;
@@ -20,8 +21,8 @@ const CA_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Longest time that a proxy's configuration is held back when this agent fetches the CAs of other
 /// datacenters for the first time.
 const FIRST_CA_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time until a datacenter whose CAs are still unknown is asked again. Each attempt doubles it.
-const FIRST_CA_RETRY: Duration = Duration::from_secs(1);
+/// Time until a datacenter whose CAs are still unknown is asked again.
+const CA_RETRY: Backoff = Backoff::doubling(Duration::from_secs(1), CA_POLL_INTERVAL);
 
 /// Sends a GET request to another datacenter's HTTP API. Returns the index and the parsed body.
 pub(super) async fn get<T: DeserializeOwned>(
@@ -93,11 +94,10 @@ fn is_known(handle: &AgentHandle, there: &str) -> bool {
 /// Asks a datacenter until its CAs are known, or the next poll is due.
 async fn retry(handle: AgentHandle, there: String) {
     let next_poll = Instant::now() + CA_POLL_INTERVAL;
-    let mut pause = FIRST_CA_RETRY;
-    while !is_known(&handle, &there) && Instant::now() + pause < next_poll {
-        sleep(pause).await;
+    let mut backoff = CA_RETRY;
+    while !is_known(&handle, &there) && Instant::now() + backoff.pause() < next_poll {
+        sleep(backoff.next_pause()).await;
         ask(&handle, &there).await;
-        pause *= 2;
     }
 }
 

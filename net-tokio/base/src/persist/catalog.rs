@@ -11,7 +11,7 @@ use std::{
 };
 
 use quorate_core::{
-    Instant,
+    Backoff, Instant,
     catalog::{Catalog, CatalogCopy, CatalogDecoder},
 };
 use quorate_host::{fs::File, thread::spawn_blocking};
@@ -88,7 +88,7 @@ pub(super) struct CatalogFile {
     /// The last [`Catalog::returns`] that [`Self::note_returns`] has seen.
     returns: u64,
     /// The minimum pause after the next save. It doubles while the catalog keeps changing.
-    interval: Duration,
+    interval: Backoff,
     /// The earliest time for another attempt after a failed save, even if the save is urgent.
     retry: Instant,
     /// The unfinished copy for the next write.
@@ -106,7 +106,7 @@ impl CatalogFile {
             next: Instant::ZERO,
             largest: None,
             returns: 0,
-            interval: FIRST_INTERVAL,
+            interval: Backoff::doubling(FIRST_INTERVAL, INTERVAL),
             retry: Instant::ZERO,
             copying: None,
             writing: None,
@@ -158,10 +158,10 @@ impl CatalogFile {
         self.writing = None;
         if now >= self.next && self.write(catalog, OWNERS_PER_STEP) {
             if now >= self.next + INTERVAL {
-                self.interval = FIRST_INTERVAL;
+                self.interval.reset();
             }
-            self.next = now + self.interval.max(INTERVAL_PER_MB * megabytes(catalog));
-            self.interval = (2 * self.interval).min(INTERVAL);
+            let pause = self.interval.next_pause();
+            self.next = now + pause.max(INTERVAL_PER_MB * megabytes(catalog));
         }
     }
 

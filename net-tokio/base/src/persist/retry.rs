@@ -2,13 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use quorate_core::Backoff;
 use quorate_host::thread::spawn_blocking;
 use tokio::time::sleep;
 
 use super::PersistError;
 
-const FIRST_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// The pause after a failed write.
+const RETRY: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Runs `write` once on a thread that may block.
 #[doc(hidden)]
@@ -26,14 +27,13 @@ pub async fn write_until_saved(
 ) {
     let write = Arc::new(write);
     let mut report = Some(report);
-    let mut backoff = FIRST_BACKOFF;
+    let mut backoff = RETRY;
     loop {
         let write = Arc::clone(&write);
         let Err(e) = on_thread(move || write()).await else { return };
         if let Some(report) = report.take() {
             report(e);
         }
-        sleep(backoff).await;
-        backoff = (2 * backoff).min(MAX_BACKOFF);
+        sleep(backoff.next_pause()).await;
     }
 }

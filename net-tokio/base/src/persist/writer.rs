@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{ClusterIdentity, Instant, Persist, PersistToken, catalog::Catalog};
+use quorate_core::{Backoff, ClusterIdentity, Instant, Persist, PersistToken, catalog::Catalog};
 use quorate_host::sync::Lock as _;
 use tokio::{
     sync::{mpsc, watch},
@@ -17,8 +17,8 @@ use tokio::{
 use super::{DataDir, PersistError, catalog::CatalogFile, retry::on_thread};
 use crate::{limit::LogLimit, task};
 
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// The pause after a failed save.
+const RETRY: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(10));
 
 /// The handle through which the gossip driver has its state saved in the background.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ async fn run(
     cluster: watch::Receiver<ClusterIdentity>,
     done: mpsc::Sender<PersistToken>,
 ) {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = RETRY;
     let mut saved_cluster = None;
     let mut log = LogLimit::default();
     let mut cluster_log = LogLimit::default();
@@ -131,7 +131,7 @@ async fn run(
             };
             match on_thread(save).await {
                 Ok(()) => {
-                    pause = FIRST_PAUSE;
+                    backoff.reset();
                     log = LogLimit::default();
                     if done.send(token).await.is_err() {
                         return;
@@ -142,8 +142,7 @@ async fn run(
                     if log.admits() {
                         tracing::error!(error = %e, "the state is not saved, trying again: {e}");
                     }
-                    sleep(pause).await;
-                    pause = (pause * 2).min(LONGEST_PAUSE);
+                    sleep(backoff.next_pause()).await;
                 }
             }
         }
