@@ -3,6 +3,9 @@
 //! An enforcing catalog stores whatever is authentic, not revoked and within the quota. Of that, it
 //! withholds from lookups what the owner may not announce. So digests agree whatever
 //! a host announces, and one forbidden service does not stop the health updates of the others.
+//!
+//! Invariants: under enforcement, received records are stored only with a [`Proof`]. And a proof
+//! says that all records are allowed only if none is withheld, because later checks rely on it.
 
 use alloc::vec::Vec;
 
@@ -15,7 +18,7 @@ use super::{
 };
 use crate::{
     identity::NodeId,
-    signed::{Reason, Signature, Verifier},
+    signed::{PublicKey, Reason, Signature, Verifier},
 };
 
 /// A review counts its work in visits of owners. Reading an owner's records costs this many, and
@@ -30,6 +33,13 @@ pub(crate) struct Received {
     /// Whether `entries` are all of the owner's records, rather than its latest changes.
     pub(crate) whole: bool,
     pub(crate) entries: Vec<Entry>,
+}
+
+impl Received {
+    /// The entries that write a record, as opposed to removing one.
+    fn written(&self) -> impl Iterator<Item = RecordRef<'_>> {
+        self.entries.iter().filter_map(RecordRef::written)
+    }
 }
 
 /// Received records that have passed all checks.
@@ -85,6 +95,21 @@ fn apply<'a>(mut old: &[RecordRef<'a>], changes: &'a [Entry]) -> (Vec<RecordRef<
     (all, added)
 }
 
+/// Checks the signature of `content`. An agent signs with the key in its credential, which proves
+/// nothing until the credential's issuer is checked, too. The authority signs shared records.
+fn check_signature(
+    authority: &PublicKey,
+    announced: Option<&Announced<'_>>,
+    content: &Content,
+    signature: &Signature,
+) -> Result<(), Reason> {
+    let key = announced.map_or(authority, |announced| &announced.terms().key);
+    if !content.is_signed_by(key, authority, signature) {
+        return Err(Reason::Forged);
+    }
+    Ok(())
+}
+
 impl Catalog {
     /// Like [`Catalog::learn`], with the checks that `settings` ask for. `vouchers` name the
     /// signatures that a server has verified.
@@ -97,7 +122,7 @@ impl Catalog {
         let Received { owner, top, whole, .. } = received;
         let signature = signature::take(&mut received.entries);
         let Some(verifier) = settings.verifier else {
-            return self.learn(owner, top, whole, received.entries, settings.limit);
+            return self.learn_unverified(settings, received);
         };
         let is_held = top == self.top(owner);
         if is_held && (signature.is_none() || owner == self.me || self.is_signed(owner)) {
@@ -115,7 +140,7 @@ impl Catalog {
         let accepted = match examined {
             Ok(accepted) => accepted,
             Err(_) if !verifier.is_enforced => {
-                return self.learn(owner, top, whole, received.entries, settings.limit);
+                return self.learn_unverified(settings, received);
             }
             Err(Rejected::Incomplete) => return Learned::Incomplete,
             // The fault may lie in the unsigned copy, so only the whole set can tell.
@@ -138,8 +163,17 @@ impl Catalog {
         if learned == Learned::New && owner != self.me {
             self.attach(owner, accepted.proof);
             self.withhold(owner, accepted.withheld);
+            debug_assert!(self.is_signed(owner) || !self.has_owner(owner));
+            debug_assert!(!self.contradicts_proof(owner));
         }
         learned
+    }
+
+    /// Stores records without a proof, as a cluster does until it enforces signatures.
+    fn learn_unverified(&mut self, settings: Settings<'_>, received: Received) -> Learned {
+        debug_assert!(settings.enforced().is_none());
+        let Received { owner, top, whole, entries } = received;
+        self.learn(owner, top, whole, entries, settings.limit)
     }
 
     /// Calls `read` with all published records of an owner, sorted by key.
@@ -153,7 +187,8 @@ impl Catalog {
         }
     }
 
-    /// Checks the records that the owner would have if `received` were applied to `old`.
+    /// Checks the records that the owner would have if `received` were applied to `old`: first that
+    /// they are authentic, and then, under enforcement, which of them the owner may announce.
     fn examine(
         &self,
         verifier: &Verifier,
@@ -163,35 +198,31 @@ impl Catalog {
         signature: Signature,
         vouchers: &[Hash],
     ) -> Result<Accepted, Rejected> {
-        let Received { owner, top, whole, ref entries } = *received;
-        if !entries.is_sorted_by(|a, b| a.0 < b.0) {
-            return Err(Reason::Forged.into());
-        }
-        let written = || entries.iter().filter_map(RecordRef::written);
-        let all = if whole {
-            written().collect()
-        } else {
-            let (all, added) = apply(old, entries);
-            if self.top(owner).hash.wrapping_add(added) != top.hash {
-                return Err(Rejected::Incomplete);
-            }
-            all
-        };
-        let base = if whole { None } else { self.proofs.all.get(&owner) };
-        let content = match base {
-            Some(base) => Content::after(owner, top, &all, &base.chunks, entries),
+        let Received { owner, top, .. } = *received;
+        let all = self.records_after(old, received)?;
+        let content = match self.base_proof(received) {
+            // Chunks that the changes do not touch keep their hashes.
+            Some(base) => Content::after(owner, top, &all, &base.chunks, &received.entries),
             None => Content::new(owner, top, &all),
         };
-
-        let authority = &verifier.authority;
+        // Shared records belong to no agent, so they have no credential: the authority signs them.
         let announced = if is_shared(owner) { None } else { Some(Announced::new(owner, &all)?) };
-        if !vouchers.contains(&content.voucher(&signature)) {
-            let key = announced.as_ref().map_or(authority, |announced| &announced.terms().key);
-            if !content.is_signed_by(key, authority, &signature) {
-                return Err(Reason::Forged.into());
-            }
+
+        // A voucher replaces all verifications of signatures, of which a new agent would otherwise
+        // need two or more for each host of the cluster. That is safe because a server has made
+        // them, and has sealed the voucher with the authority's key. The voucher must equal a hash
+        // that was computed here, of these very records and this signature, so it fits no others.
+        // It says nothing about revocations and permissions, which are checked below.
+        let is_vouched_for = vouchers.contains(&content.voucher(&signature));
+        if !is_vouched_for {
+            check_signature(&verifier.authority, announced.as_ref(), &content, &signature)?;
             if let Some(announced) = &announced {
-                announced.check_issuer(authority, if self.is_signed(owner) { old } else { &[] })?;
+                // A credential or grant that is stored byte for byte was verified when it arrived,
+                // so a change of health costs one verification. That holds only if the stored
+                // records have a proof. Without one, they may date from before enforcement or from
+                // another authority, and anybody may have planted the credential among them.
+                let verified = if self.is_signed(owner) { old } else { &[] };
+                announced.check_issuer(&verifier.authority, verified)?;
             }
         }
 
@@ -201,11 +232,7 @@ impl Catalog {
             && verifier.is_enforced
         {
             announced.check_storable(verifier, limit)?;
-            let stays_allowed = base.is_some_and(|base| base.is_all_allowed(verifier))
-                && !entries.iter().any(|(key, _)| key.kind.is_permit())
-                && written().all(|new| announced.objection(verifier, self.reader, new).is_none());
-            let has_instances = written().any(|new| new.kind == RecordKind::SERVICE);
-            if !stays_allowed || has_instances && has_too_many_tags(&all, limit) {
+            if !self.stays_allowed(verifier, limit, received, &announced, &all) {
                 withheld = announced.withheld(verifier, self.reader, limit);
             }
             if withheld.keys.is_empty() {
@@ -213,6 +240,71 @@ impl Catalog {
             }
         }
         Ok(Accepted { proof, withheld, is_stored: top == self.top(owner) && all == old })
+    }
+
+    /// The records that the owner would have if `received` were applied to `old`, sorted by key.
+    fn records_after<'a>(
+        &self,
+        old: &[RecordRef<'a>],
+        received: &'a Received,
+    ) -> Result<Vec<RecordRef<'a>>, Rejected> {
+        // The checks find records by binary search. With unsorted or repeated keys, they could
+        // examine another record than the one that is stored in the end.
+        if !received.entries.is_sorted_by(|a, b| a.0 < b.0) {
+            return Err(Reason::Forged.into());
+        }
+        if received.whole {
+            return Ok(received.written().collect());
+        }
+        let (all, added) = apply(old, &received.entries);
+        if self.top(received.owner).hash.wrapping_add(added) != received.top.hash {
+            return Err(Rejected::Incomplete);
+        }
+        Ok(all)
+    }
+
+    /// The proof of the stored records that `received` changes. A whole set builds on nothing.
+    fn base_proof(&self, received: &Received) -> Option<&Proof> {
+        if received.whole {
+            return None;
+        }
+        self.proofs.all.get(&received.owner).map(AsRef::as_ref)
+    }
+
+    /// Whether it is certain that the owner may announce `all` its records, without a look at the
+    /// permission for each. `false` only means that each record must be checked.
+    ///
+    /// Most changes concern one health check of a host that may have thousands of instances. If all
+    /// its records were allowed before and its permissions are the same, only the changed records
+    /// can be forbidden.
+    fn stays_allowed(
+        &self,
+        verifier: &Verifier,
+        limit: usize,
+        received: &Received,
+        announced: &Announced<'_>,
+        all: &[RecordRef<'_>],
+    ) -> bool {
+        // This is also false if the verifier has since changed what it says about the host.
+        if !self.base_proof(received).is_some_and(|base| base.is_all_allowed(verifier)) {
+            return false;
+        }
+        // A changed or removed credential or grant may no longer cover the untouched records.
+        if received.entries.iter().any(|(key, _)| key.kind.is_permit()) {
+            return false;
+        }
+        if received.written().any(|new| announced.objection(verifier, self.reader, new).is_some()) {
+            return false;
+        }
+        // The quota of tags applies to all instances together, and only a written one adds tags.
+        let writes_instance = received.written().any(|new| new.kind == RecordKind::SERVICE);
+        !(writes_instance && has_too_many_tags(all, limit))
+    }
+
+    /// Whether the owner's proof says that all its records are allowed, although some are withheld.
+    fn contradicts_proof(&self, owner: NodeId) -> bool {
+        let is_allowed = self.proofs.all.get(&owner).is_some_and(|proof| proof.allowed.is_some());
+        is_allowed && self.proofs.withheld.contains_key(&owner)
     }
 
     /// Whether an agent has more bytes or tags than its share of a catalog with this `limit`.
@@ -272,6 +364,7 @@ impl Catalog {
             }
             Err(reason) => self.evict(owner, reason),
         }
+        debug_assert!(!self.contradicts_proof(owner));
         cost
     }
 

@@ -9,6 +9,9 @@
 //! intervals, open TCP connections ask the kernel directly, and [`until`] replaces the driver's
 //! timer. Everything else, such as a new connection, waits for the loop.
 //!
+//! Invariant: one thread at a time polls a task, and apart from the event loop only standby threads
+//! do. Sockets and [`until`] recognize these threads, and bypass the stalled loop only for them.
+//!
 //! A simulation has no such threads, because computing takes no virtual time.
 
 use std::{
@@ -91,6 +94,7 @@ impl SharedTask {
 
     /// Polls the future on a standby thread.
     fn stand_in(&self) {
+        debug_assert!(is_standing_in());
         let waker = self.owner.locked().clone();
         // As on the event loop, a panic ends only this task.
         let _ = catch_unwind(AssertUnwindSafe(|| self.try_poll(&waker)));
@@ -148,29 +152,26 @@ impl Standby {
         if current().is_some() {
             return Ok(Watch { _thread: None });
         }
-        let standby = self.clone();
-        let mut for_driver = None;
-        let thread = Repeater::start(move || {
-            let stall = standby.0.locked().polled.map_or(Duration::ZERO, |at| at.elapsed());
-            if stall < window.from {
-                return Some(window.from - stall);
-            }
-            if stall > window.to {
-                return Some(window.from);
-            }
-            match &for_driver {
-                None => for_driver = standby.start_driver_thread().ok(),
-                Some(Repeater { worker, .. }) => worker.wake(),
-            }
-            on_stall();
-            let connections = standby.0.locked().connections.clone();
-            connections.iter().filter_map(Weak::upgrade).for_each(|task| task.stand_in());
-            Some(POLL_INTERVAL)
-        })?;
+        debug_assert!(Duration::ZERO < window.from && window.from < window.to, "{window:?}");
+        let mut monitor = Monitor { standby: self.clone(), window, on_stall, driver_thread: None };
+        let thread = Repeater::start(move || Some(monitor.step()))?;
         Ok(Watch { _thread: Some(thread) })
     }
 
-    /// Starts a thread that polls the driver whenever it is woken.
+    /// The time since the event loop last finished a poll of the driver. Zero before the first.
+    fn stall(&self) -> Duration {
+        self.0.locked().polled.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Polls each connection once, on a standby thread.
+    fn poll_connections(&self) {
+        // The list is copied so that no poll runs under the lock, which the event loop needs to add
+        // a connection or to record a poll of the driver.
+        let connections = self.0.locked().connections.clone();
+        connections.iter().filter_map(Weak::upgrade).for_each(|task| task.stand_in());
+    }
+
+    /// Starts a thread that polls the driver at once, and again whenever the thread is woken.
     fn start_driver_thread(&self) -> io::Result<Repeater> {
         let standby = self.clone();
         Repeater::start(move || {
@@ -178,6 +179,45 @@ impl Standby {
             driver.stand_in();
             None
         })
+    }
+}
+
+/// The state of the thread that notices a stall, and polls the connections while it lasts.
+struct Monitor<F> {
+    standby: Standby,
+    window: Window,
+    on_stall: F,
+    /// Started at the first stall, so a process that never stalls does without it.
+    driver_thread: Option<Repeater>,
+}
+
+impl<F: Fn()> Monitor<F> {
+    /// Stands in for the event loop if it is stalled. Returns the pause until the next step.
+    fn step(&mut self) -> Duration {
+        let stall = self.standby.stall();
+        if stall < self.window.from {
+            // The window cannot begin sooner, even if the event loop never polls the driver again.
+            return self.window.from - stall;
+        }
+        if stall > self.window.to {
+            // The event loop hangs. Fall silent so that the peers notice, but keep looking: the
+            // loop may recover, and stall again.
+            return self.window.from;
+        }
+        self.wake_driver_thread();
+        (self.on_stall)();
+        self.standby.poll_connections();
+        POLL_INTERVAL
+    }
+
+    /// Has the driver polled once. That takes another thread, because a poll of the driver may take
+    /// any time, and this thread must meanwhile send what `on_stall` gives the connections.
+    fn wake_driver_thread(&mut self) {
+        match &self.driver_thread {
+            Some(thread) => thread.worker.wake(),
+            // If the thread cannot start, the next step tries again.
+            None => self.driver_thread = self.standby.start_driver_thread().ok(),
+        }
     }
 }
 
