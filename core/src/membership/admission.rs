@@ -157,7 +157,7 @@ impl Admission {
         members: &Members,
         to: Option<NodeId>,
     ) -> Option<Message> {
-        // Trust the receiver's protocol version only while it is alive, because an agent of any
+        // Believe the receiver's protocol version only while it is alive, because an agent of any
         // version may have taken the address of a member that is gone.
         let is_old = |id| members.is_live(id) && members.version_with(cx, id) < Some(CLUSTER_IDS);
         if !is_enabled(cx) || to.is_some_and(is_old) {

@@ -9,7 +9,7 @@ use core::{net::SocketAddr, time::Duration};
 
 use super::{
     context::{Context, Outgoing},
-    members::{Change, Members},
+    members::{MemberChange, Members},
     timers::Timer,
 };
 use crate::{
@@ -274,7 +274,7 @@ impl Bootstrap {
     }
 
     /// Updates the list of live servers after a member has changed.
-    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
+    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &MemberChange) {
         let id = c.id();
         if c.moved() {
             // The member has a new address, so refresh the bootstrap status, which lists the

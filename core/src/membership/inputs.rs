@@ -249,13 +249,13 @@ impl Node {
             Timer::Recheck => self.on_recheck_timer(),
             Timer::Restart => self.on_restart_timer(),
             Timer::RollCall => {
-                if let Some(trust) = &mut self.trust {
-                    trust.on_roll_call_timer(cx, members, &self.sharing.catalog);
+                if let Some(judge) = &mut self.judge {
+                    judge.on_roll_call_timer(cx, members, &self.sharing.catalog);
                 }
             }
             Timer::Returned(id) => {
-                if let Some(trust) = &mut self.trust {
-                    trust.on_returned_timer(members, id);
+                if let Some(judge) = &mut self.judge {
+                    judge.on_returned_timer(members, id);
                 }
             }
             Timer::KeepAlive => detect.liveness.on_keep_alive_timer(cx),
@@ -548,9 +548,9 @@ impl Node {
                     self.events.joined();
                     self.own.settle_name_epoch(cx, members);
                     if self.life.end_comeback(cx, members)
-                        && let Some(trust) = &mut self.trust
+                        && let Some(judge) = &mut self.judge
                     {
-                        trust.expect_peers(cx);
+                        judge.expect_peers(cx);
                         self.sharing.keep_records_of(self.life.unmet_peers());
                     }
                     if !id.is_accepted() {

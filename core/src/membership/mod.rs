@@ -2,8 +2,8 @@
 //!
 //! [`Node`] takes inputs and hands each of them to the part that it concerns. The parts own their
 //! state and do not call each other. A part that needs something from another one queues an
-//! `Action` in the shared `Context`, which `Node` carries out. `Node` also passes each `Change` of
-//! the member list to the parts.
+//! `Action` in the shared `Context`, which `Node` carries out. `Node` also passes each change of
+//! the member list to the parts, as a `MemberChange`.
 //!
 //! | part | question that it answers |
 //! |---|---|
@@ -11,7 +11,7 @@
 //! | `requirements` | Which signature does a message need? |
 //! | `members` | Which claim about a member is believed? Who holds a name? |
 //! | `detect` | Which members work? |
-//! | `trust` | Is a failed member down, or is this node cut off? |
+//! | `judge` | Is a failed member down, or is this node cut off? |
 //! | `spread` | Which updates are sent to whom? |
 //! | `exchange` | When and how do two members compare their lists? |
 //! | `events` | What do applications send each other? |
@@ -33,6 +33,7 @@ mod events;
 mod exchange;
 mod head_start;
 mod inputs;
+mod judge;
 mod keyrings;
 mod life;
 mod members;
@@ -46,13 +47,12 @@ mod signatures;
 mod spread;
 mod streams;
 mod timers;
-mod trust;
 mod window;
 
 use alloc::sync::Arc;
 
 pub use context::LocalState;
-pub use trust::{Knowledge, Standing};
+pub use judge::{Knowledge, Standing};
 
 use self::{
     admission::Admission,
@@ -62,14 +62,14 @@ use self::{
     detect::Detector,
     events::Events,
     exchange::Exchange,
+    judge::FailureJudge,
     keyrings::Keyrings,
     life::Life,
-    members::{Change, Members, Own, Verdict, publish, publish_leave},
+    members::{MemberChange, Members, Own, Verdict, publish, publish_leave},
     random::Random,
     recheck::Recheck,
     sharing::Sharing,
     spread::{Spread, Topic},
-    trust::Trust,
 };
 use crate::{
     bootstrap::{BootstrapStatus, Memory},
@@ -134,7 +134,7 @@ pub struct Node {
     detect: Detector,
     /// Judges whether failed members are down or this node is cut off. `None` until
     /// [`Node::judge_view`] turns that on.
-    trust: Option<Trust>,
+    judge: Option<FailureJudge>,
     spread: Spread,
     exchange: Exchange,
     events: Events,
@@ -189,7 +189,7 @@ impl Node {
             members: Members::new(Packed::new(claim)),
             own,
             detect: Detector::default(),
-            trust: None,
+            judge: None,
             spread: Spread::default(),
             exchange,
             events: Events::default(),
@@ -458,8 +458,8 @@ impl Node {
             Verdict::Outdated => self.correct(origin, id),
             Verdict::Known | Verdict::Ignored => {}
         }
-        if let Some(trust) = &mut self.trust {
-            trust.on_claim(&mut self.cx, &mut self.members, claim);
+        if let Some(judge) = &mut self.judge {
+            judge.on_claim(&mut self.cx, &mut self.members, claim);
         }
     }
 
@@ -475,7 +475,7 @@ impl Node {
 
     /// Passes a change of the member list to the other parts of the node, such as failure detection
     /// and gossip.
-    fn on_change(&mut self, c: &Change) {
+    fn on_change(&mut self, c: &MemberChange) {
         let cx = &mut self.cx;
         let members = &mut self.members;
         if c.is_hearsay() {
@@ -484,8 +484,8 @@ impl Node {
             self.spread.push(cx, c.id(), Arc::clone(c.after.message()));
         }
         self.detect.on_change(cx, members, c);
-        if let Some(trust) = &mut self.trust {
-            trust.on_change(cx, &mut self.sharing.catalog, c);
+        if let Some(judge) = &mut self.judge {
+            judge.on_change(cx, &mut self.sharing.catalog, c);
         }
         self.bootstrap.on_change(cx, members, c);
         self.life.on_change(cx);
@@ -516,8 +516,8 @@ impl Node {
             self.coordinates.remove(id);
             self.detect.direct.forget(cx, id);
             self.sharing.forget(id);
-            if let Some(trust) = &mut self.trust {
-                trust.forget(cx, id);
+            if let Some(judge) = &mut self.judge {
+                judge.forget(cx, id);
             }
             cx.event(Event::Reaped { record: Arc::clone(&claim.record) });
         }
@@ -549,8 +549,8 @@ impl Node {
             Action::Contact(addr) => self.exchange.contact(cx, members, addr, None),
             Action::Verified(id) => {
                 members.verified(cx, id);
-                if let Some(trust) = &mut self.trust {
-                    trust.on_answer(id);
+                if let Some(judge) = &mut self.judge {
+                    judge.on_answer(id);
                 }
                 self.exchange.refuse_held(cx, members, id);
             }
@@ -567,10 +567,10 @@ impl Node {
     /// Runs at the end of every input: carries out the queued actions, and gossips new updates.
     fn finish(&mut self) {
         self.run_actions();
-        if let Some(trust) = &mut self.trust
+        if let Some(judge) = &mut self.judge
             && self.cx.is_running()
         {
-            trust.review(&mut self.cx, &mut self.members, &self.sharing.catalog);
+            judge.review(&mut self.cx, &mut self.members, &self.sharing.catalog);
         }
         let root = self.digest();
         self.exchange.on_input(&mut self.cx, &self.members, root);

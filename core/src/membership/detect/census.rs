@@ -29,7 +29,7 @@ use crate::{
     identity::NodeId,
     membership::{
         context::{Context, Reason},
-        members::{Change, Members},
+        members::{MemberChange, Members},
         timers::Timer,
     },
     record::{Evidence, Statement},
@@ -126,7 +126,7 @@ impl Census {
 
     /// Schedules a census if many members have been suspected lately. That reaches the survivors
     /// whose own probes have so far met only other survivors.
-    pub(super) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
+    pub(super) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &MemberChange) {
         match c.after.statement {
             Statement::Suspect { evidence: Evidence::Unreachable | Evidence::Refused, .. } => {
                 self.lost.retain(|_, at| cx.now.since(*at) < LOSS_WINDOW);

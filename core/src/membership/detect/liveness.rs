@@ -21,7 +21,7 @@ use crate::{
     membership::{
         connection::Owner,
         context::{Action, Context, Outgoing, Reason},
-        members::{Change, Member, Members},
+        members::{Member, MemberChange, Members},
         timers::Timer,
     },
     stats::Counter,
@@ -352,7 +352,7 @@ impl Liveness {
         self.probes_started = 0;
     }
 
-    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
+    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &MemberChange) {
         let id = c.id();
         let generation = c.after.version().generation;
         if !c.is_live() || c.restarted() {

@@ -32,7 +32,7 @@ use self::{
 };
 use super::{
     context::{Action, Context, Outgoing, Reason},
-    members::{Change, Members},
+    members::{MemberChange, Members},
     timers::Timer,
 };
 use crate::{
@@ -245,7 +245,7 @@ impl Detector {
 
     // ---- changes ----
 
-    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
+    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &MemberChange) {
         self.direct.forget(cx, c.id());
         self.suspicions.on_change(cx, members, c);
         if c.after.state() == State::Suspect {

@@ -19,7 +19,7 @@ use crate::{
     identity::NodeId,
     membership::{
         context::{Action, Context, Origin, Outgoing, Reason},
-        members::{Change, Members},
+        members::{MemberChange, Members},
         timers::Timer,
     },
     record::{Evidence, State, Statement},
@@ -80,7 +80,7 @@ pub(crate) struct Suspicions {
 }
 
 impl Suspicions {
-    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
+    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &MemberChange) {
         let id = c.id();
         if let Statement::Suspect { by, evidence, confirmations } = c.after.statement {
             self.history.suspected(cx.now, id);

@@ -20,7 +20,7 @@ use crate::{
 
 /// What a claim changed about a member other than this node.
 #[derive(Clone, Debug)]
-pub(crate) struct Change {
+pub(crate) struct MemberChange {
     /// The claim that was known before. `None` for a new member.
     pub(crate) before: Option<Arc<Packed>>,
     /// The claim that is known now.
@@ -29,7 +29,7 @@ pub(crate) struct Change {
     pub(crate) origin: Origin,
 }
 
-impl Change {
+impl MemberChange {
     pub(crate) fn id(&self) -> NodeId {
         self.after.id()
     }
@@ -99,7 +99,7 @@ pub(crate) fn differs(a: &Record, b: &Record) -> bool {
 #[derive(Debug)]
 pub(crate) enum Verdict {
     /// The claim overrides the known one, and was stored.
-    Changed(Change),
+    Changed(MemberChange),
     /// The claim has the same version and state as the known one.
     Known,
     /// The known claim overrides the received one, whose sender is out of date.
@@ -209,9 +209,9 @@ impl Members {
         cx: &mut Context,
         claim: &Arc<Packed>,
         origin: Origin,
-    ) -> Change {
+    ) -> MemberChange {
         let before = self.put(claim, cx.now);
-        let change = Change { before, after: Arc::clone(claim), origin };
+        let change = MemberChange { before, after: Arc::clone(claim), origin };
         report(cx, &change);
         change
     }
@@ -260,7 +260,7 @@ impl Members {
 
 /// Emits the events for a change of a member. Replaying all events must yield exactly the live
 /// members (invariant S7).
-fn report(cx: &mut Context, c: &Change) {
+fn report(cx: &mut Context, c: &MemberChange) {
     let record = || Arc::clone(&c.after.record);
     match (&c.before, c.was_live(), c.is_live()) {
         (_, false, true) => cx.event(Event::Alive { record: record() }),

@@ -16,7 +16,7 @@ use alloc::{
 };
 use core::net::SocketAddr;
 
-pub(crate) use learn::{Change, Verdict, differs};
+pub(crate) use learn::{MemberChange, Verdict, differs};
 pub(crate) use own::{Own, publish, publish_leave};
 
 use self::list::{List, reserve_one};

@@ -491,7 +491,11 @@ fn a_change_tells_whether_it_concerns_the_address_or_the_name() {
         (next, Statement::Failed { by: id(0) }, false, true),
     ] {
         let after = Packed::new(Claim { record: record.into(), statement });
-        let c = super::Change { before: Some(Packed::new(forged(1))), after, origin: Origin::Own };
+        let c = super::MemberChange {
+            before: Some(Packed::new(forged(1))),
+            after,
+            origin: Origin::Own,
+        };
         assert_eq!((c.moved(), c.may_free_name()), (moved, may_free_name), "{c:?}");
     }
 }

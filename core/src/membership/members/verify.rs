@@ -2,7 +2,7 @@
 
 use alloc::sync::Arc;
 
-use super::{Change, Members};
+use super::{MemberChange, Members};
 use crate::{
     identity::NodeId,
     membership::context::{Context, Origin},
@@ -63,7 +63,11 @@ impl Members {
     }
 
     /// Marks a member as left and pruned if this node would now refuse its stored claim.
-    pub(crate) fn expel_if_refused(&mut self, cx: &mut Context, id: NodeId) -> Option<Change> {
+    pub(crate) fn expel_if_refused(
+        &mut self,
+        cx: &mut Context,
+        id: NodeId,
+    ) -> Option<MemberChange> {
         let claim = Arc::clone(&self.get(id)?.claim);
         let reason = self.objection(cx, &claim)?;
         if claim.is_live() && reason != Reason::Revoked {

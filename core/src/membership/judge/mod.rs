@@ -1,4 +1,4 @@
-//! Whether an agent can trust its view of the cluster.
+//! Judges whether a failed member is down, or this agent is cut off and therefore in doubt.
 //!
 //! Failure detection says which members this agent cannot reach. That does not say whose fault it
 //! is: to an agent behind a firewall, all others look dead. This part decides what a failure means
@@ -33,7 +33,7 @@ use self::{
 };
 use super::{
     context::{Action, Context, Origin, Reason},
-    members::{Change, Members},
+    members::{MemberChange, Members},
     timers::Timer,
 };
 use crate::{
@@ -96,7 +96,7 @@ struct Unconfirmed {
 }
 
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub(crate) struct FailureJudge {
     started: Instant,
     restart: Restart,
     /// Whether the saved peers that did not come back have been listed as failed.
@@ -126,7 +126,7 @@ pub(crate) struct Trust {
     healing_until: Instant,
 }
 
-impl Trust {
+impl FailureJudge {
     fn new(cx: &mut Context, members: &Members, catalog: &Catalog, owners: Vec<NodeId>) -> Self {
         let peers = &cx.durable.peers;
         let servers = peers.iter().chain([members.me()]).filter(|peer| peer.role.is_server());
@@ -238,7 +238,7 @@ impl Trust {
         }
     }
 
-    pub(crate) fn on_change(&mut self, cx: &mut Context, catalog: &mut Catalog, c: &Change) {
+    pub(crate) fn on_change(&mut self, cx: &mut Context, catalog: &mut Catalog, c: &MemberChange) {
         let id = c.id();
         if c.before.as_ref().is_some_and(|before| before.version() != c.after.version()) {
             self.exited.remove(&id);
@@ -295,7 +295,7 @@ impl Trust {
 
     /// Handles a member that is back before its failure was confirmed. Unless it has restarted, it
     /// was only unreachable, so the other unreachable members will probably return, too.
-    fn on_return(&mut self, cx: &mut Context, c: &Change) {
+    fn on_return(&mut self, cx: &mut Context, c: &MemberChange) {
         if c.restarted() {
             return;
         }
@@ -499,7 +499,7 @@ impl Trust {
 }
 
 impl Unconfirmed {
-    fn new(cx: &Context, c: &Change, was_down: bool) -> Self {
+    fn new(cx: &Context, c: &MemberChange, was_down: bool) -> Self {
         let wait = match c.before.as_ref().map(|before| before.statement) {
             // The member's host refuses connections, so the network works. Wait only for one more
             // ping, in case the refusal came from a firewall rule that is gone again.

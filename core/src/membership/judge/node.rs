@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::{Knowledge, Standing, Trust};
+use super::{FailureJudge, Knowledge, Standing};
 use crate::{identity::NodeId, membership::Node, time::Instant};
 
 impl Node {
@@ -11,54 +11,54 @@ impl Node {
     /// and before the first input, with the other agents that have services in that catalog.
     pub fn judge_view(&mut self, service_owners: Vec<NodeId>) {
         let catalog = &self.sharing.catalog;
-        self.trust = Some(Trust::new(&mut self.cx, &self.members, catalog, service_owners));
+        self.judge = Some(FailureJudge::new(&mut self.cx, &self.members, catalog, service_owners));
         self.sharing.keep_records_of(self.life.unmet_peers());
     }
 
     /// Sets the servers that vote in Raft. The node cannot read them from the catalog itself.
     pub fn set_voters(&mut self, voters: Vec<NodeId>) {
-        if let Some(trust) = &mut self.trust {
-            trust.set_voters(&mut self.cx, voters);
+        if let Some(judge) = &mut self.judge {
+            judge.set_voters(&mut self.cx, voters);
         }
     }
 
     /// Whether lookups may return the service instances of a member. [`Node::poll_member`] reports
     /// each change of this standing.
     pub fn standing(&self, id: NodeId) -> Standing {
-        match &self.trust {
-            Some(trust) => trust.standing(id),
+        match &self.judge {
+            Some(judge) => judge.standing(id),
             None => Standing::Certain,
         }
     }
 
     /// How much of its cluster the node knows.
     pub fn knowledge(&self) -> Knowledge {
-        self.trust.as_ref().map_or(Knowledge::Complete, |trust| trust.restart.knowledge)
+        self.judge.as_ref().map_or(Knowledge::Complete, |judge| judge.restart.knowledge)
     }
 
     /// Since when the node has missed members without being able to tell whether they are down or
-    /// it is cut off. `None`: it trusts its view.
+    /// it is cut off. `None`: it is not in doubt.
     pub fn in_doubt_since(&self) -> Option<Instant> {
-        self.trust.as_ref()?.in_doubt_since()
+        self.judge.as_ref()?.in_doubt_since()
     }
 
     /// Whether the node has been in contact with enough of its cluster at any time since its start.
     /// If not, it may have been cut off for much longer than [`Node::in_doubt_since`] says.
     pub fn has_seen_cluster(&self) -> bool {
-        self.trust.as_ref().is_none_or(|trust| trust.has_seen_cluster)
+        self.judge.as_ref().is_none_or(|judge| judge.has_seen_cluster)
     }
 
     /// Ends the wait for the members of the last run, and lists those that have not come back as
     /// failed.
     pub(in crate::membership) fn on_restart_timer(&mut self) {
-        let is_first = self.trust.as_ref().is_some_and(|trust| !trust.has_listed_peers);
+        let is_first = self.judge.as_ref().is_some_and(|judge| !judge.has_listed_peers);
         if is_first && !self.cx.has_partial_list() {
             self.life.fail_unmet_peers(&mut self.cx, &self.members);
             self.run_actions();
             self.sharing.forget_unlisted(&self.members);
         }
-        if let Some(trust) = &mut self.trust {
-            trust.on_restart_timer(&mut self.cx, &self.members, &self.sharing.catalog);
+        if let Some(judge) = &mut self.judge {
+            judge.on_restart_timer(&mut self.cx, &self.members, &self.sharing.catalog);
         }
     }
 }

@@ -91,7 +91,7 @@ fn a_leave_starts_no_roll_call_while_failures_wait_for_their_time() {
     w.cut.extend(6..9);
     w.run(secs(20));
     assert!((6..9).any(|of| w.hosts[0].node.standing(id(of)) == Standing::Silent));
-    let next_roll_call = |w: &World| w.hosts[0].node.trust.as_ref().unwrap().next_roll_call;
+    let next_roll_call = |w: &World| w.hosts[0].node.judge.as_ref().unwrap().next_roll_call;
     let before = next_roll_call(&w);
     w.command(5, Command::Leave).unwrap();
     w.run(secs(2));
