@@ -359,6 +359,24 @@ pub(crate) const fn is_reachable(addr: SocketAddr) -> bool {
 }
 
 impl Config {
+    /// A client without encryption, tags or metadata, with the default timeouts and limits. `label`
+    /// names the datacenter, and `durable` is what the last run has saved, or [`Durable::new`].
+    pub fn new(name: Name, addr: SocketAddr, label: Label, durable: Durable) -> Self {
+        Self {
+            name,
+            addr,
+            label,
+            keys: None,
+            role: Role::Client,
+            tags: Pairs::default(),
+            meta: Pairs::default(),
+            durable,
+            rejoin_after_leave: false,
+            tuning: Arc::default(),
+            limits: Arc::default(),
+        }
+    }
+
     /// Validates the address, the saved state, `bootstrap_expect`, the timeouts and the limits.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         if !is_reachable(self.addr) {

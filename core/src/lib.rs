@@ -10,6 +10,8 @@
 //! read: members          stats          local           catalog
 //! ```
 //!
+//! `examples/three_members.rs` has a small driver, which uses only the standard library.
+//!
 //! Every input takes the time, and nothing happens between inputs. The same inputs give the same
 //! outputs, byte for byte. Bytes from the network never cause a panic or an error: what is invalid
 //! is counted in [`Stats`] and dropped.
