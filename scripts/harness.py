@@ -1,4 +1,4 @@
-"""Namespaces, agents, and HTTP and DNS clients for scripts.
+"""Namespaces, and HTTP and DNS clients for scripts. cluster.py runs the agents.
 
 End-to-end tests use tests/support instead.
 """
@@ -16,10 +16,9 @@ import ssl
 import struct
 import subprocess
 import sys
-import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
@@ -58,6 +57,12 @@ def wait_until(is_done: Callable[[], object], seconds: float, pause: float = 0.3
             return False
         time.sleep(pause)
     return True
+
+
+def cpu_seconds(pid: int) -> float:
+    """The CPU time of a process with all its threads."""
+    # The ID of the process's CPU clock, as clock_getcpuclockid(3) computes it.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def isolate() -> None:
@@ -324,47 +329,3 @@ class WallClock:
         new = self._file.with_suffix(".new")
         new.write_text(f"{seconds:+}\n")
         new.replace(self._file)
-
-
-@dataclass
-class Agent:
-    """A running agent of quorate or Consul."""
-
-    address: str
-    process: subprocess.Popen[bytes]
-    log: Path
-
-    @property
-    def api(self) -> Endpoint:
-        return Endpoint(self.address)
-
-    def get(self, path: str) -> str:
-        """Returns the body of an HTTP response with the status 200, or else an empty string."""
-        reply = self.api.request("GET", path)
-        return reply.text if reply.status == 200 else ""
-
-    def wait_until(self, what: str, is_done: Callable[[], bool], seconds: float = 60) -> None:
-        """Exits with the agent's log if the agent ends or the time runs out first."""
-        deadline = time.monotonic() + seconds
-        while not is_done():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                sys.exit(f"{self.log.read_text()}FAILED: {self.address}: waiting for {what}")
-            time.sleep(0.1)
-
-
-@contextlib.contextmanager
-def agent(binary: Path, name: str, address: str, *flags: str) -> Iterator[Agent]:
-    """Runs an agent with a temporary data directory. Yields it when it knows a Raft leader."""
-    with tempfile.TemporaryDirectory(prefix="quorate-") as directory:
-        log = Path(directory, "log")
-        command = [str(binary), "agent", f"-node={name}", f"-bind={address}", f"-client={address}"]
-        command += [f"-data-dir={directory}/data", *flags]
-        with log.open("wb") as out:
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
-        try:
-            running = Agent(address, process, log)
-            running.wait_until("a leader", lambda: ":" in running.get("/v1/status/leader"))
-            yield running
-        finally:
-            process.kill()
-            process.wait()

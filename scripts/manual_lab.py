@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -11,6 +12,7 @@ import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
+from cluster import PrivateHost
 from harness import Lan, run, wait_until
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -70,35 +72,27 @@ def install(programs: dict[str, Path]) -> None:
         run("mount", "--bind", program, Path("/usr/bin", name))
 
 
-class Host:
-    """A host with its own network, /etc, /var/lib and /run."""
+def as_user(user: str, command: str) -> list[str]:
+    group = "nogroup" if user == "nobody" else user
+    words = ["setpriv", f"--reuid={user}", f"--regid={group}", "--init-groups"]
+    if user == "quorate":
+        words += ["--inh-caps=+net_bind_service", "--ambient-caps=+net_bind_service"]
+    return [*words, "bash", "-eo", "pipefail", "-c", command]
+
+
+class Host(PrivateHost):
+    """A host with the package's users and configuration. Its commands are lines for Bash."""
+
+    patience = 75
 
     def __init__(self, lan: Lan, name: str, address: str) -> None:
-        self.name, self.loopback = name, lan.add_host(name)
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        lan.set_address(name, address)
-        layers = f"lowerdir=/etc,upperdir={WORK}/{name}/etc,workdir={WORK}/{name}/work"
-        script = f"""hostname {name}; mkdir -p {WORK}/{name}/etc {WORK}/{name}/work
-            mount -t overlay -o {layers} none /etc
-            for dir in /var/lib /var/log /run; do mount -t tmpfs -o mode=755 none $dir; done
-            rm -rf /etc/resolv.conf /etc/quorate*; echo nameserver {RECURSOR} >/etc/resolv.conf
-            install -d -o nobody /run/home; echo; exec sleep infinity"""
-        command = [*lan.enter(name), "unshare", "--mount", "--uts", "sh", "-ec", script]
-        self.holder = subprocess.Popen(command, stdout=subprocess.PIPE)
-        if not self.holder.stdout or not self.holder.stdout.readline():
-            sys.exit(f"FAILED: no namespaces for {name}")
-
-    def words(self, command: str, user: str) -> list[str]:
-        group = "nogroup" if user == "nobody" else user
-        words = ["nsenter", f"--target={self.holder.pid}", "--net", "--mount", "--uts"]
-        words += ["setpriv", f"--reuid={user}", f"--regid={group}", "--init-groups"]
-        if user == "quorate":
-            words += ["--inh-caps=+net_bind_service", "--ambient-caps=+net_bind_service"]
-        words += ["env", "-i", "-C", "/run/home", "PATH=/usr/bin:/usr/sbin"]
-        return [*words, "bash", "-eo", "pipefail", "-c", command]
+        super().__init__(name, address, "quorate", lan)
+        self.path("/etc/resolv.conf").write_text(f"nameserver {RECURSOR}\n")
+        run(*self.prefix, "install", "-d", "-o", "nobody", "/run/home")
+        self.prefix += ["env", "-C", "/run/home", "PATH=/usr/bin:/usr/sbin"]
 
     def attempt(self, command: str, user: str = "root", stdin: str = "") -> tuple[int, str]:
-        words = ["timeout", "90", *self.words(command, user)]
+        words = ["timeout", "90", *self.prefix, *as_user(user, command)]
         done = subprocess.run(words, input=stdin, text=True, capture_output=True, check=False)
         return done.returncode, (done.stdout + (done.stderr if done.returncode else "")).strip()
 
@@ -111,18 +105,11 @@ class Host:
     def succeeds(self, command: str) -> bool:
         return self.attempt(command)[0] == 0
 
-    def write(self, path: str, text: str) -> None:
+    def write(self, path: Path | str, text: str) -> None:
         self.run(f"install -D -m 755 /dev/stdin {path}", stdin=text)
 
     def start(self, name: str, command: str, user: str = "root") -> None:
-        with (WORK / f"{self.name}-{name}.log").open("ab") as log:
-            words = self.words(f"exec {command}", user)
-            self.processes[name] = subprocess.Popen(words, stdout=log, stderr=log)
-
-    def stop(self, name: str) -> None:
-        process = self.processes.pop(name)
-        process.terminate()
-        process.wait()
+        self.spawn(name, *as_user(user, f"exec {command}"))
 
     def install_package(self) -> None:
         settings = (ROOT / "packaging/quorate.hcl").read_text()
@@ -133,14 +120,23 @@ class Host:
         script = (ROOT / "packaging/debian/postinst").read_text()
         self.run(f"umask 077; sh -s configure {old_version}", stdin=script)
 
-    def start_agent(self, settings: str = "") -> None:
-        """Starts or restarts it as its unit does, with more settings."""
-        if "agent" in self.processes:
-            self.stop("agent")
+    def init(self, *options: str) -> None:
+        # Other users must be able to read the CA certificate, whatever root's umask is.
+        self.run(f"umask 077; quorate init {shlex.join(options)}")
+
+    def join(self, invitation: str) -> None:
+        self.run("quorate join -", stdin=invitation)
+
+    def add_settings(self, settings: str) -> None:
         self.run(f"cat >>{SETTINGS}", stdin=settings)
+
+    def start_agent(self, *flags: str) -> None:
+        """Starts or restarts the agent as its unit does."""
+        self.stop("agent")
         self.run("chown -R quorate: /var/lib/quorate; chmod 700 /var/lib/quorate")
         self.run("/usr/lib/quorate/names listen")
-        self.start("agent", "quorate agent -config-dir=/etc/quorate.d", "quorate")
+        command = ["quorate", "agent", f"-config-dir={self.config}", *self.flags, *flags]
+        self.start("agent", shlex.join(command), "quorate")
         ask = "quorate acl token read -self && quorate catalog nodes"
         expect(f"{self.name} reaches the leader", self.succeeds, ask)
         self.run("/usr/lib/quorate/names start")
@@ -148,9 +144,3 @@ class Host:
     def reaches(self, host: str, port: int, user: str) -> bool:
         talk = f"exec 3<>/dev/tcp/{host}/{port}; echo hello >&3; timeout 3 head -n 1 <&3"
         return self.attempt(talk, user) == (0, "hello")
-
-
-def print_logs() -> None:
-    """Prints the last lines of each program that a host has started."""
-    for log in sorted(WORK.glob("*.log")):
-        print(f"--- {log.name}", *log.read_text().splitlines()[-5:], sep="\n")

@@ -19,8 +19,10 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from signal import SIGKILL
 from typing import Any
 
+from cluster import Host
 from harness import isolate
 
 CONFIG_DIR, DATA_DIR = "/etc/quorate.d", "/var/lib/quorate"
@@ -67,44 +69,28 @@ def until(what: str, is_done: Callable[[], object]) -> None:
         time.sleep(0.1)
 
 
-class Host:
+class RecordedHost(Host):
     """The host 127.0.0.N. Its processes see its directories at the paths of the package."""
 
-    def __init__(self, program: str, name: str, number: int) -> None:
-        self.program, self.name, self.address = program, name, f"127.0.0.{number}"
-        self.etc, self.data = Path(name, "etc"), Path(name, "data")
-        self.etc.mkdir(parents=True)
+    def __init__(self, program: Path | str, name: str, number: int) -> None:
+        super().__init__(name, f"127.0.0.{number}", program, directory=Path(name), logs=Path())
+        self.config.mkdir(parents=True)
         self.data.mkdir()
-        self.token, self.port = "", 8500
-        self.process: subprocess.Popen[bytes] | None = None
-
-    def command(self, *words: str) -> list[str]:
-        mounts = f'mount --bind {self.etc} {CONFIG_DIR}; mount --bind {self.data} {DATA_DIR}; exec env "$@"'
-        return ["unshare", "--mount", "sh", "-ec", mounts, "sh", f"CONSUL_HTTP_ADDR={self.address}", *words]
-
-    def run(self, *words: str) -> str:
-        return subprocess.check_output(self.command(self.program, *words), input="", text=True).strip()
+        self.secret, self.port = "", 8500
+        mounts = f"mount --bind {self.config} {CONFIG_DIR}; mount --bind {self.data} {DATA_DIR}"
+        self.prefix = ["unshare", "--mount", "sh", "-ec", f'{mounts}; exec "$@"', "sh", "env", "-u", "QUORATE_CONFIG_DIR"]
 
     def start(self, *variables: str) -> None:
-        words = [self.program, "agent", f"-config-dir={CONFIG_DIR}", f"-client={self.address}"]
-        with Path(f"{self.name}.log").open("ab") as log:
-            self.process = subprocess.Popen(self.command(*variables, *words), stdout=log, stderr=log)
+        self.spawn("agent", *variables, self.binary, "agent", f"-config-dir={CONFIG_DIR}", f"-client={self.address}")
 
     def kill(self) -> None:
-        assert self.process
-        self.process.kill()
-        self.process.wait()
-
-    def stop(self) -> None:
-        assert self.process
-        self.process.terminate()
-        self.process.wait()
+        self.stop(how=SIGKILL)
 
     def request(self, method: str, path: str, body: object = None) -> tuple[int, str]:
         connection = http.client.HTTPConnection(self.address, self.port, timeout=30)
         try:
             text = None if body is None else json.dumps(body)
-            connection.request(method, f"/v1/{path}", text, {"X-Consul-Token": self.token})
+            connection.request(method, f"/v1/{path}", text, {"X-Consul-Token": self.secret})
             response = connection.getresponse()
             return response.status, response.read().decode()
         except OSError as error:
@@ -123,14 +109,14 @@ class Host:
 
     def set_up(self, *words: str, variables: tuple[str, ...] = ()) -> None:
         """Runs `init` or `join`, and starts the agent."""
-        self.run(*words, f"-node={self.name}", f"-bind={self.address}", "-start=false")
-        files = [self.etc / "cluster" / name for name in ("management-token", "host-token")]
-        self.token = next(file for file in files if file.exists()).read_text().strip()
+        self.quorate(*words, f"-node={self.name}", f"-bind={self.address}", "-start=false")
+        is_server = (self.config / "cluster/management-token").exists()
+        self.secret = self.token("management" if is_server else "host")
         self.start(*variables)
         self.wait_for_token()
 
     def invite(self, *flags: str) -> str:
-        return self.run("invite", "-format=token", *flags)
+        return self.quorate("invite", "-format=token", *flags)
 
     def record(self, file: Path, *paths: str) -> None:
         answers = {path: self.ask("GET", path) for path in paths}
@@ -154,7 +140,7 @@ def fake_clock(*settings: str) -> tuple[str, ...]:
     return (f"LD_PRELOAD={library}", "FAKETIME_DONT_FAKE_MONOTONIC=1", *settings)
 
 
-def found_cluster(s1: Host, *terms: str) -> list[str]:
+def found_cluster(s1: RecordedHost, *terms: str) -> list[str]:
     """Returns an invitation for each of the `terms`.
 
     Servers forget expired invitations, and a TTL is at most a year, so the clock steps for them.
@@ -163,7 +149,7 @@ def found_cluster(s1: Host, *terms: str) -> list[str]:
     clock.write_text("+0")
     faked = fake_clock(f"FAKETIME_TIMESTAMP_FILE={clock}", "FAKETIME_NO_CACHE=1")
     s1.set_up("init", "-datacenter=east", variables=faked)
-    until("a scheduled snapshot", lambda: "snapshot saved" in Path("s1.log").read_text())
+    until("a scheduled snapshot", lambda: "snapshot saved" in s1.log.read_text())
     clock.write_text("+25y")
     invitations = [s1.invite(*flags.split()) for flags in terms]
     s1.kill()
@@ -172,14 +158,14 @@ def found_cluster(s1: Host, *terms: str) -> list[str]:
     return invitations
 
 
-def fill(s1: Host, c1: Host) -> None:
+def fill(s1: RecordedHost, c1: RecordedHost) -> None:
     """Writes a service, external nodes, and tokens with builtin policies."""
-    c1.run("services", "register", "-name=db", "-port=5432", "-user=root")
+    c1.quorate("services", "register", "-name=db", "-port=5432", "-user=root")
     # The host's own policy does not allow this service, so the host gets a grant.
-    c1.run("services", "register", "-name=granted", f"-token={s1.token}")
+    c1.quorate("services", "register", "-name=granted", f"-token={s1.secret}")
     until("the granted service", lambda: s1.ask("GET", "catalog/service/granted"))
     s1.ask("PUT", "kv/color", "red")
-    s1.run("intention", "create", "web", "db")
+    s1.quorate("intention", "create", "web", "db")
     s1.ask("PUT", "catalog/register", {**PRINTER, "Locality": LOCALITY})
     s1.ask("PUT", "catalog/register", {"Node": "Printer", "SkipNodeUpdate": True, "Service": PROXY})
     coordinate = {"Vec": [0.001] * 8, "Error": 0.5, "Adjustment": 0, "Height": 0.0001}
@@ -192,7 +178,7 @@ def fill(s1: Host, c1: Host) -> None:
     s1.ask("PUT", "acl/token", {"SecretID": READER, "Policies": [{"Name": "builtin/global-read-only"}]})
 
 
-def crashes_after_deletion(s1: Host, c1: Host) -> bool:
+def crashes_after_deletion(s1: RecordedHost, c1: RecordedHost) -> bool:
     """Tries to kill the client when it has saved the deletion of a token, and not yet its ACL replica."""
     accessor = s1.ask("PUT", "acl/token", {"SecretID": DELETED, "Policies": GLOBAL_MANAGEMENT})["AccessorID"]
     until("the saved replica", lambda: accessor in (c1.data / "access.json").read_text())
@@ -210,7 +196,7 @@ def crashes_after_deletion(s1: Host, c1: Host) -> bool:
 
 def enrolled(program: str, place: Path) -> None:
     """Two servers, a client from `join`, and one that has enrolled by itself, as in a container."""
-    hosts = [Host(program, name, number) for number, name in enumerate(["s1", "s2", "c1", "c2"], 11)]
+    hosts = [RecordedHost(program, name, number) for number, name in enumerate(["s1", "s2", "c1", "c2"], 11)]
     s1, s2, c1, c2 = hosts
     place.mkdir()
     terms = "-uses=2 -service=web", "-server", "-service=db", "-uses=unlimited"
@@ -218,29 +204,29 @@ def enrolled(program: str, place: Path) -> None:
     (place / "invitation").write_text(unused + "\n")
     s2.set_up("join", for_s2)
     c1.set_up("join", for_c1)
-    (c2.etc / "host.json").write_text(json.dumps({"node_name": "c2", "bind_addr": c2.address, "data_dir": DATA_DIR}))
+    (c2.config / "host.json").write_text(json.dumps({"node_name": "c2", "bind_addr": c2.address, "data_dir": DATA_DIR}))
     c2.start(f"QUORATE_INVITATION={for_c2}")
     until("four hosts", lambda: len(s1.ask("GET", "catalog/nodes")) == len(hosts))
-    until("two voters", lambda: s1.run("operator", "raft", "list-peers").count("true") == 2)
-    s1.run("invite", f"-revoke={s1.ask('GET', 'quorate/invitations')[-1]['ID']}")
-    s1.run("keyring", "-rotate")
+    until("two voters", lambda: s1.quorate("operator", "raft", "list-peers").count("true") == 2)
+    s1.quorate("invite", f"-revoke={s1.ask('GET', 'quorate/invitations')[-1]['ID']}")
+    s1.quorate("keyring", "-rotate")
     fill(s1, c1)
     # Agents save their catalog after a delay.
     until("the saved catalog", lambda: all(b"lpd-proxy" in (host.data / "catalog").read_bytes() for host in hosts))
     until("a crash after a deletion", lambda: crashes_after_deletion(s1, c1))
     s1.record(place / "external.json", "catalog/node/Printer", "health/node/Printer", "health/service/lpd")
-    (place / "cluster-id").write_text(Path("s1.log").read_text().split("cluster ID: ")[1].split()[0] + "\n")
+    (place / "cluster-id").write_text(s1.log.read_text().split("cluster ID: ")[1].split()[0] + "\n")
     s1.record(place / "saved.json", "acl/tokens", "acl/policies", "connect/intentions", "kv/color")
     paths = "quorate/invitations", "quorate/rotation", "quorate/enforcement?quick", "coordinate/node/Printer"
     s1.record(place / "answers.json", *paths, "catalog/service/db", "catalog/service/granted")
-    s1.run("snapshot", "save", str(place / "cluster.snap"))
+    s1.quorate("snapshot", "save", str(place / "cluster.snap"))
     for host in c2, s2, s1:
         host.kill()
     for host in hosts:
         host.keep(place / host.name)
 
 
-def write_after_restore(server: Host) -> None:
+def write_after_restore(server: RecordedHost) -> None:
     """A restore ends with a Raft snapshot, so a later version replays these writes from the log."""
     server.ask("PUT", "acl/token", {"SecretID": METRICS, "TemplatedPolicies": [{"TemplateName": "builtin/metrics"}]})
     session = server.ask("PUT", "session/create", {"Name": "lock"})["ID"]
@@ -263,7 +249,7 @@ def start_oidc_provider() -> str:
     return issuer
 
 
-def write_acls(server: Host) -> list[str]:
+def write_acls(server: RecordedHost) -> list[str]:
     """Writes the fields of ACL records that 0.7.0 has added. Returns the paths that show them."""
     # The last value wins, so the policy is stored in two forms.
     server.ask("PUT", "acl/policy", {"Name": "repeated", "Rules": 'operator = "write"\noperator = "read"'})
@@ -275,29 +261,29 @@ def write_acls(server: Host) -> list[str]:
     return ["acl/policy/name/repeated", "acl/tokens", "acl/auth-method/people"]
 
 
-def continue_lost_cluster(server: Host) -> None:
+def continue_lost_cluster(server: RecordedHost) -> None:
     """Sets the server up from the snapshot of a cluster with a rotated agent CA and settings for the journal."""
-    lost, donor = Host(server.program, "lost", 35), Host(server.program, "donor", 36)
+    lost, donor = RecordedHost(server.binary, "lost", 35), RecordedHost(server.binary, "donor", 36)
 
     def count_cas() -> int:
-        return Path("lost.log").read_text().count("new authority for certificates")
+        return lost.log.read_text().count("new authority for certificates")
 
     lost.set_up("init")
     until("the first agent CA", count_cas)
-    lost.run("operator", "journal", "-exclude=vault/", "-kv-mib=8")
+    lost.quorate("operator", "journal", "-exclude=vault/", "-kv-mib=8")
     lost.kill()
-    donor.run("init", f"-bind={donor.address}", "-start=false")
-    settings, heading, _ = (lost.etc / "cluster.hcl").read_text().partition("\nconnect {")
-    _, _, new_ca = (donor.etc / "cluster.hcl").read_text().partition(heading)
-    (lost.etc / "cluster.hcl").write_text(settings + heading + new_ca)
+    donor.quorate("init", f"-bind={donor.address}", "-start=false")
+    settings, heading, _ = (lost.config / "cluster.hcl").read_text().partition("\nconnect {")
+    _, _, new_ca = (donor.config / "cluster.hcl").read_text().partition(heading)
+    (lost.config / "cluster.hcl").write_text(settings + heading + new_ca)
     # CAs are ordered by the second in which they were added.
     time.sleep(1)
     lost.start()
     until("the new agent CA", lambda: count_cas() == 2)
-    lost.run("snapshot", "save", "lost.snap")
+    lost.quorate("snapshot", "save", "lost.snap")
     lost.kill()
     server.set_up("init", "-restore=lost.snap")
-    server.run("snapshot", "restore", "lost.snap")
+    server.quorate("snapshot", "restore", "lost.snap")
     assert (server.data / "first-agent-ca.pem").exists()
 
 
@@ -309,27 +295,27 @@ def restored(program: str, place: Path) -> None:
     Raft snapshot and in the log.
     """
     names = ["server", "limited", "evicted", "late"]
-    server, limited, evicted, late = (Host(program, name, number) for number, name in enumerate(names, 31))
+    server, limited, evicted, late = (RecordedHost(program, name, number) for number, name in enumerate(names, 31))
     place.mkdir()
     continue_lost_cluster(server)
-    (limited.etc / "services.json").write_text(json.dumps({"services": [{"name": "db"}, {"name": "web"}]}))
+    (limited.config / "services.json").write_text(json.dumps({"services": [{"name": "db"}, {"name": "web"}]}))
     limited.set_up("join", server.invite("-service=db"))
-    limited.run("services", "register", "-name=db", "-id=db-2")
+    limited.quorate("services", "register", "-name=db", "-id=db-2")
     evicted.set_up("join", server.invite())
     # A snapshot from another cluster raises the floor of lock indexes.
-    server.run("snapshot", "restore", str(SNAPSHOT_WITHOUT_ACLS))
+    server.quorate("snapshot", "restore", str(SNAPSHOT_WITHOUT_ACLS))
     server.ask("PUT", "catalog/register", PRINTER)
-    server.run("operator", "journal", "-keep-values", "-exclude=secrets/", "-kv-mib=4")
+    server.quorate("operator", "journal", "-keep-values", "-exclude=secrets/", "-kv-mib=4")
     server.ask("PUT", "kv/scanner", "off")
-    server.run("snapshot", "save", str(place / "before-eviction.snap"))
-    server.run("force-leave", "-evict", evicted.name)
+    server.quorate("snapshot", "save", str(place / "before-eviction.snap"))
+    server.quorate("force-leave", "-evict", evicted.name)
     until("the note of the removal", (evicted.data / "removed").exists)
     evicted.kill()
-    server.run("snapshot", "save", "after-eviction.snap")
+    server.quorate("snapshot", "save", "after-eviction.snap")
     late.set_up("join", server.invite())
-    server.run("snapshot", "save", str(place / "with-late-host.snap"))
+    server.quorate("snapshot", "save", str(place / "with-late-host.snap"))
     late.kill()
-    server.run("snapshot", "restore", "after-eviction.snap")
+    server.quorate("snapshot", "restore", "after-eviction.snap")
     acls = write_acls(server)
     write_after_restore(server)
     limited.ask("GET", "agent/connect/ca/leaf/db")
@@ -342,14 +328,14 @@ def restored(program: str, place: Path) -> None:
     server.kill()
     for host in server, limited, evicted:
         host.keep(place / host.name)
-    (place / "late-token").write_text(late.token + "\n")
+    (place / "late-token").write_text(late.secret + "\n")
 
 
 def stopped(program: str, place: Path) -> None:
     """An agent that has stopped cleanly ten years ago, and so has saved when its TTL check expires."""
-    host = Host(program, "stopped", 41)
+    host = RecordedHost(program, "stopped", 41)
     settings = {"node_name": host.name, "bind_addr": host.address, "data_dir": DATA_DIR}
-    (host.etc / "host.json").write_text(json.dumps(settings))
+    (host.config / "host.json").write_text(json.dumps(settings))
     host.start(*fake_clock("FAKETIME=-10y"))
     until("the agent", lambda: host.request("GET", "agent/self")[0] == 200)
     host.ask("PUT", "agent/check/register", {"Name": "ttl", "TTL": "1h"})
@@ -362,8 +348,8 @@ def advertised(program: str, file: Path) -> None:
     """The file `address`, which a host writes only if it has chosen an address outside loopback."""
     commands = "link add eth0 up type veth peer eth1\nlink set eth1 up\naddress add 10.1.0.7/24 dev eth0\n"
     subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
-    host = Host(program, "advertised", 42)
-    host.run("init", f"-node={host.name}", "-start=false")
+    host = RecordedHost(program, "advertised", 42)
+    host.quorate("init", f"-node={host.name}", "-start=false")
     host.start()
     until("the saved address", (host.data / "address").exists)
     host.kill()
@@ -372,13 +358,13 @@ def advertised(program: str, file: Path) -> None:
 
 def migration(program: str, place: Path) -> None:
     """One server during a live migration, and after the handover."""
-    consul, host = Host("consul", "consul", 21), Host(program, "one", 21)
-    consul.token = host.token = MANAGEMENT
+    consul, host = RecordedHost("consul", "consul", 21), RecordedHost(program, "one", 21)
+    consul.secret = host.secret = MANAGEMENT
     consul.port = 9500
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": MANAGEMENT, "agent": MANAGEMENT}}
     common = {"node_name": "one", "bind_addr": host.address, "server": True, "bootstrap_expect": 1, "acl": acl}
     ports = {"http": consul.port, "dns": -1, "serf_lan": 9301, "serf_wan": 9302, "server": 9300}
-    (consul.etc / "host.json").write_text(json.dumps({**common, "data_dir": DATA_DIR, "ports": ports}))
+    (consul.config / "host.json").write_text(json.dumps({**common, "data_dir": DATA_DIR, "ports": ports}))
     consul.start()
     consul.wait_for_token()
     consul.ask("PUT", "agent/service/register", {"Name": "web", "Port": 80})
@@ -391,22 +377,22 @@ def migration(program: str, place: Path) -> None:
     consul.ask("PUT", f"kv/lock?acquire={session}", "holder")
     Path("/var/lib/consul").symlink_to(consul.data.resolve())
     own = {"data_dir": DATA_DIR, "consul_data_dir": "/var/lib/consul", "consul_addr": f"http://{host.address}:9500"}
-    (host.etc / "host.json").write_text(json.dumps({**common, **own}))
+    (host.config / "host.json").write_text(json.dumps({**common, **own}))
     host.start()
     until("a leader", lambda: ":" in host.request("GET", "status/leader")[1])
     for step in "start", "host":
-        host.run("migrate", step, f"-token={MANAGEMENT}")
+        host.quorate("migrate", step, f"-token={MANAGEMENT}")
     until("the saved catalog", lambda: b"Printer" in (host.data / "catalog").read_bytes())
     host.record(place / "migrating.json", "quorate/migration", "agent/services", "catalog/node/Printer")
     host.kill()
     host.keep(place / "migrating")
     host.start()
     host.wait_for_token()
-    host.run("migrate", "finish", "-accept=ca", f"-token={MANAGEMENT}")
+    host.quorate("migrate", "finish", "-accept=ca", f"-token={MANAGEMENT}")
     until("the end of the migration", (host.data / "consul-migrated").exists)
     consul.kill()
     initial = host.ask("GET", "acl/token/self")["AccessorID"]
-    host.token = READER
+    host.secret = READER
     host.ask("DELETE", f"acl/token/{initial}")
     paths = "kv/?recurse", "session/list", "acl/tokens", "agent/services", "catalog/node/Printer", "quorate/migration"
     host.record(place / "migrated.json", *paths)
@@ -416,11 +402,11 @@ def migration(program: str, place: Path) -> None:
 
 def adopted(program: str, consul: Path, place: Path) -> None:
     """An agent that has adopted Consul's service `web` in a move by snapshot, and has then got `own`."""
-    host = Host(program, "adopted", 22)
+    host = RecordedHost(program, "adopted", 22)
     for folder in "serf", "services":
         shutil.copytree(consul / folder, host.data / "consul" / folder)
     settings = {"node_name": host.name, "bind_addr": host.address, "data_dir": DATA_DIR}
-    (host.etc / "host.json").write_text(json.dumps({**settings, "consul_data_dir": f"{DATA_DIR}/consul"}))
+    (host.config / "host.json").write_text(json.dumps({**settings, "consul_data_dir": f"{DATA_DIR}/consul"}))
     host.start()
     until("Consul's service", lambda: host.request("GET", "agent/service/web")[0] == 200)
     until("the saved digest", (host.data / "consul-digest").exists)

@@ -142,7 +142,8 @@ const BENCHMARKS: [&str; 21] = [
 ];
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.
-const HELPERS: [(&str, &str); 11] = [
+const HELPERS: [(&str, &str); 12] = [
+    ("cluster.py", "scripts/enroll-many"),
     ("compare-with-consul", "tests/compatibility/recorded_answers.rs"),
     ("debian-packages", "scripts/image"),
     ("harness.py", "scripts/agent-memory"),

@@ -1,6 +1,5 @@
 """One side of the comparison: a server and a client agent, of quorate or of Consul."""
 
-import contextlib
 import itertools
 import json
 import re
@@ -9,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import harness
+from cluster import Cluster, Host
 
 from .steps import AGENTS, ANONYMOUS, ROOT, SERVICES, UNKNOWN, Step
 
@@ -69,22 +69,20 @@ class Side:
     def __init__(self, name: str, binary: Path, network: str, acls: bool) -> None:
         self.name, self.acls = name, acls
         self.ids: dict[str, str] = {}
-        self.agents: dict[str, harness.Agent] = {}
         self._connections: dict[str, harness.Connection] = {}
         self._log_starts = dict.fromkeys(AGENTS, 0)
         self._marker_actions = itertools.cycle(("allow", "deny"))
-        self._stack = contextlib.ExitStack()
-        for n, (role, node) in enumerate(AGENTS.items(), 1):
-            flags = (
-                ["-dev"] if role == "server" else [f"-retry-join={network}.1", "-retry-interval=1s"]
-            )
-            flags += [
-                f"-node-id={n + 4}{ROOT[1:]}",
-                "-log-level=warn",
-                f"-hcl={self._config(role)}",
-            ]
-            agent = self._stack.enter_context(harness.agent(binary, node, f"{network}.{n}", *flags))
-            self.agents[role] = agent
+        self.agents = {
+            role: Host(node, f"{network}.{n}", binary)
+            for n, (role, node) in enumerate(AGENTS.items(), 1)
+        }
+        self._cluster = Cluster(self.agents.values(), servers=1)
+        joining = [f"-retry-join={network}.1", "-retry-interval=1s"]
+        for n, (role, agent) in enumerate(self.agents.items(), 5):
+            agent.flags = [f"-node-id={n}{ROOT[1:]}", "-log-level=warn"]
+            agent.flags.append(f"-hcl={self._config(role)}")
+            agent.start_agent(*(["-dev"] if role == "server" else joining))
+            agent.wait_for_leader()
         for agent in self.agents.values():
             agent.wait_until("both agents in the catalog", self._is_ready, 120)
 
@@ -131,7 +129,7 @@ class Side:
         panic = re.search(r"(?m)^(panic|fatal error|thread .* panicked)(.*\n){1,12}", self.log())
         for connection in self._connections.values():
             connection.close()
-        self._stack.close()
+        self._cluster.close()
         return f"{self.name} {state}" + (f"\n{panic[0]}" if panic else "")
 
     def connect(self, agent: str) -> harness.Connection:

@@ -13,9 +13,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from cluster import Failure
 from harness import run, wait_until
 
-from .cluster import DISK_SIZE, OLDER_HOSTS, Host, SetupError
+from .cluster import DISK_SIZE, OLDER_HOSTS, Target
 from .history import HOSTS, RECOVERY_WRITES, SERVERS, Phase, now
 from .workload import Workload
 
@@ -72,11 +73,11 @@ class Nemesis:
 
     def find_exits(self) -> None:
         for host in self.hosts.values():
-            if host.agent and host.agent.poll() is not None:
-                self.cluster.note("exit", host, f"the agent has exited: {host.agent.returncode}")
+            if "agent" in host.processes and host.process.poll() is not None:
+                self.cluster.note("exit", host, f"the agent has exited: {host.process.returncode}")
                 self.change(down={host.slot: "killed"})
                 self.start(host.slot)
-            if host.proxy and not host.proxies():
+            if "proxy" in host.processes and not host.proxies():
                 self.cluster.note("exit", host, "the proxy has exited")
                 host.start_proxy()
 
@@ -92,18 +93,18 @@ class Nemesis:
 
     def roles(self) -> list[str]:
         """All hosts in random order. In half of the cases, the leader is the first one."""
-        leader, order = self.cluster.leader(), self.rng.sample(HOSTS, len(HOSTS))
+        leader, order = self.cluster.leading_slot(), self.rng.sample(HOSTS, len(HOSTS))
         print(f"{now():8.2f} ({leader} leads)", flush=True)
         return sorted(order, key=lambda slot: slot != leader) if self.rng.random() < 0.5 else order
 
     def stop(self, state: str, *slots: str) -> None:
         self.change(down={**self.phases[-1].down, **dict.fromkeys(slots, state)})
         for slot in slots:
-            self.hosts[slot].stop(signal.SIGTERM if state == "stopped" else signal.SIGKILL)
+            self.hosts[slot].stop_agent(signal.SIGTERM if state == "stopped" else signal.SIGKILL)
 
     def start(self, *slots: str) -> None:
         for slot in slots:
-            self.hosts[slot].start()
+            self.hosts[slot].start_agent()
         self.mark_up(*slots)
 
     def mark_up(self, *slots: str) -> None:
@@ -137,14 +138,14 @@ class Nemesis:
         (data / "filler").unlink()
         self.change(full=[])
 
-    def operate(self, host: Host, *args: str) -> None:
+    def operate(self, host: Target, *args: str) -> None:
         start, done = now(), host.cli(*args)
         problem = f"{' '.join(args)}: {done.stderr.strip()}" if done.returncode else ""
         self.cluster.note("operator", host, problem, start)
 
     def await_health(self) -> None:
         path = "operator/autopilot/health"
-        wait_until(lambda: all(self.hosts[s].get(path) for s in SERVERS), 60)
+        wait_until(lambda: all(self.hosts[s].read(path) for s in SERVERS), 60)
 
     def kill(self) -> None:
         slot = self.roles()[0]
@@ -161,9 +162,9 @@ class Nemesis:
     def pause(self) -> None:
         host = self.hosts[self.roles()[0]]
         self.change(down={host.slot: "paused"})
-        host.signal(signal.SIGSTOP)
+        host.process.send_signal(signal.SIGSTOP)
         self.hold()
-        host.signal(signal.SIGCONT)
+        host.process.send_signal(signal.SIGCONT)
         self.mark_up(host.slot)
 
     def restart(self) -> None:
@@ -236,17 +237,18 @@ class Nemesis:
         self.change(down={old.slot: "gone"})
         if leaves:
             self.operate(old, "leave")
-        old.stop(signal.SIGKILL)
+        old.stop_agent(signal.SIGKILL)
         time.sleep(self.rng.uniform(3, 8))
         # A new host gets a name only when its last holder has failed.
         former = old.name
         name = former if keeps_name else f"{old.slot}-{self.counts['replace_server']}"
         alive = {"Name": old.name, "Status": 1}.items()
         members = "agent/members"
-        wait_until(lambda: not any(alive <= m.items() for m in inviter.get(members) or [{}]), 60)
-        self.cluster.enroll(old, name, inviter)
+        wait_until(lambda: not any(alive <= m.items() for m in inviter.read(members) or [{}]), 60)
+        old.install(name, next(self.cluster.addresses))
+        self.cluster.join(old, via=inviter)
         start, is_done = now(), wait_until(self.cluster.has_all_voters, 120, 1)
-        problem = "" if is_done else f"the server is not replaced: {self.cluster.voters()}"
+        problem = "" if is_done else f"the server is not replaced: {self.cluster.raft_servers()}"
         self.cluster.note("operator", old, problem, start)
         if name != former:
             # Its tokens work until it is removed.
@@ -269,7 +271,7 @@ class Nemesis:
             self.operate(host, "reload")
             self.reload_proxy(host)
 
-    def reload_proxy(self, host: Host) -> None:
+    def reload_proxy(self, host: Target) -> None:
         for pid in host.proxies()[-1:]:
             os.kill(pid, signal.SIGHUP)
 
@@ -288,7 +290,7 @@ class Nemesis:
         self.set_clock(host, 0)
         self.change(clocks={})
 
-    def set_clock(self, host: Host, offset: int) -> None:
+    def set_clock(self, host: Target, offset: int) -> None:
         def logged_steps() -> int:
             return host.log.read_text(errors="replace").count("the clock has stepped")
 
@@ -296,7 +298,7 @@ class Nemesis:
         start, before = now(), logged_steps()
         host.clock.set_offset(offset)
         if not wait_until(lambda: host.has_clock_offset(offset), 60, 0.1):
-            raise SetupError(f"{host.name}: libfaketime does not set the clock to {offset:+} s")
+            raise Failure(f"{host.name}: libfaketime does not set the clock to {offset:+} s")
         if host.slot in SERVERS:
             # kv.md: running servers log a step of 1 s or more.
             is_logged = wait_until(lambda: logged_steps() > before, 60, 0.1)
@@ -314,9 +316,9 @@ class Nemesis:
         time.sleep(self.rng.uniform(0, 3))
         self.change(older=[other for other in older if other != slot] if older else [slot])
         self.start(slot)
-        wait_until(lambda: host.get("status/leader"), 60)
+        wait_until(lambda: host.read("status/leader"), 60)
         self.reload_proxy(host)
-        if host.proxy and not wait_until(
+        if "proxy" in host.processes and not wait_until(
             lambda: any(map(host.runs_its_binary, host.proxies())), 60
         ):
             self.cluster.note(

@@ -14,7 +14,7 @@ from typing import Any
 
 from harness import Reply
 
-from .cluster import MESH_USER, WEB_PORT, Cluster, Host
+from .cluster import MESH_USER, WEB_PORT, ObservedCluster, Target
 from .history import (
     CLIENTS,
     HOSTS,
@@ -29,7 +29,7 @@ from .history import (
     now,
 )
 
-Client = Callable[[Host, random.Random], None]
+Client = Callable[[Target, random.Random], None]
 
 
 def outcome(reply: Reply) -> Outcome:
@@ -42,7 +42,7 @@ def outcome(reply: Reply) -> Outcome:
 class Workload:
     """Each method that takes a host and random numbers is a client, and runs in a thread."""
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: ObservedCluster, seed: int) -> None:
         self.cluster, self.seed = cluster, seed
         self.is_over = threading.Event()
         self.numbers = itertools.count(1)
@@ -86,7 +86,7 @@ class Workload:
             op, reply = self._call("registration", "final", host, "GET", "catalog/service/item")
             op.data["ids"] = [instance["ServiceID"] for instance in reply.json or []]
 
-    def _guard(self, client: Client, host: Host, rng: random.Random) -> None:
+    def _guard(self, client: Client, host: Target, rng: random.Random) -> None:
         try:
             client(host, rng)
         except Exception:  # noqa: BLE001 - the run fails with it at the end
@@ -98,16 +98,16 @@ class Workload:
                 return
             yield n
 
-    def _any(self, rng: random.Random) -> Host:
+    def _any(self, rng: random.Random) -> Target:
         return self.cluster.hosts[rng.choice(HOSTS)]
 
-    def _add(self, work: str, f: str, host: Host, start: float, ok: bool, **data: Any) -> Op:
+    def _add(self, work: str, f: str, host: Target, start: float, ok: bool, **data: Any) -> Op:
         op = Op(work, f, host.slot, host.node, start, now(), "ok" if ok else "fail", data)
         self.cluster.ops.append(op)
         return op
 
     def _call(
-        self, work: str, f: str, host: Host, method: str, path: str, body: Any = None, **data: Any
+        self, work: str, f: str, host: Target, method: str, path: str, body: Any = None, **data: Any
     ) -> tuple[Op, Reply]:
         """Sends and records a request. A response of `true` or `false` becomes its `result`."""
         start = now()
@@ -126,7 +126,7 @@ class Workload:
             return None, 0
         return base64.b64decode(reply.json[0]["Value"]).decode(), reply.json[0]["ModifyIndex"]
 
-    def register(self, host: Host, rng: random.Random) -> None:
+    def register(self, host: Target, rng: random.Random) -> None:
         """Values are unique, so a cas on an index is a cas on the value that was read with it."""
         for _ in self._every(rng, 0.5):
             key, value = f"register/{int(now() / 10)}", f"v{next(self.numbers)}"
@@ -143,7 +143,7 @@ class Workload:
                 path = f"kv/{key}?cas={index}"
                 self._call("register", f, host, "PUT", path, value, key=key, old=old, value=value)
 
-    def set_and_counter(self, host: Host, rng: random.Random) -> None:
+    def set_and_counter(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 1):
             # The values make the store grow, so that a full disk matters.
             key = f"set/{next(self.numbers)}"
@@ -154,7 +154,7 @@ class Workload:
                 value, path = int(old or 0) + 1, f"kv/counter?cas={index}"
                 self._call("counter", "add", host, "PUT", path, str(value), value=value)
 
-    def flood(self, _: Host, rng: random.Random) -> None:
+    def flood(self, _: Target, rng: random.Random) -> None:
         """Writes without a pause until `flood_until`, so that faults meet writes in flight."""
         while not self.is_over.wait(0.05):
             while now() < self.flood_until:
@@ -164,14 +164,14 @@ class Workload:
                     break
                 self.flooded.append(key)
 
-    def leadership(self, host: Host, rng: random.Random) -> None:
+    def leadership(self, host: Target, rng: random.Random) -> None:
         """Notes when a server says that it leads. Reports use that; no rule does."""
         for _ in self._every(rng, 0.7):
             start = now()
-            if host.get("status/leader") == f"{host.address}:8300":
+            if host.read("status/leader") == f"{host.address}:8300":
                 self._add("leader", "claim", host, start, True)
 
-    def lock(self, host: Host, rng: random.Random) -> None:
+    def lock(self, host: Target, rng: random.Random) -> None:
         """A holder releases the lock, destroys its session, or stalls beyond its TTL."""
         for _ in self._every(rng, 1):
             body = {"TTL": f"{SESSION_TTL}s", "LockDelay": f"{LOCK_DELAY}s"}
@@ -182,8 +182,8 @@ class Workload:
                 self._call("lock", "destroy", host, "PUT", path, session=made["ID"])
                 host.http("PUT", path)
 
-    def _hold(self, host: Host, rng: random.Random, session: str) -> None:
-        def call(f: str, method: str, path: str, via: Host = host) -> tuple[Op, Reply]:
+    def _hold(self, host: Target, rng: random.Random, session: str) -> None:
+        def call(f: str, method: str, path: str, via: Target = host) -> tuple[Op, Reply]:
             return self._call("lock", f, via, method, f"kv/{path}", session, session=session)
 
         tries = (call("acquire", "PUT", f"lock?acquire={session}") for _ in self._every(rng, 1, 6))
@@ -197,7 +197,7 @@ class Workload:
             return
         fenced = f"guarded?lock=lock&lock-index={op['index']}"
 
-        def write(via: Host) -> None:
+        def write(via: Target) -> None:
             if rng.random() < 0.5:
                 call("write", "PUT", fenced, via)
                 return
@@ -218,7 +218,7 @@ class Workload:
         for _ in self._every(rng, 1.5, 18 if ending == "stall" else 2):
             write(self._any(rng))
 
-    def _create(self, host: Host, kind: str, body: dict[str, Any]) -> str | None:
+    def _create(self, host: Target, kind: str, body: dict[str, Any]) -> str | None:
         op, reply = self._call("lifetime", "create", host, "PUT", "session/create", body, kind=kind)
         op.data["id"] = reply.json["ID"] if op.ok else None
         return str(op["id"]) if op.ok else None
@@ -236,7 +236,7 @@ class Workload:
                 return True
         return False
 
-    def ttls(self, host: Host, rng: random.Random) -> None:
+    def ttls(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 1):
             key = f"ttl/{next(self.numbers)}"
             path = f"kv/{key}?ttl={KEY_TTL}s"
@@ -251,12 +251,12 @@ class Workload:
                     op.data["alive"] = reply.status == 200
                 self._follow(rng, session)
 
-    def node_session(self, host: Host, rng: random.Random) -> None:
+    def node_session(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 1):
             if session := self._create(host, "node", {}):
                 self._follow(rng, session)
 
-    def check_session(self, host: Host, rng: random.Random) -> None:
+    def check_session(self, host: Target, rng: random.Random) -> None:
         own: set[str] = set()  # the checks whose deregistration the agent has not confirmed
         for _ in self._every(rng, 1):
             own.add(name := f"guard-{next(self.numbers)}")
@@ -278,7 +278,7 @@ class Workload:
         for name in own:
             host.http("PUT", f"agent/check/deregister/{name}")
 
-    def tick_kv(self, _: Host, rng: random.Random) -> None:
+    def tick_kv(self, _: Target, rng: random.Random) -> None:
         # A tick with an unknown outcome may take effect late. With cas, it cannot undo a later one.
         for n in self._every(rng, 2):
             host = self._any(rng)
@@ -289,15 +289,15 @@ class Workload:
             )
             op.outcome = "fail" if op["result"] is False else op.outcome
 
-    def _beacon(self, host: Host, n: int) -> None:
+    def _beacon(self, host: Target, n: int) -> None:
         body = {"Name": "beacon", "Meta": {"n": str(n)}}
         self._call("watch", "tick-catalog", host, "PUT", "agent/service/register", body, value=n)
 
-    def tick_catalog(self, host: Host, rng: random.Random) -> None:
+    def tick_catalog(self, host: Target, rng: random.Random) -> None:
         for n in self._every(rng, 2):
             self._beacon(host, n)
 
-    def _watch(self, host: Host, f: str, path: str, value: Callable[[Reply], int]) -> None:
+    def _watch(self, host: Target, f: str, path: str, value: Callable[[Reply], int]) -> None:
         index, node = 0, host.node
         while not self.is_over.wait(0.1):
             index, node = index if node == host.node else 0, host.node
@@ -309,10 +309,10 @@ class Workload:
             else:
                 time.sleep(0.5)
 
-    def watch_kv(self, host: Host, _: random.Random) -> None:
+    def watch_kv(self, host: Target, _: random.Random) -> None:
         self._watch(host, "kv", "kv/tick", lambda reply: int(self._entry(reply)[0] or 0))
 
-    def watch_catalog(self, host: Host, _: random.Random) -> None:
+    def watch_catalog(self, host: Target, _: random.Random) -> None:
         path = "health/service/beacon"
         self._watch(host, "catalog", path, lambda r: int(r.json[0]["Service"]["Meta"]["n"]))
 
@@ -325,7 +325,7 @@ class Workload:
                 return
             time.sleep(0.3)
 
-    def manage_grants(self, _: Host, rng: random.Random) -> None:
+    def manage_grants(self, _: Target, rng: random.Random) -> None:
         """Keeps two or three tokens and intentions in stock, so that faults meet deletions."""
         stock: list[tuple[str, str, str]] = []
         for n in self._every(rng, 2):
@@ -343,7 +343,7 @@ class Workload:
             if len(stock) > 4:
                 self._revoke(rng, *stock.pop(0))
 
-    def use_grants(self, host: Host, rng: random.Random) -> None:
+    def use_grants(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 0.25):
             if not self.grants:
                 continue
@@ -358,7 +358,7 @@ class Workload:
                 op.outcome, op.error = "ok", ""
             op.data["works"] = bool(reply.json and (kind == "token" or reply.json["Allowed"]))
 
-    def registrations(self, host: Host, rng: random.Random) -> None:
+    def registrations(self, host: Target, rng: random.Random) -> None:
         own: list[str] = []
         for _ in self._every(rng, 2):
             if len(own) > rng.randint(2, 6):
@@ -373,7 +373,7 @@ class Workload:
             op, reply = self._call("registration", "list", host, "GET", "agent/services")
             op.data["ids"] = [name for name in reply.json or {} if name.startswith("item")]
 
-    def externals(self, _: Host, rng: random.Random) -> None:
+    def externals(self, _: Target, rng: random.Random) -> None:
         """Registers external nodes at any agent, and deregisters half of them at any other."""
         doomed: list[str] = []
         for n in self._every(rng, 1.5):
@@ -396,7 +396,7 @@ class Workload:
                 path, body = "catalog/deregister", {"Node": name}
                 self._call("registration", "remove", host, "PUT", path, body, **data)
 
-    def web(self, host: Host, rng: random.Random) -> None:
+    def web(self, host: Target, rng: random.Random) -> None:
         """The application behind `web`. It is up most of the time."""
         is_up = True
         while not self.is_over.is_set():
@@ -410,12 +410,12 @@ class Workload:
                     pass
             is_up = not is_up or node != host.node
 
-    def dns(self, host: Host, rng: random.Random) -> None:
+    def dns(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 0.5):
             start, found = now(), host.resolve("web.service.consul")
             self._add("dns", "ask", host, start, found is not None, addresses=found)
 
-    def dial(self, host: Host, service: str) -> socket.socket:
+    def dial(self, host: Target, service: str) -> socket.socket:
         """Connects as `shop` to the other client. It remembers the virtual IP."""
         name = f"{service}-{CLIENTS[host.slot == CLIENTS[0]]}.virtual.consul"
         if name not in self.virtual:
@@ -432,7 +432,7 @@ class Workload:
             raise
         return sock
 
-    def attempt(self, host: Host, service: str) -> str:
+    def attempt(self, host: Target, service: str) -> str:
         """Why a connection fails, or nothing."""
         try:
             self.dial(host, service).close()
@@ -440,12 +440,12 @@ class Workload:
             return repr(e)
         return ""
 
-    def mesh_connect(self, host: Host, rng: random.Random) -> None:
+    def mesh_connect(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 1):
             start, error = now(), self.attempt(host, "echo")
             self._add("mesh", "connect", host, start, not error).error = error
 
-    def mesh_stay(self, host: Host, rng: random.Random) -> None:
+    def mesh_stay(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 1):
             with contextlib.suppress(OSError), self.dial(host, "echo") as sock:
                 sock.settimeout(60)
@@ -460,7 +460,7 @@ class Workload:
                     self._add("mesh", "echo", host, start, True, since=since)
                     since = start
 
-    def mesh_grant(self, host: Host, rng: random.Random) -> None:
+    def mesh_grant(self, host: Target, rng: random.Random) -> None:
         other = CLIENTS[host.slot == CLIENTS[0]]
         path = f"connect/intentions/exact?source=shop&destination=vault-{other}"
 
@@ -485,7 +485,7 @@ def echo(sock: socket.socket) -> None:
 
 
 @contextlib.contextmanager
-def serving(host: Host, port: int) -> Iterator[None]:
+def serving(host: Target, port: int) -> Iterator[None]:
     """An echo server. Those of the mesh listen only on the host's loopback address."""
 
     def serve(peer: socket.socket) -> None:
