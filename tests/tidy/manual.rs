@@ -87,6 +87,7 @@ fn links(document: &Path) -> Vec<String> {
 fn links_between_documents_lead_to_a_heading() {
     let mut documents = pages_below(&root().join("docs"));
     documents.extend(entries(&root()).into_iter().filter(|path| is_markdown(path)));
+    documents.push(root().join("core/README.md"));
     let mut wrong = Vec::new();
     for path in documents {
         for link in links(&path) {
