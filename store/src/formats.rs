@@ -6,6 +6,7 @@
 //! `net-tokio/agent/src/rpc/message/tests.rs` reads. None of them ever changes: they are what is on
 //! disks. `next.txt` has the kinds that were added since.
 
+mod log_entries;
 mod values;
 
 use std::fmt::Debug;
