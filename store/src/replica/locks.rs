@@ -8,7 +8,7 @@ use crate::{
     encoding::to_json,
     journal::Settings,
     state::{
-        ADDS_HOSTS, Anchor, Command, KEEPS_HOSTS, Op, Servers, SessionId, State, Verb, delete,
+        Anchor, Command, Op, RestorePart, Servers, SessionId, State, Verb, delete,
         journal::records::SETTINGS, own::HOSTS, raise_floor,
     },
     versions::WHOLE_RESTORES,
@@ -21,42 +21,46 @@ const MAX_ANCHORS_PER_ENTRY: usize = 16_384;
 const INHERITED: u64 = 1;
 
 impl Replica {
-    /// Proposes the internal record that has to precede a client's command in the log. For a new
-    /// session, that is its anchor, which ties it to its host. For the restore of a snapshot from
-    /// another Raft log, it is a higher minimum for fencing tokens, so that none repeats. `wall` is
-    /// in milliseconds since 1970.
-    ///
-    /// A restore also gets the flags that say what happens to the enrolled hosts, unless the agent
-    /// has set them because the snapshot is from an unrelated cluster.
+    /// Proposes the internal records that have to precede a client's command in the log, and
+    /// completes the command. For a new session, that record is its anchor, which ties it to its
+    /// host. `wall` is in milliseconds since 1970.
     pub(crate) fn prepare(&mut self, command: &mut Command, wall: u64) {
-        match command {
-            Command::CreateSession(session) => {
-                self.write_own(Anchor::attached(session).map(|anchor| anchor.write(session.id)));
+        if let Command::CreateSession(session) = command {
+            self.write_own(Anchor::attached(session).map(|anchor| anchor.write(session.id)));
+        } else if self.is_leader()
+            && let Some(mut last) = command.last_restore_part()
+        {
+            self.prepare_restore(&mut last, wall);
+            *command = last.into_command();
+        }
+    }
+
+    /// Decides what the restore that ends with `last` does to the enrolled hosts. A snapshot from
+    /// another Raft log also needs a higher minimum for fencing tokens, so that none repeats.
+    fn prepare_restore(&mut self, last: &mut RestorePart, wall: u64) {
+        let snapshot = self.state.parts_of_restore(last).and_then(State::outline);
+        let foreign = snapshot.filter(|snapshot| {
+            snapshot.index > self.last().index
+                || !snapshot.servers.share_log(&self.servers_with_disks())
+        });
+        let is_foreign = foreign.is_some();
+        // The agent sets this flag only for the snapshot of an unrelated cluster, whose hosts this
+        // cluster must not add.
+        let is_unrelated = last.flags.keeps_hosts;
+        if let Some(mut snapshot) = foreign {
+            if is_unrelated {
+                let own = self.state.journal().settings();
+                snapshot.journal = own.restricted_by(&snapshot.journal);
             }
-            Command::Restore { offset, part, is_last: true } if self.is_leader() => {
-                let snapshot = self.state.parts_of_restore(*offset, part).and_then(State::outline);
-                let foreign = snapshot.filter(|snapshot| {
-                    snapshot.index > self.last().index
-                        || !snapshot.servers.share_log(&self.servers_with_disks())
-                });
-                let is_foreign = foreign.is_some();
-                let is_unrelated = *offset & KEEPS_HOSTS != 0;
-                if let Some(mut snapshot) = foreign {
-                    if is_unrelated {
-                        let own = self.state.journal().settings();
-                        snapshot.journal = own.restricted_by(&snapshot.journal);
-                    }
-                    self.skip_lost_tokens(wall);
-                    self.inherit_journal_settings(&snapshot.journal);
-                }
-                if self.state.is_import(*offset, part) {
-                    self.drop_anchors();
-                }
-                if self.keeps_hosts() && !is_unrelated {
-                    *offset |= if is_foreign { KEEPS_HOSTS | ADDS_HOSTS } else { KEEPS_HOSTS };
-                }
-            }
-            _ => {}
+            self.skip_lost_tokens(wall);
+            self.inherit_journal_settings(&snapshot.journal);
+        }
+        if self.state.is_import(last) {
+            self.drop_anchors();
+        }
+        if self.keeps_hosts() && !is_unrelated {
+            last.flags.keeps_hosts = true;
+            last.flags.adds_hosts |= is_foreign;
         }
     }
 

@@ -131,8 +131,8 @@ impl Replica {
     /// Like [`Replica::propose`], with the author for the journal.
     pub(crate) fn propose_as(&mut self, ticket: Ticket, command: &Command, author: &Author) {
         let Some(stamp) = self.stamp(author) else { return self.append(ticket, command, None) };
-        if matches!(command, Command::Restore { is_last: true, .. } | Command::CreateSession(_)) {
-            self.append(Ticket::NONE, &Command::Keys(Vec::new()), Some(&stamp));
+        if let Some(carrier) = command.stamp_carrier() {
+            self.append(Ticket::NONE, &carrier, Some(&stamp));
         }
         self.append(ticket, command, Some(&stamp));
     }

@@ -25,7 +25,6 @@ use crate::{
     replica::{Autopilot, Presence, Replica, Ticket},
     state::{
         Answer, Command, Found, Op, Outcome, Query, Refused, SessionId, State, Verb, delete,
-        external::is_change,
         migration::IN_CONSUL,
         own::{FIRST, SWITCH, key},
         put,
@@ -465,7 +464,7 @@ fn refused(who: &Who, ops: &[Op]) -> Vec<(u32, Refused)> {
     let denied = |op: &Op| match op.verb {
         Verb::Get | Verb::GetTree => Ok(()),
         // The leader's agent has checked a change of external nodes, see `Request::needs_vetting`.
-        _ if is_change(op) => Ok(()),
+        _ if op.is_external_change() => Ok(()),
         Verb::CheckIndex(_) | Verb::CheckSession(_) => who.check(Kind::Key, &op.key, Access::Read),
         Verb::DeleteTree => who.check_tree(&op.key),
         _ => who.check(Kind::Key, &op.key, Access::Write),

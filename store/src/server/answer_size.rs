@@ -3,7 +3,7 @@
 
 use crate::{
     access::{Access, Kind, Who},
-    state::{Op, Refused, State, Verb, external::is_change},
+    state::{Op, Refused, State, Verb, without_write_id},
 };
 
 /// Maximum size of the keys and values in an answer, in bytes.
@@ -14,15 +14,6 @@ const ENTRY_BYTES: usize = 256;
 /// the work for keys that the client may not read. Such keys do not count towards `MAX_BYTES`,
 /// because a refusal would reveal that they exist.
 const MAX_OVERLAP: usize = 8;
-
-/// Skips the last operation if it only carries the ID by which retries of the write are recognized.
-/// That ID is encoded as a `get-tree` that matches no key.
-fn without_write_id(ops: &[Op]) -> &[Op] {
-    match ops.split_last() {
-        Some((last, rest)) if last.is_write_id() => rest,
-        _ => ops,
-    }
-}
 
 /// The operations that put stored values into the answer.
 pub(super) fn reads(ops: &[Op]) -> impl Iterator<Item = &Op> {
@@ -69,7 +60,7 @@ pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refus
 /// The key that an operation writes, and the size of the value.
 pub(super) fn written(op: &Op) -> Option<(&str, usize)> {
     match &op.verb {
-        _ if is_change(op) => None,
+        _ if op.is_external_change() => None,
         Verb::Set(v, _) | Verb::Cas(v, ..) | Verb::Lock(v, ..) | Verb::Unlock(v, ..) => {
             Some((&*op.key, v.len()))
         }

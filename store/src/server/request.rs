@@ -12,7 +12,7 @@ use crate::{
         ops::{ListExternal, RestoreAgentCas},
     },
     replica::{Ack, Position},
-    state::{Answer, Attempt, Command, Outcome, Query, SessionId, external::is_change},
+    state::{Answer, Attempt, Command, Op, Outcome, Query, SessionId},
     versions::{NAMES, OWN, RELEASED},
 };
 
@@ -160,7 +160,7 @@ impl Request {
     #[doc(hidden)]
     pub fn needs_vetting(&self) -> bool {
         match self {
-            Self::Write(Command::Keys(ops)) => ops.iter().any(is_change),
+            Self::Write(Command::Keys(ops)) => ops.iter().any(Op::is_external_change),
             Self::Manage(request) => request.needs_vetting(),
             _ => false,
         }

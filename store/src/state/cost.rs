@@ -1,10 +1,11 @@
 //! Estimates the work of a command or a query in advance. The unit is a visit of one record.
 
 use super::{
+    command::Command,
     external,
     journal::records::{PURGE, SETTINGS},
     keys::{Op, Table, Verb},
-    machine::{Command, State},
+    machine::State,
     query::Query,
     sessions::Behavior,
 };
@@ -88,10 +89,9 @@ impl State {
             let Some(rest) = most.checked_sub(cost) else { break };
             cost += match &op.verb {
                 Verb::GetTree | Verb::DeleteTree => table.tree(&op.key).take(rest).count(),
-                Verb::Set(change, _) if external::is_change(op) => {
-                    external::cost(&self.own, change, rest)
+                _ => {
+                    op.external_change().map_or(0, |change| external::cost(&self.own, change, rest))
                 }
-                _ => 0,
             };
         }
         cost

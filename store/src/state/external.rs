@@ -22,14 +22,10 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use super::{
-    keys::{Entry, Found, Op, Table, Verb},
+    keys::{Entry, Op, Table, Verb},
     own::Key,
-    write_ids::Name,
 };
-use crate::{
-    encoding::{decode, decode_all, encode},
-    limits::decode_external,
-};
+use crate::encoding::{decode, decode_all, encode};
 
 /// The key prefix of the records. The ID of a service or check begins with its node's name, so all
 /// records of a node are adjacent.
@@ -47,9 +43,6 @@ pub const PAGE_BYTES: usize = 256 << 10;
 /// Maximum size of the records that the leader reads at once to check a client's change. An honest
 /// client sends copies of these records, and its request cannot be larger.
 const MAX_READ_BYTES: usize = 64 << 20;
-/// A [`Change`] travels among KV operations as a `Set` with these flags and an empty key, which no
-/// client can write.
-const CHANGE_FLAGS: u64 = u64::MAX;
 
 /// A write of external nodes, services and checks that an agent sends to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,34 +79,6 @@ impl Change {
         let copy = |key| SharedRecord { key, number: 0, body: body.clone() };
         Self { seen: keys.into_iter().map(copy).collect(), now_ms, ..Self::default() }
     }
-
-    /// Encodes the change as an operation, to be appended to those of a KV transaction.
-    pub fn to_op(&self) -> Op {
-        Op { key: Key::default(), verb: Verb::Set(encode(self).into(), CHANGE_FLAGS) }
-    }
-
-    /// Decodes the change among the operations of a KV transaction, and returns it with its
-    /// position. `None` unless there is exactly one, at the place where servers look for it.
-    #[doc(hidden)]
-    pub fn find(ops: &[Op]) -> Option<(usize, Self)> {
-        let mut before = ops.to_vec();
-        Name::take(&mut before);
-        let Verb::Set(bytes, _) = before.pop_if(|op| is_change(op))?.verb else { return None };
-        let change = decode_external(&bytes)?;
-        if before.iter().any(is_change) { None } else { Some((before.len(), change)) }
-    }
-
-    /// Removes and decodes the last operation if it comes from [`Change::to_op`]. `Some(None)` if
-    /// it cannot be decoded.
-    pub(super) fn take(ops: &mut Vec<Op>) -> Option<Option<Self>> {
-        let Verb::Set(bytes, _) = ops.pop_if(|op| is_change(op))?.verb else { return None };
-        Some(decode_all(&bytes))
-    }
-}
-
-/// Whether an operation comes from [`Change::to_op`].
-pub(crate) fn is_change(op: &Op) -> bool {
-    op.key.is_empty() && matches!(op.verb, Verb::Set(_, CHANGE_FLAGS))
 }
 
 /// About how many records an encoded [`Change`] visits. A removal looks at all records of its
@@ -125,20 +90,6 @@ pub(crate) fn cost(own: &Table, change: &[u8], most: usize) -> usize {
     let stored =
         nodes.iter().flat_map(|node| own.entries_below(format!("{RECORDS}{node}\0").into()));
     change.seen.len() + change.writes.len() + change.forget.len() + stored.take(most).count()
-}
-
-impl Verdict {
-    /// Wraps this result in a KV entry, so that it can be returned among a transaction's results.
-    pub(super) fn to_found(&self) -> Found {
-        Found::Changed(Key::default(), Entry { value: encode(self).into(), ..Entry::default() })
-    }
-
-    /// Extracts the result of a change of external nodes from the transaction result that belongs
-    /// to the operation from [`Change::to_op`].
-    pub fn from_found(found: &Found) -> Option<Self> {
-        let Found::Changed(_, entry) = found else { return None };
-        decode(&entry.value)
-    }
 }
 
 fn place(key: &RecordKey) -> Key {

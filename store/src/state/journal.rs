@@ -13,7 +13,7 @@
 //! - `objects` says that for sessions, TTLs and Raft servers.
 //! - `lane` drops writes when their budget is used up.
 //! - `change` has the stored writes and their changes.
-//! - `stamp` carries the time and the author through the Raft log.
+//! - `stamp` has the time and the author of a write.
 
 mod change;
 mod lane;

@@ -9,7 +9,7 @@ use siphasher::sip::SipHasher13;
 use super::{
     keys::{Op, Table, Verb},
     own::{ANCHORS, Key, LOCK_FLOOR},
-    sessions::{Session, SessionId},
+    sessions::SessionId,
 };
 
 const MARK: u64 = 1 << 63;
@@ -20,9 +20,8 @@ const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
 /// had the session's node name, and holds the highest stamp of the checks. A stamp is a number that
 /// rises whenever a check fails or is registered again.
 ///
-/// No field can be added to a session's encoding. A request therefore carries the anchor in
-/// `create_index`, which servers overwrite, and the leader stores it as a separate record, which
-/// older servers keep.
+/// No field can be added to a session's encoding. The leader therefore stores the anchor as a
+/// separate record, which older servers keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor(u64);
 
@@ -47,14 +46,13 @@ impl Anchor {
         self.0 & STAMP_MASK
     }
 
-    /// Puts this value into the otherwise unused `create_index` of a new session, which carries it
-    /// to the leader.
-    pub const fn attach(self, session: &mut Session) {
-        session.create_index = self.0;
+    pub(super) const fn to_bits(self) -> u64 {
+        self.0
     }
 
-    pub(crate) fn attached(session: &Session) -> Option<Self> {
-        (session.create_index >= MARK).then_some(Self(session.create_index))
+    /// `None` if `bits` are not from [`Anchor::to_bits`]. Every anchor exceeds every index.
+    pub(super) fn from_bits(bits: u64) -> Option<Self> {
+        (bits >= MARK).then_some(Self(bits))
     }
 
     /// Reads the record that ties the session `id` to its host and checks. Sessions from older

@@ -4,76 +4,33 @@
 //! Invariant: the state depends on nothing but the entries. It knows no clock and no member list.
 //! The end of a session, a key or a lock delay is an entry, which the leader writes.
 
+use std::vec;
+
 use bytes::Bytes;
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    appendix::{self, HAS_APPENDIX},
-    external::{self, Change, Verdict, is_change},
+    codec::{
+        self, Action, ExternalPart, RestorePart, StampSource, TypedCommand, WholeRestore, WriteId,
+    },
+    command::Command,
+    external::{self, Verdict},
     import::{self, IMPORT, Record},
     journal::{self, Journal, Stamp, Touched},
     keys::{Entry, Locking, Op, Outcome, Replaced, Results, Table, Verb, set},
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
-    own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_oidc_method, is_saved},
-    restore::{self, KEEPS_ACLS},
-    restored_hosts::{self, KEEPS_HOSTS},
+    own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
+    restore::{self, RestoreFlags},
+    restored_hosts,
     servers::{ServerChange, Servers},
-    sessions::{Session, SessionId, Sessions},
+    sessions::Sessions,
     shareable::Shareable,
+    snapshot_format::{FORMAT, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
     write_ids::{Answered, Name, Named, WriteStatus},
 };
-use crate::{
-    encoding::{decode_all, encoded_size, to_json},
-    journal::Author,
-    versions::{FORWARDING, IMPORTS, NAMES, OIDC, OWN, RELEASED, WHOLE_RESTORES},
-};
-
-/// Version of the encoding of commands and snapshots. A server stops its store when it meets a
-/// newer one.
-pub(super) const FORMAT: u8 = 1;
-/// The snapshot format that adds the internal records, [`State::own`].
-pub(super) const WITH_OWN: u8 = 2;
-/// The snapshot format that adds the deadlines of keys to [`WITH_OWN`].
-pub(super) const WITH_EXPIRY: u8 = 3;
-/// The snapshot format that adds [`State::index_offset`] to [`WITH_EXPIRY`].
-pub(super) const WITH_OFFSET: u8 = 4;
-/// The snapshot format once a minimum for fencing tokens is stored. It has the layout of
-/// [`WITH_OFFSET`], but its new number stops servers older than the protocol version
-/// [`FORWARDING`], which would ignore that minimum.
-pub(super) const WITH_NEW_RULES: u8 = 5;
-
-/// An entry of the log: a change that clients or the leader have requested.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
-    /// Operations on keys: all of them or none.
-    Keys(Vec<Op>),
-    /// Creates a session.
-    CreateSession(Box<Session>),
-    /// Ends sessions and lock delays. A lock delay is named by its key and by the index at which it
-    /// began.
-    End {
-        /// The sessions.
-        sessions: Vec<SessionId>,
-        /// The lock delays.
-        delays: Vec<(Key, u64)>,
-    },
-    /// Carries one part of a snapshot. The last part replaces all keys and sessions, and also the
-    /// tokens, policies and prepared queries if the snapshot has any.
-    Restore {
-        /// Number of bytes in the parts before this one. 0 begins a new snapshot.
-        offset: u64,
-        /// The bytes of the snapshot that begin at `offset`.
-        part: Bytes,
-        /// Whether this is the last part of the snapshot.
-        is_last: bool,
-    },
-    /// Operations on the cluster's internal records, see [`State::own`].
-    Own(Vec<Op>),
-    /// Deletes keys that have expired by this time, in milliseconds since 1970.
-    Expire(u64),
-}
+use crate::{encoding::to_json, journal::Author};
 
 /// What a command has changed. It decides which blocking queries wake up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -226,7 +183,7 @@ impl State {
     /// before its first attempt.
     pub fn find_part(&self, part: (u64, u64, bool), known: u64) -> WriteStatus {
         let (offset, length, is_last) = part;
-        let offset = offset & !restore::FLAGS;
+        let offset = codec::without_flags(offset);
         let received = self.restoring() as u64;
         let is_done = match is_last {
             // Treat the last part as applied if any restore has finished since the first attempt.
@@ -299,21 +256,27 @@ impl State {
     }
 
     /// Applies the entry at this index.
-    pub fn apply(&mut self, index: u64, mut command: Command) -> (Outcome, Changes) {
+    pub fn apply(&mut self, index: u64, command: Command) -> (Outcome, Changes) {
         self.index = index;
         let index = self.client_index();
-        let stamp = self.take_stamp(&mut command);
+        let TypedCommand { action, stamp } = TypedCommand::decode(command);
+        let stamp = self.resolve_stamp(stamp);
         let mut touched = Touched::default();
         let mut changes = Changes::default();
-        let outcome = match command {
-            Command::Keys(ops) => self.run(false, ops, stamp.as_ref(), &mut touched),
-            Command::CreateSession(session) => {
+        let outcome = match action {
+            Action::Keys { ops, external, write_id } => {
+                let result = self.run_keys(ops, external, &mut touched);
+                // The note says what a retry may see, so one from a client must not count.
+                let write_id = write_id.map(|id| WriteId { note: String::new(), ..id });
+                self.finish_transaction(result, write_id, stamp.as_ref())
+            }
+            Action::CreateSession(session) => {
                 touched.objects.push(journal::Change::session_created(&session));
                 self.sessions.create(index, *session);
                 changes.sessions = true;
                 Outcome::Done
             }
-            Command::End { sessions, delays } => {
+            Action::End { sessions, delays } => {
                 for id in sessions {
                     if let Some(session) = self.sessions.remove(index, id) {
                         changes.sessions = true;
@@ -325,19 +288,20 @@ impl State {
                 delays.iter().for_each(|(key, since)| self.sessions.end_delay(key, *since));
                 Outcome::Done
             }
-            Command::Restore { offset, part, is_last } => {
-                let outcome = self.restore(offset, part, is_last, &mut touched.own);
+            Action::Restore(part) => {
+                let is_last = part.is_last;
+                let outcome = self.restore(part, &mut touched.own);
                 changes.all = is_last && outcome == Outcome::Done;
                 outcome
             }
-            Command::Own(ops) => {
-                let outcome = self.run(true, ops, stamp.as_ref(), &mut touched);
+            Action::Own { ops, write_id } => {
+                let result = self.run_own(ops, &mut touched.own);
                 // Do not report changes of the records that tie sessions to hosts. No blocking
                 // query watches them, and each reported internal record costs an extra disk write.
                 touched.own.retain(|old| !old.key.starts_with(ANCHORS));
-                outcome
+                self.finish_transaction(result, write_id, stamp.as_ref())
             }
-            Command::Expire(now) => {
+            Action::Expire(now) => {
                 touched.keys = self.keys.expire(index, now);
                 Outcome::Done
             }
@@ -351,20 +315,20 @@ impl State {
         (outcome, changes)
     }
 
-    /// Removes the time and the author that [`Command::stamped`] has added. The first stamp begins
-    /// the journal.
-    fn take_stamp(&mut self, command: &mut Command) -> Option<Stamp> {
-        let index = self.client_index();
-        let stamp = match command {
-            Command::Keys(ops) | Command::Own(ops) => Stamp::take_from_ops(ops)?,
-            Command::End { delays, .. } => Stamp::take_from_delays(delays)?,
-            Command::Expire(now) => return Some(Stamp::new(*now, &Author::default())),
-            Command::Restore { .. } | Command::CreateSession(_) => {
-                return self.journal.stamp_at(index.saturating_sub(1));
+    /// The time and the author of the entry that is being applied. The first stamp that a command
+    /// carries begins the journal.
+    fn resolve_stamp(&mut self, source: StampSource) -> Option<Stamp> {
+        match source {
+            StampSource::Missing => None,
+            StampSource::Carried(stamp) => {
+                self.begin_journal(&stamp);
+                Some(stamp)
             }
-        };
-        self.begin_journal(&stamp);
-        Some(stamp)
+            StampSource::PreviousEntry => {
+                self.journal.stamp_at(self.client_index().saturating_sub(1))
+            }
+            StampSource::Time(now) => Some(Stamp::new(now, &Author::default())),
+        }
     }
 
     fn begin_journal(&mut self, stamp: &Stamp) {
@@ -386,24 +350,16 @@ impl State {
         }
     }
 
-    /// Runs a transaction on the internal records (`is_own`) or on the KV keys. If it carries a
-    /// write ID, its result is kept for retries.
-    fn run(
+    /// Turns the result of a transaction into its outcome. If the transaction has a write ID, the
+    /// outcome is kept for retries.
+    fn finish_transaction(
         &mut self,
-        is_own: bool,
-        mut ops: Vec<Op>,
+        result: Results,
+        write_id: Option<WriteId>,
         stamp: Option<&Stamp>,
-        touched: &mut Touched,
     ) -> Outcome {
-        let write_id = Name::take(&mut ops);
-        let result = match is_own {
-            true => self.run_own(ops, &mut touched.own),
-            false => self.run_keys(ops, touched),
-        };
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
-        if let Some((name, note)) = write_id {
-            // The note says what a retry may see, so one from a client must not count.
-            let note = if is_own { note } else { String::new() };
+        if let Some(WriteId { name, note }) = write_id {
             self.named.add(self.index, name, note, stamp.map(|stamp| stamp.0.clone()), &outcome);
         }
         outcome
@@ -414,10 +370,11 @@ impl State {
     }
 
     /// Carries out operations on KV keys, and a change of external nodes: all or none.
-    fn run_keys(&mut self, mut ops: Vec<Op>, touched: &mut Touched) -> Results {
-        let change = match Change::take(&mut ops) {
-            Some(None) => return Err(Vec::new()),
-            decoded => decoded.flatten(),
+    fn run_keys(&mut self, mut ops: Vec<Op>, part: ExternalPart, touched: &mut Touched) -> Results {
+        let change = match part {
+            ExternalPart::Absent => None,
+            ExternalPart::Valid(change) => Some(change),
+            ExternalPart::Damaged => return Err(Vec::new()),
         };
         let (own, verdict) = change.map(|change| external::plan(&self.own, &change)).unzip();
         if matches!(verdict, Some(Verdict::Outdated(_))) {
@@ -446,32 +403,24 @@ impl State {
     /// A snapshot is too large for one log entry, and may be damaged. It is therefore validated as
     /// a whole before anything is replaced. Indexes never go back: the restored keys count as
     /// written by this entry.
-    fn restore(
-        &mut self,
-        offset: u64,
-        part: Bytes,
-        is_last: bool,
-        own: &mut Vec<Replaced>,
-    ) -> Outcome {
-        let flags = offset & restore::FLAGS;
-        let offset = offset & !restore::FLAGS;
+    fn restore(&mut self, part: RestorePart, own: &mut Vec<Replaced>) -> Outcome {
+        let RestorePart { offset, bytes, is_last, flags } = part;
         if offset == 0 {
             self.restoring.clear();
         }
         if offset != self.restoring() as u64 {
             return Outcome::BadSnapshot;
         }
-        self.restoring.push(part);
+        self.restoring.push(bytes);
         if !is_last {
             return Outcome::Done;
         }
-        let mut parts = std::mem::take(&mut self.restoring);
-        if flags & HAS_APPENDIX == 0 {
-            return self.install(parts, flags, own);
-        }
-        let Some(change) = appendix::detach(&mut parts) else { return Outcome::BadSnapshot };
-        let outcome = self.install(parts, flags, own);
-        if outcome == Outcome::Done {
+        let parts = std::mem::take(&mut self.restoring);
+        let Some(whole) = WholeRestore::decode(parts, flags) else { return Outcome::BadSnapshot };
+        let outcome = self.install(whole.snapshot, flags, own);
+        if outcome == Outcome::Done
+            && let Some(change) = whole.external
+        {
             // These operations cannot fail, because their conditions are from this same state.
             let _ = self.run_own(external::plan_restore(&self.own, &change), own);
         }
@@ -479,8 +428,12 @@ impl State {
     }
 
     /// Replaces the state by a complete snapshot or import, if that is valid.
-    fn install(&mut self, parts: Vec<Bytes>, flags: u64, own: &mut Vec<Replaced>) -> Outcome {
-        let keeps_acls = flags & KEEPS_ACLS != 0;
+    fn install(
+        &mut self,
+        parts: Vec<Bytes>,
+        flags: RestoreFlags,
+        own: &mut Vec<Replaced>,
+    ) -> Outcome {
         if parts.first().is_some_and(|part| part.first() == Some(&IMPORT)) {
             return self.import(parts, flags, own);
         }
@@ -492,7 +445,7 @@ impl State {
         self.keys.drop_values();
         let Some(old) = Self::from_parts(parts.into_iter()) else { return Outcome::BadSnapshot };
         if old.own != Table::default() {
-            let mut ops = match keeps_acls {
+            let mut ops = match flags.keeps_acls {
                 true => self.own.towards(&old.own, restore::replaces(&old.own)),
                 false => self.own.towards(&old.own, is_saved),
             };
@@ -511,7 +464,12 @@ impl State {
     /// During a live migration, an upload may arrive after the migration has moved on. So the
     /// import must then begin and end with the same fencing token (`Fence`), which must equal the
     /// modify index of the migration record. Outside a migration, it must have no such token.
-    fn import(&mut self, parts: Vec<Bytes>, flags: u64, changed: &mut Vec<Replaced>) -> Outcome {
+    fn import(
+        &mut self,
+        parts: Vec<Bytes>,
+        flags: RestoreFlags,
+        changed: &mut Vec<Replaced>,
+    ) -> Outcome {
         let mut fences = Vec::new();
         let last = import::read(parts.iter().cloned(), |record| {
             if let Record::Fence(fence) = record {
@@ -609,25 +567,21 @@ impl State {
         Self { servers, ..self }
     }
 
-    /// The parts of the snapshot that is being restored. `last` and `offset` are from its final
-    /// command.
-    pub(crate) fn parts_of_restore(
-        &self,
-        offset: u64,
-        last: &Bytes,
-    ) -> Option<impl Iterator<Item = Bytes>> {
-        let earlier = if offset & !restore::FLAGS > 0 { &self.restoring[..] } else { &[] };
-        let mut parts = Vec::from_iter(earlier.iter().chain([last]).cloned());
-        if offset & HAS_APPENDIX != 0 {
-            appendix::detach(&mut parts)?;
-        }
-        Some(parts.into_iter())
+    /// All parts of the restore that `last` would end.
+    fn parts_up_to<'a>(&'a self, last: &'a RestorePart) -> impl Iterator<Item = &'a Bytes> {
+        let earlier = if last.offset > 0 { &self.restoring[..] } else { &[] };
+        earlier.iter().chain([&last.bytes])
     }
 
-    /// Whether the restore that ends with the part `last` at `offset` is an import from Consul.
-    pub(crate) fn is_import(&self, offset: u64, last: &Bytes) -> bool {
-        let earlier = if offset & !restore::FLAGS > 0 { &self.restoring[..] } else { &[] };
-        earlier.iter().chain([last]).find_map(|part| part.first()) == Some(&super::import::IMPORT)
+    /// The parts of the snapshot that `last` would install. `None` if the restore is damaged.
+    pub(crate) fn parts_of_restore(&self, last: &RestorePart) -> Option<vec::IntoIter<Bytes>> {
+        let parts = self.parts_up_to(last).cloned().collect();
+        Some(WholeRestore::decode(parts, last.flags)?.snapshot.into_iter())
+    }
+
+    /// Whether the restore that ends with the part `last` is an import from Consul.
+    pub(crate) fn is_import(&self, last: &RestorePart) -> bool {
+        self.parts_up_to(last).find_map(|part| part.first()) == Some(&IMPORT)
     }
 
     /// Size of all keys and values in bytes, with those of a snapshot that is being restored, and
@@ -719,90 +673,6 @@ impl<F: FnMut(Vec<u8>, bool) -> bool> Flavor for Splitter<F> {
     fn finalize(mut self) -> postcard::Result<()> {
         (self.take)(self.part, true);
         Ok(())
-    }
-}
-
-impl Command {
-    /// The first protocol version that can apply this command.
-    pub fn since(&self) -> u8 {
-        let writes = |op: &Op, is_meant: fn(&str, &[u8]) -> bool| match &op.verb {
-            Verb::Set(value, _) | Verb::Cas(value, ..) => is_meant(&op.key, value),
-            _ => false,
-        };
-        match self {
-            _ if self.format() > FORMAT + 1 => WHOLE_RESTORES,
-            _ if self.format() > FORMAT => FORWARDING,
-            Self::Restore { offset: 0, part, .. } => match part[..] {
-                [WITH_OFFSET | IMPORT, ..] => IMPORTS,
-                [WITH_EXPIRY, ..] => NAMES,
-                [WITH_OWN, ..] => OWN,
-                _ => RELEASED,
-            },
-            Self::Own(ops) if ops.iter().any(|op| writes(op, is_oidc_method)) => OIDC,
-            Self::Own(ops) if ops.iter().any(|op| writes(op, has_builtin_grants)) => IMPORTS,
-            Self::Keys(ops) => ops.iter().map(|op| op.verb.since()).max().unwrap_or(RELEASED),
-            Self::Expire(_) => NAMES,
-            Self::Own(ops) => ops.iter().map(|op| super::own::since(&op.key)).max().unwrap_or(OWN),
-            _ => RELEASED,
-        }
-    }
-
-    /// Sets the start of every TTL in this command to `now`, in milliseconds since 1970.
-    pub(crate) fn set_time(&mut self, now: u64) {
-        let Self::Keys(ops) = self else { return };
-        for op in ops {
-            if let Verb::Expire { now_ms, .. } = &mut op.verb {
-                *now_ms = now;
-            }
-        }
-    }
-
-    /// This command with its time and author. `None` if it has no place for them: an expiry has a
-    /// time and no author, and a restore or a new session takes the stamp of the entry before it.
-    pub(crate) fn stamped(&self, stamp: &Stamp) -> Option<Self> {
-        let mut command = self.clone();
-        match &mut command {
-            Self::Keys(ops) | Self::Own(ops) => stamp.add_to_ops(ops),
-            Self::End { delays, .. } => stamp.add_to_delays(delays),
-            Self::CreateSession(_) | Self::Restore { .. } | Self::Expire(_) => return None,
-        }
-        Some(command)
-    }
-
-    /// The format byte of the encoded command. Older servers could decode some newer commands but
-    /// would apply them wrongly: a restore with flags, a transaction with external nodes, and a new
-    /// floor of lock indexes. A higher format makes them stop instead.
-    fn format(&self) -> u8 {
-        match self {
-            Self::Restore { offset, .. } if offset & (HAS_APPENDIX | KEEPS_HOSTS) != 0 => {
-                FORMAT + 2
-            }
-            Self::Restore { offset: KEEPS_ACLS.., .. } => FORMAT + 1,
-            Self::Keys(ops) if ops.iter().any(is_change) => FORMAT + 1,
-            Self::Own(ops) if ops.iter().any(|op| &*op.key == LOCK_FLOOR) => FORMAT + 1,
-            _ => FORMAT,
-        }
-    }
-
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        // Allocate once, because this runs for every write.
-        let mut out = vec![0; 1 + encoded_size(self)];
-        out[0] = self.format();
-        let is_encoded = postcard::to_slice(self, &mut out[1..]).is_ok();
-        debug_assert!(is_encoded, "the buffer has the size of the command");
-        out
-    }
-
-    pub(crate) fn from_bytes(bytes: &Bytes) -> Option<Self> {
-        let (format, rest) = bytes.split_first()?;
-        let mut command = decode_all(rest).filter(|command: &Self| command.format() == *format)?;
-        if let Self::Restore { part, .. } = &mut command {
-            // Share the bytes with the log entry instead of keeping a copy. Only the byte of
-            // `is_last` follows them.
-            let end = bytes.len() - 1;
-            *part = bytes.slice(end - part.len()..end);
-        }
-        Some(command)
     }
 }
 

@@ -12,10 +12,11 @@ use super::{
     import::{self, IMPORT, Record},
     journal::{Journal, records::SETTINGS},
     keys::{Deleted, Entry, Table},
-    machine::{FORMAT, State, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
+    machine::State,
     own::{ACL_PREFIX, ENFORCED, FIRST, Key},
     servers::Servers,
     sessions::{SessionId, Sessions},
+    snapshot_format::{FORMAT, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
     source::Source,
     write_ids::Named,
 };

@@ -1,21 +1,27 @@
-//! Restores of snapshots from before the ACL bootstrap. They keep the cluster's ACLs, or anybody
-//! could bootstrap again and get a management token.
+//! What a restore keeps of the cluster's current data.
 
 use super::{
-    appendix::HAS_APPENDIX,
     keys::Table,
     own::{ACL_PREFIX, FIRST, is_saved},
-    restored_hosts::{ADDS_HOSTS, KEEPS_HOSTS},
 };
 
-/// A flag bit in the `offset` of the last `Command::Restore`: keep the cluster's current ACLs. It
-/// is explicit in the log entry, because servers older than the protocol version
-/// [`FORWARDING`](crate::versions::FORWARDING) would delete the tokens, and must stop instead.
-pub const KEEPS_ACLS: u64 = 1 << 63;
-/// All flag bits in the `offset` of a `Command::Restore`.
-pub(super) const FLAGS: u64 = KEEPS_ACLS | HAS_APPENDIX | KEEPS_HOSTS | ADDS_HOSTS;
+/// How the servers install a snapshot. The log entry states these decisions, because servers of
+/// older versions would decide otherwise, and must stop instead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RestoreFlags {
+    /// Keep the cluster's ACLs, because the snapshot is from before the ACL bootstrap. Otherwise
+    /// anybody could bootstrap again and get a management token.
+    pub keeps_acls: bool,
+    /// Keep the cluster's enrolled hosts, with their tokens and policies.
+    pub keeps_hosts: bool,
+    /// With `keeps_hosts`, also add the snapshot's hosts that the cluster does not know.
+    pub adds_hosts: bool,
+    /// An appendix with the external nodes follows the snapshot.
+    pub has_appendix: bool,
+}
 
-/// Which internal records a restore with [`KEEPS_ACLS`] replaces. `new` has those of the snapshot.
+/// Which internal records a restore with [`RestoreFlags::keeps_acls`] replaces. `new` has those of
+/// the snapshot.
 pub(super) fn replaces(new: &Table) -> impl Fn(&str) -> bool {
     // Skip the anonymous token, which always exists. Further tokens without a bootstrap mean a
     // snapshot of a secondary datacenter.

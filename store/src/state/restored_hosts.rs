@@ -16,13 +16,9 @@ use sha2::{Digest as _, Sha256};
 use super::{
     keys::{Entry, Op, Table, content, set},
     own::{HOSTS, Key, LAPSED_TOKENS, REVOKED, REVOKED_COPIES, key},
+    restore::RestoreFlags,
 };
 use crate::encoding::{hex, to_json};
-
-/// A flag bit in the `offset` of the last `Command::Restore`: keep the cluster's hosts.
-pub const KEEPS_HOSTS: u64 = 1 << 62;
-/// A flag bit beside [`KEEPS_HOSTS`]: also add the snapshot's hosts that the cluster does not know.
-pub(crate) const ADDS_HOSTS: u64 = 1 << 60;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -120,8 +116,8 @@ impl Ended {
 
 /// Changes the operations that turn the `current` records into those of the `snapshot`, as the
 /// `flags` of the restore demand.
-pub(super) fn adjust(ops: &mut Vec<Op>, current: &Table, snapshot: &Table, flags: u64) {
-    if flags & KEEPS_HOSTS == 0 {
+pub(super) fn adjust(ops: &mut Vec<Op>, current: &Table, snapshot: &Table, flags: RestoreFlags) {
+    if !flags.keeps_hosts {
         return;
     }
     let ended = Ended::read(current, snapshot);
@@ -133,7 +129,7 @@ pub(super) fn adjust(ops: &mut Vec<Op>, current: &Table, snapshot: &Table, flags
     let mut replaced = Vec::new();
     for saved in Host::all(snapshot) {
         let note = format!("{LAPSED_TOKENS}{}/{}", saved.node, saved.accessor);
-        let is_unknown = flags & ADDS_HOSTS != 0
+        let is_unknown = flags.adds_hosts
             && !ended.has(snapshot, &saved.accessor)
             && current.get(&note).is_none();
         match kept.get(&saved.node) {

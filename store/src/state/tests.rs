@@ -360,7 +360,7 @@ fn lock_indexes_go_on_above_the_floor_which_older_servers_cannot_skip() {
     }
     let all = log.state.to_bytes();
     let saved = log.state.public().to_bytes();
-    assert_eq!((all[0], saved[0]), (machine::WITH_NEW_RULES, machine::FORMAT));
+    assert_eq!((all[0], saved[0]), (snapshot_format::WITH_NEW_RULES, snapshot_format::FORMAT));
     log.state = State::from_bytes(&all).unwrap();
     log.set("plain", "");
     ["held", "new"].iter().for_each(|key| log.op(key, Verb::Lock(text(""), 0, id)).unwrap());

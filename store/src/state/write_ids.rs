@@ -3,21 +3,18 @@
 //! If the leader is lost, an agent does not know the outcome of its writes. It sends them to the
 //! next leader with the same IDs, and that leader first looks them up here.
 //!
-//! An ID is encoded as the last operation of a command: a read of a prefix that no key has. It
-//! changes nothing, so servers of earlier versions can apply it without knowing what it means. Only
-//! leaders look up IDs, before they propose a write.
+//! A write carries its ID through the Raft log, see `codec`. Only leaders look up IDs, before they
+//! propose a write.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    keys::{Entry, Found, Op, Outcome, Verb},
+    keys::{Entry, Found, Outcome},
     shareable::Shareable,
 };
 
-/// The key prefix of the operation that carries a write ID.
-const WRITE_ID_PREFIX: &str = "\0write/";
 /// Maximum number of agents whose write results are kept for retries.
 const MAX_WRITERS: usize = 4096;
 /// Maximum total size of the write results that are kept for retries, in bytes.
@@ -35,42 +32,6 @@ pub struct Name {
     /// The lowest sequence number that the agent may still retry. Servers can drop the results of
     /// its earlier writes.
     pub open: u64,
-}
-
-impl Name {
-    /// Encodes the ID as the last operation of a command. `note` is free text that servers keep
-    /// with the write's result, to rebuild the response to a retry.
-    pub fn to_op(self, note: &str) -> Op {
-        let Self { writer, number, open } = self;
-        let key = format!("{WRITE_ID_PREFIX}{writer:x}/{number:x}/{open:x}/{note}");
-        Op { key: key.into(), verb: Verb::GetTree }
-    }
-
-    pub(super) fn read(op: &Op) -> Option<(Self, &str)> {
-        if op.verb != Verb::GetTree {
-            return None;
-        }
-        let mut parts = op.key.strip_prefix(WRITE_ID_PREFIX)?.splitn(4, '/');
-        let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
-        let name = Self { writer: number()?, number: number()?, open: number()? };
-        Some((name, parts.next()?))
-    }
-
-    /// Removes the write ID from the end of a command's operations. Returns it with the free text
-    /// that was passed to `to_op`.
-    pub(super) fn take(ops: &mut Vec<Op>) -> Option<(Self, String)> {
-        let (name, note) = ops.last().and_then(Self::read)?;
-        let note = note.to_owned();
-        ops.pop();
-        Some((name, note))
-    }
-}
-
-impl Op {
-    /// Whether this operation is from [`Name::to_op`].
-    pub(crate) fn is_write_id(&self) -> bool {
-        Name::read(self).is_some()
-    }
 }
 
 /// An attempt at a write. An agent makes another one if it does not know what has become of the
@@ -255,7 +216,7 @@ fn entries_size(outcome: &Outcome) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Servers, State, keys::Locking, tests::set};
+    use crate::state::{Command, Op, Servers, State, Verb, keys::Locking, tests::set};
 
     fn put(value: &str, name: Option<Name>) -> Command {
         let Command::Keys(mut ops) = set("a", value.to_owned()) else { unreachable!() };

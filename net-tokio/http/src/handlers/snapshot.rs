@@ -30,8 +30,7 @@ use store::{
     consul::{self, NoteTopic, Origin, Report, caveats::Caveat},
     manage::ops::ReadMigration,
     state::{
-        Answer, Command, KEEPS_ACLS, KEEPS_HOSTS, Outcome, Query, State,
-        appendix::{self, HAS_APPENDIX},
+        Answer, Outcome, Query, RestoreFlags, RestorePart, State, appendix,
         migration::{CALLER_IDENTITY, Phase, parse_losses},
     },
 };
@@ -297,7 +296,7 @@ async fn write(
     if log.offset > 0 {
         // The restore is incomplete, so abort it with an empty last part. The servers then discard
         // this restore's parts, but not those of another restore.
-        let _ = log.append(Bytes::new(), 0, true).await;
+        let _ = log.append(Bytes::new(), RestoreFlags::default(), true).await;
     }
     written
 }
@@ -316,18 +315,23 @@ impl RestoreWriter<'_> {
     async fn append(
         &mut self,
         part: Bytes,
-        flags: u64,
+        flags: RestoreFlags,
         is_last: bool,
     ) -> Result<Outcome, StoreError> {
         let next = self.offset + part.len() as u64;
-        let command = Command::Restore { offset: self.offset | flags, part, is_last };
+        let command =
+            RestorePart { offset: self.offset, bytes: part, is_last, flags }.into_command();
         let (_, outcome) = self.handle.store().write(self.caller, command).await?;
         self.offset = if outcome == Outcome::Done && !is_last { next } else { 0 };
         Ok(outcome)
     }
 
     /// Appends `parts`, the last of which ends the restore.
-    async fn append_last(&mut self, parts: Vec<Bytes>, flags: u64) -> Result<Outcome, StoreError> {
+    async fn append_last(
+        &mut self,
+        parts: Vec<Bytes>,
+        flags: RestoreFlags,
+    ) -> Result<Outcome, StoreError> {
         let count = parts.len();
         for (part, number) in parts.into_iter().zip(1..) {
             let outcome = self.append(part, flags, number == count).await?;
@@ -359,14 +363,15 @@ impl RestoreWriter<'_> {
                 drop(to_scan);
                 // If the snapshot has no ACLs, keep the cluster's, or the restore would give
                 // everybody access.
-                let flags = if opens.await.unwrap_or(true) { KEEPS_ACLS } else { 0 };
+                let keeps_acls = opens.await.unwrap_or(true);
+                let flags = RestoreFlags { keeps_acls, ..RestoreFlags::default() };
                 return match extras.get() {
                     Some(extras) => self.finish(part, flags, extras).await,
                     // A snapshot of version 0.4.0 says nothing about external nodes, so they stay.
                     None => Ok(self.append(part, flags, true).await?),
                 };
             }
-            let outcome = self.append(part, 0, false).await?;
+            let outcome = self.append(part, RestoreFlags::default(), false).await?;
             if outcome != Outcome::Done {
                 return Ok(outcome);
             }
@@ -378,7 +383,7 @@ impl RestoreWriter<'_> {
     async fn finish(
         &mut self,
         last: Bytes,
-        flags: u64,
+        mut flags: RestoreFlags,
         extras: &Extras,
     ) -> Result<Outcome, ApiError> {
         let handle = self.handle;
@@ -390,10 +395,11 @@ impl RestoreWriter<'_> {
         // Restore the CAs of agent certificates now, because the last part replaces the state and
         // so may delete the caller's token.
         self.is_unrelated = !handle.store().adopt_agent_cas(self.caller, &extras.agent_cas).await?;
-        let flags = if self.is_unrelated { flags | KEEPS_HOSTS } else { flags };
+        flags.keeps_hosts = self.is_unrelated;
         if let Some(change) = nodes.to_change() {
             let offset = self.offset;
-            match self.append_last(appendix::attach(&last, &change), flags | HAS_APPENDIX).await {
+            let parts = appendix::attach(&last, &change);
+            match self.append_last(parts, RestoreFlags { has_appendix: true, ..flags }).await {
                 Ok(Outcome::Done) => {
                     nodes.follow_restore(handle).await;
                     return Ok(Outcome::Done);

@@ -168,8 +168,8 @@ fn a_tombstone_is_not_dropped_if_its_record_is_written_first() {
 fn no_operation_of_a_client_counts_as_a_change() {
     let largest_flags = Op { key: "k".into(), verb: Verb::Set(Bytes::new(), u64::MAX) };
     let all_keys = Op { key: "".into(), verb: Verb::DeleteTree };
-    assert!(!is_change(&largest_flags) && !is_change(&all_keys));
-    assert!(is_change(&Change::default().to_op()));
+    assert!(!largest_flags.is_external_change() && !all_keys.is_external_change());
+    assert!(Change::default().to_op().is_external_change());
 }
 
 #[test]
@@ -224,8 +224,8 @@ fn a_restore_replaces_keys_and_external_nodes_in_one_entry_or_not_at_all() {
     }
 
     log.apply(&part(0, first));
-    let offset = first.len() as u64 | appendix::HAS_APPENDIX;
-    assert!(log.0.parts_of_restore(offset, second).and_then(State::origin).is_some());
+    let last = part(first.len(), second).last_restore_part().unwrap();
+    assert!(log.0.parts_of_restore(&last).and_then(State::origin).is_some());
     assert_eq!(log.apply(&part(first.len(), second)), Outcome::Done);
     assert!(log.0.keys().is_empty());
     assert_eq!(log.live(), ["old", "old/s0", "old/s1", "old/s2", "old/s3"]);
