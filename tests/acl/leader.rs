@@ -19,7 +19,7 @@ use store::{
         ops::{FollowAcls, Operation, WriteExternal},
     },
     server::{Call, Request, Response},
-    state::{Command, external::Change},
+    state::{Command, external::ExternalChange},
 };
 
 use crate::{
@@ -64,7 +64,10 @@ fn with_acls_set_up_by_hand_the_leader_checks_the_requests_of_a_client() {
     let adding = |name: &str| {
         let node =
             NodeRecord { name: name.into(), address: "10.0.0.1".into(), ..NodeRecord::default() };
-        Change { writes: vec![(node_key(name).unwrap(), node.encode().ok())], ..Change::default() }
+        ExternalChange {
+            writes: vec![(node_key(name).unwrap(), node.encode().ok())],
+            ..ExternalChange::default()
+        }
     };
     let delays = vec![("a".into(), 1)];
     for (request, is_for_operators) in [

@@ -34,7 +34,7 @@ use store::{
     manage::ops::{Binary, ListExternal, Refusal, WriteExternal},
     state::{
         Command, Found, Op, Outcome, Refused, Session,
-        external::{Change, GUARDS, PAGE_BYTES, Verdict},
+        external::{ExternalChange, GUARDS, PAGE_BYTES, Verdict},
     },
     versions::FORWARDING,
 };
@@ -288,7 +288,7 @@ pub async fn write<T>(
             }
         }
         let (writes, ops) = if draft.is_refused { Default::default() } else { (draft.writes, ops) };
-        let change = Change { seen, writes, now_ms, forget: Vec::new() };
+        let change = ExternalChange { seen, writes, now_ms, forget: Vec::new() };
         debug_assert!(is_logged || turn.is_some(), "a write outside Raft must hold the lock");
         let committed = match (is_logged, draft.is_refused) {
             (false, _) => commit_locally(handle, caller, ops, &change).await,
@@ -352,7 +352,7 @@ async fn commit(
     handle: &AgentHandle,
     caller: &Caller,
     ops: &[Op],
-    change: &Change,
+    change: &ExternalChange,
 ) -> Result<Committed, WriteError> {
     let (verdict, found) = if ops.is_empty() {
         let write = WriteExternal { change: change.clone() };
@@ -390,7 +390,7 @@ async fn commit_locally(
     handle: &AgentHandle,
     caller: &Caller,
     ops: &[Op],
-    change: &Change,
+    change: &ExternalChange,
 ) -> Result<Committed, WriteError> {
     let results = if ops.is_empty() {
         Ok(Vec::new())
@@ -457,12 +457,12 @@ impl Replacement {
     }
 
     /// The change that a restore carries in its appendix. `None` if there is nothing to write.
-    pub fn to_change(&self) -> Option<Change> {
+    pub fn to_change(&self) -> Option<ExternalChange> {
         if self.logged.is_empty() {
             return None;
         }
         let now_ms = now_ms().max(self.earliest_ms);
-        Some(Change { writes: self.logged.clone(), now_ms, ..Change::default() })
+        Some(ExternalChange { writes: self.logged.clone(), now_ms, ..ExternalChange::default() })
     }
 
     /// Updates this agent's catalog after a restore has committed [`Self::to_change`]. If that
@@ -596,7 +596,7 @@ async fn reconcile_and_list(handle: &AgentHandle, is_leader: bool) -> Result<Log
     }
     merge(handle, missing).await?;
     for seen in pages(newer, SharedRecord::size) {
-        let mut change = Change { seen, ..Change::default() };
+        let mut change = ExternalChange { seen, ..ExternalChange::default() };
         // On a conflict, retry without the records for which the log now has a newer version.
         while let Committed::Outdated(missed) =
             commit(handle, &Caller::Anybody, &[], &change).await?

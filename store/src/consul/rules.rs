@@ -32,21 +32,22 @@ struct Rewriter {
     unnamed: BTreeMap<String, String>,
     /// The cluster-wide rules that are rewritten to `deny`, whatever their last value is.
     denied: BTreeSet<String>,
-    changes: Changes,
+    notes: Notes,
 }
 
-type Changes = BTreeSet<(NoteTopic, String)>;
+/// How the effect of the rules differs from what their text says.
+type Notes = BTreeSet<(NoteTopic, String)>;
 
 /// Returns the rules to store, and notes on how their effect has changed. `None` if the text cannot
 /// be parsed.
-pub(super) fn rewrite(text: &str, dialect: Dialect) -> Option<(String, Changes)> {
+pub(super) fn rewrite(text: &str, dialect: Dialect) -> Option<(String, Notes)> {
     // A lone carriage return ends a comment in quorate but not in Consul, so replace it by a space.
     let lines = text.split("\r\n").map(|line| line.replace('\r', " "));
     let text = lines.collect::<Vec<_>>().join("\r\n");
     let tree = hcl::parse(&text).ok()?;
     let mut rewriter = Rewriter { dialect, ..Rewriter::default() };
     rewriter.block(&tree, false)?;
-    let Rewriter { mut lines, mut unnamed, denied, changes, .. } = rewriter;
+    let Rewriter { mut lines, mut unnamed, denied, notes, .. } = rewriter;
     unnamed.extend(denied.into_iter().map(|key| (key, "deny".into())));
     lines.extend(unnamed.iter().map(|(key, access)| format!("{key} = {access:?}")));
     let rewritten = lines.join("\n");
@@ -56,7 +57,7 @@ pub(super) fn rewrite(text: &str, dialect: Dialect) -> Option<(String, Changes)>
     let original =
         if dialect.is_legacy { Rules::parse(&text) } else { Rules::parse_written(&text) };
     let is_same = original.is_ok_and(|original| original == rules);
-    Some((if is_same { text } else { rewritten }, changes))
+    Some((if is_same { text } else { rewritten }, notes))
 }
 
 /// The entries of a block, which JSON can have as a list of objects.
@@ -78,8 +79,8 @@ fn has_capitals(text: &str) -> bool {
 }
 
 impl Rewriter {
-    fn note(&mut self, change: impl Into<String>) {
-        self.changes.insert((NoteTopic::Acl, change.into()));
+    fn note(&mut self, text: impl Into<String>) {
+        self.notes.insert((NoteTopic::Acl, text.into()));
     }
 
     /// Rewrites a block of ACL rules. If `denies` is set, every rule in it becomes a `deny` rule,
@@ -96,7 +97,7 @@ impl Rewriter {
             } else if matches!(kind, "namespace" | "partition") {
                 if !self.dialect.is_enterprise {
                     let note = format!("the rules in {key} have no effect, as in Consul");
-                    self.changes.insert((NoteTopic::Harmless, note));
+                    self.notes.insert((NoteTopic::Harmless, note));
                     continue;
                 }
                 for scope in entries(&entry.value)? {
@@ -120,7 +121,7 @@ impl Rewriter {
         match key {
             "mesh" if self.dialect.ignores_mesh || self.dialect.is_legacy => {
                 let note = "the rule \"mesh\" is left out, because this Consul ignores it";
-                self.changes.insert((NoteTopic::Harmless, note.into()));
+                self.notes.insert((NoteTopic::Harmless, note.into()));
             }
             "acl" | "keyring" | "mesh" | "operator" => {
                 let access = word(entry)?;
@@ -128,7 +129,7 @@ impl Rewriter {
                     self.denied.insert(key.into());
                 } else if has_capitals(&access) {
                     let note = format!("{key} = {access:?} is left out, because Consul ignores it");
-                    self.changes.insert((NoteTopic::Harmless, note));
+                    self.notes.insert((NoteTopic::Harmless, note));
                     self.unnamed.remove(key);
                 } else {
                     self.unnamed.insert(key.into(), access);
@@ -141,7 +142,7 @@ impl Rewriter {
                 // Dropping these rules is harmless, because quorate has no such resources.
                 let is_harmless = matches!(key, "peering" | "identity" | "identity_prefix");
                 let topic = if is_harmless { NoteTopic::Harmless } else { NoteTopic::Acl };
-                self.changes.insert((topic, format!("the rule {key:?} has no effect")));
+                self.notes.insert((topic, format!("the rule {key:?} has no effect")));
             }
         }
         Some(())

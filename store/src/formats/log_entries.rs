@@ -16,7 +16,7 @@ use crate::{
         ADDS_HOSTS, Anchor, Command, KEEPS_ACLS, KEEPS_HOSTS, Name, Op, Outcome, State, Verb,
         WriteStatus,
         appendix::{self, HAS_APPENDIX},
-        external::{Change, Verdict},
+        external::{ExternalChange, Verdict},
         journal::Stamp,
         raise_floor, set,
         tests::session,
@@ -37,8 +37,8 @@ fn put() -> Op {
     set("k".into(), "v")
 }
 
-fn external() -> Change {
-    Change { now_ms: 99, ..Change::default() }
+fn external() -> ExternalChange {
+    ExternalChange { now_ms: 99, ..ExternalChange::default() }
 }
 
 /// The commands that a stamp can be added to.

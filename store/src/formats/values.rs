@@ -21,7 +21,7 @@ use crate::{
     state::{
         Answer, Behavior, Command, Entry, Found, KEEPS_ACLS, Op, Outcome, Query, Refused, Server,
         ServerChange, Servers, Session, SessionId, State, Verb,
-        external::{Change, Verdict},
+        external::{ExternalChange, Verdict},
         import::{IMPORT, Record},
         migration::Fence,
         raise_floor,
@@ -304,7 +304,7 @@ fn external_node() -> SharedRecord {
 /// indexes, and a transaction that changes external nodes.
 pub(super) fn commands_of_format_2() -> Vec<Command> {
     let SharedRecord { key, body, .. } = external_node();
-    let change = Change {
+    let change = ExternalChange {
         seen: vec![external_node()],
         writes: vec![(key.clone(), body)],
         now_ms: 300,

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     encoding::{decode, encode},
-    state::external::{self, Change, Verdict},
+    state::external::{self, ExternalChange, Verdict},
 };
 
 /// A value that appears in JSON as a Base64 string of its postcard encoding.
@@ -31,7 +31,7 @@ impl<'de, T: de::DeserializeOwned> Deserialize<'de> for Binary<T> {
     }
 }
 
-pub(super) fn write(cx: &PlanContext<'_>, change: &Change) -> Handled<Binary<Verdict>> {
+pub(super) fn write(cx: &PlanContext<'_>, change: &ExternalChange) -> Handled<Binary<Verdict>> {
     let (ops, verdict) = external::plan(cx.state.own(), change);
     Ok(Step::Done(ops, Binary(verdict)))
 }

@@ -39,7 +39,7 @@ use crate::{
     pairs::Sighting,
     state::{
         Key,
-        external::{Change, Verdict},
+        external::{ExternalChange, Verdict},
         migration::Progress,
         own::key,
     },
@@ -226,7 +226,7 @@ routes! {
     PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, r| agent_ca::restore(cx, r, cas), "";
     /// Writes external nodes, unless the agent has based the change on outdated catalog records.
-    WriteExternal { change: Change as binary } -> Binary<Verdict>, Vetted =
+    WriteExternal { change: ExternalChange as binary } -> Binary<Verdict>, Vetted =
     PUT "/v1/quorate/external" Token, Changes, Stays, Cluster, Here =>
         |cx, _| external::write(cx, &change), "";
     /// Reads the next page of the records of external nodes.

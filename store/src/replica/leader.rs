@@ -382,7 +382,7 @@ impl Replica {
             self.update_anchors(anchors, ids);
         }
         if is_due && let Some(change) = self.next_change() {
-            self.change(change);
+            self.propose_server_change(change);
         }
     }
 
@@ -431,7 +431,7 @@ impl Replica {
         if let Some(leader) = &mut self.leader {
             leader.unwanted.entry(id).or_insert(author);
             if let Some(change) = self.next_change() {
-                self.change(change);
+                self.propose_server_change(change);
             }
         }
     }
@@ -533,7 +533,7 @@ impl Replica {
         let known = self.state.servers().iter().find(|(_, s)| is_it(s)).map(|(id, _)| id);
         match known {
             Some(id) => self.send(from.node, Body::Welcome(id, from.start)),
-            None => self.change(ServerChange::Add(from.node, from.start.disk)),
+            None => self.propose_server_change(ServerChange::Add(from.node, from.start.disk)),
         }
     }
 
@@ -611,7 +611,7 @@ impl Replica {
         None
     }
 
-    fn change(&mut self, change: ServerChange) {
+    fn propose_server_change(&mut self, change: ServerChange) {
         let author = match (change, &self.leader) {
             (ServerChange::Remove(id), Some(leader)) => leader.unwanted.get(&id).cloned(),
             _ => None,

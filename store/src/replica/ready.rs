@@ -182,9 +182,9 @@ impl Replica {
             }
             // After a restart, voters that are two changes old could elect a second leader. So a
             // change reaches the disk only with a commit index that covers the previous change.
-            let is_change = |e: &&Entry| e.get_entry_type() != EntryType::EntryNormal;
-            let is_second_change = ready.entries().iter().any(|e| is_change(&e))
-                && raft.store().after(self.state.index()).filter(is_change).count() > 1;
+            let is_conf_change = |e: &&Entry| e.get_entry_type() != EntryType::EntryNormal;
+            let is_second_change = ready.entries().iter().any(|e| is_conf_change(&e))
+                && raft.store().after(self.state.index()).filter(is_conf_change).count() > 1;
             if is_second_change {
                 self.commit_floor = raft.raft.raft_log.committed;
             }

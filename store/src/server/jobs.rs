@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use super::{
     Server,
     acl_changes::AclChangeLog,
-    queries::{Finding, Reader, Reading},
+    queries::{Reader, Reading, ReadingResult},
 };
 use crate::{
     access::AclState,
@@ -36,7 +36,7 @@ pub struct Job {
 /// The result of a [`Job`].
 pub struct FinishedJob {
     task: replica::FinishedJob,
-    findings: Vec<Finding>,
+    results: Vec<ReadingResult>,
     /// The ACLs of the state that replaces the server's, if the job has made one.
     acls: Option<AclChangeLog>,
 }
@@ -50,11 +50,11 @@ impl Job {
     pub fn run(self) -> FinishedJob {
         drop(self.unused_acls);
         let state = self.task.state();
-        let findings = self.readings.into_iter().map(|reading| reading.run(state)).collect();
+        let results = self.readings.into_iter().map(|reading| reading.run(state)).collect();
         let task = self.task.run();
         let read_acls = |state| AclChangeLog::read(self.empty_acls, &self.log_id, state);
         let acls = task.replacement().map(read_acls);
-        FinishedJob { task, findings, acls }
+        FinishedJob { task, results, acls }
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Jobs<C> {
     /// The management requests that wait for a job. They have their own queue, so that a login does
     /// not wait behind hundreds of large queries.
     plans: VecDeque<Reader<C>>,
-    /// The readers of the running job, in the order of its findings.
+    /// The readers of the running job, in the order of its results.
     running: Vec<Reader<C>>,
     /// Replaced ACLs, which the next job frees.
     unused_acls: Option<AclChangeLog>,
@@ -130,9 +130,9 @@ impl<C> Server<C> {
                 return self.defer(reader);
             }
         }
-        let finding = reading.run(state);
+        let result = reading.run(state);
         self.jobs.visited += cost;
-        self.finish_reading(reader, finding);
+        self.finish_reading(reader, result);
     }
 
     /// Lets a reader wait for a job. A write keeps its room in the backlog's window meanwhile, so
@@ -201,9 +201,9 @@ impl<C> Server<C> {
             return;
         }
         let readers = std::mem::take(&mut self.jobs.running);
-        for (reader, finding) in readers.into_iter().zip(job.findings.drain(..)) {
+        for (reader, result) in readers.into_iter().zip(job.results.drain(..)) {
             self.release(&reader);
-            self.finish_reading(reader, finding);
+            self.finish_reading(reader, result);
         }
     }
 

@@ -83,7 +83,7 @@ pub(super) enum Reading {
 }
 
 /// The result of a [`Reading`].
-pub(super) enum Finding {
+pub(super) enum ReadingResult {
     Response(Response),
     /// The query has to wait for a change.
     Unchanged,
@@ -115,14 +115,14 @@ impl Reading {
         }
     }
 
-    pub(super) fn run(self, state: &State) -> Finding {
+    pub(super) fn run(self, state: &State) -> ReadingResult {
         let response = match self {
             Self::Done(response) => response,
-            Self::Unchanged => return Finding::Unchanged,
+            Self::Unchanged => return ReadingResult::Unchanged,
             Self::Query { query, who, after } => {
                 match index_of_news(state, &query.topic(), after) {
                     Some(index) => visible(&who, state, &query, index),
-                    None => return Finding::Unchanged,
+                    None => return ReadingResult::Unchanged,
                 }
             }
             Self::Backup(servers) => {
@@ -132,18 +132,18 @@ impl Reading {
             Self::Acls(version, update) => Response::Answer(version, update.answer(state)),
             Self::Plan(planner, request) => {
                 let plan = manage::plan(&planner.context(state), &request);
-                return Finding::Plan(planner.who, plan);
+                return ReadingResult::Plan(planner.who, plan);
             }
             Self::Measure(who, ops) => match excess(&who, state, &ops) {
                 Some(excess) => Response::Written(state.index(), Outcome::Refused(vec![excess])),
-                None => return Finding::Fits(who),
+                None => return ReadingResult::Fits(who),
             },
             Self::Hide { who, index, mut found } => {
                 hide(&who, &mut found);
                 Response::Written(index, Outcome::Found(found))
             }
         };
-        Finding::Response(response)
+        ReadingResult::Response(response)
     }
 }
 
@@ -249,21 +249,23 @@ impl<C> Server<C> {
 
     /// Passes on the result of [`Reading::run`]. The state must still be the one that was read, or
     /// a query that begins to wait would have missed a change.
-    pub(super) fn finish_reading(&mut self, reader: Reader<C>, finding: Finding) {
-        match (reader, finding) {
-            (reader, Finding::Response(response)) => self.reply(reader.into_client(), response),
-            (Reader::Query(waiting), Finding::Unchanged) => {
+    pub(super) fn finish_reading(&mut self, reader: Reader<C>, result: ReadingResult) {
+        match (reader, result) {
+            (reader, ReadingResult::Response(response)) => {
+                self.reply(reader.into_client(), response)
+            }
+            (Reader::Query(waiting), ReadingResult::Unchanged) => {
                 let Some(state) = self.state() else { return };
                 let topic = state.waking_topic(&waiting.query);
                 self.waiting.add(topic, waiting);
             }
-            (Reader::Manage(unplanned), Finding::Plan(who, plan)) => {
+            (Reader::Manage(unplanned), ReadingResult::Plan(who, plan)) => {
                 self.carry_out_plan(unplanned, &who, plan);
             }
-            (Reader::Transaction(unmeasured), Finding::Fits(who)) => {
+            (Reader::Transaction(unmeasured), ReadingResult::Fits(who)) => {
                 self.carry_out_measured(unmeasured, who);
             }
-            _ => debug_assert!(false, "a reader has got the finding of another kind of reader"),
+            _ => debug_assert!(false, "a reader has got the result of another kind of reader"),
         }
     }
 }

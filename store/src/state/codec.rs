@@ -6,7 +6,7 @@
 //!
 //! - A write ID is the last operation: a read of a prefix that no key has ([`Name::to_op`]).
 //! - The external nodes of a transaction are a `Set` of the empty key, before the write ID
-//!   ([`Change::to_op`]).
+//!   ([`ExternalChange::to_op`]).
 //! - A stamp for the journal is the end of the write ID's key, or a lock delay that does not exist
 //!   ([`Command::stamped`]). A new session and a restore have their stamp in the entry before them
 //!   ([`Command::stamp_carrier`]), and a `ConfChange` in its context ([`Stamp::to_context`]).
@@ -31,7 +31,7 @@ use bytes::Bytes;
 
 use super::{
     command::Command,
-    external::{Change, Verdict},
+    external::{ExternalChange, Verdict},
     import::IMPORT,
     journal::Stamp,
     keys::{Entry, Found, Op, Verb},
@@ -90,7 +90,7 @@ pub(super) struct WriteId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ExternalPart {
     Absent,
-    Valid(Change),
+    Valid(ExternalChange),
     /// The change cannot be decoded.
     Damaged,
 }
@@ -360,11 +360,11 @@ impl Anchor {
 
 // Changes of external nodes in a KV transaction.
 
-/// An [`Change`] travels among KV operations as a `Set` with these flags and an empty key,
+/// An [`ExternalChange`] travels among KV operations as a `Set` with these flags and an empty key,
 /// which no HTTP client can write.
 const EXTERNAL_CHANGE_FLAGS: u64 = u64::MAX;
 
-impl Change {
+impl ExternalChange {
     /// Encodes the change as an operation, to be appended to those of a KV transaction.
     pub fn to_op(&self) -> Op {
         Op { key: Key::default(), verb: Verb::Set(encode(self).into(), EXTERNAL_CHANGE_FLAGS) }
@@ -384,7 +384,7 @@ impl Change {
 }
 
 impl Op {
-    /// The encoded change, if this operation is from [`Change::to_op`].
+    /// The encoded change, if this operation is from [`ExternalChange::to_op`].
     pub(super) fn external_change(&self) -> Option<&[u8]> {
         match &self.verb {
             Verb::Set(change, EXTERNAL_CHANGE_FLAGS) if self.key.is_empty() => Some(change),
@@ -392,7 +392,7 @@ impl Op {
         }
     }
 
-    /// Whether this operation is from [`Change::to_op`], and so writes no KV key.
+    /// Whether this operation is from [`ExternalChange::to_op`], and so writes no KV key.
     pub(crate) fn is_external_change(&self) -> bool {
         self.external_change().is_some()
     }
@@ -414,7 +414,7 @@ impl Verdict {
     }
 
     /// Extracts the result of a change of external nodes from the transaction result that belongs
-    /// to the operation from [`Change::to_op`].
+    /// to the operation from [`ExternalChange::to_op`].
     pub fn from_found(found: &Found) -> Option<Self> {
         let Found::Changed(_, entry) = found else { return None };
         decode(&entry.value)
@@ -500,7 +500,7 @@ pub(super) const fn without_flags(offset: u64) -> u64 {
 /// The first part has both `last` and the beginning of the appendix. The servers therefore never
 /// hold a complete snapshot without its appendix, which the empty last part that aborts a restore
 /// would install.
-pub fn attach_appendix(last: &[u8], change: &Change) -> Vec<Bytes> {
+pub fn attach_appendix(last: &[u8], change: &ExternalChange) -> Vec<Bytes> {
     let mut appendix = encode(change);
     let length = appendix.len() as u64;
     appendix.extend(length.to_le_bytes());
@@ -515,7 +515,7 @@ pub(super) struct WholeRestore {
     /// The parts of the snapshot, or of the import from Consul.
     pub(super) snapshot: Vec<Bytes>,
     /// The external nodes. `None` if the restore leaves them as they are.
-    pub(super) external: Option<Change>,
+    pub(super) external: Option<ExternalChange>,
 }
 
 impl WholeRestore {

@@ -6,10 +6,10 @@
 //! by an older agent, and the log adopts it. A removed record leaves a tombstone, so that an old
 //! copy of it is not adopted.
 //!
-//! The leader turns a [`Change`] into plain operations on internal records, which servers of
-//! earlier versions can apply too. Only a transaction that also has KV operations puts the change
-//! itself into the log. Every server then runs `plan` on it, so the behavior of `plan` must never
-//! change.
+//! The leader turns an [`ExternalChange`] into plain operations on internal records, which servers
+//! of earlier versions can apply too. Only a transaction that also has KV operations puts the
+//! change itself into the log. Every server then runs `plan` on it, so the behavior of `plan` must
+//! never change.
 
 #[cfg(test)]
 mod tests;
@@ -46,7 +46,7 @@ const MAX_READ_BYTES: usize = 64 << 20;
 
 /// A write of external nodes, services and checks that an agent sends to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct ExternalChange {
     /// The agent's copies of all records that it has read or wants to write.
     pub seen: Vec<SharedRecord>,
     /// The writes, in order. Removing a node removes its services and checks, and removing a
@@ -58,7 +58,10 @@ pub struct Change {
     pub forget: Vec<RecordKey>,
 }
 
-/// The result of a [`Change`], which the leader returns to the agent.
+/// The name of [`ExternalChange`] in version 0.7.
+pub use ExternalChange as Change;
+
+/// The result of an [`ExternalChange`], which the leader returns to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// The change was applied. Has the new version number, and each changed record with whether it
@@ -68,7 +71,7 @@ pub enum Verdict {
     Outdated(Vec<SharedRecord>),
 }
 
-impl Change {
+impl ExternalChange {
     /// A change that the log answers with [`Verdict::Outdated`] and its records with these `keys`.
     ///
     /// Its copies have the number 0 and an empty body, which no record has. The log never adopts
@@ -81,10 +84,10 @@ impl Change {
     }
 }
 
-/// About how many records an encoded [`Change`] visits. A removal looks at all records of its
-/// node, of which at most `most` are counted.
+/// About how many records an encoded [`ExternalChange`] visits. A removal looks at all records
+/// of its node, of which at most `most` are counted.
 pub(crate) fn cost(own: &Table, change: &[u8], most: usize) -> usize {
-    let Some(change) = decode_all::<Change>(change) else { return 0 };
+    let Some(change) = decode_all::<ExternalChange>(change) else { return 0 };
     let removals = change.writes.iter().filter(|(_, body)| body.is_none());
     let nodes = BTreeSet::from_iter(removals.map(|(key, _)| node_of(key)));
     let stored =
@@ -184,8 +187,8 @@ fn guard(name: &str) -> Key {
     format!("{GUARDS}{:02x}", SipHasher13::new().hash(name.as_bytes()) as u8).into()
 }
 
-/// The stored records of external nodes, overlaid with those writes of a [`Change`] that have been
-/// processed so far.
+/// The stored records of external nodes, overlaid with those writes of an [`ExternalChange`] that
+/// have been processed so far.
 struct Overlay<'a> {
     own: &'a Table,
     /// The agent's copies of records that are newer than the stored ones, and will replace them.
@@ -331,7 +334,7 @@ impl<'a> Overlay<'a> {
 
 /// Plans a change of external nodes: returns the operations on internal records, and the result for
 /// the agent. The operations fail if another write first changes a record that they depend on.
-pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
+pub(crate) fn plan(own: &Table, change: &ExternalChange) -> (Vec<Op>, Verdict) {
     let mut all = Overlay::new(own);
     change.seen.iter().for_each(|copy| all.compare(copy));
     for (key, body) in &change.writes {
@@ -351,7 +354,7 @@ pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
 
 /// Plans the writes of a snapshot restore. Unlike other writes they cannot be refused, because they
 /// do not depend on what the agent has seen.
-pub(super) fn plan_restore(own: &Table, change: &Change) -> Vec<Op> {
+pub(super) fn plan_restore(own: &Table, change: &ExternalChange) -> Vec<Op> {
     let mut all = Overlay::new(own);
     for (key, body) in &change.writes {
         all.write(key, body.as_ref());
@@ -360,7 +363,7 @@ pub(super) fn plan_restore(own: &Table, change: &Change) -> Vec<Op> {
 }
 
 /// Numbers the records that `change` has written to `all`, and turns them into operations.
-fn conclude(mut all: Overlay<'_>, change: &Change) -> (Vec<Op>, Verdict) {
+fn conclude(mut all: Overlay<'_>, change: &ExternalChange) -> (Vec<Op>, Verdict) {
     let own = all.own;
     let mut written = std::mem::take(&mut all.written);
     written.retain(|key, body| all.before(key).body != *body);

@@ -9,7 +9,7 @@ use store::{
     access::Caller,
     client::LEADER_POLL_INTERVAL,
     manage::ops::{Binary, ReadExternal},
-    state::external::Change,
+    state::external::ExternalChange,
 };
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +24,7 @@ use crate::handle::AgentHandle;
 /// Fails if a copy is newer than all that the leader knows, even after a wait for gossip.
 pub async fn confirm_copies(
     handle: &AgentHandle,
-    change: &mut Change,
+    change: &mut ExternalChange,
 ) -> Result<Vec<RecordKey>, WriteError> {
     // The number of a record follows from this time, and a huge one could never be exceeded.
     change.now_ms = change.now_ms.min(now_ms()).max(earliest_ms(handle).await?);
@@ -71,7 +71,7 @@ fn newer(gossiped: SharedRecord, stored: SharedRecord) -> SharedRecord {
 /// Returns the keys of the outdated copies. `None` if a copy is newer than all that this agent has.
 async fn replace_known(
     handle: &AgentHandle,
-    change: &mut Change,
+    change: &mut ExternalChange,
 ) -> Result<Option<Vec<RecordKey>>, WriteError> {
     let keys = Vec::from_iter(change.seen.iter().map(|copy| copy.key.clone()));
     let mut outdated = Vec::new();

@@ -55,13 +55,13 @@ async fn has(agent: &Agent, (key, _): Entry) -> bool {
     copies(agent, vec![key], Vec::new()).await.unwrap()[0].body.is_some()
 }
 
-fn change(call: &Call) -> Option<Change> {
+fn change(call: &Call) -> Option<ExternalChange> {
     let Request::Manage(request) = &call.request else { return None };
     WriteExternal::ROUTE.is_for(request).then(|| postcard::from_bytes(&request.body).unwrap())
 }
 
 /// The changes of external nodes that the agent has submitted to Raft since the last call.
-fn changes(agent: &Agent) -> Vec<Change> {
+fn changes(agent: &Agent) -> Vec<ExternalChange> {
     agent.calls().iter().filter_map(change).collect()
 }
 
@@ -322,7 +322,10 @@ fn the_leader_drops_the_oldest_tombstones_and_rests_after_a_large_comparison() {
         let agent = leader_with(&rig, numbers.map(|n| record(n, (key(n), None))).collect());
         let _task = Task::start(follow(AgentHandle::clone(&agent)));
         sleep(3 * POLL_INTERVAL).await;
-        assert_eq!(changes(&agent), [Change { forget: vec![key(1), key(2)], ..Change::default() }]);
+        assert_eq!(
+            changes(&agent),
+            [ExternalChange { forget: vec![key(1), key(2)], ..ExternalChange::default() }]
+        );
     });
 }
 

@@ -13,7 +13,7 @@ use quorate_core::{
     Node, NodeId,
     catalog::{Horizon, SharedRecord, is_shared, shared_owner},
 };
-use store::{access::Caller, state::external::Change};
+use store::{access::Caller, state::external::ExternalChange};
 
 use super::{Logged, RECORDS_PER_JOB, WriteError, commit, now_ms, on_node};
 use crate::{handle::AgentHandle, pool::node::RequestError};
@@ -117,7 +117,13 @@ pub(super) async fn limit(
     tombstones.truncate(tombstones.len().saturating_sub(MAX_TOMBSTONES));
     for oldest in tombstones.chunks(MAX_FORGOTTEN) {
         let forget = oldest.iter().map(|(_, key)| key.clone()).collect();
-        commit(handle, &Caller::Anybody, &[], &Change { forget, ..Change::default() }).await?;
+        commit(
+            handle,
+            &Caller::Anybody,
+            &[],
+            &ExternalChange { forget, ..ExternalChange::default() },
+        )
+        .await?;
     }
     Ok(())
 }

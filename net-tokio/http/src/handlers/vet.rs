@@ -19,7 +19,7 @@ use store::{
     names,
     pairs::Sighting,
     server::{Call, Request, Response},
-    state::{Command, external::Change},
+    state::{Command, external::ExternalChange},
 };
 use tokio::time::{Instant, sleep};
 
@@ -62,7 +62,7 @@ pub(crate) async fn check(
             check_operation(handle, orders, admitted, sender, caller, request).await
         }
         Request::Write(Command::Keys(ops)) => {
-            let (at, mut change) = Change::find(ops).ok_or_else(damaged)?;
+            let (at, mut change) = ExternalChange::find(ops).ok_or_else(damaged)?;
             external::check(handle, admitted, sender, caller, &mut change).await?;
             ops[at] = change.to_op();
             Ok(())

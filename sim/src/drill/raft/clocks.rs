@@ -4,7 +4,7 @@
 use quorate_core::catalog::RecordKind;
 use store::{
     replica::{Health, Presence},
-    state::{Anchor, Command, Session, external::Change},
+    state::{Anchor, Command, Session, external::ExternalChange},
 };
 
 use super::{
@@ -121,7 +121,8 @@ fn create(c: &mut Cluster, session: &Session) -> Checked {
 fn remove_external(c: &mut Cluster) -> Checked {
     let own = [key(RecordKind::NODE, "ext")?, key(RecordKind::CHECK, "ext\0own")?];
     let other = key(RecordKind::CHECK, "ext\0other")?;
-    let write = |c: &mut Cluster, writes| submit(c, Change { writes, ..Change::default() });
+    let write =
+        |c: &mut Cluster, writes| submit(c, ExternalChange { writes, ..ExternalChange::default() });
     let mut ids = Vec::new();
     for host in [None, Some(node(0))] {
         let node = "Ext".into();

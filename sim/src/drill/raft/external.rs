@@ -8,7 +8,7 @@ use store::{
     server::{Request, Response},
     state::{
         Command, Outcome, Verb,
-        external::{Change, Verdict},
+        external::{ExternalChange, Verdict},
     },
 };
 
@@ -96,7 +96,7 @@ impl Write {
     fn send(&self, c: &mut Cluster) -> Checked<u64> {
         let writes: Vec<Entry> = vec![(self.key.clone(), self.reference.and_then(body))];
         let now_ms = c.draws.below(3) * c.now;
-        let change = Change { seen: self.seen.clone(), writes, now_ms, forget: Vec::new() };
+        let change = ExternalChange { seen: self.seen.clone(), writes, now_ms, forget: Vec::new() };
         let marker = op(&format!("{MARKER}{}", c.requests + 1), Verb::Set("".into(), 0));
         let request = match self.is_transaction {
             true => Request::Write(Command::Keys(vec![marker, change.to_op()])),
@@ -162,7 +162,7 @@ fn race(c: &mut Cluster, model: &mut Model, writes: [Write; 2]) -> Checked<Vec<S
     Ok(all)
 }
 
-pub(super) fn submit(c: &mut Cluster, change: Change) -> Checked<Verdict> {
+pub(super) fn submit(c: &mut Cluster, change: ExternalChange) -> Checked<Verdict> {
     Ok(c.run("", WriteExternal { change })?.map_err(|e| e.to_string())?.0)
 }
 
@@ -172,7 +172,7 @@ fn adopt(c: &mut Cluster, all: &[SharedRecord]) -> Checked {
     for (place, stored) in all.iter().enumerate() {
         ensure_eq!(list(c, Some(stored.key.clone()))?, all[place + 1..], "the next page");
         let copy = |number| SharedRecord { number, body: body("gossip"), ..stored.clone() };
-        let change = |copy| Change { seen: vec![copy], ..Change::default() };
+        let change = |copy| ExternalChange { seen: vec![copy], ..ExternalChange::default() };
         let older = submit(c, change(copy(stored.number - 1)))?;
         ensure_eq!(older, Verdict::Outdated(vec![stored.clone()]), "an older copy");
         submit(c, change(copy(stored.number + 1)))?;
@@ -197,11 +197,11 @@ pub(super) fn write(c: &mut Cluster) -> Checked {
     adopt(c, &history[history.len() - 1])?;
     let seen = list(c, None)?;
     let forget = Vec::from_iter(seen.iter().map(|r| r.key.clone()));
-    let forgetting = Change { forget: forget.clone(), ..Change::default() };
+    let forgetting = ExternalChange { forget: forget.clone(), ..ExternalChange::default() };
     submit(c, forgetting.clone())?;
     ensure_eq!(list(c, None)?, seen, "the records after their tombstones were dropped");
     let writes = forget.into_iter().map(|key| (key, None)).collect();
-    submit(c, Change { seen, writes, ..Change::default() })?;
+    submit(c, ExternalChange { seen, writes, ..ExternalChange::default() })?;
     submit(c, forgetting)?;
     let kept = c.state()?.own().tree("external-id/").count();
     ensure_eq!((list(c, None)?.len(), kept), (0, 0), "what is left of removed nodes");

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use store::{
     state::{
         Behavior, Changes, Command, KEEPS_ACLS, Name, Op, Outcome, Servers, Session, SessionId,
-        State, Verb, WriteStatus, external::Change,
+        State, Verb, WriteStatus, external::ExternalChange,
     },
     versions::{FORWARDING, NAMES, RELEASED},
 };
@@ -78,7 +78,7 @@ fn need_versions() -> Checked {
         ensure_eq!([command.since(), restore.since()], [due; 2], "{command:?} and its snapshot");
     }
     for command in [
-        Command::Keys(vec![put("a", ""), Change::default().to_op()]),
+        Command::Keys(vec![put("a", ""), ExternalChange::default().to_op()]),
         Command::Own(vec![put("a", ""), put("lock-floor", "")]),
         whole(&State::default(), KEEPS_ACLS),
     ] {

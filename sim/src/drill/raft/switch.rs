@@ -5,7 +5,7 @@ use store::{
     access::{AclReplica, Switch},
     replica::{Health, Presence},
     server::{Attempt, Call, Control, Event, Request, Response},
-    state::{Answer, Command, Found, Outcome, Query, Verb, external::Change},
+    state::{Answer, Command, Found, Outcome, Query, Verb, external::ExternalChange},
     versions::RELEASED,
 };
 
@@ -174,7 +174,8 @@ pub(super) fn filter(draws: &mut Draws) -> Checked {
         ensure_eq!(c.ask_as(caller.secret(), read(query.clone(), false, None))?, due, "{query:?}");
     }
     let first = first_attempt(c)?;
-    let ops = vec![op("t/", Verb::GetTree), Change::default().to_op(), first.name.to_op("")];
+    let ops =
+        vec![op("t/", Verb::GetTree), ExternalChange::default().to_op(), first.name.to_op("")];
     for doubts in [0, 1] {
         let request = Request::Write(Command::Keys(ops.clone()));
         let attempt = Some(Attempt { doubts, ..first });

@@ -159,12 +159,13 @@ fn a_check_and_set_that_its_own_write_defeats_is_refused() {
 
 #[test]
 fn a_change_of_external_nodes_with_a_huge_list_is_not_decoded() {
-    use crate::{manage::ops::Operation as _, state::external::Change};
+    use crate::{manage::ops::Operation as _, state::external::ExternalChange};
 
     let key = quorate_core::catalog::RecordKey::service("a").unwrap();
     for (count, fits) in [(300_000, true), (1_100_000, false)] {
-        let change = Change { forget: vec![key.clone(); count], ..Change::default() };
-        assert_eq!(Change::find(&[change.to_op()]).is_some(), fits);
+        let change =
+            ExternalChange { forget: vec![key.clone(); count], ..ExternalChange::default() };
+        assert_eq!(ExternalChange::find(&[change.to_op()]).is_some(), fits);
         let request = ops::WriteExternal { change }.encode([0; 32]);
         assert_eq!(ops::WriteExternal::decode(&request).is_some(), fits);
     }

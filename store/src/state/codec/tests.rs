@@ -55,8 +55,8 @@ fn stamp() -> impl Strategy<Value = Stamp> {
     })
 }
 
-fn external_change() -> impl Strategy<Value = Change> {
-    any::<u64>().prop_map(|now_ms| Change { now_ms, ..Change::default() })
+fn external_change() -> impl Strategy<Value = ExternalChange> {
+    any::<u64>().prop_map(|now_ms| ExternalChange { now_ms, ..ExternalChange::default() })
 }
 
 fn restore_part() -> impl Strategy<Value = RestorePart> {
@@ -116,9 +116,9 @@ proptest! {
         let position = ops.len();
         ops.push(change.to_op());
         ops.extend(write_id.map(|id| id.name.to_op(&id.note)));
-        prop_assert_eq!(Change::find(&ops), Some((position, change.clone())));
+        prop_assert_eq!(ExternalChange::find(&ops), Some((position, change.clone())));
         ops.insert(0, change.to_op());
-        prop_assert_eq!(Change::find(&ops), None);
+        prop_assert_eq!(ExternalChange::find(&ops), None);
     }
 
     #[test]

@@ -28,10 +28,10 @@ impl Log {
         log
     }
 
-    /// A `Change` with `writes`, as an agent with up-to-date copies of these records would send it.
-    fn change(&self, writes: Vec<catalog::Entry>) -> Change {
+    /// A change with `writes`, as an agent with up-to-date copies of these records would send it.
+    fn change(&self, writes: Vec<catalog::Entry>) -> ExternalChange {
         let seen = writes.iter().map(|(key, _)| stored(self.0.own(), key)).collect();
-        Change { seen, writes, ..Change::default() }
+        ExternalChange { seen, writes, ..ExternalChange::default() }
     }
 
     fn apply(&mut self, command: &Command) -> Outcome {
@@ -39,7 +39,7 @@ impl Log {
         self.0.apply(self.0.index() + 1, read).0
     }
 
-    fn run(&mut self, change: &Change) -> Verdict {
+    fn run(&mut self, change: &ExternalChange) -> Verdict {
         let (ops, verdict) = plan(self.0.own(), change);
         let command = Command::Own(ops);
         assert_eq!(command.since(), OWN, "older servers apply it");
@@ -67,9 +67,9 @@ fn a_write_from_an_outdated_copy_gets_the_current_record() {
 fn a_newer_copy_is_adopted_and_an_older_one_stays_removed() {
     let mut log = Log::new(Vec::new());
     let (key, body) = set(NODE, "a", "");
-    let copy = |number| Change {
+    let copy = |number| ExternalChange {
         seen: vec![SharedRecord { key: key.clone(), number, body: body.clone() }],
-        ..Change::default()
+        ..ExternalChange::default()
     };
     log.run(&copy(3));
     assert_eq!(log.live(), ["a"]);
@@ -78,10 +78,10 @@ fn a_newer_copy_is_adopted_and_an_older_one_stays_removed() {
     };
     assert!(matches!(log.run(&copy(4)), Verdict::Outdated(_)));
     log.run(&copy(removed + 1));
-    log.run(&Change { forget: vec![key.clone()], ..Change::default() });
+    log.run(&ExternalChange { forget: vec![key.clone()], ..ExternalChange::default() });
     assert_eq!(log.live(), ["a"]);
     log.run(&log.change(vec![(key.clone(), None)]));
-    log.run(&Change { forget: vec![key.clone()], ..Change::default() });
+    log.run(&ExternalChange { forget: vec![key.clone()], ..ExternalChange::default() });
     assert_eq!(page(log.0.own(), None), []);
 }
 
@@ -157,7 +157,7 @@ fn pages_have_each_record_once() {
 fn a_tombstone_is_not_dropped_if_its_record_is_written_first() {
     let mut log = Log::new(vec![set(NODE, "a", "")]);
     log.run(&log.change(vec![(key(NODE, "a"), None)]));
-    let forget = Change { forget: vec![key(NODE, "a")], ..Change::default() };
+    let forget = ExternalChange { forget: vec![key(NODE, "a")], ..ExternalChange::default() };
     let late = Command::Own(plan(log.0.own(), &forget).0);
     log.run(&log.change(vec![set(NODE, "a", "")]));
     log.apply(&late);
@@ -169,7 +169,7 @@ fn no_operation_of_a_client_counts_as_a_change() {
     let largest_flags = Op { key: "k".into(), verb: Verb::Set(Bytes::new(), u64::MAX) };
     let all_keys = Op { key: "".into(), verb: Verb::DeleteTree };
     assert!(!largest_flags.is_external_change() && !all_keys.is_external_change());
-    assert!(Change::default().to_op().is_external_change());
+    assert!(ExternalChange::default().to_op().is_external_change());
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn a_restore_replaces_keys_and_external_nodes_in_one_entry_or_not_at_all() {
     let large = |n| (key(SERVICE, &format!("old/s{n}")), Body::new(vec![0; Body::MAX]).ok());
     let mut writes = vec![(key(NODE, "new"), None), set(NODE, "old", "id")];
     writes.extend((0..4).map(large));
-    let change = Change { writes, ..Change::default() };
+    let change = ExternalChange { writes, ..ExternalChange::default() };
     let [first, second] = &appendix::attach(&snapshot, &change)[..] else { panic!("two parts") };
     let part = |offset: usize, part: &Bytes| Command::Restore {
         offset: offset as u64 | appendix::HAS_APPENDIX,
@@ -246,7 +246,7 @@ fn repeated_claims_of_a_node_id_get_one_page() {
     let node = stored(log.0.own(), &key(NODE, "a"));
     let count = PAGE_BYTES.div_ceil(node.size());
     assert_eq!(
-        log.run(&Change { writes, ..Change::default() }),
+        log.run(&ExternalChange { writes, ..ExternalChange::default() }),
         Verdict::Outdated(vec![node; count])
     );
 }
@@ -262,12 +262,12 @@ fn a_read_of_records_has_a_limit() {
 #[test]
 fn an_outdated_change_adds_no_record_even_after_its_tombstone_is_forgotten() {
     let mut log = Log::new(vec![set(NODE, "a", "")]);
-    let outdated = Change::outdated(vec![key(NODE, "a")], 0);
+    let outdated = ExternalChange::outdated(vec![key(NODE, "a")], 0);
     assert_eq!(log.run(&outdated), Verdict::Outdated(page(log.0.own(), None)));
     assert_eq!(log.live(), ["a"]);
     log.run(&log.change(vec![(key(NODE, "a"), None)]));
     assert_eq!(log.run(&outdated), Verdict::Outdated(page(log.0.own(), None)));
-    log.run(&Change { forget: vec![key(NODE, "a")], ..Change::default() });
+    log.run(&ExternalChange { forget: vec![key(NODE, "a")], ..ExternalChange::default() });
     assert!(matches!(log.run(&outdated), Verdict::Outdated(_)));
     assert!(log.live().is_empty());
 }

@@ -2,9 +2,9 @@
 //!
 //! The leader's view can be behind the log, and the log can change before the write reaches it. So
 //! **a verdict counts only if each shared record that it has consulted is pinned**: the record is
-//! among the copies in [`Change::seen`], and was judged as that copy has it. The log takes a change
-//! only while all its copies are current. A client therefore gains nothing by false copies, and the
-//! leader itself adds those that the client has left out.
+//! among the copies in [`ExternalChange::seen`], and was judged as that copy has it. The log takes
+//! a change only while all its copies are current. A client therefore gains nothing by false
+//! copies, and the leader itself adds those that the client has left out.
 
 mod admitted;
 mod overlay;
@@ -33,7 +33,7 @@ use quorate_core::{
 use store::{
     access::{Caller, Sender, Who},
     server::Response,
-    state::external::Change,
+    state::external::ExternalChange,
     versions::SENDERS,
 };
 use tokio::time::Instant;
@@ -56,7 +56,7 @@ pub(super) async fn check(
     admitted: &Admitted,
     sender: &Sender,
     caller: &Caller,
-    change: &mut Change,
+    change: &mut ExternalChange,
 ) -> Result<(), Response> {
     if !has_canonical_keys(change) {
         return Err(damaged());
@@ -71,7 +71,7 @@ pub(super) async fn check(
         if !outdated.is_empty() {
             // The store must answer, because only it knows whether this is the retry of a change
             // that it has applied.
-            *change = Change::outdated(outdated, change.now_ms);
+            *change = ExternalChange::outdated(outdated, change.now_ms);
             return Ok(());
         }
     } else if caller.secret().is_empty() && is_upgrading(&handle.view()) {
@@ -88,7 +88,7 @@ pub(super) async fn check(
     }
     let missed = replaced_nodes(&change.seen[client_copies..], &change.writes);
     if !missed.is_empty() {
-        *change = Change::outdated(missed, change.now_ms);
+        *change = ExternalChange::outdated(missed, change.now_ms);
     }
     Ok(())
 }
@@ -116,7 +116,7 @@ fn node_id(node: &Body) -> Option<NodeId> {
 
 /// A write of a few bytes can make the servers decode a large record, so the size of the request
 /// does not limit their work.
-fn has_too_many_writes(change: &Change) -> bool {
+fn has_too_many_writes(change: &ExternalChange) -> bool {
     let keys = BTreeSet::from_iter(change.writes.iter().map(|(key, _)| key));
     let added = change.writes.iter().filter(|(_, body)| body.is_some());
     added.count() > MAX_ADDED || change.writes.len() - keys.len() > MAX_REPEATS
@@ -125,7 +125,7 @@ fn has_too_many_writes(change: &Change) -> bool {
 /// Whether each key is spelled as agents write it. The log keeps two spellings apart, but a view
 /// takes them for one record. A second spelling could thus hide a record from the checks below,
 /// and so could a second copy with the same key.
-fn has_canonical_keys(change: &Change) -> bool {
+fn has_canonical_keys(change: &ExternalChange) -> bool {
     let read = BTreeSet::from_iter(change.seen.iter().map(|copy| &copy.key));
     let written = change.writes.iter().map(|(key, _)| key);
     read.len() == change.seen.len() && read.into_iter().chain(written).all(is_canonical)
@@ -156,7 +156,7 @@ async fn check_token(
     handle: &AgentHandle,
     admitted: &Admitted,
     caller: &Caller,
-    change: &mut Change,
+    change: &mut ExternalChange,
 ) -> Result<(), Response> {
     // `Caller::Anybody` would get the default token of this server.
     let caller = Caller::Token(caller.secret().to_owned());
@@ -181,7 +181,7 @@ async fn check_token(
 /// versions of the records that are still to be pinned.
 async fn pin_and_judge<F: Future<Output = Option<Vec<SharedRecord>>>>(
     who: &Who,
-    change: &mut Change,
+    change: &mut ExternalChange,
     view: impl Fn() -> View,
     read: impl Fn(Vec<RecordKey>) -> F,
 ) -> Result<(), Response> {

@@ -14,7 +14,7 @@ use quorate_core::catalog::{Body, Entry, RecordKey, RecordKind};
 use store::{
     access::{Denied, Who},
     server::Response,
-    state::external::Change,
+    state::external::ExternalChange,
 };
 
 use super::{
@@ -47,7 +47,7 @@ impl From<Denied> for Refusal {
 pub(super) fn judge(
     mut view: View,
     who: &Who,
-    change: &Change,
+    change: &ExternalChange,
     consulted: &Consulted,
 ) -> Result<Vec<Entry>, Response> {
     check_shares(&view, who, change).map_err(Response::Denied)?;
@@ -96,7 +96,7 @@ fn repeated_checks(writes: &[Entry]) -> BTreeSet<RecordOnNode> {
     checks.filter(|check| !seen.insert(check.clone())).collect()
 }
 
-fn check_shares(view: &View, who: &Who, change: &Change) -> Result<(), String> {
+fn check_shares(view: &View, who: &Who, change: &ExternalChange) -> Result<(), String> {
     let added = change.writes.iter().filter(|(_, body)| body.is_some());
     let mut counts = BTreeMap::<&str, usize>::new();
     for node in added.filter_map(|(key, _)| node_of(view, key, &About::new(key)?)) {

@@ -102,7 +102,7 @@ fn copy(log: &Log, key: &RecordKey) -> SharedRecord {
 }
 
 /// What a leader passes on to its `log`, while its view has the records in `gossiped`.
-fn vet(gossiped: &Log, log: &Log, mut change: Change) -> Option<Change> {
+fn vet(gossiped: &Log, log: &Log, mut change: ExternalChange) -> Option<ExternalChange> {
     let view = view_of(gossiped);
     let read = |keys: Vec<_>| ready(Some(keys.iter().map(|key| copy(log, key)).collect()));
     let mut context = Context::from_waker(Waker::noop());
@@ -115,8 +115,8 @@ fn vet(gossiped: &Log, log: &Log, mut change: Change) -> Option<Change> {
     }
 }
 
-fn blind(writes: &[Entry]) -> Change {
-    Change { writes: writes.to_vec(), ..Change::default() }
+fn blind(writes: &[Entry]) -> ExternalChange {
+    ExternalChange { writes: writes.to_vec(), ..ExternalChange::default() }
 }
 
 fn allows(records: &[Entry], writes: &[Entry]) -> bool {
@@ -209,7 +209,7 @@ proptest! {
     ) {
         let seen = stale.keys().zip(pins).filter(|(_, pin)| *pin < 4);
         let seen = seen.map(|(key, pin)| copy(if pin == 0 { &stale } else { &log }, key)).collect();
-        let vetted = vet(&stale, &log, Change { seen, ..blind(&writes) });
+        let vetted = vet(&stale, &log, ExternalChange { seen, ..blind(&writes) });
         let committed = vetted.filter(|c| c.seen.iter().all(|seen| *seen == copy(&log, &seen.key)));
         let before = view_of(&log);
         for (key, new) in committed.unwrap_or_default().writes {
@@ -287,7 +287,7 @@ fn a_repeated_node_is_not_stored() {
 #[test]
 fn a_change_has_only_one_copy_of_a_record() {
     let seen = vec![copy(&Log::new(), &node("ext", "").0); 2];
-    assert!(!has_canonical_keys(&Change { seen, ..Change::default() }));
+    assert!(!has_canonical_keys(&ExternalChange { seen, ..ExternalChange::default() }));
 }
 
 #[test]
@@ -305,8 +305,8 @@ fn a_change_may_spell_each_key_in_only_one_way() {
         for id in [right, wrong] {
             let key = RecordKey::new(kind, &id.replace('@', AGENT).replace('/', "\0")).unwrap();
             let copy = SharedRecord { key: key.clone(), number: 0, body: None };
-            let reads = Change { seen: vec![copy], ..Change::default() };
-            let writes = Change { writes: vec![(key, None)], ..Change::default() };
+            let reads = ExternalChange { seen: vec![copy], ..ExternalChange::default() };
+            let writes = ExternalChange { writes: vec![(key, None)], ..ExternalChange::default() };
             assert_eq!(has_canonical_keys(&reads), id == right, "{id}");
             assert_eq!(has_canonical_keys(&writes), id == right, "{id}");
         }

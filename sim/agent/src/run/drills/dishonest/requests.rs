@@ -22,7 +22,7 @@ use store::{
     },
     pairs::Sighting,
     server::{self, Call},
-    state::{Attempt, Command, Name, Session, external::Change},
+    state::{Attempt, Command, Name, Session, external::ExternalChange},
 };
 
 use super::{
@@ -62,7 +62,7 @@ fn public_key() -> Vec<u8> {
 }
 
 /// Changes that add, replace and remove external records, openly or as a copy to be adopted.
-fn catalog_changes() -> Vec<Change> {
+fn catalog_changes() -> Vec<ExternalChange> {
     let node = |name: &str| {
         let record =
             NodeRecord { name: name.into(), address: "10.0.0.66".into(), ..NodeRecord::default() };
@@ -74,10 +74,13 @@ fn catalog_changes() -> Vec<Change> {
     let mut all = Vec::new();
     for (key, body) in [node("forged"), node(EXTERNAL_NODE), service, (node(EXTERNAL_NODE).0, None)]
     {
-        all.push(Change { writes: vec![(key.clone(), body.clone())], ..Change::default() });
-        all.push(Change {
+        all.push(ExternalChange {
+            writes: vec![(key.clone(), body.clone())],
+            ..ExternalChange::default()
+        });
+        all.push(ExternalChange {
             seen: vec![SharedRecord { key, number: u64::MAX / 2, body }],
-            ..Change::default()
+            ..ExternalChange::default()
         });
     }
     all

@@ -12,7 +12,7 @@ use quorate_core::{
     catalog::{Body, Entry, RecordKey, RecordKind, SharedRecord},
 };
 use serde_json::json;
-use store::state::external::Change;
+use store::state::external::ExternalChange;
 
 use super::{
     FOREIGN_SERVICE,
@@ -76,7 +76,7 @@ impl Changes {
     }
 
     /// A change of the client. Its copies are missing, made up, from `log`, or from a `stale` log.
-    pub(super) fn change(&mut self, log: &Log, stale: &Log) -> Change {
+    pub(super) fn change(&mut self, log: &Log, stale: &Log) -> ExternalChange {
         let count = self.random.pick(&[1, 1, 1, 1, 2, 3]);
         let writes = Vec::from_iter((0..count).map(|_| self.write()));
         let source = self.usually(&[log], &[stale]);
@@ -95,7 +95,7 @@ impl Changes {
             seen.push(SharedRecord { key, number: self.random.pick(&[0, u64::MAX / 2]), body });
         }
         let forget = log.keys().take(self.usually(&[0], &[64])).cloned().collect();
-        Change { seen, writes, now_ms: self.random.pick(&[0, u64::MAX]), forget }
+        ExternalChange { seen, writes, now_ms: self.random.pick(&[0, u64::MAX]), forget }
     }
 
     /// One of the `common` values, or now and then a `rare` one.

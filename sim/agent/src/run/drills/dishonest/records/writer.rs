@@ -14,7 +14,7 @@ use store::{
     server::{self, Call},
     state::{
         Command, Outcome,
-        external::{Change, Verdict},
+        external::{ExternalChange, Verdict},
     },
 };
 use tokio::time::sleep;
@@ -85,7 +85,7 @@ impl Leader {
         let live = self.log().await?.into_values().filter(|record| record.body.is_some());
         let added = live.filter(|record| body(initial, &record.key).is_none());
         let writes = added.map(|record| (record.key, None)).chain(records).collect();
-        let change = Change { writes, now_ms: u64::MAX, ..Change::default() };
+        let change = ExternalChange { writes, now_ms: u64::MAX, ..ExternalChange::default() };
         // An agent that withdraws a request at the same moment makes the change outdated.
         for _ in 0..3 {
             let request = operation(WriteExternal { change: change.clone() });
