@@ -60,6 +60,17 @@ impl Changes {
     }
 }
 
+/// Why data from Consul enters the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ImportPurpose {
+    /// An operator restores a snapshot of Consul.
+    Restore,
+    /// A live migration copies the data, which Consul still owns.
+    Copy,
+    /// A live migration copies the data for the last time, and so ends.
+    Handover,
+}
+
 /// The replicated state: the result of applying the Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
@@ -461,29 +472,20 @@ impl State {
 
     /// Restores data that was imported from Consul. Its keys and sessions keep their indexes.
     ///
-    /// During a live migration, an upload may arrive after the migration has moved on. So the
-    /// import must then begin and end with the same fencing token (`Fence`), which must equal the
-    /// modify index of the migration record. Outside a migration, it must have no such token.
+    /// The import is read twice. The first pass only validates it, so that the second can free the
+    /// old values before it loads the new ones. Invariant: a refused import changes nothing, and
+    /// after any other, the next write gets a higher index than Consul has given out.
     fn import(
         &mut self,
         parts: Vec<Bytes>,
         flags: RestoreFlags,
         changed: &mut Vec<Replaced>,
     ) -> Outcome {
-        let mut fences = Vec::new();
-        let last = import::read(parts.iter().cloned(), |record| {
-            if let Record::Fence(fence) = record {
-                fences.push(fence);
-            }
-        });
-        let current = self.own.get(RECORD).map(|entry| entry.modify_index);
-        let Some(last) = last else { return Outcome::BadSnapshot };
-        let is_handover = match (&fences[..], current) {
-            ([], None) => false,
-            ([a, b], Some(index)) if a == b && a.index == index => a.is_handover,
-            _ => return Outcome::BadSnapshot,
+        let Some((last_index, purpose)) = self.check_import(&parts) else {
+            return Outcome::BadSnapshot;
         };
-        self.index_offset = self.index_offset.max((last + 1).saturating_sub(self.index));
+        self.index_offset = self.index_offset.max((last_index + 1).saturating_sub(self.index));
+        debug_assert!(self.client_index() > last_index, "clients would see an index go back");
         self.keys.drop_values();
         self.sessions = Sessions::empty_since(self.client_index());
         let mut keys = Table::default();
@@ -494,29 +496,64 @@ impl State {
             Record::Own(key, value) => own.put(key, Entry { value, ..Entry::default() }),
             Record::End(_) | Record::Fence(_) => {}
         });
-        let replaces = import::replaces(&own);
-        // A live migration copies auth methods and binding rules separately. It also keeps
-        // `acl/initial`, or each import would bring back a deleted `initial_management` token.
-        let outlasts_copies = |key: &str| is_for_logins(key) || key.starts_with("acl/initial");
-        let is_meant = |key: &str| replaces(key) && (current.is_none() || !outlasts_copies(key));
-        let mut ops = self.own.towards(&own, is_meant);
-        restored_hosts::adjust(&mut ops, &self.own, &own, flags);
-        if is_handover {
-            ops.push(Op { key: RUNNING.into(), verb: Verb::DeleteTree });
-            ops.push(set(FINISHED.into(), "true"));
+        // The result can be ignored, because plain sets and deletes cannot fail.
+        let _ = self.run_own(self.own_ops_of_import(&own, purpose, flags), changed);
+        if purpose == ImportPurpose::Handover {
+            // Consul's snapshots lack the lock delays, so any lock that is free may have one.
             let free = keys.tree("").filter(|(_, e)| e.lock_index > 0 && e.session.is_none());
             self.sessions.assume_delays(self.client_index(), free.map(|(key, _)| key.clone()));
-        }
-        // The result can be ignored, because plain sets and deletes cannot fail.
-        let _ = self.run_own(ops, changed);
-        if is_handover {
-            // This is the final import of a live migration. Drop the local KV table with its
-            // indexes, so that every key keeps the index that clients know from Consul.
+            // Drop the local KV table with its indexes, so that every key keeps the index that
+            // clients know from Consul.
             self.keys = Table::default();
         }
         self.keys.replace(self.client_index(), keys, true);
         self.named.restored = self.index;
         Outcome::Done
+    }
+
+    /// Consul's last index in an import, and what the import is for. `None` if the import is
+    /// damaged, or does not belong to the current step of a live migration.
+    ///
+    /// During a live migration, an upload may arrive after the migration has moved on. So the
+    /// import must then begin and end with the same fencing token (`Fence`), which must equal the
+    /// modify index of the migration record. Outside a migration, it must have no such token.
+    fn check_import(&self, parts: &[Bytes]) -> Option<(u64, ImportPurpose)> {
+        let mut fences = Vec::new();
+        let last_index = import::read(parts.iter().cloned(), |record| {
+            if let Record::Fence(fence) = record {
+                fences.push(fence);
+            }
+        })?;
+        let migration_index = self.own.get(RECORD).map(|entry| entry.modify_index);
+        let purpose = match (&fences[..], migration_index) {
+            ([], None) => ImportPurpose::Restore,
+            ([first, last], Some(index)) if first == last && first.index == index => {
+                if first.is_handover { ImportPurpose::Handover } else { ImportPurpose::Copy }
+            }
+            _ => return None,
+        };
+        Some((last_index, purpose))
+    }
+
+    /// The operations that replace the internal records by the `imported` ones.
+    fn own_ops_of_import(
+        &self,
+        imported: &Table,
+        purpose: ImportPurpose,
+        flags: RestoreFlags,
+    ) -> Vec<Op> {
+        let replaces = import::replaces(imported);
+        // A live migration copies auth methods and binding rules separately. It also keeps
+        // `acl/initial`, or each import would bring back a deleted `initial_management` token.
+        let is_live = purpose != ImportPurpose::Restore;
+        let stays = |key: &str| is_live && (is_for_logins(key) || key.starts_with("acl/initial"));
+        let mut ops = self.own.towards(imported, |key: &str| replaces(key) && !stays(key));
+        restored_hosts::adjust(&mut ops, &self.own, imported, flags);
+        if purpose == ImportPurpose::Handover {
+            ops.push(Op { key: RUNNING.into(), verb: Verb::DeleteTree });
+            ops.push(set(FINISHED.into(), "true"));
+        }
+        ops
     }
 
     /// A snapshot of the state.

@@ -151,6 +151,10 @@ fn first_binding(request: &CredentialRequest, serial: u64, services: ServiceRule
     }
 }
 
+/// The binding that a client gets for its request.
+///
+/// A binding has two counters. The serial number tells agents which of the host's credentials are
+/// outdated, and the revision tells the leader whether a receipt is newer than the stored grants.
 fn bind_client(
     cx: &PlanContext<'_>,
     host: &EnrolledHost,
@@ -159,42 +163,91 @@ fn bind_client(
 ) -> Result<Binding, Managed> {
     let services = cx.acls.credential_rules(&host.accessor);
     let mut new = first_binding(request, next_serial(cx.acls.serial_floor(), cx.now), services);
-    if let Some(old) = &host.binding {
-        new.grants.clone_from(&old.grants);
-        new.earlier.clone_from(&old.earlier);
-        new.withdrawn.clone_from(&old.withdrawn);
-        new.revision = old.revision;
+    // After `join -rotate`, the stored binding is still that of the former token. The host keeps
+    // its grants. But that token is revoked with all its credentials, so no amendment is needed.
+    if let Some(stored) = &host.binding {
+        inherit_grants(stored, &mut new);
     }
-    let lost = granting::lost_receipt(cx, request, new.revision);
-    let lost_serial = lost.as_ref().map(|lost| lost.serial);
-    if let Some(lost) = lost {
-        granting::recover(cx.acls, lost, &mut new);
+    let predecessor = host.binding.as_ref().filter(|stored| stored.host == new.host);
+    if let Some(old) = predecessor {
+        check_is_no_copy(host, old, request.member, rivals)?;
     }
-    let before = new.grants.clone();
-    granting::withdraw(cx.acls, &mut new);
-    if let Some(wanted) = &request.services {
-        granting::update(cx, request, wanted, &mut new);
+
+    // Recover the grants of a lost Raft log first, so that today's ACLs apply to them, too.
+    let receipt = granting::lost_receipt(cx, request, new.revision);
+    let lost_serial = receipt.as_ref().map(|receipt| receipt.serial);
+    if let Some(receipt) = receipt {
+        granting::recover(cx.acls, receipt, &mut new);
     }
-    if new.grants != before {
-        new.revision = new.revision.saturating_add(1).max(cx.now);
-    }
-    // After `join -rotate`, the binding is still that of the former token, which is revoked.
-    if let Some(old) = host.binding.as_ref().filter(|old| old.host == new.host) {
-        if old.member != new.member && rivals.name_holder == Some(old.member) {
-            return Err(conflict(format!(
-                "the live member {} has the name and the token of this host, so one is a copy; run \
-                 'quorate join -reset' on the copy",
-                host.node
-            )));
-        }
+    revise_grants(cx, request, &mut new);
+
+    if let Some(old) = predecessor {
         new = succeed(old, new, cx.now);
     }
-    // The binding must also count in place of whatever the lost Raft log has signed.
-    if let Some(serial) = lost_serial {
-        new.serial = next_serial(new.serial.max(serial), cx.now);
+    // The host still has what the lost Raft log has signed, and this log does not know those rules.
+    // They may allow more than the new binding does, so the binding always amends them.
+    if let Some(lost_serial) = lost_serial {
+        new.serial = next_serial(new.serial.max(lost_serial), cx.now);
         new.is_amended = true;
     }
+
+    debug_assert!(
+        predecessor.is_none_or(|old| replaces(&new, old)),
+        "an earlier credential would allow more than the binding"
+    );
+    debug_assert!(
+        lost_serial.is_none_or(|serial| amends(&new, serial)),
+        "a credential from a lost Raft log would still count"
+    );
+    debug_assert!(
+        host.binding.as_ref().is_none_or(|stored| new.revision >= stored.revision),
+        "a receipt from this Raft log would look like one from a lost log"
+    );
     Ok(new)
+}
+
+/// Gives `new` the grants of `stored`, with their history and their revision.
+fn inherit_grants(stored: &Binding, new: &mut Binding) {
+    new.grants.clone_from(&stored.grants);
+    new.earlier.clone_from(&stored.earlier);
+    new.withdrawn.clone_from(&stored.withdrawn);
+    new.revision = stored.revision;
+}
+
+/// Refuses a host the new node ID `member` while the member with its `old` ID is alive at another
+/// address. Two machines then have the same token, and would take the binding from each other.
+fn check_is_no_copy(
+    host: &EnrolledHost,
+    old: &Binding,
+    member: NodeId,
+    rivals: &Rivals,
+) -> Result<(), Managed> {
+    if old.member != member && rivals.name_holder == Some(old.member) {
+        return Err(conflict(format!(
+            "the live member {} has the name and the token of this host, so one is a copy; run \
+             'quorate join -reset' on the copy",
+            host.node
+        )));
+    }
+    Ok(())
+}
+
+/// Makes the grants follow the ACLs, and the services that the request asks for.
+fn revise_grants(cx: &PlanContext<'_>, request: &CredentialRequest, binding: &mut Binding) {
+    let before = binding.grants.clone();
+    granting::withdraw(cx.acls, binding);
+    if let Some(wanted) = &request.services {
+        granting::update(cx, request, wanted, binding);
+    }
+    if binding.grants != before {
+        binding.revision = next_revision(binding.revision, cx.now);
+    }
+}
+
+/// Revisions follow the clock, so that a Raft log that was restored from a snapshot overtakes the
+/// receipts of the lost log with its first change of the grants.
+fn next_revision(last: u64, now_ms: u64) -> u64 {
+    last.saturating_add(1).max(now_ms)
 }
 
 /// Serial numbers follow the clock, because `init -restore` forgets the latest ones. They count
@@ -205,12 +258,38 @@ fn next_serial(last: u64, now_ms: u64) -> u64 {
 }
 
 /// Gives `new` the serial number of `old`, or a higher one if something that is signed is outdated.
-fn succeed(old: &Binding, new: Binding, now: u64) -> Binding {
-    let keeps_grants = old.grants.keys().all(|name| new.grants.contains_key(name));
-    if old.member == new.member && old.services == new.services && keeps_grants {
-        return Binding { serial: old.serial, is_amended: old.is_amended, ..new };
+fn succeed(old: &Binding, mut new: Binding, now: u64) -> Binding {
+    if is_still_valid(old, &new) {
+        new.serial = old.serial;
+        new.is_amended = old.is_amended;
+    } else {
+        new.serial = next_serial(old.serial, now);
+        new.is_amended = true;
     }
-    Binding { serial: next_serial(old.serial, now), is_amended: true, ..new }
+    debug_assert!(replaces(&new, old), "an earlier credential would allow more than the binding");
+    new
+}
+
+/// Whether the credential and the grants that were signed for `old` are also right for `new`. A
+/// further grant outdates nothing.
+fn is_still_valid(old: &Binding, new: &Binding) -> bool {
+    let keeps_grants = old.grants.keys().all(|name| new.grants.contains_key(name));
+    old.member == new.member && old.services == new.services && keeps_grants
+}
+
+/// Whether agents apply `binding` in place of what was signed with the serial number `serial`. The
+/// highest serial number has no successor, and only a damaged record can have it.
+const fn amends(binding: &Binding, serial: u64) -> bool {
+    binding.is_amended && binding.serial >= serial.saturating_add(1)
+}
+
+/// The invariant of this module, for two consecutive bindings of one host token.
+fn replaces(new: &Binding, old: &Binding) -> bool {
+    if !is_still_valid(old, new) {
+        return amends(new, old.serial);
+    }
+    // The credentials that `old` has amended must stay amended.
+    new.serial >= old.serial && (new.is_amended || !old.is_amended)
 }
 
 /// The binding without the grants for `services`. The host needs a token to get one of them again.
@@ -219,7 +298,7 @@ pub(super) fn end_grants(old: &Binding, services: &BTreeSet<String>, now: u64) -
     new.grants.retain(|name, _| !services.contains(name));
     new.earlier.retain(|name, _| !services.contains(name));
     if new.grants != old.grants {
-        new.revision = old.revision.saturating_add(1).max(now);
+        new.revision = next_revision(old.revision, now);
     }
     succeed(old, new, now)
 }

@@ -102,36 +102,53 @@ pub(super) fn update(
     binding: &mut Binding,
 ) {
     let wanted = BTreeSet::from_iter(wanted.iter().map(|name| names::key(name)));
-    let mut room = Room::FOR_GRANTS;
-    binding.grants.retain(|name, _| wanted.contains(name) && room.take(name));
-    binding.withdrawn.retain(|name, _| wanted.contains(name));
-    binding
-        .earlier
-        .retain(|name, id| binding.grants.contains_key(name) && allows(cx.acls, id, name));
+    let mut room = drop_unwanted(cx.acls, &wanted, binding);
     let resolve = |secret: &String| cx.acls.who(secret, cx.now).map(Who::unobserved);
     let offered = request.tokens.iter().filter(|(_, secret)| **secret != request.token);
     let offered = BTreeMap::from_iter(offered.take(MAX_GRANTS));
     let own = resolve(&request.token);
     for name in wanted.into_iter().filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len())) {
         let may_write = |who: &&Who| who.may(Kind::Service, &name, Access::Write);
+        let shown = offered.get(&name).copied().and_then(resolve);
+        // An agent forgets a service's token once it has the grant. So if an operator takes a
+        // permission away by mistake and gives it back, only the binding still knows the token.
         let former = binding.withdrawn.get(&name).and_then(|id| cx.acls.owner(id, cx.now));
         let former = former.map(Who::unobserved);
-        let shown = offered.get(&name).copied().and_then(resolve);
         let mut grantor = shown.iter().chain(&former).find(may_write);
         if grantor.is_none() && !binding.allows(&name) {
             // The host's policy may be too large for its credential.
             grantor = own.as_ref().filter(may_write);
         }
         let Some(grantor) = grantor else { continue };
-        let is_known = binding.grants.contains_key(&name);
-        if is_known || binding.grants.len() < MAX_GRANTS && room.take(&name) {
-            binding.withdrawn.remove(&name);
-            if let Some(old) = binding.grants.insert(name.clone(), grantor.accessor().to_owned())
-                && old != grantor.accessor()
-                && binding.earlier.get(&name).is_none_or(|id| id == grantor.accessor())
-            {
-                binding.earlier.insert(name, old);
-            }
+        let is_new = !binding.grants.contains_key(&name);
+        if is_new && (binding.grants.len() >= MAX_GRANTS || !room.take(&name)) {
+            continue;
         }
+        grant(name, grantor.accessor(), binding);
+    }
+}
+
+/// Forgets the services that are not `wanted`, and returns the room that is left for new grants.
+fn drop_unwanted(acls: &AclState, wanted: &BTreeSet<String>, binding: &mut Binding) -> Room {
+    let mut room = Room::FOR_GRANTS;
+    binding.grants.retain(|name, _| wanted.contains(name) && room.take(name));
+    binding.withdrawn.retain(|name, _| wanted.contains(name));
+    binding.earlier.retain(|name, id| binding.grants.contains_key(name) && allows(acls, id, name));
+    room
+}
+
+/// Records that the token with this accessor allows the host to announce `service`.
+///
+/// Instances of one service can be registered with different tokens, but a grant names only the
+/// latest. The binding keeps one earlier token, on which [`withdraw`] falls back, so that narrowing
+/// the latest token does not end the other instances.
+fn grant(service: String, accessor: &str, binding: &mut Binding) {
+    binding.withdrawn.remove(&service);
+    let replaced = binding.grants.insert(service.clone(), accessor.to_owned());
+    let Some(replaced) = replaced else { return };
+    // An earlier token keeps its place, unless it has just become the latest one itself.
+    let has_fallback = binding.earlier.get(&service).is_some_and(|earlier| earlier != accessor);
+    if replaced != accessor && !has_fallback {
+        binding.earlier.insert(service, replaced);
     }
 }
