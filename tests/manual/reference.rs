@@ -81,7 +81,7 @@ fn endpoints() -> Vec<Row> {
 fn the_tables_are_those_of_the_code() {
     let mut tables = quorate::reference::tables();
     tables.push(("routes", endpoints()));
-    tables.extend(findings::tables(&code()));
+    tables.extend(findings::tables());
     let mut wrong = Vec::new();
     for path in PAGES.map(|page| format!("docs/reference/{page}.md")) {
         let old = read(&path);

@@ -10,7 +10,9 @@ use std::{
 };
 
 use net_tokio::{
-    catalog::doctor::{Diagnosis, Examination, Finding, Severity, listed, obstacles::explain},
+    catalog::doctor::{
+        Diagnosis, Examination, Finding, FindingId, Severity, listed, obstacles::explain,
+    },
     doctor::{has_listener, routing},
 };
 use quorate_host::{fs, process::variable, simulated::require_os};
@@ -130,7 +132,7 @@ fn with_pending_restore(mut examined: Examination, client: &Client) -> Examinati
              remove {}",
             path.display()
         );
-        examined.diagnosis.findings.insert(0, Finding::fault("restore-pending", cause, fix));
+        examined.diagnosis.findings.insert(0, Finding::new(FindingId::RestorePending, cause, fix));
     }
     examined
 }
@@ -169,7 +171,7 @@ async fn filtered(to: SocketAddr) -> Option<Finding> {
     let rules = Firewall::read().await.suspects(&[to.port().to_string()])?;
     let cause = format!("the agent listens at {to}, but TCP from its own host does not arrive");
     let fix = format!("delete the rule {rules} (nft delete rule TABLE CHAIN handle N)");
-    Some(Finding::fault("port-blocked", cause, fix))
+    Some(Finding::new(FindingId::PortBlocked, cause, fix))
 }
 
 /// Why a request to the agent has failed.
@@ -203,7 +205,7 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
         HttpError::Transport { cause: TransportError::Timeout(_), .. } => {
             let fix = "the port is open, so see whether the agent is frozen (ps), overloaded \
                        (top) or out of file descriptors (journalctl -u quorate), and restart it";
-            Finding::fault("not-examined", e.to_string(), fix)
+            Finding::new(FindingId::NotExamined, e.to_string(), fix)
         }
         HttpError::Transport {
             cause: TransportError::Dial(..) | TransportError::DialTimeout(_),
@@ -211,7 +213,7 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
         } => {
             let fix = "correct -http-addr or CONSUL_HTTP_ADDR; for a local agent, lo must be up, \
                        and the firewall must accept everything on it (nft list ruleset)";
-            Finding::fault("not-examined", e.to_string(), fix)
+            Finding::new(FindingId::NotExamined, e.to_string(), fix)
         }
         HttpError::Transport { cause: ref cause @ TransportError::Socket(_, ref why), .. }
             if matches!(why.kind(), ConnectionRefused | NotFound) =>
@@ -222,28 +224,32 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
             let cause = "Consul answers at this address, or quorate 0.2 or older";
             let fix = "name quorate's agent; beside Consul, add 1000 to the port, as in \
                        -http-addr=127.0.0.1:9500";
-            Finding::fault("not-examined", cause, fix)
+            Finding::new(FindingId::NotExamined, cause, fix)
         }
         HttpError::Status { code: 404, .. } => {
             let fix = "upgrade it, or name a newer one with -http-addr";
-            Finding::advice("agent-too-old", "this agent is too old to examine its cluster", fix)
+            Finding::new(
+                FindingId::AgentTooOld,
+                "this agent is too old to examine its cluster",
+                fix,
+            )
         }
         HttpError::Status { body, .. } if is_unknown => {
             let fix = "set -token or CONSUL_HTTP_TOKEN to a token that exists; if it is this \
                        host's own, run 'quorate join' with a new invitation; but if the servers \
                        have lost their data, restore a snapshot first";
-            Finding::fault("permission-denied", body, fix)
+            Finding::new(FindingId::PermissionDenied, body, fix)
         }
         HttpError::Status { code: 403, body } => {
             let fix = "set -token or CONSUL_HTTP_TOKEN; after 'init', use sudo on a server. \
                        If the agent logs 'this host is not enrolled', run 'quorate join' with a \
                        new invitation; but if the servers have lost their data, restore a snapshot \
                        first";
-            Finding::fault("permission-denied", body, fix)
+            Finding::new(FindingId::PermissionDenied, body, fix)
         }
         e => {
             let fix = "run 'quorate doctor' on a server, or read the log: journalctl -u quorate";
-            Finding::fault("not-examined", e.to_string(), fix)
+            Finding::new(FindingId::NotExamined, e.to_string(), fix)
         }
     }
 }
@@ -251,7 +257,7 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
 /// Explains why no agent runs, from the journal of the packaged service and from the configuration.
 async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Finding {
     let start = "run 'systemctl start quorate'";
-    let down = |cause: String, fix: String| Finding::fault("agent-down", cause, fix);
+    let down = |cause: String, fix: String| Finding::new(FindingId::AgentDown, cause, fix);
     let is_service = dir.is_none() && is_local;
     // Skip the validation of the configuration on a host that was migrated from Consul. Its agent
     // reads Consul's files, which are complete only with the flags in the systemd unit.
@@ -314,14 +320,14 @@ fn last_run(journal: &str) -> Option<Finding> {
             let cause = format!("the agent has started, but is not enrolled yet: {why}");
             let fix =
                 "correct that; the agent tries again by itself, and needs a server's port 8300";
-            return Some(Finding::fault("not-enrolled", cause, fix));
+            return Some(Finding::new(FindingId::NotEnrolled, cause, fix));
         }
         RunState::Down(why) => (
             format!("the agent has exited: {}", without_values(why)?),
             "correct that, and run 'systemctl start quorate'; 'journalctl -u quorate' has more",
         ),
     };
-    Some(Finding::fault("agent-down", cause, fix))
+    Some(Finding::new(FindingId::AgentDown, cause, fix))
 }
 
 /// Removes possible secrets from an error message in the journal, as

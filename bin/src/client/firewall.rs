@@ -3,7 +3,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use net_tokio::catalog::doctor::{Finding, listed, report::shortened};
+use net_tokio::catalog::doctor::{Finding, Property, listed, report::shortened};
 use quorate_host::simulated::require_os;
 use tokio::{process::Command, time::timeout};
 
@@ -74,7 +74,7 @@ pub(super) async fn quote_rules(findings: &mut [Finding]) {
 
 /// A finding has no field for its port, so this reads the text.
 fn blocked_port(f: &Finding) -> Option<u16> {
-    if !["port-blocked", "address-unreachable", "dns-unreachable"].contains(&f.id.as_str()) {
+    if !f.has(Property::FixNamesPort) {
         return None;
     }
     let (_, rest) = f.fix.split_once("port ")?;

@@ -21,8 +21,7 @@ use net_tokio::{
     catalog::{
         changes::changed_at,
         doctor::{
-            CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed, path::is_malformed,
-            trace::Trace,
+            Diagnosis, Finding, FindingId, Severity, listed, path::is_malformed, trace::Trace,
         },
     },
     http::responses::{Kind, Problem, Reason},
@@ -222,8 +221,8 @@ async fn findings(cx: Inquiry<'_>) -> Diagnosis {
         e => note(&e.to_string()),
     });
     let mut found = found.unwrap_or_default();
-    found.findings.extract_if(.., |f| f.id == "permission-denied").for_each(|f| note(&f.fix));
-    found.findings.retain(|f| f.id != CHECK_FAILING);
+    found.findings.extract_if(.., |f| f.is(FindingId::PermissionDenied)).for_each(|f| note(&f.fix));
+    found.findings.retain(|f| !f.is(FindingId::CheckFailing));
     firewall::quote_rules(&mut found.findings).await;
     found
 }
@@ -268,7 +267,7 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
         _ => quick_findings(cx).await,
     };
     findings.retain(|f| f.services.iter().any(|service| service.eq_ignore_ascii_case(name)));
-    let is_denied = findings.iter().any(|f| f.id == DNS_DENIED && f.nodes.contains(&node));
+    let is_denied = findings.iter().any(|f| f.is(FindingId::DnsDenied) && f.nodes.contains(&node));
     for i in &mut all {
         if !wanted.selects(i.service.tags.as_deref().unwrap_or_default()) {
             i.left_out = Some(format!("it lacks a tag of this name: {}", wanted.tags));

@@ -21,10 +21,12 @@
 //! - `finding` has the result of the rules.
 //! - `observation` has what agents have observed on the path.
 //! - [`report`] has the input of the rules.
+//! - `id` has the table of all kinds of findings.
 
 mod domains;
 mod finding;
 mod hosts;
+mod id;
 mod mesh;
 #[doc(hidden)]
 pub mod migration;
@@ -54,32 +56,16 @@ use std::collections::BTreeSet;
 
 use store::manage::ops::HostSummary;
 
-pub use finding::{
-    CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, Severity, listed, merge,
-};
+pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, listed, merge};
+pub use id::{FindingId, Property, Severity};
 pub use mesh::{ExplainedFailures, own_connections};
 pub use network::is_closed_to_all;
-use obstacles::{HOST_EXHAUSTED, Obstacles};
+use obstacles::Obstacles;
 pub use reader::Reader;
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
 pub use refused::Refused;
-use repairs::{AGENT_TOKEN, Audience};
+use repairs::Audience;
 use report::{Survey, is_expected};
-
-/// Pairs of a cause and its symptom. A host with the cause is not reported for the symptom, whose
-/// repair would not help.
-const SYMPTOMS: [(&str, &str); 10] = [
-    (HOST_EXHAUSTED, "dns-not-forwarded"),
-    (HOST_EXHAUSTED, "dns-unreachable"),
-    (HOST_EXHAUSTED, "virtual-ips-unreachable"),
-    (HOST_TOKEN, AGENT_TOKEN),
-    (HOST_TOKEN, DNS_DENIED),
-    (AGENT_TOKEN, DNS_DENIED),
-    (HOST_TOKEN, "proxy-down"),
-    ("proxy-token", "proxy-down"),
-    ("dns-disabled", "dns-not-forwarded"),
-    ("dns-unreachable", "dns-not-forwarded"),
-];
 
 /// The advice that does not affect the exit code of `doctor`. See [`Examination::reminders`].
 #[doc(hidden)]
@@ -137,16 +123,16 @@ pub fn diagnose_hosts(
     if is_connected {
         found.extend(mesh::examine(survey, &obstacles, &found));
     }
-    for (cause, symptom) in SYMPTOMS {
-        let causes = found.iter().filter(|f| f.id == cause && may_read(f));
+    for (cause, symptom) in FindingId::causes_and_symptoms() {
+        let causes = found.iter().filter(|f| f.is(cause) && may_read(f));
         let explained = causes.flat_map(|f| f.nodes.clone()).collect();
-        found.retain(|f| f.id != symptom || f.nodes.is_disjoint(&explained));
+        found.retain(|f| !f.is(symptom) || f.nodes.is_disjoint(&explained));
     }
     // The check of an instance behind a blocked port needs no repair of its own.
-    let blocked = found.iter().filter(|f| f.id == "port-blocked" && !f.services.is_empty());
+    let blocked = found.iter().filter(|f| f.is(FindingId::PortBlocked) && !f.services.is_empty());
     let blocked: BTreeSet<_> = blocked.map(|f| (f.nodes.clone(), f.services.clone())).collect();
     found.retain(|f| {
-        f.id != CHECK_FAILING || !blocked.contains(&(f.nodes.clone(), f.services.clone()))
+        !f.is(FindingId::CheckFailing) || !blocked.contains(&(f.nodes.clone(), f.services.clone()))
     });
     let agents = survey.view.members().filter(|m| is_expected(&survey.view, m)).count();
     Diagnosis {

@@ -7,7 +7,7 @@ use store::{access::Who, prepared::Wanted};
 
 use crate::{
     doctor::{
-        diagnose, reminders,
+        FindingId, diagnose, reminders,
         report::{Notice, NoticeKind, Report, Response, Survey},
     },
     history::{Change, Key, What, past::restore, timeline},
@@ -91,7 +91,7 @@ fn survey(view: View, sources: &[String]) -> Survey {
 fn mesh_findings(survey: &Survey) -> usize {
     let count = std::cell::Cell::new(0);
     diagnose(survey, &|finding| {
-        count.set(count.get() + usize::from(finding.id == "mesh-failing"));
+        count.set(count.get() + usize::from(finding.is(FindingId::MeshFailing)));
         false
     });
     count.get()
@@ -102,7 +102,7 @@ fn doctor_reads_the_maintenance_modes_of_a_node_once() {
     let survey = survey(crowded("_service_maintenance:", Critical), &["api".into()]);
     assert_linear(|| assert_eq!(mesh_findings(&survey), 1));
     let found = reminders(&survey);
-    assert_eq!(found.iter().filter(|f| f.id == "in-maintenance").count(), CROWD);
+    assert_eq!(found.iter().filter(|f| f.is(FindingId::InMaintenance)).count(), CROWD);
 }
 
 #[test]

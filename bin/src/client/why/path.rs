@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use net_tokio::catalog::doctor::{
-    CHECK_FAILING, Finding, Severity,
+    Finding, FindingId, Severity,
     path::{INTENTION, LISTENING_PORT, NAME, RESOLVER},
     trace::{ExpectedPort, Trace},
 };
@@ -28,7 +28,6 @@ use crate::{
 
 /// Time in which the proxies report a connection to their agents.
 const REPORT_TIME: Duration = Duration::from_secs(2);
-const UNIDENTIFIED: &str = "caller-unidentified";
 /// The proxy ignores the port of a virtual IP.
 const ANY_PORT: u16 = 80;
 
@@ -80,7 +79,9 @@ pub(super) async fn follow(client: &Client, target: &Target) -> Option<(Trace, V
     quote_rules(&mut trace.findings).await;
     // A program that was never allowed only distracts from a fault.
     if trace.steps.iter().flat_map(|step| &step.findings).any(|f| f.severity == Severity::Fault) {
-        trace.findings.retain(|f| f.id != UNIDENTIFIED || f.severity == Severity::Fault);
+        let is_reminder =
+            |f: &Finding| f.is(FindingId::CallerUnidentified) && f.severity == Severity::Advice;
+        trace.findings.retain(|f| !is_reminder(f));
     }
     trace.untested.extend(results.untested);
     if target.url.is_none() {
@@ -93,14 +94,15 @@ pub(super) async fn follow(client: &Client, target: &Target) -> Option<(Trace, V
 fn attribute(trace: &mut Trace, results: &mut Results, target: &Target) {
     let uid = format!("uid={}", target.user.map_or(0, |user| user.id));
     let is_own = |f: &Finding| f.cause.split(['(', ' ', ')']).any(|word| word == uid);
-    let programs: Vec<_> = trace.findings.extract_if(.., |f| f.id == UNIDENTIFIED).collect();
+    let programs: Vec<_> =
+        trace.findings.extract_if(.., |f| f.is(FindingId::CallerUnidentified)).collect();
     if results.may_be_denied
         && let Some(own) = programs.into_iter().find(is_own)
         && let Some(step) = trace.steps.iter_mut().find(|step| step.name == INTENTION)
     {
         step.findings.push(Finding { severity: Severity::Fault, ..own });
     }
-    let has_denial = trace.findings.iter().any(|f| f.id == "intention-denies");
+    let has_denial = trace.findings.iter().any(|f| f.is(FindingId::IntentionDenies));
     // The proxies know more about a failure than their client does.
     if fails(trace) || results.may_be_denied && has_denial {
         for f in results.findings.drain(..) {
@@ -186,7 +188,7 @@ pub(super) fn name_fault(trace: &Trace) -> Option<String> {
 /// Whether nothing is wrong, apart from critical health checks.
 pub(super) fn has_only_checks(trace: &Trace) -> bool {
     let mut all = trace.steps.iter().flat_map(|step| &step.findings).chain(&trace.findings);
-    all.all(|f| f.id == CHECK_FAILING)
+    all.all(|f| f.is(FindingId::CheckFailing))
 }
 
 fn fails(trace: &Trace) -> bool {

@@ -11,7 +11,7 @@ use hickory_proto::rr::RecordType;
 use net_tokio::{
     base::input::read_text,
     catalog::doctor::{
-        Finding, listed,
+        Finding, FindingId, listed,
         trace::{DnsReply, Trace},
     },
     doctor::{ask_dns, names_script},
@@ -64,14 +64,14 @@ pub(super) async fn examine(trace: &Trace, name: &str, is_suspect: bool) -> Opti
         let cause = format!(
             "the agent answers {name}, but this host's resolver does not{often}: {replies}"
         );
-        return Some(Finding::advice("dns-not-forwarded", cause, fix));
+        return Some(Finding::new(FindingId::DnsNotForwarded, cause, fix));
     }
     let cause = format!(
         "this host resolves {name} to {}, but the agent answers {}; {replies}",
         listed(found.iter().map(SocketAddr::ip)),
         listed(&trace.addresses)
     );
-    Some(Finding::fault("resolver-differs", cause, fix))
+    Some(Finding::new(FindingId::ResolverDiffers, cause, fix))
 }
 
 /// The finding for a wrong lookup on Windows, which keeps its DNS servers in no file.
@@ -80,14 +80,14 @@ fn without_resolv_conf(trace: &Trace, name: &str, found: &[SocketAddr]) -> Findi
         and run 'ipconfig /flushdns'";
     if found.is_empty() {
         let cause = format!("the agent answers {name}, but this host's resolver does not");
-        return Finding::advice("dns-not-forwarded", cause, fix);
+        return Finding::new(FindingId::DnsNotForwarded, cause, fix);
     }
     let cause = format!(
         "this host resolves {name} to {}, but the agent answers {}",
         listed(found.iter().map(SocketAddr::ip)),
         listed(&trace.addresses)
     );
-    Finding::fault("resolver-differs", cause, fix)
+    Finding::new(FindingId::ResolverDiffers, cause, fix)
 }
 
 /// A DNS server of the host, and its reply.
@@ -181,7 +181,11 @@ fn closed_file() -> Option<Finding> {
     let closed = closed_to(NOBODY, Path::new(RESOLV_CONF))?;
     let path = closed.display();
     let cause = format!("not every user may read {path}, so their programs do not ask the agent");
-    Some(Finding::fault("dns-disabled", cause, format!("run 'chmod a+rX {path}' on this host")))
+    Some(Finding::new(
+        FindingId::DnsDisabled,
+        cause,
+        format!("run 'chmod a+rX {path}' on this host"),
+    ))
 }
 
 /// Whether HTTP clients with this command's environment would hand the name to a web proxy.
@@ -200,5 +204,5 @@ pub(super) fn web_proxy(trace: &Trace, name: &str) -> Option<Finding> {
     // The variable's value may contain a password, so it is not shown.
     let cause = format!("{key} is set here, so HTTP clients hand {name} to a web proxy");
     let fix = "add the name's domain to no_proxy and NO_PROXY in the program's environment";
-    Some(Finding::advice("web-proxy", cause, fix))
+    Some(Finding::new(FindingId::WebProxy, cause, fix))
 }

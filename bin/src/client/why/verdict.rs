@@ -10,7 +10,7 @@ use std::{
 use hyper::StatusCode;
 use net_tokio::{
     catalog::doctor::{
-        Finding,
+        Finding, FindingId,
         obstacles::explain,
         trace::{Contact, ExpectedPort},
     },
@@ -51,10 +51,12 @@ impl Tried<'_> {
         let cause = format!("{} has port {port} on {node}, not {}", self.service, self.port());
         let fix = "give the program the registered port, or let it look up the SRV record";
         Some(match finding {
-            Some(f) => Finding::fault("service-unreachable", format!("{cause}; {}", f.cause), fix),
+            Some(f) => {
+                Finding::new(FindingId::ServiceUnreachable, format!("{cause}; {}", f.cause), fix)
+            }
             None => {
                 let cause = format!("{cause}, so another program may have answered");
-                Finding::advice("port-differs", cause, fix)
+                Finding::new(FindingId::PortDiffers, cause, fix)
             }
         })
     }
@@ -66,7 +68,7 @@ impl Tried<'_> {
             Outcome::Unresolved => {
                 let cause = format!("this host cannot resolve the address of {place}");
                 let fix = "register an IP address, or a host name that DNS knows";
-                return Some(Finding::fault("service-unreachable", cause, fix));
+                return Some(Finding::new(FindingId::ServiceUnreachable, cause, fix));
             }
             Outcome::Closed => (
                 "closes it without an answer".to_owned(),
@@ -106,7 +108,7 @@ impl Tried<'_> {
             Outcome::Open | Outcome::Answered(..) => return None,
         };
         let cause = format!("{place} accepts the connection, but {what}");
-        Some(Finding::fault("request-fails", cause, fix))
+        Some(Finding::new(FindingId::RequestFails, cause, fix))
     }
 
     fn unconnected(&self, addr: SocketAddr, error: &io::Error) -> Finding {
@@ -128,14 +130,14 @@ impl Tried<'_> {
             cause += &format!("; no host answers ARP for {neighbor}");
         }
         if self.port() != self.to.port {
-            return Finding::fault("service-unreachable", cause, "");
+            return Finding::new(FindingId::ServiceUnreachable, cause, "");
         }
         let (seen, mut fix) = self.compare(addr.ip(), is_refused);
         let mut words = vec![addr.port().to_string(), addr.ip().to_string()];
         words.extend(self.target.user.map(|user| user.id.to_string()));
         self.firewall.quote(&words, &mut fix);
         // The finding names no node, because either end may drop the packets.
-        Finding::fault("service-unreachable", cause + &seen, fix)
+        Finding::new(FindingId::ServiceUnreachable, cause + &seen, fix)
     }
 
     /// What the views of the other hosts add to the cause, and the repair that follows from them.

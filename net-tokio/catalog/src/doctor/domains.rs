@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use super::{
     finding::Finding,
+    id::FindingId,
     observation::{self, Observation},
     report::Survey,
 };
-
-pub(super) const DOMAIN_DIFFERS: &str = "domain-differs";
 
 /// Reports the agents whose domain is not that of most agents. The servers break a tie.
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
@@ -25,6 +24,6 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     for (name, all) in users.iter().filter(|(name, _)| *name != usual) {
         let cause = format!("the agent has the domain .{name}, but other agents have .{usual}");
         let fix = "give all agents the same setting 'domain', and restart those that you change";
-        found.extend(all.iter().map(|m| Finding::advice(DOMAIN_DIFFERS, &cause, fix).on(m)));
+        found.extend(all.iter().map(|m| Finding::new(FindingId::DomainDiffers, &cause, fix).on(m)));
     }
 }

@@ -7,28 +7,18 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use super::id::{FindingId, Property, Severity};
 use crate::view::Member;
 
 /// The ID of the finding about critical health checks. `/v1/quorate/problems` has more detail.
-pub const CHECK_FAILING: &str = "check-failing";
+pub const CHECK_FAILING: &str = FindingId::CheckFailing.as_str();
 /// The ID of the finding about services that ACLs hide from DNS.
-pub const DNS_DENIED: &str = "dns-denied";
+pub const DNS_DENIED: &str = FindingId::DnsDenied.as_str();
 pub(super) const SET_DNS_TOKEN: &str = "create a token that may, as with 'quorate acl token \
     create -templated-policy=builtin/dns', run 'quorate acl set-agent-token dns SECRET' there, \
     and put it into acl.tokens.dns to outlast a restart";
-pub(super) const CLOCK_SKEW: &str = "clock-skew";
 /// How many names [`listed`] shows before it only counts the rest.
 const MAX_LISTED: usize = 5;
-
-/// How urgent a finding is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Something does not work.
-    Fault,
-    /// Something is a risk, and may be intended.
-    Advice,
-}
 
 /// A problem that `quorate doctor` has found, with its cause and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,9 +43,15 @@ pub struct Finding {
     pub is_observable: bool,
 }
 
-// Pass the `id` of `fault` and `advice` as a literal or a constant, because a test searches the
-// source for these calls to compare the IDs with docs/reference/findings.md.
+// `id` is a string, because a finding from an agent of another version can have an ID that this
+// version does not know. Such a finding is shown as it is, and has no properties.
 impl Finding {
+    /// Creates a finding with the severity that the table gives for `id`.
+    #[doc(hidden)]
+    pub fn new(id: FindingId, cause: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { severity: id.severity(), ..Self::fault(id.as_str(), cause, fix) }
+    }
+
     /// Creates a finding about something that does not work.
     pub fn fault(id: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
         let id = id.to_owned();
@@ -75,6 +71,24 @@ impl Finding {
     /// Creates a finding about a risk, which the operator may have accepted on purpose.
     pub fn advice(id: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { severity: Severity::Advice, ..Self::fault(id, cause, fix) }
+    }
+
+    /// Whether the finding is of the kind `id`.
+    #[doc(hidden)]
+    pub fn is(&self, id: FindingId) -> bool {
+        self.id == id.as_str()
+    }
+
+    /// Whether the kind of the finding has `property`.
+    #[doc(hidden)]
+    pub fn has(&self, property: Property) -> bool {
+        FindingId::parse(&self.id).is_some_and(|id| id.has(property))
+    }
+
+    /// Turns a fault into advice, for a kind that can be both.
+    pub(super) fn into_advice(self) -> Self {
+        debug_assert!(self.has(Property::AlsoAdvice), "the table has {} only as a fault", self.id);
+        Self { severity: Severity::Advice, ..self }
     }
 
     pub(super) fn on(mut self, m: &Member) -> Self {
@@ -169,5 +183,27 @@ pub fn listed(all: impl IntoIterator<Item = impl Display>) -> String {
     match all.count() {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_finding_of_another_version_passes_through_unchanged() {
+        let sent = json!({
+            "ID": "not-invented-yet",
+            "Severity": "advice",
+            "Nodes": ["a"],
+            "Services": [],
+            "Cause": "why",
+            "Fix": "how",
+        });
+        let finding = Finding::deserialize(&sent).unwrap();
+        assert!(!finding.has(Property::Absence));
+        assert_eq!(json!(merge([finding].into_iter())), json!([sent]));
     }
 }

@@ -6,7 +6,8 @@ use quorate_core::BUILD_TAG;
 use store::replica::Fault;
 
 use super::{
-    finding::{CLOCK_SKEW, Finding, blames},
+    finding::{Finding, blames},
+    id::FindingId,
     report::{
         NoticeKind, Report, Response, Survey, is_networked,
         subject::{
@@ -39,34 +40,38 @@ pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
             let cause = "the files in its data_dir are gone, so a restart loses its data";
             let fix = "first run 'quorate snapshot save FILE'; then run 'quorate join' there with \
                        a new invitation, or see docs/recovery.md";
-            found.push(Finding::fault("disk-failed", cause, fix).on(m));
+            found.push(Finding::new(FindingId::DiskFailed, cause, fix).on(m));
         } else if free < FULL_DISK_BYTES {
-            found.push(Finding::fault("disk-full", "the disk of data_dir is full", fix).on(m));
+            let cause = "the disk of data_dir is full";
+            found.push(Finding::new(FindingId::DiskFull, cause, fix).on(m));
         } else if fault == Some(Fault::DiskFailed) {
-            found.push(Finding::fault("disk-failed", "it cannot write its Raft log", fix).on(m));
+            let cause = "it cannot write its Raft log";
+            found.push(Finding::new(FindingId::DiskFailed, cause, fix).on(m));
         } else if fault == Some(Fault::DiskSlow) {
             let cause = "writes of its Raft log take more than a second, or hang";
             let fix = "check the disk of data_dir, and what else uses it: iostat -x 1; dmesg";
-            found.push(Finding::fault("disk-slow", cause, fix).on(m));
+            found.push(Finding::new(FindingId::DiskSlow, cause, fix).on(m));
         } else if free < LOW_DISK_BYTES.min(total / 20) {
             let cause = "the disk of data_dir has less than 5% free";
-            found.push(Finding::advice("disk-low", cause, fix).on(m));
+            found.push(Finding::new(FindingId::DiskLow, cause, fix).on(m));
         }
         let fix = "replace the file, as with 'quorate tls cert create'; with auto_encrypt, the \
                    log says why it is not renewed";
         found.extend(report.certificate.as_ref().map(|(left, warning)| match left {
-            0 => Finding::fault("certificate-expired", warning, fix).on(m),
-            _ => Finding::advice("certificate-expiring", warning, fix).on(m),
+            0 => Finding::new(FindingId::CertificateExpired, warning, fix).on(m),
+            _ => Finding::new(FindingId::CertificateExpiring, warning, fix).on(m),
         }));
     }
     clocks(survey, found);
     for (m, report) in survey.reports() {
         let Some(file) = report.details(CERTIFICATE_EARLY).next() else { continue };
-        if !found.iter().any(|f| f.id == CLOCK_SKEW && f.nodes.contains(m.record.name.as_str())) {
+        let is_skew =
+            |f: &Finding| f.is(FindingId::ClockSkew) && f.nodes.contains(m.record.name.as_str());
+        if !found.iter().any(is_skew) {
             let cause = format!("its certificate is not valid yet: {file}");
             let fix = "correct the clock of the host that has made it, and replace the file; \
                        with auto_encrypt, the agent gets a new one by itself";
-            found.push(Finding::fault(CERTIFICATE_EARLY, cause, fix).on(m));
+            found.push(Finding::new(FindingId::CertificateNotValidYet, cause, fix).on(m));
         }
     }
 }
@@ -92,7 +97,7 @@ fn clocks(survey: &Survey, found: &mut Vec<Finding>) {
         if ms > MAX_SKEW_MS {
             let seconds = ms.saturating_add(500) / 1000;
             let cause = format!("its clock is {seconds} s {side} the other hosts");
-            found.push(Finding::fault(CLOCK_SKEW, cause, "timedatectl set-ntp true").on(m));
+            found.push(Finding::new(FindingId::ClockSkew, cause, "timedatectl set-ntp true").on(m));
         }
     }
 }
@@ -109,7 +114,7 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
             }
             false => "restart that agent with another -node",
         };
-        Finding::fault("duplicate-name", cause, fix)
+        Finding::new(FindingId::DuplicateName, cause, fix)
     };
     let running = survey.agents().filter(|(_, r)| !matches!(r, Response::Missing(_)));
     let running: Vec<_> = running.map(|(m, _)| m).filter(|m| m.status == Status::Alive).collect();
@@ -139,8 +144,8 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
         let name = &notice.detail;
         let finding = match notice.kind {
             NoticeKind::NameTaken => named(name, addr),
-            _ => Finding::fault(
-                "duplicate-id",
+            _ => Finding::new(
+                FindingId::DuplicateId,
                 format!("the agent at {addr} has the same node ID: one of the two is a copy"),
                 format!(
                     "find out which host is the copy; it may be the one that is a member. Stop \
@@ -165,7 +170,7 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
     let upgrade = "install the current package there, and run 'systemctl restart quorate'";
     for (m, _) in survey.agents().filter(|(_, r)| matches!(r, Response::TooOld)) {
         let cause = "not examined: its version or its -protocol is too old";
-        found.push(Finding::advice("agent-too-old", cause, upgrade).on(m).observable());
+        found.push(Finding::new(FindingId::AgentTooOld, cause, upgrade).on(m).observable());
     }
     let has_leader = survey.reaches_leader();
     for (m, report) in survey.reports() {
@@ -175,14 +180,14 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
         if report.acl_age > MAX_ACL_AGE_SECONDS && has_leader && !blames(found, m) {
             let cause = "the leader has not confirmed its copy of the ACLs for over 2 minutes, so \
                          deleted tokens may still work there";
-            found.push(Finding::fault("acl-stale", cause, "systemctl restart quorate").on(m));
+            found.push(Finding::new(FindingId::AclStale, cause, "systemctl restart quorate").on(m));
         }
         security(m, report, found);
     }
     let Some(((_, newest), _)) = versions.pop_last() else { return };
     for ((_, build), members) in versions {
         let cause = format!("it runs version {build}, and others run {newest}");
-        let finding = Finding::advice("mixed-versions", cause, upgrade).observable();
+        let finding = Finding::new(FindingId::MixedVersions, cause, upgrade).observable();
         found.push(members.into_iter().fold(finding, Finding::on));
     }
 }
@@ -193,7 +198,7 @@ pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
     let fix = "upgrade all hosts, and run 'quorate hosts -limit-all' and 'quorate hosts -enforce' \
                on a server (docs/guides/limit-hosts.md)";
     let servers = survey.reports().filter(|(_, report)| report.notes(NOT_ENFORCED));
-    servers.map(|(m, _)| Finding::advice(NOT_ENFORCED, cause, fix).on(m)).collect()
+    servers.map(|(m, _)| Finding::new(FindingId::HostsNotEnforced, cause, fix).on(m)).collect()
 }
 
 fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
@@ -205,38 +210,39 @@ fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
     let cause = "an eviction is not finished: the evicted host has a gossip key that works here";
     let fix = "see what it waits for in 'quorate hosts'; if that lists no eviction, run 'quorate \
                keyring -rotate' on a server";
-    add(report.notes(KEY_EXPOSED), Finding::fault(KEY_EXPOSED, cause, fix));
+    add(report.notes(KEY_EXPOSED), Finding::new(FindingId::GossipKeyExposed, cause, fix));
     for obstacle in report.details(ROTATION_WAITING) {
         let cause = format!("the leader cannot rotate the gossip key yet: {obstacle}");
         let fix = "remove that obstacle; the leader then rotates the key by itself";
-        add(true, Finding::fault(ROTATION_WAITING, cause, fix));
+        add(true, Finding::new(FindingId::RotationWaiting, cause, fix));
     }
     let is_networked = is_networked(m);
     let cause = "gossip is not encrypted, so every host that reaches it can join";
     let fix =
         "run 'quorate keygen', put the key into encrypt on all hosts, and restart them together";
-    add(report.lacks_gossip_key && is_networked, Finding::advice("no-gossip-key", cause, fix));
+    add(report.lacks_gossip_key && is_networked, Finding::new(FindingId::NoGossipKey, cause, fix));
     let cause =
         "the key in encrypt was removed from the keyring, so a new host cannot join with it";
     let fix =
         "put the LAN key of 'quorate keyring -list-primary' into encrypt, and run 'quorate reload'";
-    add(report.has_old_key, Finding::advice("old-gossip-key", cause, fix));
+    add(report.has_old_key, Finding::new(FindingId::OldGossipKey, cause, fix));
     let cause = "RPC does not require TLS";
     let fix = "set auto_encrypt and verify_server_hostname on all hosts, and verify_incoming_rpc \
                on servers (docs/tls.md)";
-    add(report.lacks_tls && is_networked, Finding::advice("no-tls", cause, fix));
+    add(report.lacks_tls && is_networked, Finding::new(FindingId::NoTls, cause, fix));
     if !report.allows_by_default {
         return;
     }
     let cause = "a request without an ACL token may change all services and keys";
-    add(is_networked, Finding::advice("default-allow", cause, format!("{DENY} (docs/access.md)")));
+    let fix = format!("{DENY} (docs/access.md)");
+    add(is_networked, Finding::new(FindingId::DefaultAllow, cause, fix));
     let close = format!("set http_config.allow_write_http_from, or {DENY}");
     let cause = "other hosts may write over HTTP";
-    add(report.has_open_http, Finding::advice("http-open", cause, &close));
+    add(report.has_open_http, Finding::new(FindingId::HttpOpen, cause, &close));
     let cause = "other hosts get the private key of any service over gRPC";
-    add(report.has_open_grpc, Finding::advice("grpc-open", cause, &close));
+    add(report.has_open_grpc, Finding::new(FindingId::GrpcOpen, cause, &close));
     let cause = "other hosts can run programs on this one, as script checks";
     let fix = "replace enable_script_checks by enable_local_script_checks";
     let is_open = report.has_open_http && report.has_remote_scripts;
-    add(is_open, Finding::advice("scripts-open", cause, fix));
+    add(is_open, Finding::new(FindingId::ScriptsOpen, cause, fix));
 }

@@ -10,7 +10,8 @@ use quorate_core::NodeId;
 use store::names::canonical;
 
 use super::{
-    finding::{CHECK_FAILING, CLOCK_SKEW, Finding},
+    finding::Finding,
+    id::FindingId,
     network,
     observation::{Failure, Observation, Way},
     obstacles::Obstacles,
@@ -23,7 +24,6 @@ use crate::view::Member;
 /// memory, further pairs get only their first cause.
 const MAX_CAUSES_BYTES: usize = 64 << 20;
 
-const MESH_FAILING: &str = "mesh-failing";
 const BEHIND_PROXY: &str = "the port of the destination's proxy is open now, so this may be over: \
     'quorate why -user=USER VIRTUAL-NAME' on the caller's host connects again. If the attempt gets \
     no answer, the destination's firewall must accept everything on lo, also from 240.0.0.0/8, \
@@ -61,7 +61,7 @@ impl<'a> Destination<'a> {
     /// Whether failed nodes and health checks explain everything. Other rules report those.
     fn is_down(&self, known: &Evidence<'_>) -> bool {
         known.healthy(&self.route).is_empty()
-            && self.causes.iter().all(|f| f.id == CHECK_FAILING || f.services.is_empty())
+            && self.causes.iter().all(|f| f.is(FindingId::CheckFailing) || f.services.is_empty())
     }
 }
 
@@ -165,7 +165,7 @@ pub(super) fn examine(
                 continue;
             }
             let ends = destination.route.instances.iter().map(|(end, _)| *end).chain([m]);
-            let clocks = found.iter().filter(|f| f.id == CLOCK_SKEW);
+            let clocks = found.iter().filter(|f| f.is(FindingId::ClockSkew));
             let skewed: BTreeSet<_> = clocks.flat_map(|f| &f.nodes).map(String::as_str).collect();
             let mut skewed =
                 Vec::from_iter(ends.filter(|e| skewed.contains(e.record.name.as_str())));
@@ -206,7 +206,7 @@ pub fn own_connections(survey: &Survey, shown: &[Finding]) -> Vec<Finding> {
         finding
     };
     let is_shown = |notice: &Notice| {
-        let mut failing = shown.iter().filter(|f| f.id == MESH_FAILING);
+        let mut failing = shown.iter().filter(|f| f.is(FindingId::MeshFailing));
         failing.any(|f| f.is_about(&notice.subject) && f.is_about(&notice.detail))
     };
     let all = survey.notices(NoticeKind::OutboundFails);
@@ -236,7 +236,7 @@ fn failure<'a>(known: &'a Evidence<'_>, m: &Member, notice: &Notice) -> Option<&
 
 fn failing(Notice { subject: to, detail: from, .. }: &Notice, why: &str, fix: &str) -> Finding {
     let cause = format!("connections of {from} to {to} fail: {why}");
-    Finding::fault(MESH_FAILING, cause, fix).about(to).about(from)
+    Finding::new(FindingId::MeshFailing, cause, fix).about(to).about(from)
 }
 
 /// The finding names the nodes of its `cause`, or else the node `m` that has seen the failure.

@@ -6,18 +6,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 use store::access::{Access, Kind, Who};
 
 use super::{
-    finding::{DNS_DENIED, Finding, SET_DNS_TOKEN, listed},
+    finding::{Finding, SET_DNS_TOKEN, listed},
+    id::{FindingId, Property},
     path::{Evidence, Route},
-    records::HOST_TOKEN,
-    repairs::AGENT_TOKEN,
-    report::subject::CATALOG_MISSING,
 };
 use crate::{dns::meaning::Meaning, record::CheckStatus, view::View};
-
-const NAME_UNKNOWN: &str = "name-unknown";
-const NOT_ANSWERED: &str = "name-not-answered";
-/// The findings about a host that keep its agent from answering any name.
-const OF_AGENT: [&str; 4] = [AGENT_TOKEN, HOST_TOKEN, "host-denied", CATALOG_MISSING];
 
 /// What the agent's own DNS server has replied to a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,7 +80,7 @@ pub(super) fn mistake(
         }
         _ => return None,
     };
-    Some(Finding::fault(NAME_UNKNOWN, cause, fix))
+    Some(Finding::new(FindingId::NameUnknown, cause, fix))
 }
 
 /// Why DNS does not answer a name that has no [`mistake`]. A lack of healthy instances is left to
@@ -112,7 +105,7 @@ pub(super) fn unanswered(
         _ => {}
     }
     let causes = known.on(own, |f| {
-        OF_AGENT.contains(&f.id.as_str()) || f.id == DNS_DENIED && f.is_about(route.service)
+        f.has(Property::StopsDns) || f.is(FindingId::DnsDenied) && f.is_about(route.service)
     });
     if !causes.is_empty() {
         return causes;
@@ -148,5 +141,5 @@ pub(super) fn unanswered(
             SET_DNS_TOKEN,
         ),
     };
-    vec![Finding::fault(NOT_ANSWERED, cause, fix).on(own).observable()]
+    vec![Finding::new(FindingId::NameNotAnswered, cause, fix).on(own).observable()]
 }

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::NodeId;
 
 use super::{
-    finding::{CLOCK_SKEW, Finding, blames, listed},
+    finding::{Finding, blames, listed},
+    id::FindingId,
     observation::{self, Observation},
     obstacles::Obstacles,
     records::removal,
@@ -50,7 +51,7 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     if let Some(former) = report.details(LEFT_CLUSTER).next() {
         let cause = "it has left its cluster, and has no retry_join, so it stays alone";
         let fix = format!("run 'quorate join {former}', or with the address of any other member");
-        return Some(Finding::fault(LEFT_CLUSTER, cause, fix).on(own).observable());
+        return Some(Finding::new(FindingId::LeftCluster, cause, fix).on(own).observable());
     }
     let count = |reach| {
         others.iter().filter(|(_, r)| matches!(r, Response::Missing(r) if *r == reach)).count()
@@ -60,7 +61,7 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
         let names = listed(others.iter().map(|(m, _)| &m.record.name));
         let fix = "check the network and the firewall of this host first: ip address; ip route; \
                    if the others have new addresses, run 'quorate join ADDRESS' with one of them";
-        Finding::fault("isolated", format!("it reaches no other host ({names})"), fix)
+        Finding::new(FindingId::Isolated, format!("it reaches no other host ({names})"), fix)
     } else if count(Reach::Unreachable) + count(Reach::Refused) > 0 {
         return None;
     } else if let Some(why) = &report.join_error {
@@ -68,11 +69,11 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
             true => "correct that or the firewall, or run 'quorate join' with a new invitation",
             false => "correct that, retry_join or the firewall; then run 'quorate join ADDRESS'",
         };
-        Finding::fault("join-failed", format!("it cannot join its cluster: {why}"), fix)
+        Finding::new(FindingId::JoinFailed, format!("it cannot join its cluster: {why}"), fix)
     } else if others.len() > 1 && count(Reach::Rejected) == others.len() {
         let cause = "all other agents refuse it: it has another gossip key or datacenter";
         let fix = if report.is_enrolled { FETCH_KEY } else { SET_KEY };
-        Finding::fault("gossip-key-mismatch", cause, fix)
+        Finding::new(FindingId::GossipKeyMismatch, cause, fix)
     } else {
         return None;
     };
@@ -86,7 +87,7 @@ pub(super) fn doubts(survey: &Survey) -> impl Iterator<Item = Finding> {
         let cause = format!("the agent is in doubt: {}", report.details(IN_DOUBT).next()?);
         let fix = "start the servers, open the ports 8300 and 8301 to them, or run 'quorate join'; \
                    remove hosts that are gone for good with 'quorate force-leave'";
-        Some(Finding::advice(IN_DOUBT, cause, fix).on(m).observable())
+        Some(Finding::new(FindingId::InDoubt, cause, fix).on(m).observable())
     })
 }
 
@@ -139,7 +140,8 @@ pub(super) fn examine(survey: &Survey, obstacles: &Obstacles<'_>, found: &mut Ve
             Response::Missing(Reach::Rejected) if other_keys.contains(&m.address()) => {
                 let cause = "the agent at its address has another gossip key, or none";
                 let fix = if survey.is_enrolled() { FETCH_KEY } else { SET_KEY };
-                found.push(Finding::fault("gossip-key-mismatch", cause, fix).on(m).observable());
+                let finding = Finding::new(FindingId::GossipKeyMismatch, cause, fix);
+                found.push(finding.on(m).observable());
             }
             Response::Missing(reach) => {
                 found.push(silent(survey, m, *reach, &tests).on(m).observable());
@@ -160,10 +162,10 @@ pub(super) fn examine(survey: &Survey, obstacles: &Obstacles<'_>, found: &mut Ve
             let cause = "the agent answers, but counts as failed, because its gossip is not signed";
             let fix = "if it was downgraded, upgrade it; otherwise, as after a change of \
                        node_name, run 'quorate join' there with a new invitation";
-            found.push(Finding::fault("member-failed", cause, fix).on(m).observable());
+            found.push(Finding::new(FindingId::MemberFailed, cause, fix).on(m).observable());
         } else if !survey.has_failed_test(Port::Gossip) {
             let cause = "the agent answers, but gossip counts it as failed";
-            found.push(Finding::fault("member-failed", cause, READ_LOG).on(m).observable());
+            found.push(Finding::new(FindingId::MemberFailed, cause, READ_LOG).on(m).observable());
         }
     }
     datacenters(survey, found);
@@ -196,44 +198,44 @@ fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Fin
                  examines the route back to {asker}; if that is right, {}",
                 allow(port, "")
             );
-            Finding::fault("port-blocked", cause, fix)
+            Finding::new(FindingId::PortBlocked, cause, fix)
         }
-        Reach::Refused | Reach::Unreachable | Reach::Stranger if gossips => Finding::fault(
-            "address-unreachable",
+        Reach::Refused | Reach::Unreachable | Reach::Stranger if gossips => Finding::new(
+            FindingId::AddressUnreachable,
             format!("it is alive in gossip, but nobody reaches its address {addr} over TCP"),
             format!("restart it with a reachable -advertise=IP, or {}", allow(port, "")),
         ),
-        Reach::Refused => Finding::fault(
-            "agent-down",
+        Reach::Refused => Finding::new(
+            FindingId::AgentDown,
             format!("the host is up, but refuses connections to its agent's port {port}"),
             format!(
                 "run 'systemctl start quorate' there, or if the agent runs, open that port; \
                  {removal}"
             ),
         ),
-        Reach::Unreachable => Finding::fault(
-            "host-unreachable",
+        Reach::Unreachable => Finding::new(
+            FindingId::HostUnreachable,
             format!("the host is down, or the network drops everything to its port {port}"),
             format!("start the host, or run 'quorate doctor' there; {removal}"),
         ),
-        Reach::Stranger => Finding::fault(
-            "address-reused",
+        Reach::Stranger => Finding::new(
+            FindingId::AddressReused,
             "an agent with another node ID answers at its address",
             format!("start the host with another address; {removal}"),
         ),
-        Reach::Rejected if !gossips => Finding::fault(
-            "handshake-failed",
+        Reach::Rejected if !gossips => Finding::new(
+            FindingId::HandshakeFailed,
             "what answers at its address has another gossip key or datacenter, or is no agent",
             format!("run 'quorate doctor' there; {removal}"),
         ),
-        Reach::Unknown if is_reached => Finding::fault(
-            "no-answer",
+        Reach::Unknown if is_reached => Finding::new(
+            FindingId::NoAnswer,
             "the agent has sent no report in time, although it answers short requests",
             "run 'quorate doctor' on a third host. If the report arrives there, test whether \
              large packets from the agent get here (ping -M do -s 1472 ADDRESS), and correct the \
              MTU; if not, check the load of its host",
         ),
-        _ => Finding::fault("no-answer", "the agent has sent no report in time", READ_LOG),
+        _ => Finding::new(FindingId::NoAnswer, "the agent has sent no report in time", READ_LOG),
     }
 }
 
@@ -252,7 +254,7 @@ fn ports(
     let mut by_source = BTreeMap::new();
     let is_invalid = |m: &Member, r: &Report| {
         let is_skewed =
-            |f: &Finding| f.id == CLOCK_SKEW && f.nodes.contains(m.record.name.as_str());
+            |f: &Finding| f.is(FindingId::ClockSkew) && f.nodes.contains(m.record.name.as_str());
         matches!(r.certificate, Some((0, _)))
             || r.notes(CERTIFICATE_EARLY)
             || r.notes(STARTING)
@@ -302,12 +304,12 @@ fn tcp_path(port: u16, end: &str) -> String {
 /// Whether a finding says that no other agent reaches this TCP port on the finding's nodes.
 #[doc(hidden)]
 pub fn is_closed_to_all(finding: &Finding, port: u16) -> bool {
-    finding.id == "port-blocked" && finding.cause.starts_with(&tcp_path(port, FROM_ALL))
+    finding.is(FindingId::PortBlocked) && finding.cause.starts_with(&tcp_path(port, FROM_ALL))
 }
 
 /// Whether a finding says that its nodes do not reach this TCP port of some hosts, as others do.
 pub(super) fn is_closed_from(finding: &Finding, port: u16) -> bool {
-    finding.id == "port-blocked" && finding.cause.starts_with(&tcp_path(port, "of "))
+    finding.is(FindingId::PortBlocked) && finding.cause.starts_with(&tcp_path(port, "of "))
 }
 
 /// The finding for a failed port test. `end` names the other end of the connection in its text,
@@ -317,33 +319,33 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
     let mut finding = match test.reach {
         Reach::NoDatagrams => {
             let cause = format!("UDP to port {port} {end} does not arrive");
-            Finding::fault("port-blocked", cause, allow(port, "udp"))
+            Finding::new(FindingId::PortBlocked, cause, allow(port, "udp"))
         }
-        Reach::NoLargeDatagrams => Finding::fault(
-            "mtu",
+        Reach::NoLargeDatagrams => Finding::new(
+            FindingId::Mtu,
             format!("datagrams of 1,400 bytes to port {port} {end} are dropped; small ones arrive"),
             "allow IP fragments, and set the MTU of the path on all hosts that use it: \
              ip link set DEVICE mtu BYTES",
         ),
-        Reach::Lossy => Finding::fault(
-            "packet-loss",
+        Reach::Lossy => Finding::new(
+            FindingId::PacketLoss,
             format!("at least 25% of the datagrams to port {port} {end} are lost"),
             "look for errors and overload on the path: ip -s link; mtr ADDRESS",
         ),
-        Reach::Rejected | Reach::Stranger => Finding::fault(
-            "handshake-failed",
+        Reach::Rejected | Reach::Stranger => Finding::new(
+            FindingId::HandshakeFailed,
             format!("connections to port {port} {end} fail: {}", test.error),
             "make the settings tls, auto_encrypt and encrypt of both ends match",
         ),
-        Reach::Stalled => Finding::fault(
-            "no-answer",
+        Reach::Stalled => Finding::new(
+            FindingId::NoAnswer,
             format!("connections to port {port} {end} open, but get no answer"),
             READ_LOG,
         ),
         reach => {
             let what = if reach == Reach::Refused { "is refused" } else { "does not arrive" };
-            Finding::fault(
-                "port-blocked",
+            Finding::new(
+                FindingId::PortBlocked,
                 format!("{} {what}", tcp_path(port, end)),
                 format!("{}; {NO_FIREWALL}", allow(port, "tcp")),
             )
@@ -385,7 +387,7 @@ fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
             ([], _) => format!("it does not reach {} in another datacenter", listed(failed)),
             _ => format!("no server of the datacenter {} answers", listed(silent)),
         };
-        found.push(Finding::fault("wan-unreachable", cause, fix).on(m));
+        found.push(Finding::new(FindingId::WanUnreachable, cause, fix).on(m));
     }
 }
 
@@ -414,6 +416,6 @@ mod tests {
         assert!(!is_closed_to_all(&finding(Reach::Refused, "of web-1"), 8301));
         assert!(!is_closed_to_all(&finding(Reach::NoDatagrams, FROM_ALL), 8301));
         let released = "TCP to port 8301 from other agents does not arrive";
-        assert!(is_closed_to_all(&Finding::fault("port-blocked", released, ""), 8301));
+        assert!(is_closed_to_all(&Finding::new(FindingId::PortBlocked, released, ""), 8301));
     }
 }

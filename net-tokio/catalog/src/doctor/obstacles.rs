@@ -6,30 +6,28 @@ use quorate_core::NodeId;
 
 use super::{
     finding::Finding,
+    id::FindingId,
     observation::{self, Observation, Obstacle},
     report::{Reach, Survey},
 };
 use crate::view::Member;
 
-pub(super) const HOST_EXHAUSTED: &str = "host-exhausted";
-const ROUTE_WRONG: &str = "route-wrong";
-
 /// The cause and the repair for an obstacle.
 pub fn explain(obstacle: &Obstacle) -> Finding {
     match obstacle {
-        Obstacle::NoSourcePort { range } => Finding::fault(
-            HOST_EXHAUSTED,
+        Obstacle::NoSourcePort { range } => Finding::new(
+            FindingId::HostExhausted,
             format!("the host has no free source port in net.ipv4.ip_local_port_range ({range})"),
             "stop the program that holds them (ss -tanp), or widen the range: sysctl -w \
              net.ipv4.ip_local_port_range='15000 60999'",
         ),
-        Obstacle::NoFiles => Finding::fault(
-            HOST_EXHAUSTED,
+        Obstacle::NoFiles => Finding::new(
+            FindingId::HostExhausted,
             "quorate is out of file descriptors, so it cannot open connections",
             "raise LimitNOFILE of its unit, or fs.file-max, and restart the agent",
         ),
-        Obstacle::NoRoute { ip, error } => Finding::fault(
-            ROUTE_WRONG,
+        Obstacle::NoRoute { ip, error } => Finding::new(
+            FindingId::RouteWrong,
             format!("the host has no usable route to {ip}: {error}"),
             format!(
                 "delete the blackhole, unreachable or prohibit entry (ip route show table all \
@@ -37,8 +35,8 @@ pub fn explain(obstacle: &Obstacle) -> Finding {
                  length of its address, or add the route"
             ),
         ),
-        Obstacle::Detour { ip, route, interface } => Finding::fault(
-            ROUTE_WRONG,
+        Obstacle::Detour { ip, route, interface } => Finding::new(
+            FindingId::RouteWrong,
             format!(
                 "the host sends packets for {ip} to '{route}' and gets no answer, although that \
                  address is in the network of {interface}, and answers other hosts"
@@ -48,8 +46,8 @@ pub fn explain(obstacle: &Obstacle) -> Finding {
                  added it; 'ip route get fibmatch {ip}' and 'ip rule' show it"
             ),
         ),
-        Obstacle::StaticNeighbor { ip, mac, interface } => Finding::fault(
-            ROUTE_WRONG,
+        Obstacle::StaticNeighbor { ip, mac, interface } => Finding::new(
+            FindingId::RouteWrong,
             format!(
                 "the host has a static ARP entry for {ip} ({mac} on {interface}) and gets no \
                  answer, although that address answers other hosts"

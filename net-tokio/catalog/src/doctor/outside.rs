@@ -6,6 +6,7 @@
 
 use super::{
     finding::Finding,
+    id::FindingId,
     observation::{Observation, is_observation},
     records::HOST_TOKEN,
     report::{
@@ -14,8 +15,8 @@ use super::{
     },
 };
 
-/// The subject of the notice that marks a report as incomplete, and the ID of its finding.
-const REPORT_WITHHELD: &str = "report-withheld";
+/// The subject of the notice that marks a report as incomplete.
+const REPORT_WITHHELD: &str = FindingId::ReportWithheld.as_str();
 
 impl Report {
     /// The part of this report that any member may have.
@@ -85,5 +86,5 @@ pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
     let cause = "its settings and files were not examined, because it shows them only to servers";
     let fix = "run 'quorate doctor' on a server that reaches it, or 'quorate doctor -local' there";
     let withheld = survey.reports().filter(|(_, report)| report.is_withheld());
-    withheld.map(|(m, _)| Finding::advice(REPORT_WITHHELD, cause, fix).on(m)).collect()
+    withheld.map(|(m, _)| Finding::new(FindingId::ReportWithheld, cause, fix).on(m)).collect()
 }

@@ -14,11 +14,10 @@ use serde::{Deserialize, Serialize};
 use store::names::same;
 
 use super::{
-    finding::{Finding, Severity},
+    finding::Finding,
+    id::{FindingId, Property, Severity},
     network::{is_closed_from, is_closed_to_all},
     observation::{self, Denial, Observation, Way},
-    records::{HOST_TOKEN, SERVICE_WITHHELD},
-    refused::GOSSIP_REFUSED,
     repairs::{self, argument, describe, no_proxy},
     report::{Response, Survey, is_networked},
 };
@@ -38,9 +37,6 @@ pub const INTENTION: &str = "intention";
 /// The name of the last step, which the CLI also probes.
 pub const LISTENING_PORT: &str = "listening port";
 
-pub(super) const HOST_LEFT: &str = "host-left";
-pub(super) const NO_INSTANCE: &str = "no-instance";
-
 struct Step {
     name: &'static str,
     is_of_mesh: bool,
@@ -56,13 +52,6 @@ const STEPS: [Step; 7] = [
     Step { name: "destination's proxy", is_of_mesh: true, examine: destinations_proxy },
     Step { name: LISTENING_PORT, is_of_mesh: false, examine: listening_port },
 ];
-
-/// The findings about a host that keep its programs from resolving names.
-const OF_RESOLVER: [&str; 3] = ["dns-disabled", "dns-unreachable", "dns-not-forwarded"];
-/// The findings about a host that stop its proxy.
-const OF_PROXY: [&str; 4] = [HOST_TOKEN, "host-denied", "proxy-token", "proxy-detached"];
-/// The findings about a service that stop its proxy.
-const OF_PROXIED: [&str; 2] = ["certificate-not-renewed", "envoy-too-old"];
 
 /// The result of one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,8 +187,9 @@ impl<'a> Evidence<'a> {
             _ => false,
         });
         found.extend(self.on(m, |f| {
-            OF_PROXY.contains(&f.id.as_str())
-                || OF_PROXIED.contains(&f.id.as_str()) && f.services.iter().any(|name| serves(name))
+            f.has(Property::StopsProxy)
+                || f.has(Property::StopsProxyOfService)
+                    && f.services.iter().any(|name| serves(name))
         }));
         found
     }
@@ -207,8 +197,8 @@ impl<'a> Evidence<'a> {
 
 fn resolver(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
     let is_meant = |f: &Finding| {
-        OF_RESOLVER.contains(&f.id.as_str())
-            || f.id == "resolver-differs" && f.is_about(route.service)
+        f.has(Property::StopsResolver)
+            || f.is(FindingId::ResolverDiffers) && f.is_about(route.service)
     };
     route.hosts.iter().flat_map(|m| known.on(m, is_meant)).collect()
 }
@@ -222,10 +212,7 @@ fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
         let by_node = route.instances.chunk_by(|(_, a), (_, b)| a.node == b.node);
         return by_node.flat_map(|on_node| unhealthy(known, service, on_node)).collect();
     }
-    let causes = known
-        .found
-        .iter()
-        .filter(|f| [SERVICE_WITHHELD, GOSSIP_REFUSED, HOST_LEFT].contains(&f.id.as_str()));
+    let causes = known.found.iter().filter(|f| f.has(Property::RemovesInstances));
     let mut found: Vec<_> = causes.filter(|f| f.is_about(service)).cloned().collect();
     if found.is_empty() {
         let cause = format!("no instance of {service} is registered");
@@ -235,7 +222,7 @@ fn instances(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
              needs 'quorate reload'",
             argument(service, "NAME")
         );
-        found.push(Finding::fault(NO_INSTANCE, cause, fix).about(service).observable());
+        found.push(Finding::new(FindingId::NoInstance, cause, fix).about(service).observable());
     }
     for (m, _) in known.survey.reports() {
         for seen in known.observed(m) {
@@ -267,7 +254,7 @@ fn unhealthy(
         if found.is_empty() {
             let cause = format!("the node of {service} has failed");
             let fix = "start the host and its agent, and open its gossip port";
-            found.push(Finding::fault("member-failed", cause, fix).on(m).observable());
+            found.push(Finding::new(FindingId::MemberFailed, cause, fix).on(m).observable());
         }
         return found;
     }
@@ -304,7 +291,7 @@ fn callers_proxy(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
             _ => false,
         }));
         let has_source = |f: &Finding| f.services.iter().any(|name| is_source(name));
-        found.extend(known.on(m, |f| f.id == "user-unknown" && has_source(f)));
+        found.extend(known.on(m, |f| f.is(FindingId::UserUnknown) && has_source(f)));
     }
     found
 }
@@ -374,7 +361,8 @@ fn sidecar_down(service: &str, sidecar: &Instance) -> Finding {
         "run 'quorate connect proxy -proxy-id={}' there, or Envoy",
         argument(sidecar.id(), "ID")
     );
-    Finding::fault("proxy-down", cause, fix).about(service).about(sidecar.service()).observable()
+    let finding = Finding::new(FindingId::ProxyDown, cause, fix);
+    finding.about(service).about(sidecar.service()).observable()
 }
 
 fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
@@ -408,8 +396,8 @@ fn listening_port(known: &Evidence<'_>, route: &Route<'_>) -> Vec<Finding> {
             _ => continue,
         };
         let cause = format!("{service} is registered with {cause}");
-        found
-            .push(Finding::fault("address-unusable", cause, fix).on(m).about(service).observable());
+        let finding = Finding::new(FindingId::AddressUnusable, cause, fix);
+        found.push(finding.on(m).about(service).observable());
     }
     if found.is_empty() && route.way == Way::Mesh && !known.healthy(route).is_empty() {
         for m in &route.hosts {

@@ -2,12 +2,7 @@
 
 use store::access::{Access, Kind, Who, Whole};
 
-use super::{
-    finding::Finding,
-    observation::Observation,
-    repairs::{CALLER_UNIDENTIFIED, CLIENT_TOKEN, INTENTION_DENIES},
-    report::Report,
-};
+use super::{finding::Finding, id::Property, observation::Observation, report::Report};
 
 /// Somebody who asks for findings.
 #[doc(hidden)]
@@ -30,7 +25,7 @@ impl Reader<'_> {
     /// Whether a finding is meant for this reader at all. Those about the tokens of clients are
     /// only for administrators of ACLs, so a result without them is still complete.
     pub fn is_addressed(&self, f: &Finding) -> bool {
-        f.id != CLIENT_TOKEN || self.who.may_whole(Whole::Acl, Access::Read)
+        !f.has(Property::RevealsClientTokens) || self.who.may_whole(Whole::Acl, Access::Read)
     }
 
     /// A report without the observations whose findings are not [meant](Self::is_addressed) for
@@ -52,7 +47,7 @@ impl Reader<'_> {
     /// Whether the reader may read everything that a finding reveals.
     pub fn may_read(&self, f: &Finding) -> bool {
         let reads = |kind, name: &str| self.who.may(kind, name, Access::Read);
-        let shows_intentions = [INTENTION_DENIES, CALLER_UNIDENTIFIED].contains(&f.id.as_str());
+        let shows_intentions = f.has(Property::RevealsIntentions);
         let sees_service = |name: &String| {
             reads(Kind::Service, name) && (!shows_intentions || reads(Kind::Intention, name))
         };

@@ -7,25 +7,15 @@ use store::manage::ops::HostSummary;
 
 use super::{
     finding::Finding,
+    id::{FindingId, Property},
     records::{HOST_TOKEN, removal},
     report::{NoticeKind, Reach, Response, Survey, subject::STARTING},
 };
-use crate::{lead, view::Status};
+use crate::{
+    lead,
+    view::{Member, Status},
+};
 
-/// The IDs of the findings whose usual fix is to start a host, or to enroll it again.
-const ABSENCES: [&str; 11] = [
-    "address-reused",
-    "address-unreachable",
-    "agent-down",
-    "gossip-key-mismatch",
-    "handshake-failed",
-    "host-missing",
-    "host-unreachable",
-    "join-failed",
-    "no-answer",
-    "quorum-lost",
-    HOST_TOKEN,
-];
 const RESTORE_FIRST: &str = "after 'init -restore', keep the other servers off, and run 'quorate \
                              snapshot restore FILE' on the new one if it lacks the data; \
                              otherwise, ";
@@ -37,10 +27,10 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
     }
     if is_founding(survey) {
         let own = survey.view.local().map_or("", |m| m.record.name.as_str());
-        found.retain(|f| f.id != HOST_TOKEN || !f.nodes.contains(own));
+        found.retain(|f| !f.is(FindingId::HostToken) || !f.nodes.contains(own));
     }
     if awaits_restore(survey) {
-        let absences = found.iter_mut().filter(|f| ABSENCES.contains(&&*f.id));
+        let absences = found.iter_mut().filter(|f| f.has(Property::Absence));
         absences.for_each(|f| f.fix.insert_str(0, RESTORE_FIRST));
     } else if hosts.len() <= 1 {
         // The list of enrolled hosts is empty on a client, and has only the host that ran `init` if
@@ -56,7 +46,7 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
     }
     let is_former = |name: &String| nodes.iter().any(|node| node.eq_ignore_ascii_case(name));
     found.retain_mut(|f| {
-        let is_replaced = ABSENCES.contains(&&*f.id) && f.nodes.iter().any(is_former);
+        let is_replaced = f.has(Property::Absence) && f.nodes.iter().any(is_former);
         f.nodes.retain(|name| !(is_replaced && is_former(name)));
         !is_replaced || !f.nodes.is_empty()
     });
@@ -65,22 +55,17 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
          'quorate join -reset' there with a new invitation for a server; {}",
         removal(survey)
     );
-    found.push(Finding { nodes, ..Finding::fault("former-server", cause, fix).observable() });
+    found.push(Finding { nodes, ..Finding::new(FindingId::FormerServer, cause, fix).observable() });
 }
 
 /// Whether the advice for this problem is to run `quorate join` with a new invitation. Assumes a
 /// cluster that was set up with `quorate init`.
 fn is_repaired_by_rejoin(survey: &Survey, finding: &Finding) -> bool {
-    match finding.id.as_str() {
-        HOST_TOKEN | "duplicate-id" => true,
-        // For these problems, a new invitation is advised only on hosts that were set up by `init`
-        // or an invitation. Hosts that were configured by hand are told to correct their settings.
-        "gossip-key-mismatch" | "join-failed" | "proxy-token" => survey
-            .reports()
-            .filter(|(m, _)| finding.nodes.contains(m.record.name.as_str()))
-            .all(|(_, report)| report.is_enrolled),
-        _ => false,
+    if finding.has(Property::RejoinIfEnrolled) {
+        let is_named = |m: &Member| finding.nodes.contains(m.record.name.as_str());
+        return survey.reports().filter(|(m, _)| is_named(m)).all(|(_, report)| report.is_enrolled);
     }
+    finding.has(Property::Rejoin)
 }
 
 /// Whether the local agent is the only server, and has just started. After `init`, with or without
@@ -150,7 +135,7 @@ mod tests {
         let record = |node: &&str| HostSummary { node: (*node).into(), ..HostSummary::default() };
         let hosts = Vec::from_iter(recorded.iter().map(record));
         let mut found = diagnose_hosts(&survey, Some(&hosts), &|_| true).findings.into_iter();
-        found.find(|f| f.id == HOST_TOKEN && f.nodes.contains("agent-two")).unwrap().fix
+        found.find(|f| f.is(FindingId::HostToken) && f.nodes.contains("agent-two")).unwrap().fix
     }
 
     #[test]

@@ -6,6 +6,7 @@ use store::manage::ops::HostSummary;
 
 use super::{
     finding::Finding,
+    id::{FindingId, Property},
     refused::unsigned_hosts,
     report::{Survey, subject::HOST_REFUSED},
 };
@@ -14,13 +15,13 @@ use crate::view::Status;
 /// The ID under which `quorate doctor` reports a host whose ACL token or policy is missing. An
 /// agent whose token is refused also uses it as the `subject` of the `Notice` in its report.
 #[doc(hidden)]
-pub const HOST_TOKEN: &str = "host-token";
+pub const HOST_TOKEN: &str = FindingId::HostToken.as_str();
 
 /// The ID under which `quorate doctor` reports a service that is kept out of the catalog, because
 /// no token of its host may write it. The agent sends a `Notice` with this `subject`, the service
 /// name as `detail`, and the kind `Unknown`, which version 0.5.0 ignores.
 #[doc(hidden)]
-pub const SERVICE_WITHHELD: &str = "service-not-announced";
+pub const SERVICE_WITHHELD: &str = FindingId::ServiceNotAnnounced.as_str();
 
 const EVICT: &str = "if it is gone for good, run 'quorate force-leave -evict NODE'";
 
@@ -28,14 +29,14 @@ pub(super) fn withheld(service: &str) -> Finding {
     let cause = format!("{service} is not in the catalog: no token of its host may write it");
     let fix = "allow it in the host's ACL policy, set token in its definition, or remove that; if \
                it was registered over HTTP, run 'quorate services deregister -id=ID' there";
-    Finding::fault(SERVICE_WITHHELD, cause, fix).about(service)
+    Finding::new(FindingId::ServiceNotAnnounced, cause, fix).about(service)
 }
 
 /// Gives a withheld service the repair of its host's token, if that token is the cause.
 pub(super) fn explain_withheld(found: &mut [Finding]) {
-    let causes = found.iter().filter(|f| f.id == HOST_TOKEN || f.id == "host-denied");
+    let causes = found.iter().filter(|f| f.has(Property::StopsAnnouncing));
     let causes: Vec<Finding> = causes.cloned().collect();
-    for f in found.iter_mut().filter(|f| f.id == SERVICE_WITHHELD) {
+    for f in found.iter_mut().filter(|f| f.is(FindingId::ServiceNotAnnounced)) {
         if let Some(token) = causes.iter().find(|token| token.nodes == f.nodes) {
             f.cause += &format!(", because {}", token.cause);
             f.fix.clone_from(&token.fix);
@@ -60,13 +61,13 @@ pub(super) fn lacks(part: &str) -> Finding {
     let fix = "run 'quorate join' there with a new invitation (start the host if it is off); a \
                limited host stays limited only if you invite it with -service";
     let cause = format!("the cluster has no {part} for this host");
-    Finding::fault(HOST_TOKEN, cause, format!("{fix}; {EVICT}"))
+    Finding::new(FindingId::HostToken, cause, format!("{fix}; {EVICT}"))
 }
 
 fn denied(host: &HostSummary) -> Finding {
     let cause = "a further policy of its token denies it its node or all services";
     let fix = format!("change or detach that policy; see 'quorate acl token read -id={}'", host.id);
-    Finding::fault("host-denied", cause, fix)
+    Finding::new(FindingId::HostDenied, cause, fix)
 }
 
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
@@ -76,7 +77,7 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
     // member that does not sign, only the leader's records below say whether a token is missing.
     let mut unsigned = unsigned_hosts(survey);
     unsigned.retain(|name| view.member_by_name(name).is_some_and(|m| m.status == Status::Failed));
-    found.retain(|f| f.id != HOST_TOKEN || f.nodes.is_disjoint(&unsigned));
+    found.retain(|f| !f.is(FindingId::HostToken) || f.nodes.is_disjoint(&unsigned));
     for host in hosts {
         match view.member_by_name(&host.node).filter(|m| m.status != Status::Left) {
             Some(m) if m.status == Status::Alive => {
@@ -94,10 +95,10 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
                 let cause =
                     "it has left or is no member, but is enrolled, so its secrets are not revoked";
                 let fix = format!("start the host; {removal}");
-                let finding = match host.server {
-                    true => Finding::fault("host-missing", cause, fix),
-                    false => Finding::advice("host-missing", cause, fix),
-                };
+                let mut finding = Finding::new(FindingId::HostMissing, cause, fix);
+                if !host.server {
+                    finding = finding.into_advice();
+                }
                 found.push(Finding { nodes: [host.node.clone()].into(), ..finding });
             }
             _ => {}
@@ -124,7 +125,7 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
         if hosts.iter().all(|host| host.voter() != Some(id)) {
             let cause = format!("the voter {id} is neither a member nor an enrolled host");
             let fix = format!("quorate operator raft remove-peer -id={id}");
-            found.push(Finding::fault("voter-unknown", cause, fix).observable());
+            found.push(Finding::new(FindingId::VoterUnknown, cause, fix).observable());
         }
     }
 }

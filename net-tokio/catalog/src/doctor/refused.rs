@@ -7,11 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     finding::Finding,
+    id::FindingId,
     report::{Notice, Survey},
 };
 
-/// The ID of the finding, and the subject of its notice.
-pub(super) const GOSSIP_REFUSED: &str = "gossip-refused";
+/// The subject of the notice with which an agent reports a refusal.
+pub(super) const GOSSIP_REFUSED: &str = FindingId::GossipRefused.as_str();
 /// Maximum number of characters of a service's name, which the refused host has chosen.
 const MAX_NAME_CHARS: usize = 64;
 
@@ -59,7 +60,8 @@ impl Refused {
             _ => "remove it with force-leave -evict",
         };
         let fix = format!("{repair}; if it is compromised, {removal}");
-        let finding = Finding::fault(GOSSIP_REFUSED, format!("gossip is refused: {refused}"), fix);
+        let finding =
+            Finding::new(FindingId::GossipRefused, format!("gossip is refused: {refused}"), fix);
         Some(match &refused.service {
             Some(service) => finding.about(service),
             None => finding,

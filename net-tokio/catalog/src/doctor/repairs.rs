@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::{
-    finding::{CHECK_FAILING, Finding, Severity, listed},
+    finding::{Finding, listed},
+    id::{FindingId, Severity},
     observation::{self, ClosedPort, Denial, Observation, Program},
     report::{Survey, is_networked},
 };
@@ -13,11 +14,6 @@ use crate::{
     view::{Check, Member, View},
 };
 
-pub(super) const AGENT_TOKEN: &str = "agent-token";
-pub(super) const CLIENT_TOKEN: &str = "client-token";
-pub(super) const INTENTION_DENIES: &str = "intention-denies";
-pub(super) const CALLER_UNIDENTIFIED: &str = "caller-unidentified";
-const NO_REPLY: &str = "no-reply";
 pub(super) const START_PROXY: &str = "run 'quorate connect proxy' on that host, as with \
                                       'systemctl restart quorate-proxy'; 'journalctl -u \
                                       quorate-proxy' shows why it has stopped";
@@ -73,24 +69,24 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
     let new_token =
         "give that client a new token from 'quorate acl token create -policy-name=POLICY'";
     let finding = match seen {
-        Observation::DnsDisabled => Finding::fault(
-            "dns-disabled",
+        Observation::DnsDisabled => Finding::new(
+            FindingId::DnsDisabled,
             "programs on the host ask no DNS server, because /etc/nsswitch.conf names none",
             "add 'dns' to the line 'hosts:' in /etc/nsswitch.conf",
         ),
-        Observation::ResolverFileClosed { path } => Finding::fault(
-            "dns-disabled",
+        Observation::ResolverFileClosed { path } => Finding::new(
+            FindingId::DnsDisabled,
             format!("not every user may read {path}, so their programs do not ask the agent"),
             format!("run 'chmod a+r {}' there", argument(path, "FILE")),
         ),
-        Observation::StaleHostsEntry { service, name, ip } => Finding::fault(
-            "resolver-differs",
+        Observation::StaleHostsEntry { service, name, ip } => Finding::new(
+            FindingId::ResolverDiffers,
             format!("/etc/hosts resolves {name} to {ip}, which DNS does not answer for it"),
             "remove that name from /etc/hosts",
         )
         .about(service),
-        Observation::DnsSilent { addr } => Finding::fault(
-            "dns-unreachable",
+        Observation::DnsSilent { addr } => Finding::new(
+            FindingId::DnsUnreachable,
             format!("DNS queries from the host to its agent at {addr} get no answer"),
             format!(
                 "let the firewall accept everything on lo, and remove a NAT rule or program that \
@@ -98,32 +94,32 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
                 addr.port()
             ),
         ),
-        Observation::AgentTokenUnknown { setting } => Finding::fault(
-            AGENT_TOKEN,
+        Observation::AgentTokenUnknown { setting } => Finding::new(
+            FindingId::AgentToken,
             format!(
                 "the token in acl.tokens.{setting} was deleted, has expired or is mistyped, so \
                  the lookups that use it fail"
             ),
             set_token(setting),
         ),
-        Observation::AgentTokenExpires { setting, hours } => Finding::advice(
-            "agent-token-expiring",
+        Observation::AgentTokenExpires { setting, hours } => Finding::new(
+            FindingId::AgentTokenExpiring,
             format!("the token in acl.tokens.{setting} expires within {hours} h"),
             set_token(setting),
         ),
-        Observation::ClientTokenExpires { accessor, hours } => Finding::advice(
-            CLIENT_TOKEN,
+        Observation::ClientTokenExpires { accessor, hours } => Finding::new(
+            FindingId::ClientToken,
             format!("a client uses the token {accessor}, which expires within {hours} h"),
             format!("{new_token}; 'quorate acl token read -id={accessor}' shows the old one"),
         ),
-        Observation::ClientTokenRefused { accessor } => Finding::advice(
-            CLIENT_TOKEN,
+        Observation::ClientTokenRefused { accessor } => Finding::new(
+            FindingId::ClientToken,
             format!("a client still sends the token {accessor}, which was deleted or has expired"),
             new_token,
         ),
         Observation::ProxyDown => return Some(no_proxy(m)),
-        Observation::ProxyStalled => Finding::fault(
-            "proxy-down",
+        Observation::ProxyStalled => Finding::new(
+            FindingId::ProxyDown,
             format!(
                 "the proxy on {} listens, but takes no connection: it is frozen, overloaded or \
                  out of file descriptors",
@@ -133,8 +129,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
              \"Too many open files\", raise its LimitNOFILE first",
         )
         .observable(),
-        Observation::NotAccepting { service, port, .. } => Finding::fault(
-            "not-accepting",
+        Observation::NotAccepting { service, port, .. } => Finding::new(
+            FindingId::NotAccepting,
             format!(
                 "connections wait on port {port}, and {service} accepts none: it is frozen, \
                  overloaded or out of file descriptors"
@@ -144,8 +140,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         )
         .about(service)
         .observable(),
-        Observation::PortFiltered { service, port, .. } => Finding::fault(
-            "port-blocked",
+        Observation::PortFiltered { service, port, .. } => Finding::new(
+            FindingId::PortBlocked,
             format!(
                 "{service} listens on port {port}, but the host's firewall stops TCP to it, even \
                  from the host itself"
@@ -158,34 +154,34 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         )
         .about(service)
         .observable(),
-        Observation::ProxyPortClosed { service, addr, error } => Finding::fault(
-            "proxy-port",
+        Observation::ProxyPortClosed { service, addr, error } => Finding::new(
+            FindingId::ProxyPort,
             format!("the proxy of {service} cannot listen on {addr}: {error}"),
             "stop the program that has the port (ss -ltnp), or configure another address; the \
              proxy tries again every second",
         )
         .about(service),
-        Observation::VirtualIpsFail { error: Some(error), .. } => Finding::fault(
-            "virtual-ips-unreachable",
+        Observation::VirtualIpsFail { error: Some(error), .. } => Finding::new(
+            FindingId::VirtualIpsUnreachable,
             format!("the host proxy gets no connections to virtual IPs: {error}"),
             "correct that, and restart the proxy, which sets up the virtual IPs again: systemctl \
              restart quorate-proxy",
         ),
-        Observation::VirtualIpsFail { error: None, .. } => Finding::fault(
-            "virtual-ips-unreachable",
+        Observation::VirtualIpsFail { error: None, .. } => Finding::new(
+            FindingId::VirtualIpsUnreachable,
             "the host's firewall keeps connections to virtual IPs (240.0.0.0/8) from its proxy",
             "accept everything on the interface lo, as with 'ufw allow in on lo', or with 'iif lo \
              accept' and 'oif lo accept' at the start of the chains of nftables; exempt \
              240.0.0.0/8 from NAT rules",
         ),
-        Observation::LeftOut { service, error } => Finding::fault(
-            "service-left-out",
+        Observation::LeftOut { service, error } => Finding::new(
+            FindingId::ServiceLeftOut,
             format!("the host proxy has no certificate for {service}: {error}"),
             "correct that; the proxy's token needs service:write for each service of its host",
         )
         .about(service),
-        Observation::SidecarHeld { service } => Finding::fault(
-            "sidecar-held",
+        Observation::SidecarHeld { service } => Finding::new(
+            FindingId::SidecarHeld,
             format!(
                 "the sidecar of {service} gets no configuration: it has an HTTP protocol, and \
                  unlike with Consul, its callers could forge X-Forwarded-Client-Cert"
@@ -196,8 +192,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         .about(service),
         Observation::Denied(denial) => denied(denial),
         Observation::PortClosed(port) => closed(port),
-        Observation::HungUp { source, destination } => Finding::advice(
-            NO_REPLY,
+        Observation::HungUp { source, destination } => Finding::new(
+            FindingId::NoReply,
             format!(
                 "the mesh delivers the connections of {source}, but {destination} closes them at \
                  once, without sending a byte"
@@ -210,8 +206,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         )
         .about(source)
         .about(destination),
-        Observation::Unanswered { source, destination } => Finding::advice(
-            NO_REPLY,
+        Observation::Unanswered { source, destination } => Finding::new(
+            FindingId::NoReply,
             format!("{source} has sent data, and {destination} has sent nothing back"),
             format!(
                 "if {destination} should answer, try it on its own host: if it hangs there, too, \
@@ -242,20 +238,20 @@ pub(super) fn argument<'a>(name: &'a str, placeholder: &'a str) -> &'a str {
 pub(super) fn skipped(service: &str, file: &str) -> Finding {
     let cause = format!("{file} defines {service}, but the agent skips that file");
     let fix = "let the file's name end in .hcl or .json, and run 'quorate reload' there";
-    Finding::fault("file-skipped", cause, fix).about(service)
+    Finding::new(FindingId::FileSkipped, cause, fix).about(service)
 }
 
 pub(super) fn no_proxy(m: &Member) -> Finding {
     let cause = format!("no proxy runs on {}", m.record.name);
-    Finding::fault("proxy-down", cause, START_PROXY).on(m).observable()
+    Finding::new(FindingId::ProxyDown, cause, START_PROXY).on(m).observable()
 }
 
 fn closed(ClosedPort { service, id, addr, bound, .. }: &ClosedPort) -> Finding {
     let id = argument(id, "ID");
     let name = argument(service, "SERVICE");
     let finding = match bound {
-        None => Finding::fault(
-            "not-listening",
+        None => Finding::new(
+            FindingId::NotListening,
             format!("nothing listens on port {} for {service}", addr.port()),
             format!(
                 "start {service}, or register the port on which it listens (ss -ltnp); if it is \
@@ -263,8 +259,8 @@ fn closed(ClosedPort { service, id, addr, bound, .. }: &ClosedPort) -> Finding {
             ),
         )
         .observable(),
-        Some(ip) if ip.is_loopback() => Finding::fault(
-            "listens-elsewhere",
+        Some(ip) if ip.is_loopback() => Finding::new(
+            FindingId::ListensElsewhere,
             format!("{service} listens only on loopback ({ip}), but is registered at {addr}"),
             format!(
                 "let {service} listen on {}, or let its clients use the mesh, with its virtual \
@@ -272,13 +268,13 @@ fn closed(ClosedPort { service, id, addr, bound, .. }: &ClosedPort) -> Finding {
                 addr.ip()
             ),
         ),
-        Some(ip) if ip.is_ipv6() && addr.is_ipv4() => Finding::fault(
-            "listens-elsewhere",
+        Some(ip) if ip.is_ipv6() && addr.is_ipv4() => Finding::new(
+            FindingId::ListensElsewhere,
             format!("{service} listens only for IPv6 ({ip}), but is registered at {addr}"),
             format!("let {service} listen on {}, too", addr.ip()),
         ),
-        Some(ip) => Finding::fault(
-            "listens-elsewhere",
+        Some(ip) => Finding::new(
+            FindingId::ListensElsewhere,
             format!("{service} listens on {ip}, but is registered at {addr}"),
             format!("let {service} listen on {}, or correct its registered address", addr.ip()),
         ),
@@ -305,16 +301,17 @@ pub(super) fn denied(denial: &Denial) -> Finding {
         None => "no intention allows it".to_owned(),
     };
     let finding = match has_passed {
-        true => Finding::fault(
-            INTENTION_DENIES,
+        true => Finding::new(
+            FindingId::IntentionDenies,
             format!("{source} used to connect to {destination}, and now {reason}"),
             format!("run {allow}; if the denial is intended, stop the client's attempts"),
         ),
-        false => Finding::advice(
-            INTENTION_DENIES,
+        false => Finding::new(
+            FindingId::IntentionDenies,
             format!("{source} cannot connect to {destination}, because {reason}"),
             format!("if it should connect, run {allow}"),
-        ),
+        )
+        .into_advice(),
     };
     finding.about(source).about(destination)
 }
@@ -338,10 +335,10 @@ fn unidentified(denial: &Denial, program: &Program, allow: &str) -> Finding {
         "a program ({about}) {matches}, so it counts as {}, and is denied at {}",
         denial.source, denial.destination
     );
-    let mut finding = match would_pass {
-        true => Finding::fault(CALLER_UNIDENTIFIED, cause, fix),
-        false => Finding::advice(CALLER_UNIDENTIFIED, cause, fix),
-    };
+    let mut finding = Finding::new(FindingId::CallerUnidentified, cause, fix);
+    if !would_pass {
+        finding = finding.into_advice();
+    }
     finding.services.extend(candidates.iter().chain(former).cloned());
     finding
 }
@@ -381,13 +378,13 @@ pub(super) fn critical(service: &str, check: &Check) -> Finding {
     let id = check.id();
     let finding = if id == NODE_MAINTENANCE {
         let cause = format!("the node of {service} is in maintenance mode");
-        Finding::fault("in-maintenance", cause, "run 'quorate maint -disable' there")
+        Finding::new(FindingId::InMaintenance, cause, "run 'quorate maint -disable' there")
     } else if means_maintenance(id) {
         let fix = format!(
             "run 'quorate maint -disable -service={}' there",
             argument(check.service_id(), "ID")
         );
-        Finding::fault("in-maintenance", format!("{service} is in maintenance mode"), fix)
+        Finding::new(FindingId::InMaintenance, format!("{service} is in maintenance mode"), fix)
     } else {
         let fix = match check.record().kind.as_str() {
             "ttl" => format!("let the application report to /v1/agent/check/pass/{id} in time"),
@@ -397,7 +394,11 @@ pub(super) fn critical(service: &str, check: &Check) -> Finding {
                 .to_owned(),
         };
         let owner = if check.service_id().is_empty() { "the node" } else { service };
-        Finding::fault(CHECK_FAILING, format!("the check '{id}' of {owner} is critical"), fix)
+        Finding::new(
+            FindingId::CheckFailing,
+            format!("the check '{id}' of {owner} is critical"),
+            fix,
+        )
     };
     finding.about(service).observable()
 }

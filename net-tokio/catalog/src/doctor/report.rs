@@ -124,49 +124,51 @@ pub fn shortened(text: &str) -> String {
 /// `quorate doctor` shows the problem.
 #[doc(hidden)]
 pub mod subject {
+    use crate::doctor::id::FindingId;
+
     /// The last configuration reload was refused. The notice's detail is the error, without the
     /// values of settings.
-    pub const RELOAD_FAILED: &str = "reload-failed";
+    pub const RELOAD_FAILED: &str = FindingId::ReloadFailed.as_str();
     /// The agent would not start with its present configuration files. The notice's detail is the
     /// error, without the values of settings.
-    pub const CONFIG_INVALID: &str = "config-invalid";
+    pub const CONFIG_INVALID: &str = FindingId::ConfigInvalid.as_str();
     /// A reload would change the agent's settings. The notice's detail names the changed files.
-    pub const CONFIG_NOT_LOADED: &str = "config-not-loaded";
+    pub const CONFIG_NOT_LOADED: &str = FindingId::ConfigNotLoaded.as_str();
     /// Settings have changed that a reload does not apply. The notice's detail names them.
-    pub const RESTART_REQUIRED: &str = "restart-required";
+    pub const RESTART_REQUIRED: &str = FindingId::RestartRequired.as_str();
     /// The agent would not work after a restart with its changed files. The detail says why.
-    pub const RESTART_UNSAFE: &str = "restart-unsafe";
+    pub const RESTART_UNSAFE: &str = FindingId::RestartUnsafe.as_str();
     /// The agent refuses the new content of its certificate files. The notice's detail says why.
-    pub const CERTIFICATE_NOT_LOADED: &str = "certificate-not-loaded";
+    pub const CERTIFICATE_NOT_LOADED: &str = FindingId::CertificateNotLoaded.as_str();
     /// The host's proxy listens, but does not follow its configuration from the agent.
-    pub const PROXY_DETACHED: &str = "proxy-detached";
+    pub const PROXY_DETACHED: &str = FindingId::ProxyDetached.as_str();
     /// The files in the agent's data directory are gone.
     pub const DATA_REMOVED: &str = "data-removed";
     /// The Unix user in a service's `connect.user` does not exist. The notice's detail has one line
     /// with the user, and one with the service.
-    pub const USER_UNKNOWN: &str = "user-unknown";
+    pub const USER_UNKNOWN: &str = FindingId::UserUnknown.as_str();
     /// The validity of the agent's certificate has not begun. The detail is its file.
-    pub const CERTIFICATE_EARLY: &str = "certificate-not-valid-yet";
+    pub const CERTIFICATE_EARLY: &str = FindingId::CertificateNotValidYet.as_str();
     /// The agent knows other members, but has never received the catalog from any of them.
-    pub const CATALOG_MISSING: &str = "catalog-missing";
+    pub const CATALOG_MISSING: &str = FindingId::CatalogMissing.as_str();
     /// The agent cannot tell whether other members are down or it is cut off. The notice's detail
     /// says how that affects its answers.
-    pub const IN_DOUBT: &str = "in-doubt";
+    pub const IN_DOUBT: &str = FindingId::InDoubt.as_str();
     /// The agent has left its cluster in an earlier run, and has no address to join. The notice's
     /// detail is the address of a former member.
-    pub const LEFT_CLUSTER: &str = "left-cluster";
+    pub const LEFT_CLUSTER: &str = FindingId::LeftCluster.as_str();
     /// The scheduled snapshots are not copied off the server. The notice's detail is [`FIRST_DAY`],
     /// or empty.
-    pub const SNAPSHOTS_LOCAL: &str = "snapshots-not-copied";
+    pub const SNAPSHOTS_LOCAL: &str = FindingId::SnapshotsNotCopied.as_str();
     /// The Unix user that runs the agent and the proxy cannot read a token file. The notice's
     /// detail names the file.
-    pub const TOKEN_UNREADABLE: &str = "token-unreadable";
+    pub const TOKEN_UNREADABLE: &str = FindingId::TokenUnreadable.as_str();
     /// A watch or its handler fails. The detail has a line with its path, and one with the reason.
-    pub const WATCH_FAILED: &str = "watch-failed";
+    pub const WATCH_FAILED: &str = FindingId::WatchFailed.as_str();
     /// The agent accepts a gossip key that an evicted host has.
-    pub const KEY_EXPOSED: &str = "gossip-key-exposed";
+    pub const KEY_EXPOSED: &str = FindingId::GossipKeyExposed.as_str();
     /// The leader cannot finish an eviction or a rotation of the gossip key. The detail says why.
-    pub const ROTATION_WAITING: &str = "rotation-waiting";
+    pub const ROTATION_WAITING: &str = FindingId::RotationWaiting.as_str();
     /// A server has refused the token of a running agent. The notice's detail is that agent's node
     /// name, in lower case. `quorate doctor` shows the problem as `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";
@@ -174,7 +176,7 @@ pub mod subject {
     /// copy's address, a space, and the name. `quorate doctor` shows it as `duplicate-name`.
     pub const HOST_COPIED: &str = "host-copied";
     /// An enrolled server does not enforce the policies of hosts.
-    pub const NOT_ENFORCED: &str = "hosts-not-enforced";
+    pub const NOT_ENFORCED: &str = FindingId::HostsNotEnforced.as_str();
     /// An enrolled agent has just started, and may still lack its certificate. This is not shown as
     /// a problem. It keeps `quorate doctor` from reporting the agent's failed TLS handshakes.
     pub const STARTING: &str = "starting";

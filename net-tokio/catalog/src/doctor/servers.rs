@@ -7,6 +7,7 @@ use store::{replica::Fault, server::Obstacle};
 
 use super::{
     finding::{Finding, blames, listed},
+    id::{FindingId, Property},
     report::{NoticeKind, Port, Report, Snapshots, Survey, is_networked, subject::LEFT_CLUSTER},
 };
 use crate::{
@@ -34,7 +35,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         if !survey.has_failed_test(Port::Server) && !view.live_servers().any(|m| blames(found, m)) {
             let cause = "the servers have elected no leader, so keys cannot be changed";
             let fix = "run 'quorate operator bootstrap status' and 'quorate monitor' on a server";
-            found.push(Finding::fault("no-leader", cause, fix).observable());
+            found.push(Finding::new(FindingId::NoLeader, cause, fix).observable());
         }
         return;
     }
@@ -46,7 +47,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
             true => "run three servers: 'quorate invite -server' prints the command for a new one",
             false => "run three servers: quorate agent -server -retry-join=ADDRESS",
         };
-        found.push(Finding::advice("no-failure-tolerance", cause, fix).observable());
+        found.push(Finding::new(FindingId::NoFailureTolerance, cause, fix).observable());
     }
     let servers: Vec<_> = survey.reports().filter(|(m, _)| m.record.role.is_server()).collect();
     for (m, report) in &servers {
@@ -54,7 +55,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
             continue;
         } else if let Some(cause) = lag(view, m, report) {
             let fix = "wait if it is new; otherwise check its disk and load: iostat -x 1";
-            found.push(Finding::fault("server-lagging", cause, fix).on(m));
+            found.push(Finding::new(FindingId::ServerLagging, cause, fix).on(m));
         }
         found.extend(overdue_snapshot(report).map(|finding| finding.on(m)));
     }
@@ -62,7 +63,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     let is_known = is_networked && expected > 0 && servers.len() == expected;
     if is_known && servers.iter().all(|(_, report)| report.snapshots.is_none()) {
         let fix = "set snapshots { interval = \"1h\" } on the servers (docs/recovery.md)";
-        let finding = Finding::advice("no-snapshots", "no server saves scheduled snapshots", fix);
+        let finding =
+            Finding::new(FindingId::NoSnapshots, "no server saves scheduled snapshots", fix);
         found.push(servers.iter().map(|(m, _)| *m).fold(finding, Finding::on));
     }
 }
@@ -96,12 +98,11 @@ fn is_cut_off(survey: &Survey, m: &Member) -> bool {
 pub(super) fn failed_snapshots(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, notice) in survey.notices(NoticeKind::SnapshotFails) {
         let is_cause = |f: &Finding| {
-            ["disk-full", "disk-failed"].contains(&&*f.id)
-                && f.nodes.contains(m.record.name.as_str())
+            f.has(Property::StopsSnapshots) && f.nodes.contains(m.record.name.as_str())
         };
         if !found.iter().any(is_cause) {
             let cause = format!("scheduled snapshots fail: {}", notice.detail);
-            found.push(Finding::fault("snapshot-failed", cause, CORRECT_SNAPSHOTS).on(m));
+            found.push(Finding::new(FindingId::SnapshotFailed, cause, CORRECT_SNAPSHOTS).on(m));
         }
     }
 }
@@ -114,7 +115,7 @@ fn overdue_snapshot(report: &Report) -> Option<Finding> {
     let Snapshots { interval, age } = report.snapshots?;
     let cause = format!("no scheduled snapshot has succeeded for {age} s");
     let is_late = age > interval.saturating_mul(2).saturating_add(SNAPSHOT_SECONDS);
-    is_late.then(|| Finding::fault("snapshot-overdue", cause, CORRECT_SNAPSHOTS))
+    is_late.then(|| Finding::new(FindingId::SnapshotOverdue, cause, CORRECT_SNAPSHOTS))
 }
 
 /// The finding for servers that have bootstrapped separate Raft clusters, and have joined one
@@ -131,7 +132,7 @@ fn split(view: &View) -> Option<Finding> {
     let cause = format!("the servers have bootstrapped separate Raft clusters: {names}");
     let fix = "each has its own keys and ACLs, which do not merge. First run 'quorate snapshot \
                save FILE' on a server of each, then see 'Split cluster' in docs/troubleshooting.md";
-    let finding = Finding::fault("split-cluster", cause, fix);
+    let finding = Finding::new(FindingId::SplitCluster, cause, fix);
     (groups.len() > 1).then(|| view.live_servers().fold(finding, Finding::on))
 }
 
@@ -149,19 +150,23 @@ fn bootstrap(view: &View) -> Option<Finding> {
         // This is only advice and not a fault, because service discovery works without servers.
         let cause = "no server is a member, so there is no leader and no KV store";
         let fix = "run 'quorate join ADDRESS' with that of a server, or start one with -server";
-        return Some(Finding::advice("no-server", cause, fix));
+        return Some(Finding::new(FindingId::NoServer, cause, fix));
     };
     let fix = "restart all servers with the same -bootstrap-expect=N, their number";
     let finding = if most == 0 {
-        Finding::fault("bootstrap-unset", "no server has -bootstrap-expect, so none begins", fix)
+        Finding::new(
+            FindingId::BootstrapUnset,
+            "no server has -bootstrap-expect, so none begins",
+            fix,
+        )
     } else if servers.iter().any(|m| ![0, most].contains(&expect(m))) {
         let all = listed(servers.iter().map(|m| format!("{} has {}", m.record.name, expect(m))));
-        Finding::fault("bootstrap-mismatch", format!("-bootstrap-expect differs: {all}"), fix)
+        Finding::new(FindingId::BootstrapMismatch, format!("-bootstrap-expect differs: {all}"), fix)
     } else if servers.len() < most {
         let cause = format!("only {} of {most} expected servers have joined", servers.len());
         let fix = "start the others with -server, and run 'quorate join ADDRESS' for each; or \
                    lower -bootstrap-expect";
-        Finding::fault("servers-missing", cause, fix)
+        Finding::new(FindingId::ServersMissing, cause, fix)
     } else {
         return None;
     };
@@ -175,7 +180,7 @@ fn quorum(view: &View) -> Option<Finding> {
     let Obstacle::Majority { empty, down, .. } = &obstacle else { return None };
     let (cause, fix) = lead::cause_and_advice(view, &obstacle);
     let lost = empty.iter().chain(down).filter_map(|id| view.member(*id));
-    Some(lost.fold(Finding::fault("quorum-lost", cause, fix), Finding::on))
+    Some(lost.fold(Finding::new(FindingId::QuorumLost, cause, fix), Finding::on))
 }
 
 /// Reports a lost quorum after gossip has reaped the lost servers, when [`quorum`] cannot name
@@ -188,7 +193,7 @@ fn reaped_quorum(view: &View) -> Option<Finding> {
     let fix = "start them; if they are lost for good, run 'quorate operator raft recover' on a \
                server (docs/recovery.md)";
     let is_lost = lost > 0 && 2 * lost >= all && view.leader().is_none();
-    is_lost.then(|| Finding::fault("quorum-lost", cause, fix))
+    is_lost.then(|| Finding::new(FindingId::QuorumLost, cause, fix))
 }
 
 /// Reports a lost quorum on a voter that knows no other member. Such a voter cannot tell whether it

@@ -1,7 +1,8 @@
 //! Findings about health checks, DNS, and the certificates and tokens of services.
 
 use super::{
-    finding::{CHECK_FAILING, DNS_DENIED, Finding, SET_DNS_TOKEN},
+    finding::{Finding, SET_DNS_TOKEN},
+    id::FindingId,
     observation::{NAMES_SCRIPTS, Observation, is_observation},
     records::{HOST_TOKEN, SERVICE_WITHHELD, lacks, withheld},
     refused::{GOSSIP_REFUSED, Refused},
@@ -21,14 +22,14 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in survey.reports() {
         for Notice { kind, subject, detail } in &report.notices {
             let finding = match kind {
-                NoticeKind::CertificateUnwritten => Finding::fault(
-                    "certificate-not-written",
+                NoticeKind::CertificateUnwritten => Finding::new(
+                    FindingId::CertificateNotWritten,
                     format!("the files with the certificate of {subject} are outdated: {detail}"),
                     "make the directory of certificate.out writable; the agent tries every 10 s",
                 )
                 .about(subject),
-                NoticeKind::CertificateUnrenewed if has_leader => Finding::fault(
-                    "certificate-not-renewed",
+                NoticeKind::CertificateUnrenewed if has_leader => Finding::new(
+                    FindingId::CertificateNotRenewed,
                     format!("the certificate of {subject} cannot be renewed: {detail}"),
                     "check the service's token, and the CA: quorate connect ca get-config",
                 )
@@ -39,8 +40,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                     finding
                 }
                 NoticeKind::ProxyToken if subject == HOST_TOKEN => lacks("token"),
-                NoticeKind::ProxyToken => Finding::fault(
-                    "proxy-token",
+                NoticeKind::ProxyToken => Finding::new(
+                    FindingId::ProxyToken,
                     "the ACL token of a proxy was deleted, has expired or is mistyped",
                     match report.is_enrolled {
                         true => {
@@ -50,8 +51,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                         false => "restart the proxy with a token from 'quorate acl token create'",
                     },
                 ),
-                NoticeKind::LimitReached => Finding::fault(
-                    "limit-reached",
+                NoticeKind::LimitReached => Finding::new(
+                    FindingId::LimitReached,
                     format!(
                         "{subject} is reached, so answers and snapshots can lack nodes and services"
                     ),
@@ -67,7 +68,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                 "{}, or forward the domain to the agent in the host's DNS server (docs/install.md)",
                 resolver_repair(&report.notices)
             );
-            found.push(Finding::advice("dns-not-forwarded", cause, fix).on(m));
+            found.push(Finding::new(FindingId::DnsNotForwarded, cause, fix).on(m));
         }
         if let hidden @ [_, ..] = &report.hidden_from_dns[..] {
             let names = hidden[..hidden.len().min(MAX_NAMED)].join(", ");
@@ -76,7 +77,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                 "DNS does not answer with {names}{more}: its token (acl.tokens.dns, \
                  acl.tokens.default or anonymous) may not read the service or its nodes"
             );
-            let finding = Finding::advice(DNS_DENIED, cause, SET_DNS_TOKEN).on(m);
+            let finding = Finding::new(FindingId::DnsDenied, cause, SET_DNS_TOKEN).on(m);
             found.push(Finding { services: hidden.iter().cloned().collect(), ..finding });
         }
     }
@@ -114,7 +115,7 @@ fn checks(view: &View, found: &mut Vec<Finding>) {
             let cause = format!("a health check of {what} is critical");
             let fix = "start or repair what the check tests, or correct the check; 'quorate why' \
                        shows its output";
-            Finding::fault(CHECK_FAILING, cause, fix).on(m).observable()
+            Finding::new(FindingId::CheckFailing, cause, fix).on(m).observable()
         };
         if node.status() == CheckStatus::Critical {
             found.push(failing("the node"));

@@ -3,6 +3,7 @@
 
 use super::{
     finding::Finding,
+    id::FindingId,
     report::{
         Survey,
         subject::{
@@ -29,26 +30,30 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
 
 fn not_loaded(files: &str) -> Finding {
     let cause = format!("the agent has not loaded the changes in {files}");
-    Finding::advice(CONFIG_NOT_LOADED, cause, "run 'quorate reload' there")
+    Finding::new(FindingId::ConfigNotLoaded, cause, "run 'quorate reload' there")
 }
 
 fn restart(keys: &str) -> Finding {
     let cause = format!("the agent's files have changes that only a restart applies: {keys}");
     let fix = "run 'quorate reload' there to see any objections, and then 'systemctl restart \
                quorate', on one server at a time";
-    Finding::advice(RESTART_REQUIRED, cause, fix)
+    Finding::new(FindingId::RestartRequired, cause, fix)
 }
 
 fn unsafe_restart(why: &str) -> Finding {
     let cause = format!("the agent's files have changes that will fail at its next start: {why}");
-    Finding::fault(RESTART_UNSAFE, cause, "correct that or undo the change before any restart")
+    Finding::new(
+        FindingId::RestartUnsafe,
+        cause,
+        "correct that or undo the change before any restart",
+    )
 }
 
 fn certificate(why: &str) -> Finding {
     let cause =
         format!("the agent keeps its previous certificate until it restarts, because {why}");
     let fix = "put a valid certificate and its CA into the files; the agent reads them every 10 s";
-    Finding::fault(CERTIFICATE_NOT_LOADED, cause, fix)
+    Finding::new(FindingId::CertificateNotLoaded, cause, fix)
 }
 
 fn proxy() -> Finding {
@@ -57,5 +62,5 @@ fn proxy() -> Finding {
     let fix = "'journalctl -u quorate-proxy' has the reason; remove an outdated -http-addr, \
                CONSUL_HTTP_ADDR or token of the proxy and restart it, or let the agent's \
                http_config admit it";
-    Finding::fault(PROXY_DETACHED, cause, fix)
+    Finding::new(FindingId::ProxyDetached, cause, fix)
 }

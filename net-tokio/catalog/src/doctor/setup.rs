@@ -6,6 +6,7 @@
 
 use super::{
     finding::Finding,
+    id::{FindingId, Property},
     report::{
         Report, Survey, is_networked,
         subject::{
@@ -16,8 +17,6 @@ use super::{
 };
 use crate::view::Member;
 
-/// The IDs of the network findings that explain why a host has not received the catalog.
-const NETWORK_FAULTS: [&str; 4] = ["mtu", "packet-loss", "port-blocked", "isolated"];
 const CORRECT: &str = "correct that, and run 'quorate reload' there; 'quorate validate DIR' and \
                        the agent's log have the details";
 
@@ -44,7 +43,7 @@ fn files(report: &Report) -> Option<Finding> {
         (None, None) => return None,
         (None, Some(why)) => {
             let cause = format!("its next reload or start will fail: {why}");
-            return Some(Finding::fault(CONFIG_INVALID, cause, CORRECT));
+            return Some(Finding::new(FindingId::ConfigInvalid, cause, CORRECT));
         }
         (Some(_), Some(why)) => {
             format!("its last reload has failed, and so will its next start: {why}")
@@ -53,7 +52,7 @@ fn files(report: &Report) -> Option<Finding> {
             format!("its last reload has failed, so it runs with an older configuration: {why}")
         }
     };
-    Some(Finding::fault(RELOAD_FAILED, cause, CORRECT))
+    Some(Finding::new(FindingId::ReloadFailed, cause, CORRECT))
 }
 
 fn token(report: &Report) -> Option<Finding> {
@@ -61,7 +60,7 @@ fn token(report: &Report) -> Option<Finding> {
     let cause = format!("the agent's user cannot read {file}, so the proxy starts without a token");
     let fix = "let that user read it, as with 'chgrp quorate FILE && chmod g+r FILE'; restart the \
                proxy if it has started since";
-    Some(Finding::fault(TOKEN_UNREADABLE, cause, fix))
+    Some(Finding::new(FindingId::TokenUnreadable, cause, fix))
 }
 
 fn watches(report: &Report) -> impl Iterator<Item = Finding> {
@@ -69,7 +68,7 @@ fn watches(report: &Report) -> impl Iterator<Item = Finding> {
         let (path, why) = detail.split_once('\n')?;
         let fix = "correct its token or its handler, and run 'quorate reload'; an unchanged watch \
                    runs at the next change. The log has the error: journalctl -u quorate -g watch";
-        Some(Finding::fault(WATCH_FAILED, format!("the watch of {path} fails: {why}"), fix))
+        Some(Finding::new(FindingId::WatchFailed, format!("the watch of {path} fails: {why}"), fix))
     })
 }
 
@@ -78,7 +77,7 @@ fn users(report: &Report) -> impl Iterator<Item = Finding> {
         let (user, service) = detail.split_once('\n')?;
         let cause = format!("the user {user} does not exist, so no program connects as {service}");
         let fix = "create the user, or set connect.user of the service to another name or to an ID";
-        Some(Finding::fault(USER_UNKNOWN, cause, fix).about(service))
+        Some(Finding::new(FindingId::UserUnknown, cause, fix).about(service))
     })
 }
 
@@ -88,7 +87,7 @@ fn catalogs(survey: &Survey, found: &mut Vec<Finding>) {
     let mut is_explained = false;
     for (m, _) in survey.reports().filter(|(_, report)| report.notes(CATALOG_MISSING)) {
         let is_cause = |f: &&mut Finding| {
-            NETWORK_FAULTS.contains(&&*f.id) && f.nodes.contains(m.record.name.as_str())
+            f.has(Property::StopsCatalog) && f.nodes.contains(m.record.name.as_str())
         };
         if let Some(finding) = found.iter_mut().find(is_cause) {
             finding.cause += &format!("; {effect}");
@@ -104,7 +103,9 @@ fn catalogs(survey: &Survey, found: &mut Vec<Finding>) {
     }
     let fix = "check that TCP with large packets reaches it from the gossip port of others; if \
                they are dropped, set the MTU of the path: ip link set DEVICE mtu BYTES";
-    found.extend(unexplained.iter().map(|m| Finding::fault(CATALOG_MISSING, effect, fix).on(m)));
+    for m in unexplained {
+        found.push(Finding::new(FindingId::CatalogMissing, effect, fix).on(m));
+    }
 }
 
 /// The advice to copy snapshots elsewhere, unless at least one server does. Also returns whether
@@ -122,6 +123,6 @@ fn local_snapshots(survey: &Survey) -> Option<(Finding, bool)> {
     let cause = "no scheduled snapshot leaves its server, so the backups are lost with the servers";
     let fix = "set snapshots.command on a server, and restart its agent; if another program \
                fetches the files, set it to [\"true\", \"{}\"] (docs/recovery.md)";
-    let advice = Finding::advice(SNAPSHOTS_LOCAL, cause, fix);
+    let advice = Finding::new(FindingId::SnapshotsNotCopied, cause, fix);
     Some((servers.iter().map(|(m, _)| *m).fold(advice, Finding::on), is_new))
 }

@@ -10,12 +10,12 @@ use store::access::{Access, Kind, Whole};
 
 pub use super::name::DnsReply;
 use super::{
-    domains::DOMAIN_DIFFERS,
-    finding::{CHECK_FAILING, Finding, SET_DNS_TOKEN, Severity, listed, merge},
+    finding::{Finding, SET_DNS_TOKEN, listed, merge},
+    id::{FindingId, Severity},
     name,
     observation::{Denial, Observation, Way},
     obstacles::answering,
-    path::{Evidence, HOST_LEFT, INSTANCES, NO_INSTANCE, Route, StepResult},
+    path::{Evidence, INSTANCES, Route, StepResult},
     reader::Reader,
     report::{Reach, Response, Survey, is_networked},
 };
@@ -147,7 +147,7 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
     }
     // A failing connection has the repair of the step that causes it.
     let fixes: BTreeSet<_> = steps.iter().flat_map(|s| &s.findings).map(|f| &f.fix).collect();
-    let is_new = |f: &&Finding| f.id != CHECK_FAILING && !fixes.contains(&f.fix);
+    let is_new = |f: &&Finding| !f.is(FindingId::CheckFailing) && !fixes.contains(&f.fix);
     let ends = route.instances.iter().map(|(m, _)| *m).chain(route.hosts.iter().copied());
     let ends: BTreeSet<_> = ends.map(|m| m.record.name.as_str()).collect();
     let is_on_path = |f: &Finding| {
@@ -237,7 +237,7 @@ fn add_details(f: &mut Finding, asked: &Inquiry, reader: Reader<'_>) {
     {
         f.cause += &format!("; for {service}, that token lacks {permission}");
     }
-    if f.id != NO_INSTANCE {
+    if !f.is(FindingId::NoInstance) {
         return;
     }
     if !reader.who.may_whole(Whole::Operator, Access::Read) {
@@ -276,7 +276,7 @@ fn unreadable(known: &Evidence<'_>, asked: &Inquiry, reader: Reader<'_>) -> Opti
          update'); otherwise, set -token. Requests without a token use acl.tokens.default, or \
          else the anonymous token"
     );
-    Some(Finding::fault("permission-denied", cause, fix))
+    Some(Finding::new(FindingId::PermissionDenied, cause, fix))
 }
 
 fn listens(known: &Evidence<'_>, m: &Member, i: &Instance) -> Option<bool> {
@@ -317,7 +317,7 @@ fn departure(asked: &Inquiry) -> Option<Finding> {
     let fix = "start the agent there with 'systemctl start quorate'; if it does not start, \
                'quorate doctor' there says why";
     Some(
-        Finding { nodes, ..Finding::fault(HOST_LEFT, cause, fix) }
+        Finding { nodes, ..Finding::new(FindingId::HostLeft, cause, fix) }
             .about(&asked.service)
             .observable(),
     )
@@ -371,7 +371,7 @@ fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Ro
         None => name::unanswered(known, &route, &asked.meaning, &asked.reply),
     };
     if let (Meaning::Outside, Some(own)) = (&asked.meaning, view.local()) {
-        route.name_faults.extend(known.on(own, |f| f.id == DOMAIN_DIFFERS));
+        route.name_faults.extend(known.on(own, |f| f.is(FindingId::DomainDiffers)));
     }
     route
 }

@@ -13,8 +13,8 @@ use quorate_agent::{
 };
 use quorate_catalog::{
     doctor::{
-        CHECK_FAILING, Examination, Finding, Reader, Severity, diagnose_hosts, is_closed_to_all,
-        merge, own_connections, reminders,
+        Examination, Finding, FindingId, Property, Reader, Severity, diagnose_hosts,
+        is_closed_to_all, merge, own_connections, reminders,
         report::{Response, Survey},
         trace::trace,
     },
@@ -80,7 +80,7 @@ fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiErr
 /// port is.
 fn concerns(f: &Finding, view: &View, own: &str) -> bool {
     let is_server = |name: &String| view.servers().any(|m| m.record.name.as_str() == name);
-    let is_of_service = !f.services.is_empty() || [CHECK_FAILING, "proxy-down"].contains(&&*f.id);
+    let is_of_service = !f.services.is_empty() || f.has(Property::OfServices);
     let is_shared = f.is_observable && f.severity == Severity::Fault && !is_of_service;
     f.nodes.contains(own) || is_shared && (f.nodes.is_empty() || f.nodes.iter().any(is_server))
 }
@@ -265,7 +265,7 @@ fn diagnose(
     if !sees_all || has_hidden.get() {
         let cause = "this token may not read everything, so there may be more findings";
         let fix = needed_rules(own, is_local);
-        diagnosis.findings.insert(0, Finding::fault("permission-denied", cause, fix));
+        diagnosis.findings.insert(0, Finding::new(FindingId::PermissionDenied, cause, fix));
     }
     Ok(call.reply(&Examination { diagnosis, is_local, reminders }))
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_catalog::doctor::FindingId;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -23,56 +24,63 @@ const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_hours(24);
-/// The ID under which `doctor` advises copying snapshots off their servers.
-pub(super) const LOCAL_SNAPSHOTS: &str = "snapshots-not-copied";
-/// The ID under which `doctor` reports a denied connection that used to pass.
-pub(super) const DENIED: &str = "intention-denies";
 
 /// The IDs of the problems that `doctor` on host `asker` may report for a step. Empty if the step
 /// is not a fault.
-fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str] {
+fn expected(step: &Step, servers: usize, asker: usize) -> &'static [FindingId] {
     match (step.kind, step.number) {
-        (Kind::Crash, _) => &["agent-down"],
-        (Kind::Isolate | Kind::Unplug, _) if asker == step.host => &["isolated", "in-doubt"],
-        (Kind::Poweroff | Kind::Isolate | Kind::Unplug, _) => &["host-unreachable"],
+        (Kind::Crash, _) => &[FindingId::AgentDown],
+        (Kind::Isolate | Kind::Unplug, _) if asker == step.host => {
+            &[FindingId::Isolated, FindingId::InDoubt]
+        }
+        (Kind::Poweroff | Kind::Isolate | Kind::Unplug, _) => &[FindingId::HostUnreachable],
         // Other agents reach a client agent only on its gossip port. With that port blocked, it
         // looks like a host that is off, until it refutes a SWIM suspicion. Accept both diagnoses,
         // because both name the port.
         (Kind::Block, 8301) if step.host >= servers && asker != step.host => {
-            &["address-unreachable", "host-unreachable"]
+            &[FindingId::AddressUnreachable, FindingId::HostUnreachable]
         }
-        (Kind::Block, _) => &["port-blocked"],
-        (Kind::Narrow, _) => &["mtu"],
+        (Kind::Block, _) => &[FindingId::PortBlocked],
+        (Kind::Narrow, _) => &[FindingId::Mtu],
         // Sometimes too few packets arrive for `doctor` to measure the loss, so it may report other
         // network problems, too.
-        (Kind::Lose, 6..) => &["packet-loss", "no-answer", "port-blocked", "address-unreachable"],
-        (Kind::Fill, _) => &["disk-full"],
-        (Kind::Clock, ..-3 | 4..) => &["clock-skew"],
-        (Kind::Toggle, _) => &["check-failing"],
-        (Kind::Reuse, _) => &["address-reused"],
-        (Kind::Clone, _) => &["duplicate-id"],
+        (Kind::Lose, 6..) => &[
+            FindingId::PacketLoss,
+            FindingId::NoAnswer,
+            FindingId::PortBlocked,
+            FindingId::AddressUnreachable,
+        ],
+        (Kind::Fill, _) => &[FindingId::DiskFull],
+        (Kind::Clock, ..-3 | 4..) => &[FindingId::ClockSkew],
+        (Kind::Toggle, _) => &[FindingId::CheckFailing],
+        (Kind::Reuse, _) => &[FindingId::AddressReused],
+        (Kind::Clone, _) => &[FindingId::DuplicateId],
         _ => &[],
     }
 }
 
 /// Of the problem `ids` that `doctor` may report for `step`, returns those of which it must report
 /// at least one.
-fn required(step: &Step, ids: &'static [&'static str]) -> &'static [&'static str] {
+fn required(step: &Step, ids: &'static [FindingId]) -> &'static [FindingId] {
     match step.kind {
         Kind::Lose | Kind::Isolate | Kind::Unplug => &ids[..1],
         _ => ids,
     }
 }
 
-fn describes(finding: &Value, step: &Step, ids: &[&str]) -> bool {
+fn has_id(finding: &Value, id: FindingId) -> bool {
+    finding["ID"] == id.as_str()
+}
+
+fn describes(finding: &Value, step: &Step, ids: &[FindingId]) -> bool {
     let node = Value::from(vec![format!("n{}", step.host + 1)]);
-    finding["Nodes"] == node && ids.iter().any(|id| finding["ID"] == *id)
+    finding["Nodes"] == node && ids.iter().any(|id| has_id(finding, *id))
 }
 
 impl World {
     /// Whether a server's clock may show that the cluster is over a day old. From then on, `doctor`
-    /// is right to advise copying snapshots off the servers ([`LOCAL_SNAPSHOTS`]), because nothing
-    /// in the simulation does that.
+    /// is right to advise copying snapshots off the servers, because nothing in the simulation
+    /// does that.
     pub(super) fn may_be_a_day_old(&self) -> bool {
         let is_far =
             |s: &Step| s.kind == Kind::Clock && s.number.unsigned_abs() >= DAY.as_secs() / 2;
@@ -97,7 +105,8 @@ impl World {
         // The clients keep connecting after a scenario has denied them, which is a true finding.
         let may_deny = lock(&self.checks).is_allowed != Some(true);
         let is_due = |f: &Value| {
-            f["ID"] == LOCAL_SNAPSHOTS && self.may_be_a_day_old() || f["ID"] == DENIED && may_deny
+            has_id(f, FindingId::SnapshotsNotCopied) && self.may_be_a_day_old()
+                || has_id(f, FindingId::IntentionDenies) && may_deny
         };
         let all: Vec<_> = all?.into_iter().filter(|f| counts(f) && !is_due(f)).collect();
         let ids: Vec<_> = all.iter().map(|f| format!("{} {}", f["ID"], f["Nodes"])).collect();

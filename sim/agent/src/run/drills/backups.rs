@@ -2,6 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use quorate_catalog::doctor::FindingId;
 use serde_json::json;
 
 use super::{
@@ -10,8 +11,6 @@ use super::{
     tools::data_path,
 };
 use crate::{cluster::MANAGEMENT, lock};
-
-const NOT_COPIED: &str = "snapshots-not-copied";
 
 fn saves(w: &mut World, host: usize, time: u64, count: usize) -> Checked {
     w.within(time, |w| {
@@ -55,7 +54,10 @@ fn save_first(w: &mut World, host: usize) -> Checked {
     }
     w.within(3000, |w| {
         let reminders = w.get(host, "quorate/doctor")?["Reminders"].to_string();
-        ensure!(reminders.contains(NOT_COPIED), "on the first day, the reminders are {reminders}");
+        ensure!(
+            reminders.contains(FindingId::SnapshotsNotCopied.as_str()),
+            "on the first day, the reminders are {reminders}"
+        );
         Ok(())
     })
 }
@@ -139,7 +141,7 @@ pub(super) fn keep(w: &mut World, host: usize) -> Checked {
     set_age(w, host, Duration::from_secs(24 * 3600 - 13))?;
     save_first(w, host)?;
     restore(w, host, &node)?;
-    w.within(15_000, |w| w.finds(host, NOT_COPIED, true))?;
+    w.within(15_000, |w| w.finds(host, FindingId::SnapshotsNotCopied, true))?;
     fail(w, host)?;
     lose_data(w, host)?;
     w.terminate(host)?;

@@ -1,5 +1,6 @@
 //! Two datacenters, as docs/guides/datacenters.md describes them.
 
+use quorate_catalog::doctor::FindingId;
 use serde_json::{Value, json};
 
 use super::{Checked, World, access::create_token};
@@ -53,7 +54,8 @@ pub(super) fn fail_over(w: &mut World, host: usize) -> Checked {
     let is_hidden = has_host_proxy(&w.scenario);
     w.within(60_000, |w| {
         let findings = w.get(0, "quorate/doctor")?["Findings"].to_string();
-        ensure!(findings.contains("wan-unreachable") || is_hidden, "doctor finds only {findings}");
+        let is_found = findings.contains(FindingId::WanUnreachable.as_str());
+        ensure!(is_found || is_hidden, "doctor finds only {findings}");
         Ok(())
     })?;
     w.heal();

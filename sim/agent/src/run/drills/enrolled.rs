@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
+use quorate_catalog::doctor::FindingId;
 use quorate_host::simulated::Signal;
 use serde_json::{Value, json};
 
@@ -56,7 +57,7 @@ pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
     for is_limited in [true, false, true] {
         limit(w, host, is_limited)?;
         w.within(3000, |w| announces(w, 0, is_limited))?;
-        w.within(3000, |w| w.finds(0, "service-not-announced", is_limited))?;
+        w.within(3000, |w| w.finds(0, FindingId::ServiceNotAnnounced, is_limited))?;
     }
     ensure_eq!(w.logged(host, "no token of this host may write extra"), 2, "warnings");
     // A reload adds a service whose token only the leader can identify.

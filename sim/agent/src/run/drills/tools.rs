@@ -9,6 +9,7 @@ use std::{
 };
 
 use hyper::body::Bytes;
+use quorate_catalog::doctor::FindingId;
 use quorate_host::{
     net::{TcpListener, TcpStream},
     simulated::Signal,
@@ -114,9 +115,9 @@ impl World {
 
     /// Checks that `doctor` reports the problem with this `id` if `is_due`, and does not report it
     /// otherwise.
-    pub(super) fn finds(&mut self, host: usize, id: &str, is_due: bool) -> Checked {
+    pub(super) fn finds(&mut self, host: usize, id: FindingId, is_due: bool) -> Checked {
         let findings = self.get(host, "quorate/doctor")?["Findings"].to_string();
-        ensure_eq!(findings.contains(&format!("{id:?}")), is_due, "{id} is among {findings}");
+        ensure_eq!(findings.contains(&format!("\"{id}\"")), is_due, "{id} is among {findings}");
         Ok(())
     }
 

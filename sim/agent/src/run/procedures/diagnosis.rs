@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use quorate_catalog::doctor::FindingId;
 use serde_json::Value;
 
 use super::{
@@ -12,15 +13,8 @@ use super::{
     machines::SERVERS,
     model::{Defect, HostModel, REAP_HOURS, Status},
 };
-use crate::{
-    cluster::MANAGEMENT,
-    run::doctor::{DENIED, LOCAL_SNAPSHOTS},
-};
+use crate::cluster::MANAGEMENT;
 
-/// The ID under which `doctor` reports that an evicted host still knows the gossip key.
-const KEY_EXPOSED: &str = "gossip-key-exposed";
-/// The ID under which `doctor` reports why the leader cannot rotate the gossip key.
-const ROTATION_WAITING: &str = "rotation-waiting";
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// How long `doctor` keeps reporting a refused join or a failed mesh connection.
 const NOTICE_TIME: Duration = Duration::from_secs(100);
@@ -49,24 +43,32 @@ impl Finding {
         }
     }
 
+    fn is(&self, id: FindingId) -> bool {
+        self.id == id.as_str()
+    }
+
     /// Whether this entry of `doctor`'s report accounts for `defect` on the host `name`. It must
     /// have the severity `fault`, unless gossip has forgotten the host.
     fn explains(&self, name: &str, defect: Defect) -> bool {
         let is_named = self.nodes.iter().any(|node| node == name);
-        let is_about_others = self.id == "isolated" && defect == Defect::Down;
-        let is_symptom =
-            ["check-failing", "mesh-failing", "agent-token", DENIED, KEY_EXPOSED, ROTATION_WAITING]
-                .contains(&self.id.as_str());
+        let is_about_others = self.is(FindingId::Isolated) && defect == Defect::Down;
+        let symptoms = [
+            FindingId::CheckFailing,
+            FindingId::MeshFailing,
+            FindingId::AgentToken,
+            FindingId::IntentionDenies,
+            FindingId::GossipKeyExposed,
+            FindingId::RotationWaiting,
+        ];
+        let is_symptom = symptoms.into_iter().any(|id| self.is(id));
         // `doctor` reports a duplicate node ID for a while after the conflict has ended, so accept
         // that report only for a host that is cloned now.
-        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned;
+        let is_past = self.is(FindingId::DuplicateId) && defect != Defect::Cloned;
         // These are about an old VM with the same name, not about the host itself.
-        let is_about_old_vm = matches!(
-            (self.id.as_str(), defect),
-            ("address-reused", Defect::NoToken) | ("duplicate-name", Defect::Down)
-        );
+        let is_about_old_vm = self.is(FindingId::AddressReused) && defect == Defect::NoToken
+            || self.is(FindingId::DuplicateName) && defect == Defect::Down;
         let is_cause = is_named && !is_symptom && !is_past && !is_about_old_vm;
-        let is_forgotten = self.id == "host-missing" && defect == Defect::Down;
+        let is_forgotten = self.is(FindingId::HostMissing) && defect == Defect::Down;
         (self.is_fault || is_forgotten) && (is_cause || is_about_others)
     }
 
@@ -97,10 +99,11 @@ impl Operator {
             let mut named = self.model.hosts.values().filter(|host| host.name == *name);
             named.any(|host| host.services.contains("api") && !self.model.allows(host, "api"))
         };
-        let is_api = |f: &Finding| f.id == "service-not-announced" && f.cause.starts_with("api ");
+        let is_api =
+            |f: &Finding| f.is(FindingId::ServiceNotAnnounced) && f.cause.starts_with("api ");
         all.retain(|f| !is_api(f) || !f.nodes.iter().all(withholds));
         // The audit connects even while the intention denies it, which `doctor` rightly reports.
-        all.retain(|f| f.id != DENIED || self.model.state.is_allowed);
+        all.retain(|f| !f.is(FindingId::IntentionDenies) || self.model.state.is_allowed);
         Some(all)
     }
 
@@ -142,10 +145,10 @@ impl Operator {
         }
         if self.model.doomed_key.is_some() && self.has_dead_voter() {
             let (server, flags) = self.console("")?;
-            let is_it = |finding: &Finding| finding.id == ROTATION_WAITING;
+            let is_it = |finding: &Finding| finding.is(FindingId::RotationWaiting);
             self.await_finding((server, &flags), "a rotation that waits for a voter", is_it)?;
             if self.model.has_exposed_key {
-                let is_it = |finding: &Finding| finding.id == KEY_EXPOSED;
+                let is_it = |finding: &Finding| finding.is(FindingId::GossipKeyExposed);
                 self.await_finding((server, &flags), "the gossip key of an evicted host", is_it)?;
             }
         }
@@ -170,7 +173,9 @@ impl Operator {
 
     fn repair_quorum(&mut self, are_gone: bool) -> Option<()> {
         if let Some(server) = self.model.able_voters().pop() {
-            let is_cause = |finding: &Finding| ["quorum-lost", "isolated"].contains(&&*finding.id);
+            let is_cause = |finding: &Finding| {
+                finding.is(FindingId::QuorumLost) || finding.is(FindingId::Isolated)
+            };
             let flags = format!("-token={MANAGEMENT}");
             let is_reaped =
                 |host: &HostModel| host.terms.is_server && host.hours_down >= REAP_HOURS;
@@ -226,7 +231,7 @@ impl Operator {
         let finding = match self.visible_fault(host, defect) {
             None => None,
             Some(what) if is_only_local => self.await_finding((machine, ""), &what, |f| {
-                f.id == "permission-denied" || f.explains(&host.name, defect)
+                f.is(FindingId::PermissionDenied) || f.explains(&host.name, defect)
             })?,
             Some(what) => {
                 let (server, flags) = self.console("")?;
@@ -356,8 +361,9 @@ impl Operator {
             let all = self.findings(server, &flags)?;
             let mut ids: Vec<_> = all.iter().map(|finding| finding.id.as_str()).collect();
             let is_old = self.world.may_be_a_day_old() || self.wrong_hours() < 0;
-            ids.retain(|id| !(is_old && *id == LOCAL_SNAPSHOTS));
-            let wanted = (self.model.voters.len() < 3).then_some("no-failure-tolerance");
+            ids.retain(|id| !(is_old && *id == FindingId::SnapshotsNotCopied.as_str()));
+            let wanted =
+                (self.model.voters.len() < 3).then_some(FindingId::NoFailureTolerance.as_str());
             let message = format!("nothing is broken{size}, and doctor finds {}", summary(&all));
             let patience = if is_known("false-alarm", &message) {
                 SHORT_PATIENCE

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_catalog::doctor::FindingId;
 use quorate_core::wire::{Key, Keyring};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -19,8 +20,6 @@ use crate::run::{
     World,
     drills::{Checked, guests::ALIVE},
 };
-
-const KEY_EXPOSED: &str = "gossip-key-exposed";
 
 /// For five seconds, checks that the hosts before the `liar` have the same `leader` and can write.
 fn keep_serving(w: &mut World, liar: usize, leader: &Value) -> Checked {
@@ -66,7 +65,7 @@ pub(in crate::run::drills) fn accuse(w: &mut World, _: usize) -> Checked {
     keep_serving(w, liar, &leader)?;
     // Clients believe reports about each other, which shows that the reports are effective.
     ensure!(failures(w, client, other_client) > 0, "the reports have no effect on clients");
-    for finding in ["no-leader", "quorum-lost"] {
+    for finding in [FindingId::NoLeader, FindingId::QuorumLost] {
         w.finds(client, finding, false)?;
     }
 
@@ -95,17 +94,17 @@ pub(in crate::run::drills) fn accuse(w: &mut World, _: usize) -> Checked {
 
 /// A host that was down at the last step of the rotation has both keys, and drops the `old` one.
 fn drop_exposed_key(w: &mut World, host: usize, new: &str, old: &str) -> Checked {
-    w.finds(0, KEY_EXPOSED, false)?;
+    w.finds(0, FindingId::GossipKeyExposed, false)?;
     w.terminate(host)?;
     w.set_data_file(host, KEYRING_FILE, Some(json!([new, old]).to_string().into()));
     w.set_data_file(host, &format!("{KEYRING_FILE}.checksum"), None);
     w.bring_up(host)?;
     w.serves(host)?;
-    w.finds(0, KEY_EXPOSED, true)?;
+    w.finds(0, FindingId::GossipKeyExposed, true)?;
     w.within(45_000, |w| {
         ensure_eq!(only_key(w, host, "")?, new, "the remaining gossip key");
         Ok(())
     })?;
     ensure_eq!(w.logged(host, "has dropped a gossip key"), 1, "log lines about the old key");
-    w.finds(0, KEY_EXPOSED, false)
+    w.finds(0, FindingId::GossipKeyExposed, false)
 }

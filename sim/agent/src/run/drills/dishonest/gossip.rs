@@ -6,6 +6,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_catalog::doctor::FindingId;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -63,11 +64,12 @@ fn observe(w: &mut World, at: usize, liar: &str) -> Checked<BTreeMap<&'static st
 /// A client learns of another host's settings only through a server, which checks the token.
 fn read_reports(w: &mut World, host: usize, other: usize) -> Checked {
     w.set_settings(other, &json!({"no_such_setting": 1}));
-    w.within(10_000, |w| w.finds(host, "config-invalid", true))?;
+    w.within(10_000, |w| w.finds(host, FindingId::ConfigInvalid, true))?;
     let cuts = (0..w.scenario.servers).map(|server| (server, Some(8300)));
     lock(&w.network).links[host].faults.cuts = cuts.collect();
     let said = w.get(host, "quorate/doctor")?.to_string();
-    let is_withheld = said.contains("report-withheld") && !said.contains("config-invalid");
+    let is_withheld = said.contains(FindingId::ReportWithheld.as_str())
+        && !said.contains(FindingId::ConfigInvalid.as_str());
     ensure!(is_withheld, "without a server, doctor on a client says {said}");
     w.set_settings(other, &json!({}));
     w.heal();
