@@ -73,7 +73,7 @@ const MAX_DIFFERENCES_SHOWN: usize = 50;
 #[serde(default, rename_all = "PascalCase")]
 struct HostStatus {
     #[serde(flatten)]
-    findings: preflight::Findings,
+    assessment: preflight::HostAssessment,
     redirect: Option<Redirect>,
     obstacle: Option<String>,
     has_copy: bool,
@@ -264,7 +264,7 @@ async fn add_host(client: &Client, mut out: String) -> CommandResult<String> {
     };
     let host: HostStatus = get(client, HOST_PATH).await?;
     out.extend(host.obstacle.map(|why| format!("This host cannot move: {why}\n")));
-    Ok(out + &host.findings.describe().await)
+    Ok(out + &host.assessment.describe().await)
 }
 
 async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandResult<()> {
@@ -277,7 +277,7 @@ async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandRe
     } else if is_forced {
         return Ok(());
     }
-    host.findings.check(client, &accepted).await
+    host.assessment.check(client, &accepted).await
 }
 
 /// Redirects this host's clients from Consul to quorate. After `migrate finish`, it only reinstalls
@@ -285,7 +285,7 @@ async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandRe
 async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
     let sources = redirect::source_rules(p.many("allow-from").iter().map(|cidr| &**cidr))?;
     let mut host: HostStatus = get(client, HOST_PATH).await?;
-    if !p.is_on("force") && host.findings.has_other_losses(&preflight::accepted(p)?) {
+    if !p.is_on("force") && host.assessment.has_other_losses(&preflight::accepted(p)?) {
         host = get(client, FRESH_HOST_PATH).await?;
     }
     if !host.is_finished {

@@ -20,7 +20,7 @@ use store::{consul, manage::ops::authority_from, state::State};
 use super::{
     error::{Result, SetupError},
     machine,
-    service::{Change, Service, check_agent_stopped, stop_former_proxy},
+    service::{Rewritten, Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -77,7 +77,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         }
     }
     site.share()?;
-    let Some(service) = Service::start(p, (&site.dir, false), Change::Nothing).await? else {
+    let Some(service) = Service::start(p, (&site.dir, false), Rewritten::Nothing).await? else {
         if let Some(snapshot) = snapshot {
             print(&format!(
                 "When the agent is up, restore the data:\n  quorate snapshot restore {snapshot:?}\n"

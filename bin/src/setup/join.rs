@@ -30,7 +30,7 @@ use tokio::time::sleep;
 use super::{
     error::{Result, SetupError},
     machine, reset,
-    service::{Change, Service, check_agent_stopped, stop_former_proxy},
+    service::{Rewritten, Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -201,11 +201,11 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     let has_new_secrets = fs::exists(&pending);
     let setup = (&*site.config_dir, site.is_in_data_dir);
     let change = if has_changed && p.is_on("rotate") && site.changes.is_empty() {
-        Change::Tokens
+        Rewritten::Tokens
     } else if has_changed || has_new_secrets {
-        Change::Settings
+        Rewritten::Settings
     } else {
-        Change::Nothing
+        Rewritten::Nothing
     };
     let service = Service::start(p, setup, change).await?;
     if has_new_secrets {

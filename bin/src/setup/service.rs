@@ -48,9 +48,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// The longest time without progress while a snapshot is sent.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What a command has changed for an agent that may be running.
+/// Which files a command has rewritten for an agent that may be running.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum Rewritten {
     Nothing,
     /// Only the tokens, which an agent takes by itself once it hears that the old ones are revoked.
     Tokens,
@@ -161,9 +161,9 @@ impl Service {
     pub(super) async fn start(
         p: &Parsed,
         (dir, has_flags): (&Path, bool),
-        change: Change,
+        change: Rewritten,
     ) -> Result<Option<Self>> {
-        let restarts = change != Change::Nothing;
+        let restarts = change != Rewritten::Nothing;
         if let Some(commands) = quorate_host::service::install_commands(dir) {
             let verb = if restarts { "Restart the agent, or start it" } else { "Start the agent" };
             print(&format!("{verb} as a service:\n{commands}"));
@@ -172,12 +172,12 @@ impl Service {
         let has_unit = has_unit(dir).await;
         if !has_unit || p.switch("start") == Some(false) {
             let advice = match change {
-                Change::Nothing => "Start the agent and the proxy",
-                Change::Tokens => {
+                Rewritten::Nothing => "Start the agent and the proxy",
+                Rewritten::Tokens => {
                     "Restart the proxy. An agent that reaches the servers takes the new tokens by \
                      itself. Otherwise, start both anew"
                 }
-                Change::Settings => "Restart the agent and the proxy",
+                Rewritten::Settings => "Restart the agent and the proxy",
             };
             print(&format!("{advice}:\n{}", commands((dir, has_flags), has_unit, restarts)));
             return Ok(None);

@@ -16,12 +16,12 @@ use crate::random::Random;
 const BLOCK_BYTES: usize = 4096;
 
 #[derive(Clone, Debug)]
-enum Change {
+enum FileEdit {
     Write(usize, Vec<u8>),
     Resize(usize),
 }
 
-impl Change {
+impl FileEdit {
     fn apply(&self, bytes: &mut Vec<u8>) {
         match self {
             Self::Resize(len) => grow(bytes, *len, true),
@@ -47,7 +47,7 @@ fn grow(bytes: &mut Vec<u8>, len: usize, may_shrink: bool) {
 struct Inode {
     current: Vec<u8>,
     synced: Vec<u8>,
-    unsynced: Vec<Change>,
+    unsynced: Vec<FileEdit>,
     modified: Option<SystemTime>,
     /// Whether the file was created with read permission for all users.
     is_public: bool,
@@ -128,16 +128,16 @@ impl Disk {
         bytes: &[u8],
         now: SystemTime,
     ) -> io::Result<()> {
-        self.change(inode, offset + bytes.len(), Change::Write(offset, bytes.to_vec()))?;
+        self.change(inode, offset + bytes.len(), FileEdit::Write(offset, bytes.to_vec()))?;
         self.inodes[inode].modified = Some(now);
         Ok(())
     }
 
     pub(crate) fn set_len(&mut self, inode: usize, len: usize) -> io::Result<()> {
-        self.change(inode, len, Change::Resize(len))
+        self.change(inode, len, FileEdit::Resize(len))
     }
 
-    fn change(&mut self, inode: usize, end: usize, change: Change) -> io::Result<()> {
+    fn change(&mut self, inode: usize, end: usize, change: FileEdit) -> io::Result<()> {
         let inode = &mut self.inodes[inode];
         if self.is_full && end > inode.current.len().next_multiple_of(BLOCK_BYTES) {
             self.refused += 1;

@@ -23,7 +23,7 @@ use super::{
     driver::{ATTEMPT_TIMEOUT, BLOCKING_TIMEOUT, Completion, PendingRequest, RETRY_INTERVAL},
     host::{AttemptId, StoreHost},
     intentions::{DOCUMENTS, Document},
-    tokens::{Broken, Change, Entries, ExpectedAcls, Policy, Token, Tokens, entries},
+    tokens::{AccessEdit, Broken, Entries, ExpectedAcls, Policy, Token, Tokens, entries},
 };
 use crate::keyed::{Draws, Purpose};
 
@@ -58,7 +58,7 @@ enum Operation {
         needed: Option<Access>,
         is_stale: bool,
     },
-    Change(Box<Change>),
+    Change(Box<AccessEdit>),
 }
 
 #[derive(Debug, Default)]
@@ -288,13 +288,13 @@ impl Agents {
         let (second, secret) = self.id();
         let draw = self.draws.below(100);
         let change = match (policy, token) {
-            (Some(p), _) if draw < 20 => Change::SetPolicy(Policy { access, ..p }),
-            (Some(p), _) if draw < 24 => Change::DeletePolicy(p),
-            (Some(p), Some(t)) if draw < 34 => Change::SetToken(Token { policy: p.id, ..t }),
+            (Some(p), _) if draw < 20 => AccessEdit::SetPolicy(Policy { access, ..p }),
+            (Some(p), _) if draw < 24 => AccessEdit::DeletePolicy(p),
+            (Some(p), Some(t)) if draw < 34 => AccessEdit::SetToken(Token { policy: p.id, ..t }),
             (_, Some(t)) if draw < 64 || tokens.len() >= TOKENS_PER_OPERATOR => {
-                Change::DeleteToken(t)
+                AccessEdit::DeleteToken(t)
             }
-            (Some(p), _) if draw < 95 => Change::AddToken(Token {
+            (Some(p), _) if draw < 95 => AccessEdit::AddToken(Token {
                 accessor: id,
                 secret,
                 owner,
@@ -302,7 +302,9 @@ impl Agents {
                 is_deleted: false,
                 since: None,
             }),
-            _ => Change::AddPolicy(Policy { id, owner, access, is_deleted: false, since: None }),
+            _ => {
+                AccessEdit::AddPolicy(Policy { id, owner, access, is_deleted: false, since: None })
+            }
         };
         self.send(change, [first, second])
     }
@@ -320,10 +322,10 @@ impl Agents {
         let old = known.unwrap_or(Document { destination, owner, number: 0, since: None });
         let is_deleted = old.number != 0 && self.draws.percent(20);
         let number = if is_deleted { 0 } else { self.draws.between(1, DOCUMENTS - 1) };
-        self.send(Change::SetRules(Document { number, ..old }), [first, second])
+        self.send(AccessEdit::SetRules(Document { number, ..old }), [first, second])
     }
 
-    fn send(&self, change: Change, random: [[u8; 16]; 2]) -> (Operation, Call) {
+    fn send(&self, change: AccessEdit, random: [[u8; 16]; 2]) -> (Operation, Call) {
         let request = request(&change, random);
         (Operation::Change(Box::new(change)), Call { caller: self.client(), ..request.into() })
     }
@@ -344,7 +346,7 @@ fn manage(method: &str, path: &str, item: &str, body: &str, random: [[u8; 16]; 2
 }
 
 /// The request for a change. New items get their IDs from the random bytes.
-fn request(change: &Change, random: [[u8; 16]; 2]) -> Request {
+fn request(change: &AccessEdit, random: [[u8; 16]; 2]) -> Request {
     let policy = |p: &Policy| {
         let access = format!("{:?}", p.access).to_lowercase();
         let rules = format!("key_prefix \"t/\" {{ policy = \"{access}\" }}");
@@ -354,17 +356,17 @@ fn request(change: &Change, random: [[u8; 16]; 2]) -> Request {
     let token = |t: &Token| serde_json::json!({ "Policies": [{ "ID": t.policy }] }).to_string();
     let entry;
     let (method, path, item, body) = match change {
-        Change::SetRules(new) if new.number == 0 => {
+        AccessEdit::SetRules(new) if new.number == 0 => {
             entry = format!("service-intentions/{}", new.destination);
             ("DELETE", "config/{}", &*entry, String::new())
         }
-        Change::SetRules(new) => ("PUT", "config", "", new.text()),
-        Change::AddPolicy(p) => ("PUT", "acl/policy", "", policy(p)),
-        Change::SetPolicy(p) => ("PUT", "acl/policy/{}", &*p.id, policy(p)),
-        Change::DeletePolicy(p) => ("DELETE", "acl/policy/{}", &*p.id, String::new()),
-        Change::AddToken(t) => ("PUT", "acl/token", "", token(t)),
-        Change::SetToken(t) => ("PUT", "acl/token/{}", &*t.accessor, token(t)),
-        Change::DeleteToken(t) => ("DELETE", "acl/token/{}", &*t.accessor, String::new()),
+        AccessEdit::SetRules(new) => ("PUT", "config", "", new.text()),
+        AccessEdit::AddPolicy(p) => ("PUT", "acl/policy", "", policy(p)),
+        AccessEdit::SetPolicy(p) => ("PUT", "acl/policy/{}", &*p.id, policy(p)),
+        AccessEdit::DeletePolicy(p) => ("DELETE", "acl/policy/{}", &*p.id, String::new()),
+        AccessEdit::AddToken(t) => ("PUT", "acl/token", "", token(t)),
+        AccessEdit::SetToken(t) => ("PUT", "acl/token/{}", &*t.accessor, token(t)),
+        AccessEdit::DeleteToken(t) => ("DELETE", "acl/token/{}", &*t.accessor, String::new()),
     };
     manage(method, path, item, &body, random)
 }
@@ -539,7 +541,7 @@ impl Agents {
 
     /// Updates the expected ACLs with the result of an operator's change. Returns any broken
     /// invariant.
-    fn changed(&mut self, now: u64, change: Change, completion: Completion) -> Option<Broken> {
+    fn changed(&mut self, now: u64, change: AccessEdit, completion: Completion) -> Option<Broken> {
         match completion {
             Completion::Answered(Response::Managed(_, managed)) if managed.status == 200 => {
                 self.tokens.finish(now, change);

@@ -18,9 +18,9 @@ use crate::keyed::Draws;
 /// Bytes that a disk writes as a whole.
 const SECTOR: usize = 512;
 
-/// A change that was not synced yet.
+/// A write or resize that was not synced yet.
 #[derive(Clone, Debug)]
-enum Change {
+enum FileEdit {
     Write(usize, Vec<u8>),
     Resize(usize),
 }
@@ -31,13 +31,13 @@ struct Content {
     current: Vec<u8>,
     /// The contents as of the last sync, which survive a power loss.
     synced: Vec<u8>,
-    unsynced: Vec<Change>,
+    unsynced: Vec<FileEdit>,
     /// Number of writes and resizes that still succeed before the file fails. `None`: no limit.
     power: Option<u32>,
 }
 
 impl Content {
-    fn change(&mut self, change: Change) -> io::Result<()> {
+    fn change(&mut self, change: FileEdit) -> io::Result<()> {
         if let Some(left) = &mut self.power {
             *left = left.checked_sub(1).ok_or(io::ErrorKind::Other)?;
         }
@@ -47,10 +47,10 @@ impl Content {
     }
 }
 
-fn apply(bytes: &mut Vec<u8>, change: &Change) {
+fn apply(bytes: &mut Vec<u8>, change: &FileEdit) {
     match change {
-        Change::Resize(len) => bytes.resize(*len, 0),
-        Change::Write(at, data) => {
+        FileEdit::Resize(len) => bytes.resize(*len, 0),
+        FileEdit::Write(at, data) => {
             if bytes.len() < at + data.len() {
                 bytes.resize(at + data.len(), 0);
             }
@@ -78,17 +78,17 @@ impl File {
         self.with(|c| {
             for change in std::mem::take(&mut c.unsynced) {
                 match change {
-                    Change::Write(at, data) => {
+                    FileEdit::Write(at, data) => {
                         for (i, sector) in data.chunks(SECTOR).enumerate() {
                             if draws.percent(50) {
-                                let sector = Change::Write(at + i * SECTOR, sector.to_vec());
+                                let sector = FileEdit::Write(at + i * SECTOR, sector.to_vec());
                                 apply(&mut c.synced, &sector);
                             }
                         }
                     }
                     // A resize always survives, because the file system journals the length of a
                     // file.
-                    resize @ Change::Resize(_) => apply(&mut c.synced, &resize),
+                    resize @ FileEdit::Resize(_) => apply(&mut c.synced, &resize),
                 }
             }
             c.current.clone_from(&c.synced);
@@ -112,11 +112,11 @@ impl Blocks for File {
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.with(|c| c.change(Change::Write(offset as usize, bytes.to_vec())))
+        self.with(|c| c.change(FileEdit::Write(offset as usize, bytes.to_vec())))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.with(|c| c.change(Change::Resize(len as usize)))
+        self.with(|c| c.change(FileEdit::Resize(len as usize)))
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -50,9 +50,9 @@ pub(super) struct Token {
     pub(super) since: Option<u64>,
 }
 
-/// A change that an operator makes.
+/// An operator's edit of a policy, a token or the intentions of a service.
 #[derive(Clone, Debug)]
-pub(super) enum Change {
+pub(super) enum AccessEdit {
     AddPolicy(Policy),
     /// The policy gets this content.
     SetPolicy(Policy),
@@ -86,29 +86,29 @@ impl Tokens {
     }
 
     /// Sets the time from which the leader must know the item that `change` affects.
-    fn set_since(&mut self, change: &Change, since: Option<u64>) {
+    fn set_since(&mut self, change: &AccessEdit, since: Option<u64>) {
         match change {
-            Change::AddPolicy(p) | Change::SetPolicy(p) | Change::DeletePolicy(p) => {
+            AccessEdit::AddPolicy(p) | AccessEdit::SetPolicy(p) | AccessEdit::DeletePolicy(p) => {
                 self.policy(&p.id).into_iter().for_each(|p| p.since = since);
             }
-            Change::AddToken(t) | Change::SetToken(t) | Change::DeleteToken(t) => {
+            AccessEdit::AddToken(t) | AccessEdit::SetToken(t) | AccessEdit::DeleteToken(t) => {
                 self.token(&t.accessor).into_iter().for_each(|t| t.since = since);
             }
-            Change::SetRules(rules) => self.rules.set_since(rules, since),
+            AccessEdit::SetRules(rules) => self.rules.set_since(rules, since),
         }
     }
 
     /// Records that an operator has sent `change`, which may take effect at any time from now on.
-    pub(super) fn begin(&mut self, change: &Change) {
+    pub(super) fn begin(&mut self, change: &AccessEdit) {
         match change {
-            Change::AddPolicy(p) => self.policies.push(p.clone()),
-            Change::AddToken(t) => {
+            AccessEdit::AddPolicy(p) => self.policies.push(p.clone()),
+            AccessEdit::AddToken(t) => {
                 self.tokens.push(t.clone());
                 self.secrets.push(t.secret.clone());
                 let old = self.secrets.len().saturating_sub(MAX_COMPARED_SECRETS);
                 self.secrets.drain(..old);
             }
-            Change::SetRules(new) => self.rules.begin(new),
+            AccessEdit::SetRules(new) => self.rules.begin(new),
             _ => {}
         }
         self.set_since(change, None);
@@ -116,33 +116,33 @@ impl Tokens {
 
     /// Applies a change that the leader has acknowledged to the expected tokens, policies and
     /// intentions.
-    pub(super) fn finish(&mut self, now: u64, change: Change) {
+    pub(super) fn finish(&mut self, now: u64, change: AccessEdit) {
         self.set_since(&change, Some(now));
         match change {
-            Change::SetPolicy(new) => {
+            AccessEdit::SetPolicy(new) => {
                 self.policy(&new.id).into_iter().for_each(|p| p.access = new.access);
             }
             // The default policy is deny, so a deleted policy acts like one that denies.
-            Change::DeletePolicy(old) => {
+            AccessEdit::DeletePolicy(old) => {
                 let policy = self.policy(&old.id).into_iter();
                 policy.for_each(|p| (p.access, p.is_deleted) = (Access::Deny, true));
             }
-            Change::SetToken(new) => {
+            AccessEdit::SetToken(new) => {
                 self.token(&new.accessor).into_iter().for_each(|t| t.policy = new.policy.clone());
             }
-            Change::DeleteToken(old) => {
+            AccessEdit::DeleteToken(old) => {
                 self.token(&old.accessor).into_iter().for_each(|t| t.is_deleted = true);
             }
-            Change::SetRules(new) => self.rules.finish(&new),
-            Change::AddPolicy(_) | Change::AddToken(_) => {}
+            AccessEdit::SetRules(new) => self.rules.finish(&new),
+            AccessEdit::AddPolicy(_) | AccessEdit::AddToken(_) => {}
         }
     }
 
     /// Undoes `begin` for a change that the servers have refused.
-    pub(super) fn take_back(&mut self, now: u64, change: &Change) {
+    pub(super) fn take_back(&mut self, now: u64, change: &AccessEdit) {
         match change {
-            Change::AddPolicy(new) => self.policies.retain(|p| p.id != new.id),
-            Change::AddToken(new) => self.tokens.retain(|t| t.accessor != new.accessor),
+            AccessEdit::AddPolicy(new) => self.policies.retain(|p| p.id != new.id),
+            AccessEdit::AddToken(new) => self.tokens.retain(|t| t.accessor != new.accessor),
             _ => self.set_since(change, Some(now)),
         }
     }

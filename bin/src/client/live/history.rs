@@ -23,11 +23,11 @@ pub(super) struct History {
 struct TrackedRow {
     row: Row,
     is_removed: bool,
-    change: Option<Change>,
+    change: Option<RowUpdate>,
 }
 
 #[derive(Debug)]
-struct Change {
+struct RowUpdate {
     at: Zoned,
     /// The row's cells before the change. `None` if the row is new or removed.
     before: Option<Vec<String>>,
@@ -47,10 +47,10 @@ impl History {
         for row in table.rows {
             let change = match old.get_mut(&row.cells[0]).and_then(Vec::pop) {
                 None if is_first => None,
-                None => Some(Change { at: now.clone(), before: None }),
+                None => Some(RowUpdate { at: now.clone(), before: None }),
                 Some(known) if known.row.cells == row.cells && known.is_removed => None,
                 Some(known) if known.row.cells == row.cells => known.change,
-                Some(known) => Some(Change { at: now.clone(), before: Some(known.row.cells) }),
+                Some(known) => Some(RowUpdate { at: now.clone(), before: Some(known.row.cells) }),
             };
             self.rows.push(TrackedRow { row, is_removed: false, change });
         }
@@ -58,7 +58,7 @@ impl History {
         removed.sort_by(|a, b| a.row.cells.cmp(&b.row.cells));
         for mut known in removed {
             if !known.is_removed {
-                known.change = Some(Change { at: now.clone(), before: None });
+                known.change = Some(RowUpdate { at: now.clone(), before: None });
                 known.is_removed = true;
             }
             if known.is_recent(now) {
@@ -86,7 +86,7 @@ impl History {
 }
 
 impl TrackedRow {
-    fn recent_change(&self, now: &Zoned) -> Option<&Change> {
+    fn recent_change(&self, now: &Zoned) -> Option<&RowUpdate> {
         self.change.as_ref().filter(|c| now.duration_since(&c.at) < RECENT)
     }
 

@@ -20,7 +20,7 @@ use crate::{
 pub(super) const NOTHING_TO_DO: &str = "Nothing to do.\n";
 pub(super) const HIDDEN: &str = "<hidden>";
 
-pub(super) enum Change {
+pub(super) enum HostEdit {
     /// A file that everybody can read.
     Write(PathBuf, String),
     /// A file that everybody can read and run.
@@ -48,7 +48,7 @@ pub(super) enum Change {
     Systemctl(String),
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for HostEdit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Write(path, _) | Self::WriteScript(path, _) | Self::WriteSecret { path, .. } => {
@@ -70,7 +70,7 @@ impl fmt::Display for Change {
     }
 }
 
-impl Change {
+impl HostEdit {
     pub(super) fn systemctl(arguments: impl Into<String>) -> Self {
         Self::Systemctl(arguments.into())
     }
@@ -172,7 +172,7 @@ fn remove_data() -> io::Result<()> {
 }
 
 /// Makes the changes that are needed, or only shows them.
-pub(super) async fn apply(changes: &[Change], is_dry: bool) -> CommandResult<()> {
+pub(super) async fn apply(changes: &[HostEdit], is_dry: bool) -> CommandResult<()> {
     for change in changes.iter().filter(|change| change.is_needed()) {
         if is_dry {
             output::print(&format!("Would {change}\n{}", change.content()));

@@ -12,7 +12,7 @@ use std::{
 use quorate_host::fs::create_new;
 
 use super::{
-    changes::{Change, HIDDEN},
+    changes::{HIDDEN, HostEdit},
     redirect::run,
 };
 
@@ -98,7 +98,7 @@ pub(super) fn added(mut running: Variables, given: &Variables, has_wrapper: bool
 }
 
 /// The change that writes the environment file. Dry runs hide all values, which may be secrets.
-pub(super) fn write(variables: &Variables) -> Change {
+pub(super) fn write(variables: &Variables) -> HostEdit {
     let head = "# Written by 'quorate migrate prepare', from the running Consul.\n";
     let mut text = head.to_owned();
     let mut shown = head.to_owned();
@@ -107,7 +107,7 @@ pub(super) fn write(variables: &Variables) -> Change {
         let _ = writeln!(text, "{name}=\"{}\"", "\\\"$`".chars().fold(value.clone(), escape));
         let _ = writeln!(shown, "{name}={HIDDEN}");
     }
-    Change::WriteSecret { path: FILE.into(), text, shown, user: 0 }
+    HostEdit::WriteSecret { path: FILE.into(), text, shown, user: 0 }
 }
 
 #[cfg(test)]
@@ -122,7 +122,9 @@ mod tests {
         assert_eq!(impossible, ["a.b", "X"]);
         assert_eq!(Vec::from_iter(added(running.clone(), &given, false).into_keys()), ["GONE"]);
         let variables = added(running, &given, true);
-        let Change::WriteSecret { text, shown, user: 0, .. } = write(&variables) else { panic!() };
+        let HostEdit::WriteSecret { text, shown, user: 0, .. } = write(&variables) else {
+            panic!()
+        };
         assert!(text.ends_with(".\nF=\"\\\\\\\"\\$\"\nGONE=\"1\"\n"), "{text}");
         assert!(shown.ends_with(".\nF=<hidden>\nGONE=<hidden>\n"), "{shown}");
     }

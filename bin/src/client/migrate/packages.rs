@@ -9,7 +9,7 @@ use std::{path::Path, process::ExitCode};
 use quorate_host::fs;
 
 use super::{
-    changes::Change,
+    changes::HostEdit,
     record::{self, Record},
     redirect::run,
     units::{self, UNIT},
@@ -35,7 +35,7 @@ async fn owner(program: &str, arguments: &[&str]) -> Option<String> {
 }
 
 /// Plans the files that protect the package of Consul's binary, if it has one.
-pub(super) async fn protect(program: &Path) -> Vec<Change> {
+pub(super) async fn protect(program: &Path) -> Vec<HostEdit> {
     let program = program.to_string_lossy();
     let has_dir = |file: &str| Path::new(file).parent().is_some_and(fs::is_dir);
     let mut changes = Vec::new();
@@ -48,13 +48,13 @@ pub(super) async fn protect(program: &Path) -> Vec<Change> {
              DPkg::Pre-Install-Pkgs {{ \"{APT_HOOK} {package} || test $? -ne 1\"; }};\n\
              DPkg::Tools::Options::{APT_HOOK}::Version \"2\";\n"
         );
-        changes.push(Change::WriteScript(APT_HOOK.into(), include_str!("keep-consul.sh").into()));
-        changes.push(Change::Write(APT_SETTINGS.into(), settings));
+        changes.push(HostEdit::WriteScript(APT_HOOK.into(), include_str!("keep-consul.sh").into()));
+        changes.push(HostEdit::Write(APT_SETTINGS.into(), settings));
     }
     if has_dir(DNF_LIST)
         && let Some(package) = owner("rpm", &["-qf", "--queryformat=%{NAME}:", &program]).await
     {
-        changes.push(Change::Write(DNF_LIST.into(), format!("{package}\n")));
+        changes.push(HostEdit::Write(DNF_LIST.into(), format!("{package}\n")));
     }
     changes
 }

@@ -24,7 +24,7 @@ const ENVOY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The result of the agent's preflight check of its host.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct Findings {
+pub(super) struct HostAssessment {
     risks: Vec<String>,
     /// The features that this host would lose by the migration: each description, keyed by the name
     /// to pass to `-accept`. An agent of version 0.5.0 does not send this field.
@@ -63,7 +63,7 @@ async fn installed_envoy() -> Option<(u32, u32)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-impl Findings {
+impl HostAssessment {
     async fn envoy(&self) -> Option<(u32, u32)> {
         if !self.preflight.as_ref()?.may_have_envoy {
             return None;

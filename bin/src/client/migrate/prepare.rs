@@ -17,7 +17,7 @@ use quorate_host::{net::lookup_host_blocking, user};
 use serde_json::{Value, json};
 
 use super::{
-    changes::{Change, HIDDEN, NOTHING_TO_DO, apply},
+    changes::{HIDDEN, HostEdit, NOTHING_TO_DO, apply},
     consul::{self, BY_HAND, Consul},
     environment::{self, Variables},
     order, packages,
@@ -294,7 +294,7 @@ async fn service(
     consul: &Consul,
     flags: Vec<String>,
     has_privileged_port: bool,
-) -> CommandResult<[Change; 2]> {
+) -> CommandResult<[HostEdit; 2]> {
     let text = redirect::run("systemctl", &["cat", &consul.unit]).await?;
     let earlier = order::predecessors(&consul.unit).await?;
     order::check(&consul.unit, &earlier).await?;
@@ -325,7 +325,7 @@ async fn files(
     p: &Parsed,
     consul: &Consul,
     is_active: bool,
-) -> CommandResult<(Record, Vec<Change>)> {
+) -> CommandResult<(Record, Vec<HostEdit>)> {
     let (s, Plan { agent, .. }) = read(&consul.flags, &[])?;
     let record = locate(consul, &agent)?;
     let api = record.client(p, record.addr)?;
@@ -350,20 +350,20 @@ async fn files(
     let service = service(consul, flags, has_privileged_port).await?;
     let path = MIGRATION_SETTINGS.into();
     let user = consul.user;
-    let mut changes = vec![record.write()?, Change::Write(SETTINGS.into(), lasting)];
+    let mut changes = vec![record.write()?, HostEdit::Write(SETTINGS.into(), lasting)];
     changes.push(match secret {
         Some(secret) => {
             let shown = migration.replace(&secret, HIDDEN);
-            Change::WriteSecret { path, text: migration, shown, user }
+            HostEdit::WriteSecret { path, text: migration, shown, user }
         }
-        None => Change::Write(path, migration),
+        None => HostEdit::Write(path, migration),
     });
     if units::show(UNIT, "FragmentPath").await?.is_empty() {
-        changes.push(Change::Write(units::UNIT_FILE.into(), units::BARE_UNIT.into()));
+        changes.push(HostEdit::Write(units::UNIT_FILE.into(), units::BARE_UNIT.into()));
     }
     changes.extend(service);
     changes.extend(packages::protect(&consul.program).await);
-    changes.push(Change::Write(KEEPS_PORTS.into(), String::new()));
+    changes.push(HostEdit::Write(KEEPS_PORTS.into(), String::new()));
     Ok((record, changes))
 }
 
@@ -390,14 +390,15 @@ pub(super) async fn run(p: &Parsed, known: Option<Record>) -> CommandResult<Opti
     }
     let (record, mut changes) = files(p, &consul, is_active).await?;
     let is_dry = p.is_on("dry-run");
-    if changes.iter().any(Change::is_needed) || !is_active {
+    if changes.iter().any(HostEdit::is_needed) || !is_active {
         // Stop the agent first, so that an interruption leaves none running with outdated files.
         if is_active {
-            changes.insert(0, Change::systemctl("stop quorate"));
+            changes.insert(0, HostEdit::systemctl("stop quorate"));
         }
-        changes.extend(["daemon-reload", "enable quorate", "start quorate"].map(Change::systemctl));
+        changes
+            .extend(["daemon-reload", "enable quorate", "start quorate"].map(HostEdit::systemctl));
     } else if units::show(UNIT, "UnitFileState").await? != "enabled" {
-        changes.push(Change::systemctl("enable quorate"));
+        changes.push(HostEdit::systemctl("enable quorate"));
     } else {
         output::print(NOTHING_TO_DO);
     }

@@ -12,7 +12,7 @@ use net_tokio::{http::Redirect, proxy::plan::join};
 use quorate_host::{fs, net::listening_sockets, process};
 use serde::{Deserialize, Serialize};
 
-use super::{changes::Change, redirect::RULES_FILE};
+use super::{changes::HostEdit, redirect::RULES_FILE};
 use crate::{
     cli::parse::Parsed,
     client::{
@@ -104,8 +104,8 @@ impl Record {
         }
     }
 
-    pub(super) fn write(&self) -> CommandResult<Change> {
-        Ok(Change::Write(FILE.into(), serde_json::to_string_pretty(self)? + "\n"))
+    pub(super) fn write(&self) -> CommandResult<HostEdit> {
+        Ok(HostEdit::Write(FILE.into(), serde_json::to_string_pretty(self)? + "\n"))
     }
 
     pub(super) fn url(&self, port: u16) -> String {

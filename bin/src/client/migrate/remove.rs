@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     HOST_PATH, HostStatus, MigrationStatus, PATH,
-    changes::{Change, NOTHING_TO_DO, apply},
+    changes::{HostEdit, NOTHING_TO_DO, apply},
     environment, get, order, packages,
     record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS},
     redirect, send, status_code,
@@ -63,12 +63,12 @@ pub(super) async fn cleanup(
         ));
     }
     retire(&unit, is_dry, p.is_on("force")).await?;
-    apply(&[Change::Remove(KEEPS_PORTS.into())], is_dry).await?;
+    apply(&[HostEdit::Remove(KEEPS_PORTS.into())], is_dry).await?;
     if !["inactive", "failed"].contains(&&*units::show(&unit, "ActiveState").await?) {
-        apply(&[Change::systemctl(format!("stop {unit}"))], is_dry).await?;
+        apply(&[HostEdit::systemctl(format!("stop {unit}"))], is_dry).await?;
     }
     if is_dry {
-        apply(&[Change::RemoveRedirect], true).await?;
+        apply(&[HostEdit::RemoveRedirect], true).await?;
     } else if is_bridged {
         // A Consul server exits with 1 when it is stopped, which leaves its unit as failed.
         let _ = redirect::run("systemctl", &["reset-failed", &unit]).await;
@@ -76,7 +76,7 @@ pub(super) async fn cleanup(
     }
     let done = Record { is_complete: true, ..record }.write()?;
     apply(
-        &[Change::Remove(MIGRATION_SETTINGS.into()), Change::systemctl("reload quorate")],
+        &[HostEdit::Remove(MIGRATION_SETTINGS.into()), HostEdit::systemctl("reload quorate")],
         is_dry,
     )
     .await?;
@@ -115,11 +115,11 @@ async fn retire(unit: &str, is_dry: bool, is_forced: bool) -> CommandResult<()> 
     let names = Vec::from_iter(names.split_whitespace().chain(others));
     let mut changes = units::move_dependents(&names);
     check(units::staying(unit, &names, &changes).await?.join(" "))?;
-    changes.extend([units::retire(unit), Change::systemctl("daemon-reload")]);
+    changes.extend([units::retire(unit), HostEdit::systemctl("daemon-reload")]);
     // Consul's package, and with it the unit, may have been removed already.
     let is_there = !units::show(unit, "FragmentPath").await?.is_empty();
     if is_there {
-        changes.push(Change::systemctl(format!("disable {unit}")));
+        changes.push(HostEdit::systemctl(format!("disable {unit}")));
     }
     apply(&changes, is_dry).await?;
     if is_dry {
@@ -206,7 +206,7 @@ pub(super) async fn abort(
         release(&record, client, p.is_on("force")).await?;
     }
     if !units::show(UNIT, "FragmentPath").await?.is_empty() {
-        apply(&[Change::systemctl("disable --now quorate")], is_dry).await?;
+        apply(&[HostEdit::systemctl("disable --now quorate")], is_dry).await?;
     }
     if record::has_finished() {
         return refuse(format!("{IS_FINISHED}; run 'systemctl enable --now quorate'"));
@@ -218,9 +218,9 @@ pub(super) async fn abort(
     let is_ours = fs::read_to_string(units::UNIT_FILE).is_ok_and(|text| text == units::BARE_UNIT);
     let files = [units::DROP_IN, environment::FILE, SETTINGS, MIGRATION_SETTINGS].into_iter();
     let files = files.chain(packages::FILES).chain(is_ours.then_some(units::UNIT_FILE));
-    let mut changes = vec![Change::RemoveRedirect, Change::RemoveData];
-    changes.extend(files.map(|file| Change::Remove(file.into())));
-    changes.extend([Change::systemctl("daemon-reload"), Change::Remove(record::FILE.into())]);
+    let mut changes = vec![HostEdit::RemoveRedirect, HostEdit::RemoveData];
+    changes.extend(files.map(|file| HostEdit::Remove(file.into())));
+    changes.extend([HostEdit::systemctl("daemon-reload"), HostEdit::Remove(record::FILE.into())]);
     apply(&changes, is_dry).await?;
     Ok(if is_dry { String::new() } else { "This host is as before 'migrate prepare'.\n".into() })
 }

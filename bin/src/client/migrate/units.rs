@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{
-    changes::{Change, HIDDEN},
+    changes::{HIDDEN, HostEdit},
     environment::{self, Variables},
     record,
     redirect::run,
@@ -200,7 +200,7 @@ pub(super) struct Service<'a> {
 impl Service<'_> {
     /// The changes that write the environment file and the drop-in. Only root may read a drop-in
     /// with secrets, because they may come from files of Consul's unit that others cannot read.
-    pub(super) fn write(&self) -> [Change; 2] {
+    pub(super) fn write(&self) -> [HostEdit; 2] {
         let mut variables = self.variables.clone();
         let secrets = self.command.iter().enumerate().filter(|(_, word)| is_secret(word));
         variables.extend(secrets.map(|(at, word)| (flag_variable(at), word.clone())));
@@ -208,8 +208,8 @@ impl Service<'_> {
         let text = self.drop_in(false);
         let shown = self.drop_in(true);
         let drop_in = match text == shown {
-            true => Change::Write(path, text),
-            false => Change::WriteSecret { path, text, shown, user: 0 },
+            true => HostEdit::Write(path, text),
+            false => HostEdit::WriteSecret { path, text, shown, user: 0 },
         };
         [environment::write(&variables), drop_in]
     }
@@ -307,14 +307,14 @@ impl Service<'_> {
 /// A systemd drop-in that keeps Consul from starting again, and from running `ExecStop` commands
 /// such as `consul leave`. Unlike `systemctl mask`, it works wherever the unit file is, and units
 /// that still require Consul can start.
-pub(super) fn retire(unit: &str) -> Change {
+pub(super) fn retire(unit: &str) -> HostEdit {
     let text = format!(
         "# Written by 'quorate migrate cleanup': quorate has replaced Consul.\n\n[Unit]\n\
          ConditionPathExists=!{}\n\n[Service]\nExecStop=\nExecStopPost=\n\
          RuntimeDirectoryPreserve=yes\n",
         record::FILE
     );
-    Change::Write(Path::new(DIRS[0]).join(format!("{unit}.d/zz-quorate.conf")), text)
+    HostEdit::Write(Path::new(DIRS[0]).join(format!("{unit}.d/zz-quorate.conf")), text)
 }
 
 /// The text of a unit, with quorate in the place of each dependency on one of these names.
@@ -349,7 +349,7 @@ fn entries(dir: &Path) -> Vec<(String, PathBuf)> {
 /// Plans the changes that make units depend on quorate instead of Consul's unit, which is known by
 /// `names`. A drop-in cannot remove a dependency, so the operator's unit files are edited, and
 /// packaged ones get an edited copy, as with `systemctl edit --full`.
-pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
+pub(super) fn move_dependents(names: &[&str]) -> Vec<HostEdit> {
     let own = Path::new(DIRS[0]);
     let mut files = Vec::new();
     let mut links = BTreeSet::new();
@@ -401,9 +401,9 @@ pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
         };
         let old = fs::read_to_string(&original).ok()?;
         let text = repointed(&old, names);
-        (text != old).then_some(Change::Repoint { original, path, text })
+        (text != old).then_some(HostEdit::Repoint { original, path, text })
     });
-    edits.chain(links.into_iter().map(Change::Systemctl)).collect()
+    edits.chain(links.into_iter().map(HostEdit::Systemctl)).collect()
 }
 
 /// The names under which template units may refer to Consul's unit, such as `consul@%i.service`.
@@ -424,12 +424,12 @@ pub(super) async fn patterns(unit: &str) -> io::Result<Vec<String>> {
 pub(super) async fn staying(
     unit: &str,
     names: &[&str],
-    changes: &[Change],
+    changes: &[HostEdit],
 ) -> io::Result<Vec<String>> {
     let new_text = |file: &String| {
         let real = Path::new(file).canonicalize().ok();
         let changed = changes.iter().find_map(|change| match change {
-            Change::Repoint { original, text, .. } if original.canonicalize().ok() == real => {
+            HostEdit::Repoint { original, text, .. } if original.canonicalize().ok() == real => {
                 Some(text.clone())
             }
             _ => None,
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn secrets_are_neither_shown_nor_readable_for_others() {
-        assert!(matches!(service("").write(), [_, Change::Write(..)]));
+        assert!(matches!(service("").write(), [_, HostEdit::Write(..)]));
         for (unit, flag) in [
             ("[Service]\nEnvironment=CONSUL_HTTP_TOKEN=s3cret", "-ui"),
             ("[Service]\nSetCredential=token:s3cret", "-ui"),
@@ -542,7 +542,7 @@ mod tests {
             let service = Service { command: vec![flag.into()], ..service(unit) };
             let [variables, drop_in] = service.write();
             let file = if unit.is_empty() { variables } else { drop_in };
-            let Change::WriteSecret { text, shown, user: 0, .. } = file else { panic!("{flag}") };
+            let HostEdit::WriteSecret { text, shown, user: 0, .. } = file else { panic!("{flag}") };
             assert!(text.contains("s3cret") && !shown.contains("s3cret"), "{shown}");
             assert_eq!(service.drop_in(false).contains("s3cret"), !unit.is_empty());
         }

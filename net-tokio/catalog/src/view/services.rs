@@ -108,14 +108,14 @@ struct Move {
 
 /// A node's services and checks before and after a change. If the node's records are stored
 /// compressed, `old` and `new` may hold only the affected ones.
-struct NodeChange {
+struct NodeUpdate {
     old: Arc<OfNode>,
     new: Arc<OfNode>,
     concerned: of_node::Concerned,
     checks_changed: bool,
 }
 
-impl NodeChange {
+impl NodeUpdate {
     fn new(id: NodeId, old: Arc<OfNode>, changes: Vec<RecordChange>, index: u64) -> Self {
         let mut new = OfNode::clone(&old);
         let (concerned, checks_changed) = new.write(&old, id, changes, index);
@@ -313,7 +313,7 @@ impl Services {
         changes: Vec<RecordChange>,
         index: u64,
         records: Option<&PackedRecords>,
-    ) -> NodeChange {
+    ) -> NodeUpdate {
         if let Some((old, records)) = self.packed.get(&id).zip(records)
             && let Some((new, change)) = old.change(id, &changes, index, records)
         {
@@ -323,7 +323,7 @@ impl Services {
         self.unpack_node(id);
         debug_assert!(self.packed.get(&id).is_none(), "a node is either packed or plain");
         let old = self.nodes.get(&id).cloned().unwrap_or_default();
-        let change = NodeChange::new(id, old, changes, index);
+        let change = NodeUpdate::new(id, old, changes, index);
         if change.new.instances.is_empty() && change.new.checks.is_empty() {
             self.nodes.remove(&id);
         } else {
@@ -339,11 +339,11 @@ impl Services {
         &mut self,
         id: NodeId,
         name: Option<String>,
-        change: NodeChange,
+        change: NodeUpdate,
         moves: &mut Moves,
         touched: &mut Touched,
     ) {
-        let NodeChange { old, new: node, concerned, mut checks_changed } = change;
+        let NodeUpdate { old, new: node, concerned, mut checks_changed } = change;
         let is_packed = self.packed.get(&id).is_some();
         let mut is_own = false;
         let mut find = node.instances.finder();

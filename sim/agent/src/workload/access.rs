@@ -73,7 +73,7 @@ struct Object {
 }
 
 /// An ACL change that was made through an agent while that agent could reach a quorum.
-struct OwnChange {
+struct OwnAclWrite {
     host: usize,
     version: usize,
     what: &'static str,
@@ -85,7 +85,7 @@ struct State {
     objects: Vec<Object>,
     fixtures: Fixtures,
 
-    own_changes: Vec<OwnChange>,
+    own_changes: Vec<OwnAclWrite>,
     /// Pairs of a host and a deleted token that its agent has refused, and must never accept again.
     refused: BTreeSet<(usize, usize)>,
     /// When each agent last denied a request, which proves that it had an ACL replica by then.
@@ -516,7 +516,7 @@ impl Round<'_> {
         expect("acl-monotonic", began.floors[host], "it has had");
         let due = if is_served { began.due[host] } else { 0 };
         expect("acl-current", due, &format!("it reaches a server{remark}, which has"));
-        for OwnChange { host: own, version, what, at } in &self.state.borrow().own_changes {
+        for OwnAclWrite { host: own, version, what, at } in &self.state.borrow().own_changes {
             if *own == host && *at <= began.at && self.has_run_since(host, *at) {
                 expect(
                     "acl-own-change",

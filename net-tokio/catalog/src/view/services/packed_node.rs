@@ -215,9 +215,9 @@ impl PackedNode {
         changes: &[RecordChange],
         index: u64,
         records: &PackedRecords,
-    ) -> Option<(Self, super::NodeChange)> {
+    ) -> Option<(Self, super::NodeUpdate)> {
         if let Some(whole) = self.whole.value.get() {
-            let change = super::NodeChange::new(id, Arc::clone(whole), changes.to_vec(), index);
+            let change = super::NodeUpdate::new(id, Arc::clone(whole), changes.to_vec(), index);
             let mut packed = Self::pack(records, self.index, &change.new, [].iter())?;
             packed.whole = self.whole.clone();
             packed.whole.value = Arc::clone(&change.new).into();
@@ -235,7 +235,7 @@ impl PackedNode {
         }
         let rows = self.rows(&all);
         let old = unpack(id, rows.iter().filter(|row| groups.contains(row.group)));
-        let change = super::NodeChange::new(id, Arc::new(old), changes.to_vec(), index);
+        let change = super::NodeUpdate::new(id, Arc::new(old), changes.to_vec(), index);
         let rest = rows.iter().filter(|row| !groups.contains(row.group));
         Some((Self::pack(records, self.index, &change.new, rest)?, change))
     }

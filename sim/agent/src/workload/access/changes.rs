@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{
-    ANONYMOUS, Object, OwnChange, Round, TOKEN_TTL,
+    ANONYMOUS, Object, OwnAclWrite, Round, TOKEN_TTL,
     login::Issuer,
     model::{EXTERNAL_NODE, Grants, Policy, Record, Rule},
     probes::{QUERY, STORED_KEYS},
@@ -24,7 +24,7 @@ const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
 const MANAGEMENT_POLICY: &str = "/v1/acl/policy/00000000-0000-0000-0000-000000000001";
 
 /// The creation, update or deletion of one ACL policy, role or token.
-struct Change {
+struct AclWrite {
     number: usize,
     /// The new content of the record. `None` deletes it.
     record: Option<Record>,
@@ -184,7 +184,7 @@ impl Round<'_> {
         body
     }
 
-    fn next_change(&self, issuer: &Issuer, random: &mut Random) -> Change {
+    fn next_change(&self, issuer: &Issuer, random: &mut Random) -> AclWrite {
         let is_scarce = |kind: &&str| self.numbers(kind).len() < 3;
         let scarce = ["policy", "token"].into_iter().find(is_scarce);
         let kind =
@@ -213,11 +213,11 @@ impl Round<'_> {
                 }
                 false => Request::new(format!("DELETE {path}"), &""),
             };
-            return Change { number, record: None, request, what: "a deletion" };
+            return AclWrite { number, record: None, request, what: "a deletion" };
         }
         let record = self.record(kind, random);
         let request = Request::new(format!("PUT {path}"), &self.body(number, &record));
-        Change { number, record: Some(record), request, what: "an update" }
+        AclWrite { number, record: Some(record), request, what: "an update" }
     }
 
     fn add(&self, object: Object) -> usize {
@@ -226,7 +226,7 @@ impl Round<'_> {
         objects.len() - 1
     }
 
-    fn creation(&self, kind: &'static str, random: &mut Random) -> Change {
+    fn creation(&self, kind: &'static str, random: &mut Random) -> AclWrite {
         let mut object = Object { kind, ..Object::default() };
         let number = self.state.borrow().objects.len();
         let record = self.record(kind, random);
@@ -242,10 +242,10 @@ impl Round<'_> {
             }
         }
         let request = Request::new(format!("PUT /v1/acl/{kind}"), &body);
-        Change { number: self.add(object), record: Some(record), request, what: "a creation" }
+        AclWrite { number: self.add(object), record: Some(record), request, what: "a creation" }
     }
 
-    fn login(&self, issuer: &Issuer, random: &mut Random) -> Change {
+    fn login(&self, issuer: &Issuer, random: &mut Random) -> AclWrite {
         let mut grants = Grants::default();
         let is_host = random.percent(30);
         grants.node = is_host.then_some((EXTERNAL_NODE, "dc1"));
@@ -261,13 +261,13 @@ impl Round<'_> {
         let number =
             self.add(Object { kind: "token", expiry, is_login: true, ..Object::default() });
         let request = issuer.login(&Issuer::claims(kind, &name, is_host, self.unix_time()));
-        Change { number, record: Some(Record::Token(grants)), request, what: "a creation" }
+        AclWrite { number, record: Some(Record::Token(grants)), request, what: "a creation" }
     }
 
     /// Applies an ACL change through a random agent. Right behind it on the same connection, sends
     /// a request whose response shows whether that agent already enforces the change.
-    async fn apply(&self, change: Change, random: &mut Random) {
-        let Change { number, record, request, what } = change;
+    async fn apply(&self, change: AclWrite, random: &mut Random) {
+        let AclWrite { number, record, request, what } = change;
         let mut acls = self.state.borrow().versions.last().clone();
         match record {
             Some(record) => acls.insert(number, Rc::new(record)),
@@ -300,7 +300,7 @@ impl Round<'_> {
         if self.user.is_fully_served(host, began.at) {
             let version = self.state.borrow().versions.latest();
             let at = self.user.checks().now();
-            self.state.borrow_mut().own_changes.push(OwnChange { host, version, what, at });
+            self.state.borrow_mut().own_changes.push(OwnAclWrite { host, version, what, at });
         }
         let began = self.begin();
         if let Some(((token, probe), mut pipeline)) = witness.zip(pipeline)

@@ -22,7 +22,7 @@ const MAX_AGE: Duration = Duration::from_secs(3600);
 /// The value of a key. Each write has its own number, which is also the key's flags.
 pub(super) type Version = u64;
 /// The keys that a transaction writes, each with its new version. `None` deletes the key.
-pub(super) type Changes = BTreeMap<String, Option<Version>>;
+pub(super) type KeyWrites = BTreeMap<String, Option<Version>>;
 pub(super) type Keys = BTreeMap<String, Version>;
 
 /// What a reader must learn about a changed key.
@@ -138,9 +138,9 @@ impl<'a> Round<'a> {
     }
 
     /// Gives new versions to some of `names`, at least to one, and deletes some of the others.
-    pub(super) fn draw_changes(&mut self, names: &[String]) -> Changes {
+    pub(super) fn draw_changes(&mut self, names: &[String]) -> KeyWrites {
         let certain = self.random.pick(names);
-        let mut changes = Changes::new();
+        let mut changes = KeyWrites::new();
         for name in names {
             if *name == certain || self.random.percent(50) {
                 changes.insert(name.clone(), Some(self.next_version()));
@@ -153,7 +153,7 @@ impl<'a> Round<'a> {
 
     /// Writes `changes`, of which at least one is no deletion, in one transaction at any agent.
     /// Returns the number of the change.
-    pub(super) async fn write(&mut self, changes: &Changes) -> Option<u64> {
+    pub(super) async fn write(&mut self, changes: &KeyWrites) -> Option<u64> {
         let operation = |(name, version): (&String, &Option<Version>)| match version {
             Some(version) => {
                 let value = STANDARD.encode(version.to_string());
@@ -172,7 +172,7 @@ impl<'a> Round<'a> {
     }
 
     /// Notes that the change with the number `id` has written `changes`.
-    pub(super) fn record(&mut self, id: u64, changes: &Changes) {
+    pub(super) fn record(&mut self, id: u64, changes: &KeyWrites) {
         for (name, after) in changes {
             let before = match after {
                 Some(version) => self.keys.insert(name.clone(), *version),

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    round::{Changes, Entry, Keys, Round, Token},
+    round::{Entry, KeyWrites, Keys, Round, Token},
     text,
 };
 use crate::{client::Response, cluster::MANAGEMENT};
@@ -35,7 +35,7 @@ struct Prediction {
     status: u16,
     total: usize,
     conflicts: usize,
-    changes: Changes,
+    changes: KeyWrites,
 }
 
 /// A kind of record that can be undone.

@@ -144,7 +144,10 @@ impl Round<'_> {
         let are_spared = choices.denied_at <= steady_from
             && (0..count).all(|host| self.is_steady_since(host, steady_from));
         let are_steady = are_spared || self.is_all_quiet(attempt);
-        let Some(instance) = attempt.instance.filter(|_| are_steady) else {
+        if !are_steady {
+            return choices.sample.clear();
+        }
+        let Some(instance) = attempt.instance else {
             return choices.sample.clear();
         };
         choices.sample.push(instance);

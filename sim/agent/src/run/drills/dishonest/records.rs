@@ -26,7 +26,7 @@ use crate::{
         drills::{Checked, access::create_token},
     },
 };
-use changes::Changes;
+use changes::WriteGenerator;
 use model::{FOREIGN_ID, HIDING_TAG, Log, OWN_ID, OWN_NODE, OWN_SERVICE, Token};
 
 /// The contested IDs of each stage, in which the catalog is filled, contested and cleared. Stages
@@ -65,7 +65,7 @@ pub(super) fn contest(w: &mut World, host: usize, known: &Knowledge) -> Checked 
         }
         w.pass(3000)?;
         let random = Random::new(w.random.bits(), "catalog changes");
-        let changes = Changes { random, agents, contested };
+        let changes = WriteGenerator { random, agents, contested };
         let running = start(w, host, writer::contest(known.clone(), changes, tokens.clone()));
         let outcome = finish(w, running)?;
         accepted += outcome.accepted;

@@ -47,8 +47,8 @@ fn check(service: &str, output: &str) -> Option<Body> {
     record.encode().ok()
 }
 
-/// A source of changes.
-pub(super) struct Changes {
+/// Generates the writes to the records of external nodes.
+pub(super) struct WriteGenerator {
     pub(super) random: Random,
     /// The honest agent that publishes services, and the client's own agent.
     pub(super) agents: [NodeId; 2],
@@ -56,7 +56,7 @@ pub(super) struct Changes {
     pub(super) contested: [&'static str; 2],
 }
 
-impl Changes {
+impl WriteGenerator {
     /// The operator's writes, which give the contested IDs new owners on its external node and on
     /// the honest agent.
     pub(super) fn arrangement(&mut self) -> Vec<Entry> {

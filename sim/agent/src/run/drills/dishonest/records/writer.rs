@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 use super::{
     super::{client::connect, requests::operation, targets::Knowledge},
-    changes::Changes,
+    changes::WriteGenerator,
     model::{Log, Token, body},
 };
 use crate::cluster::MANAGEMENT;
@@ -111,7 +111,7 @@ pub(super) struct Stage {
 /// used most.
 pub(super) async fn contest(
     known: Knowledge,
-    mut changes: Changes,
+    mut changes: WriteGenerator,
     tokens: [Token; 4],
 ) -> io::Result<Stage> {
     let mut leader = Leader(connect(&known, known.leader, true).await?);
