@@ -1,4 +1,9 @@
 //! `force-leave`: removes a member, and in a cluster from `init` also its host.
+//!
+//! The commands differ in when they revoke the tokens of the host. A plain `force-leave` never
+//! does. `-prune` does so last, once gossip has no live member with the name, so that it cannot
+//! lock out a running host. `-evict` does so first, because that is what makes a running host
+//! leave. Only an eviction may therefore revoke a host whose member is alive.
 
 use quorate_core::{CommandError, Name, NodeId};
 use store::{
@@ -47,6 +52,26 @@ fn refuse(why: &str) -> Result<(), RemovalError> {
     Err(RemovalError::Refused(why.into()))
 }
 
+/// What a command removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    /// Only the member, because the command keeps the host, or the cluster has no enrolled hosts.
+    Member,
+    /// The member, and the tokens of its host.
+    MemberAndHost,
+}
+
+/// The member that a command removes.
+struct Target {
+    /// The name as gossip spells it, or as the operator has spelled it if there is no such member.
+    name: Name,
+    /// The ID of the member, or of the Raft voter that it has left behind.
+    id: Option<NodeId>,
+    /// The names under which the host may be enrolled. There is at least one.
+    hosts: Vec<Name>,
+    scope: Scope,
+}
+
 /// Removes the member with a name. The caller's permissions must have been checked.
 ///
 /// # Errors
@@ -57,74 +82,147 @@ pub async fn force_leave(
     name: Name,
     removal: Removal,
 ) -> Result<(), RemovalError> {
+    let scope = match removal {
+        Removal::Prune | Removal::Evict if handle.store().is_enrolled() => Scope::MemberAndHost,
+        _ => Scope::Member,
+    };
+    let target = identify(handle, caller, name, scope).await?;
+    match removal {
+        Removal::Leave => mark_as_left(handle, &target).await,
+        Removal::Prune => prune(handle, caller, &target).await,
+        Removal::Evict => evict(handle, caller, &target).await,
+    }
+}
+
+/// Finds out what a name stands for, and changes nothing. This must come first, because a pruned
+/// member takes its node ID with it, and a revoked host its record.
+async fn identify(
+    handle: &AgentHandle,
+    caller: &Caller,
+    name: Name,
+    scope: Scope,
+) -> Result<Target, RemovalError> {
     // The gossip layer compares names case-sensitively, so take the exact spelling from the view,
     // whose lookup ignores case.
     let view = handle.view();
     let is_external = view.by_name(name.as_str()).is_some_and(|m| m.external.is_some());
-    let mut id = view.member_by_name(name.as_str()).map(|m| m.record.id);
+    let id = view.member_by_name(name.as_str()).map(|m| m.record.id);
     let name = view.member_by_name(name.as_str()).map_or(name.clone(), |m| m.record.name.clone());
     drop(view);
-    let prunes = removal != Removal::Leave;
-    let revokes = prunes && handle.store().is_enrolled();
-    if is_external && !(revokes && has_record(handle, caller, &name).await) {
+
+    // An external node can have the name of an enrolled host that is no member any more. The
+    // command then means that host, or its tokens could not be revoked.
+    if is_external && (scope == Scope::Member || !has_record(handle, caller, &name).await) {
         return Err(RemovalError::External);
     }
-    let mut hosts = match id {
-        Some(id) if revokes => former_names(handle, caller, &name, id).await,
-        _ => Vec::new(),
+    let mut target = Target { name: name.clone(), id, hosts: vec![name], scope };
+    if scope == Scope::Member {
+        return Ok(target);
+    }
+    match id {
+        Some(id) => {
+            let former = former_names(handle, caller, &target.name, id).await;
+            if !former.is_empty() {
+                target.hosts = former;
+            }
+        }
+        None => target.id = reaped_voter(handle, caller, &target.name).await,
+    }
+    Ok(target)
+}
+
+/// What gossip has made of the command to remove a member.
+enum Departure {
+    /// The member has left, or is pruned.
+    Done,
+    /// The member is alive, and stays.
+    Alive,
+    /// Gossip knows no member with the name. The error is for the operator, unless there was a host
+    /// to remove.
+    Unknown(RequestError),
+}
+
+impl Departure {
+    fn of(removed: Result<bool, RequestError>) -> Result<Self, RemovalError> {
+        match removed {
+            Ok(true) => Ok(Self::Done),
+            Ok(false) => Ok(Self::Alive),
+            Err(e @ RequestError::Command(CommandError::UnknownMember(_))) => Ok(Self::Unknown(e)),
+            Err(e) => Err(RemovalError::Node(e)),
+        }
+    }
+}
+
+async fn mark_as_left(handle: &AgentHandle, target: &Target) -> Result<(), RemovalError> {
+    match Departure::of(remove_member(handle, &target.name, false).await)? {
+        Departure::Done => Ok(()),
+        Departure::Alive => Err(RemovalError::Alive(target.name.clone())),
+        Departure::Unknown(e) => Err(RemovalError::Node(e)),
+    }
+}
+
+async fn prune(handle: &AgentHandle, caller: &Caller, target: &Target) -> Result<(), RemovalError> {
+    await_successor(handle, caller, &target.name).await;
+    let departure = Departure::of(remove_member(handle, &target.name, true).await)?;
+    if matches!(departure, Departure::Alive) {
+        return Err(RemovalError::Alive(target.name.clone()));
+    }
+    // A host stays enrolled after gossip has reaped its member, so revoke it even if the member is
+    // unknown. The name is a mistake only if neither gossip nor the leader knows it.
+    let was_enrolled = match target.scope {
+        Scope::Member => false,
+        Scope::MemberAndHost => revoke_hosts(handle, caller, target, Removal::Prune).await?,
     };
-    if hosts.is_empty() {
-        hosts.push(name.clone());
+    if !was_enrolled && let Departure::Unknown(e) = departure {
+        return Err(RemovalError::Node(e));
     }
-    if id.is_none() && revokes {
-        id = reaped_voter(handle, caller, &name).await;
-    }
-    let mut is_revoked = false;
-    match removal {
-        Removal::Leave => {}
-        Removal::Prune => await_successor(handle, caller, &name).await,
-        Removal::Evict => {
-            check_eviction(handle, id)?;
-            is_revoked = revoke_hosts(handle, caller, &hosts, removal).await?;
-        }
-    }
-    let removed = match is_revoked {
-        true => prune_evicted(handle, &name).await,
-        false => remove_member(handle, &name, prunes).await,
-    };
-    let is_unknown = matches!(removed, Err(RequestError::Command(CommandError::UnknownMember(_))));
-    // An eviction does not revoke a second time: while it waited for its host to leave, a new host
-    // may have enrolled under that name.
-    if removal == Removal::Prune && revokes && (is_unknown || removed == Ok(true)) {
-        is_revoked = revoke_hosts(handle, caller, &hosts, removal).await?;
-    }
-    match removed {
-        Ok(true) => {}
-        Err(_) if is_unknown && is_revoked => {}
-        Err(e) => return Err(RemovalError::Node(e)),
-        Ok(false) if is_revoked => {
-            return refuse(&format!(
-                "{name} is no enrolled host any more, but its agent does not leave; stop it or \
-                 take it off the network, and repeat this command"
-            ));
-        }
-        Ok(false) if removal == Removal::Evict => {
-            return refuse(
-                "no enrolled host has this name, so no token is revoked; see 'quorate hosts', or \
-                 stop its agent and repeat this command",
-            );
-        }
-        Ok(false) => return Err(RemovalError::Alive(name)),
-    }
-    if prunes && let Some(id) = id {
+    if let Some(id) = target.id {
         remove_voter(handle, caller, id).await;
     }
-    if removal == Removal::Evict {
-        // The leader waits at the same time, but only if it has recorded an eviction. It has none
-        // for a member that is not enrolled, or with version 0.6.
-        await_aliases(handle, caller).await.map_err(RemovalError::Store)?;
-    }
     Ok(())
+}
+
+async fn evict(handle: &AgentHandle, caller: &Caller, target: &Target) -> Result<(), RemovalError> {
+    check_eviction(handle, target.id)?;
+    // Revoke only here, and not again once the member is gone: while the eviction waits for its
+    // host to leave, a new host may enroll under that name.
+    let was_enrolled = revoke_hosts(handle, caller, target, Removal::Evict).await?;
+    if was_enrolled {
+        prune_revoked(handle, &target.name).await?;
+    } else {
+        prune_unenrolled(handle, &target.name).await?;
+    }
+    if let Some(id) = target.id {
+        remove_voter(handle, caller, id).await;
+    }
+    // The leader waits at the same time, but only if it has recorded an eviction. It has none for a
+    // member that is not enrolled, or with version 0.6.
+    await_aliases(handle, caller).await.map_err(RemovalError::Store)
+}
+
+/// Prunes the member of a host that an eviction has revoked. A running agent learns of that and
+/// leaves, so this waits for it.
+async fn prune_revoked(handle: &AgentHandle, name: &Name) -> Result<(), RemovalError> {
+    match Departure::of(prune_evicted(handle, name).await)? {
+        Departure::Done | Departure::Unknown(_) => Ok(()),
+        Departure::Alive => refuse(&format!(
+            "{name} is no enrolled host any more, but its agent does not leave; stop it or take it \
+             off the network, and repeat this command"
+        )),
+    }
+}
+
+/// Prunes a member for which an eviction has found no host to revoke. Nothing makes its agent
+/// leave, so this does not wait.
+async fn prune_unenrolled(handle: &AgentHandle, name: &Name) -> Result<(), RemovalError> {
+    match Departure::of(remove_member(handle, name, true).await)? {
+        Departure::Done => Ok(()),
+        Departure::Unknown(e) => Err(RemovalError::Node(e)),
+        Departure::Alive => refuse(
+            "no enrolled host has this name, so no token is revoked; see 'quorate hosts', or stop \
+             its agent and repeat this command",
+        ),
+    }
 }
 
 /// Refuses an eviction that this agent could not see through, or that would cost the quorum.
@@ -140,16 +238,19 @@ fn check_eviction(handle: &AgentHandle, id: Option<NodeId>) -> Result<(), Remova
     Ok(())
 }
 
-/// Revokes the tokens of hosts. Returns whether one of them is or was enrolled.
+/// Revokes the tokens of the target's hosts. An eviction also names the gossip keys that they know,
+/// which the leader then replaces. Returns whether one of the hosts is or was enrolled.
 async fn revoke_hosts(
     handle: &AgentHandle,
     caller: &Caller,
-    names: &[Name],
+    target: &Target,
     removal: Removal,
 ) -> Result<bool, RemovalError> {
+    debug_assert!(removal != Removal::Leave, "a plain force-leave keeps the host's tokens");
+    debug_assert!(!target.hosts.is_empty(), "without a name, an enrolled host would seem unknown");
     let ids = Vec::from_iter(gossip_key_ids(handle).iter().map(u32::to_string));
     let mut has_revoked = false;
-    for name in names {
+    for name in &target.hosts {
         let keys = (removal == Removal::Evict).then(|| ids.join(","));
         match handle.store().run(caller, RemoveHost { node: name.to_string(), keys }).await {
             Ok(Ok(was_enrolled)) => has_revoked |= was_enrolled,
