@@ -48,7 +48,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{catalog::published::Published, leader::reconnect::jitter, servers::Store};
+use crate::{
+    catalog::published::Published,
+    federation::replication::Replication,
+    leader::{LeaderClient, jitter},
+};
 use deletions::Deletions;
 use traffic::Traffic;
 
@@ -98,7 +102,8 @@ pub struct AclResolver {
     node: String,
     datacenter: String,
     published: Published,
-    store: Arc<Store>,
+    leader: Arc<LeaderClient>,
+    pub(crate) replication: Arc<Replication>,
     copy: RwLock<AclReplica>,
     /// While `copy` is being updated, the DNS token and its permissions just before the update. DNS
     /// uses them instead of waiting for the lock, because an update can have all tokens.
@@ -143,7 +148,8 @@ impl AclResolver {
         node: String,
         datacenter: String,
         published: Published,
-        store: Arc<Store>,
+        leader: Arc<LeaderClient>,
+        replication: Arc<Replication>,
     ) -> Self {
         let mut copy = AclReplica::default();
         let seen = Arc::<Seen>::default();
@@ -162,7 +168,8 @@ impl AclResolver {
             node,
             datacenter,
             published,
-            store,
+            leader,
+            replication,
             copy: RwLock::new(copy),
             dns_during_update: RwLock::default(),
             updates: watch::Sender::new(()),
@@ -244,7 +251,7 @@ impl AclResolver {
         let has_servers = !view.voters().is_empty() || self.had_copy.load(Ordering::Acquire);
         if self.config.switch.is_none_or(|switch| switch.denies) || has_servers {
             None
-        } else if self.store.history.is_complete(view.is_synced) {
+        } else if self.published.history.is_complete(view.is_synced) {
             Some("")
         } else if self.started.elapsed() >= CATCH_UP_TIMEOUT / 2 {
             Some(BEFORE_THE_JOIN)
@@ -294,7 +301,8 @@ impl AclResolver {
         }
         if !copy.is_usable() {
             let hint = || "see its log, and acl.enabled on the servers".into();
-            let no_copy = || AccessError::NoCopy(self.store.trouble().unwrap_or_else(hint));
+            let no_copy =
+                || AccessError::NoCopy(self.leader.servers.trouble().unwrap_or_else(hint));
             let rules = self.rules_without_copy().ok_or_else(no_copy)?;
             return Ok(copy.book.guest("an agent without a cluster", rules));
         }
@@ -304,7 +312,8 @@ impl AclResolver {
             let (accessor, then) = all.get(secret)?;
             // While there is no leader to resolve the secret again, its cache entry outlives the
             // TTL. It still stops working when its token expires or is deleted.
-            let is_fresh = then.elapsed() < SECRET_CACHE_TTL || self.store.known_leader().is_none();
+            let is_fresh =
+                then.elapsed() < SECRET_CACHE_TTL || self.leader.known_leader().is_none();
             let owner = copy.book.owner(accessor, now_ms());
             if is_fresh { owner } else { None }
         };
@@ -342,8 +351,8 @@ impl AclResolver {
         // asking the leader. In the other order, the tokens could arrive just after the leader's
         // refusal, and a valid token would be reported as unknown.
         let awaited = self.awaited_primary().await;
-        // Ask only if there is a leader, because no other server is trusted to have newer tokens.
-        if self.store.known_leader().is_some()
+        // Ask only if there is a leader, because no other server is sure to have newer tokens.
+        if self.leader.known_leader().is_some()
             && let Ok(who) = self.ask(caller).await
         {
             return Ok(who);
@@ -448,7 +457,7 @@ impl AclResolver {
     /// token is newer than the copy, or a user chose its (non-UUID) secret. Agents get no hash of a
     /// user-chosen secret, because a weak secret could be guessed from its hash.
     async fn ask(&self, caller: &Caller) -> Result<Who, AccessError> {
-        let Ok(Ok(OwnToken { accessor })) = self.store.run(caller, ReadOwnToken {}).await else {
+        let Ok(Ok(OwnToken { accessor })) = self.leader.run(caller, ReadOwnToken {}).await else {
             return Err(AccessError::Unknown);
         };
         let start = Instant::now();
@@ -516,7 +525,7 @@ impl AclResolver {
     /// leader.
     pub async fn catch_up(&self) {
         let start = Instant::now();
-        while self.store.known_leader().is_none() {
+        while self.leader.known_leader().is_none() {
             // Wait for a leader only while this agent has no copy of the ACLs at all: it has
             // probably just started, and may find the leader in a moment.
             if self.has_copy() || start.elapsed() > CATCH_UP_TIMEOUT {
@@ -534,7 +543,7 @@ impl AclResolver {
         }
         let known = self.copy().index;
         let reading = ReadOptions { is_stale: false, blocking: None };
-        let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading);
+        let asked = self.leader.query(&Caller::Anybody, Query::Access(known), reading);
         let Ok(Ok((latest, ..))) = timeout(CATCH_UP_TIMEOUT, asked).await else { return };
         while !self.copy().has_reached(latest) && start.elapsed() < CATCH_UP_TIMEOUT {
             sleep(ACL_POLL_INTERVAL / 4).await;
@@ -604,7 +613,7 @@ impl AclResolver {
             }
             for new in self.seen.take().chunks(MAX_NEEDS_PER_REQUEST) {
                 let report = ReportNeeds { seen: new.to_vec() };
-                if self.store.run(&Caller::Anybody, report).await.is_err() {
+                if self.leader.run(&Caller::Anybody, report).await.is_err() {
                     self.seen.add_all(new.to_vec());
                 }
             }
@@ -615,14 +624,14 @@ impl AclResolver {
         loop {
             // Replicate even if ACLs are off: the copy also holds intentions and prepared queries,
             // which must be available during an outage.
-            if self.store.known_leader().is_some() {
+            if self.leader.known_leader().is_some() {
                 let (query, mut reading) = next_acl_query(&self.copy(), self.is_confirmed());
                 // An ACL change restarts the blocking queries of all agents at the same moment.
                 // Jitter keeps those queries from also timing out together.
                 if let Some((_, wait)) = &mut reading.blocking {
                     *wait -= jitter(*wait / 3);
                 }
-                let asked = self.store.query(&Caller::Anybody, query, reading).await;
+                let asked = self.leader.query(&Caller::Anybody, query, reading).await;
                 if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
                     let deleted = self.copy().deleted_tokens(is_whole, &records);
                     self.save_deletions(dir, deleted).await;
@@ -641,7 +650,7 @@ impl AclResolver {
         let is_client =
             self.published.view.load().local().is_some_and(|m| !m.record.role.is_server());
         if is_client {
-            let has_leader = || self.store.known_leader().is_some();
+            let has_leader = || self.leader.known_leader().is_some();
             self.published.changes.wait_until(&Topic::acls(), LEADER_WAIT, has_leader).await;
         }
     }

@@ -1,18 +1,24 @@
-//! The server's side of enrollment.
+//! The server's side of enrollment: it answers hosts that have an invitation or a host token. The
+//! host's side is the module `enrollment`.
+//!
+//! - `evidence` collects what gossip says about a host, for the leader's decision.
+//! - `issue` signs a host's credential and grants.
+//! - `records` reads the records of hosts.
 
 mod evidence;
 mod issue;
 mod records;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, OnceLock},
+    sync::Arc,
     time::Duration,
 };
 
-use quorate_base::{task::BoxFuture, transport::Duplex};
+use arc_swap::ArcSwap;
+use quorate_base::transport::Duplex;
 use quorate_catalog::{
     doctor::report::{Notice, subject::HOST_REFUSED},
     lead,
@@ -24,24 +30,29 @@ use store::{
     access::Caller,
     client::REQUEST_TIMEOUT,
     manage::{
-        EnrolledHost, HostRequest, Manage,
-        ops::{Binary, ConfirmServer, EnrollHost, FindHost, Refusal, ServerReport, proof_of},
+        EnrolledHost, HostRequest,
+        ops::{Binary, ConfirmServer, FindHost, Refusal, ServerReport, proof_of},
     },
     server::{Request, Response},
     state::{Command, Entry},
     versions::FORWARDING,
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    rpc::enroll::{
-        Admission, Anchor, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName,
-        Grant, Installation, Introduction, MAX_ENDORSEMENTS, REPLACED, receive, send,
+    acl::AclResolver,
+    ca::agents::AgentCas,
+    catalog::history::History,
+    leader::LeaderClient,
+    local_server::LocalServer,
+    own_host::OwnHost,
+    rpc::{
+        enroll::{
+            Admission, Anchor, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName,
+            Grant, Installation, Introduction, MAX_ENDORSEMENTS, REPLACED, receive, send,
+        },
+        keys::Keys,
     },
-    servers::Store,
 };
 use evidence::Evidence;
 
@@ -54,79 +65,40 @@ const REAP_INTERVAL: Duration = Duration::from_secs(600);
 /// gossip keeps a failed member. After `init -restore`, the gossip pool lacks the hosts that are
 /// down.
 const UNSEEN_TIME: Duration = Duration::from_secs(72 * 3600);
-/// Maximum number of servers that an agent asks, besides the configured ones.
-pub(crate) const MAX_SERVERS: usize = 16;
-
-/// What the leader has last said about the token of this host.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Standing {
-    #[default]
-    Enrolled,
-    /// The cluster does not know the token.
-    Unknown,
-    /// This host was removed, or has a successor.
-    Removed,
-    /// An ephemeral host has taken the name of this host.
-    Replaced,
+/// Admits hosts to the cluster. It answers them on the server port, and asks the leader to decide.
+pub(crate) struct HostAdmission {
+    view: Arc<ArcSwap<View>>,
+    keys: Keys,
+    /// Gets the notices about hosts that were refused or copied.
+    history: Arc<History>,
+    local: Arc<LocalServer>,
+    leader: Arc<LeaderClient>,
+    access: Arc<AclResolver>,
+    host: Arc<OwnHost>,
+    cas: Arc<AgentCas>,
+    /// The DNS domain, which a new host adopts.
+    domain: String,
 }
 
-/// Asks the member with an ID and a gossip address to fetch the gossip key with an ID. Returns
-/// whether the member has that key now.
-pub(crate) type KeyPrompt =
-    dyn Fn(NodeId, SocketAddr, u32) -> BoxFuture<'static, bool> + Send + Sync;
-
-/// The enrollment of this host.
-#[derive(Default)]
-pub(crate) struct OwnHost {
-    /// The number that identifies this host in the certificates of its services.
-    pub(crate) tag: OnceLock<u64>,
-    /// The secret of the host token.
-    pub(crate) token: OnceLock<String>,
-    /// Comes from the module `doctor`, which has the connections between clients.
-    pub(crate) key_prompt: Mutex<Option<Arc<KeyPrompt>>>,
-    /// The server ports at which this host can ask for the gossip key, besides the configured ones.
-    pub(crate) servers: watch::Sender<Vec<SocketAddr>>,
-    pub(crate) standing: watch::Sender<Standing>,
-    /// The ACL tokens in this host's service definitions.
-    pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
-    pub(crate) signing: crate::own_host::signing::Signing,
-    /// After `init -restore`: the agent CA, in PEM, with which the lost Raft log has begun.
-    pub(crate) first_ca: OnceLock<String>,
-}
-
-impl OwnHost {
-    /// Adds to the known servers, as long as there is room.
-    pub(crate) fn add_servers(&self, new: impl IntoIterator<Item = SocketAddr>) {
-        self.servers.send_if_modified(|known| {
-            let before = known.len();
-            for addr in new {
-                if known.len() < MAX_SERVERS && !known.contains(&addr) {
-                    known.push(addr);
-                }
-            }
-            known.len() > before
-        });
-    }
-}
-
-/// Logs on the leader that an enrollment has replaced a host.
-pub(crate) fn log_replacement(request: &Manage, response: &Response) {
-    if let Response::Managed(_, answer) = response
-        && let Some(node) = EnrollHost::replaced(request, answer)
-    {
-        tracing::warn!(
-            %node,
-            "host replaced: {node} (another host has enrolled with its name, so its tokens are \
-             revoked)"
-        );
-    }
-}
-
-impl Store {
-    /// Whether this agent belongs to a cluster that admits hosts by invitation.
-    pub fn is_enrolled(&self) -> bool {
-        self.keys().tls().is_some_and(|tls| tls.is_enrolled)
+impl HostAdmission {
+    pub(crate) fn new(
+        leader: Arc<LeaderClient>,
+        host: Arc<OwnHost>,
+        cas: Arc<AgentCas>,
+        domain: String,
+    ) -> Self {
+        let servers = &leader.servers;
+        Self {
+            view: Arc::clone(&servers.view),
+            keys: servers.keys().clone(),
+            history: Arc::clone(&servers.history),
+            local: Arc::clone(&servers.local),
+            leader,
+            access: Arc::clone(&host.access),
+            host,
+            cas,
+            domain,
+        }
     }
 
     /// Notes the address of a certified server that connects while this one knows no member. The
@@ -140,19 +112,11 @@ impl Store {
         }
     }
 
-    /// The agent CA, if this agent is a server that enrolls hosts.
-    pub(crate) fn enrollment_ca(&self) -> Option<&Authority> {
-        if !self.is_enrolled() {
-            return None;
-        }
-        self.keys().issuer()?.settings.authority.as_ref()
-    }
-
     /// The CAs, the datacenter and the domain, for a new host. `None` if this agent enrolls no
     /// hosts.
-    pub async fn cluster_info(&self) -> Option<ClusterInfo> {
-        self.enrollment_ca()?;
-        let cas = self.certify(&Application::for_authorities()).await.ok()?;
+    pub(crate) async fn cluster_info(&self) -> Option<ClusterInfo> {
+        self.cas.enrollment_ca()?;
+        let cas = self.cas.certify(&Application::for_authorities()).await.ok()?;
         let datacenter = self.view.load().label.to_string();
         Some(ClusterInfo { cas, datacenter, domain: self.domain.clone() })
     }
@@ -165,9 +129,9 @@ impl Store {
     /// The signatures with which the agent CAs vouch for their successors, up to the `skipped`
     /// latest ones.
     async fn endorsements(&self, skipped: usize) -> Vec<Endorsement> {
-        let Some(tls) = self.keys().tls() else { return Vec::new() };
+        let Some(tls) = self.keys.tls() else { return Vec::new() };
         let name = tls.server_name(self.view.load().label.as_str());
-        let all = self.known_cas().await.unwrap_or_default();
+        let all = self.cas.known_cas().await.unwrap_or_default();
         let end = all.len().saturating_sub(skipped);
         let pairs = all[end.saturating_sub(MAX_ENDORSEMENTS + 1)..end].windows(2);
         pairs.filter_map(|pair| Endorsement::new(&pair[0].1, &pair[1].1, &name)).collect()
@@ -196,7 +160,7 @@ impl Store {
         let Some(&Installation { tag: Some(tag), node_id, .. }) = installation else {
             return Ok(None);
         };
-        let found = self.run(&Caller::Anybody, FindHost { tag }).await;
+        let found = self.leader.run(&Caller::Anybody, FindHost { tag }).await;
         let found = found.map_err(|e| Refusal::Failed(e.to_string()))??;
         Ok(found.filter(|(node, _)| !node.eq_ignore_ascii_case(&host.node)).map(|(node, voter)| {
             let member = self.view.load().member_by_name(&node).map(|m| m.record.id);
@@ -205,7 +169,7 @@ impl Store {
         }))
     }
 
-    /// Like [`Store::enroll`], and also returns the host's former name. `agent` is the node ID of
+    /// Like [`Self::enroll`], and also returns the host's former name. `agent` is the node ID of
     /// the running agent that asks, and `from` the source of a request over the network.
     async fn enroll_from(
         &self,
@@ -218,7 +182,7 @@ impl Store {
         let name = self.former_name(host, installation.map(|(known, _)| known)).await?;
         let Evidence { request, is_conflict } =
             evidence::collect(&self.view.load(), host, installation, agent, from, name.as_ref());
-        match self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))? {
+        match self.leader.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))? {
             Err(Refusal::Unfit(why)) if is_conflict => Err(Refusal::Conflict(why)),
             answer => answer.map(|is_alone| (!is_alone, name)),
         }
@@ -235,7 +199,7 @@ impl Store {
         let mut request =
             evidence::collect(&self.view.load(), host, None, None, Some(from), None).request;
         request.obstacle.get_or_insert_with(|| OBSTACLE.into());
-        let answer = self.run(&Caller::Anybody, request).await;
+        let answer = self.leader.run(&Caller::Anybody, request).await;
         match answer.map_err(|e| Refusal::Failed(e.to_string()))? {
             Err(Refusal::Unfit(why)) if why == OBSTACLE => Ok(()),
             answer => answer.map(drop),
@@ -244,7 +208,9 @@ impl Store {
 
     /// Brings the record of this server up to date. Returns whether the leader has done that.
     pub(crate) async fn confirm_server(&self, caller: &Caller, initial: Option<String>) -> bool {
-        let Some(ca) = self.enrollment_ca().map(|ca| proof_of(&ca.to_pem())) else { return false };
+        let Some(ca) = self.cas.enrollment_ca().map(|ca| proof_of(&ca.to_pem())) else {
+            return false;
+        };
         let cluster = lead::cluster(&self.view.load()).map(|cluster| cluster.to_string());
         let report = ServerReport {
             node_id: self.view.load().local_id.to_string(),
@@ -253,7 +219,7 @@ impl Store {
             initial,
             protocol: Some(PROTOCOL_VERSIONS.1),
         };
-        matches!(self.run(caller, ConfirmServer { report }).await, Ok(Ok(_)))
+        matches!(self.leader.run(caller, ConfirmServer { report }).await, Ok(Ok(_)))
     }
 
     async fn admit(
@@ -267,7 +233,7 @@ impl Store {
         if cluster.zip(own).is_some_and(|(theirs, own)| theirs != own) {
             return EnrollResponse::Failed(503, "it belongs to another Raft cluster".into());
         }
-        if !signs && self.with_acls(|acls| acls.enforces_hosts()) {
+        if !signs && self.access.with_book(|acls| acls.enforces_hosts()) {
             let why = "this cluster enforces host policies, which needs a newer version; upgrade \
                        this host, or run 'quorate hosts -enforce=false' on a server";
             return EnrollResponse::Failed(403, why.into());
@@ -303,13 +269,13 @@ impl Store {
                 "host enrolled: {node} from={from} server={server}"
             );
         }
-        let is_enforced = self.enforces_hosts();
+        let is_enforced = self.host.enforces_hosts();
         EnrollResponse::Granted(Admission {
             grant: self.grant(server),
             replaces,
             former,
             issues: true,
-            anchor: self.authority().map(|authority| Anchor { authority, is_enforced }),
+            anchor: self.host.authority().map(|authority| Anchor { authority, is_enforced }),
         })
     }
 
@@ -317,8 +283,8 @@ impl Store {
         let view = self.view.load();
         let servers =
             view.live_servers().filter_map(|m| Some((m.record.addr, View::server_addr(m)?)));
-        let ca = if is_server { self.enrollment_ca().map(Authority::to_pem) } else { None };
-        Grant { keys: self.keys().in_base64(), servers: servers.take(16).collect(), ca }
+        let ca = if is_server { self.cas.enrollment_ca().map(Authority::to_pem) } else { None };
+        Grant { keys: self.keys.in_base64(), servers: servers.take(16).collect(), ca }
     }
 
     pub(crate) async fn serve_enrollment(
@@ -351,10 +317,10 @@ impl Store {
     /// Deletes the record of an ephemeral host. If that fails, the next scan repeats it.
     async fn expire(&self, record: &Entry) -> Option<Response> {
         let [token, policy] = EnrolledHost::of(record).credential_keys();
-        let token = self.own_entries(&token, false, REQUEST_TIMEOUT).await?;
-        let policy = self.own_entries(&policy, false, REQUEST_TIMEOUT).await?;
+        let token = self.local.own_entries(&token, false, REQUEST_TIMEOUT).await?;
+        let policy = self.local.own_entries(&policy, false, REQUEST_TIMEOUT).await?;
         let found = [&token, &policy].map(|all| all.first().map(|(_, entry)| entry));
-        self.ask_self(Request::Write(Command::Own(EnrolledHost::expiry(record, found)))).await
+        self.local.submit(Request::Write(Command::Own(EnrolledHost::expiry(record, found)))).await
     }
 
     /// While this server leads, deletes the tokens of ephemeral hosts that are no members any more.

@@ -170,7 +170,7 @@ impl Doctor {
                 doctor.dialer.prompt_for_key(to, addr, key).await
             })
         };
-        *self.dialer.handle.store().host.key_prompt.locked() = Some(Arc::new(prompt));
+        *self.dialer.handle.own_host().key_prompt.locked() = Some(Arc::new(prompt));
     }
 
     /// The scraper, which fetches other agents' metrics and serves this agent's metrics to them.

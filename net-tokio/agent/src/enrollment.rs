@@ -52,11 +52,11 @@ use tokio::{sync::watch, time::sleep};
 #[doc(hidden)]
 pub use crate::keyring::gossip_key_ids;
 use crate::{
-    acl::AccessConfig, admission::MAX_SERVERS, eviction, external, handle::AgentHandle, keyring,
+    acl::AccessConfig, eviction, external, handle::AgentHandle, keyring, own_host::MAX_SERVERS,
     rpc::enroll::Candidate,
 };
 pub use crate::{
-    admission::Standing,
+    own_host::Standing,
     rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
 };
 pub use client::{Contact, EnrollError, Rejection};
@@ -125,11 +125,11 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     let invitation = config.invitation.as_ref().filter(|i| !i.is_server).map(Invitation::secret);
     let node = handle.info.name.to_string();
     let host = HostRequest { node, token, management: None, invitation, is_returning: true };
-    handle.store().host.token.get_or_init(|| host.token.clone());
+    handle.own_host().token.get_or_init(|| host.token.clone());
     let mut tasks = vec![Task::start(report_alias(handle.clone()))];
     tasks.push(Task::start(keyring::follow_enforcement(handle.clone())));
     if handle.info.role.is_server() {
-        tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
+        tasks.push(Task::start(Arc::clone(handle.admission()).reap_hosts()));
         tasks.push(Task::start(members::prune_removed(handle.clone())));
         tasks.push(Task::start(eviction::finish_pending(handle.clone())));
         tasks.push(Task::start(keyring::follow_lan_keys(handle.clone())));
@@ -148,15 +148,15 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
 /// Follows what the leader says about this host.
 #[doc(hidden)]
 pub fn standing(handle: &AgentHandle) -> watch::Receiver<Standing> {
-    handle.store().host.standing.subscribe()
+    handle.own_host().standing.subscribe()
 }
 
 /// Gives the gossip node the current credential, grants and verifier, and waits until it has them.
 async fn install(handle: &AgentHandle) {
-    let store = Arc::clone(handle.store());
+    let host = Arc::clone(handle.own_host());
     let apply = move |node: &mut Node, now| {
-        let trust = store.host.signing.trust.borrow().clone();
-        trust.apply(node, now);
+        let credentials = host.signing.credentials.borrow().clone();
+        credentials.apply(node, now);
     };
     handle.changes().jobs().run(apply).await;
 }
@@ -181,13 +181,13 @@ async fn report_server(handle: AgentHandle, token: String, initial: Option<Strin
         // Report at once if the initial management token or the record has changed, because the
         // record may not own that token yet.
         let current = match initial.as_ref().and_then(|secret| accessor(&handle, secret)) {
-            Some(id) => Some((id, handle.store().host_record(handle.info.name.as_str()).await)),
+            Some(id) => Some((id, handle.admission().host_record(handle.info.name.as_str()).await)),
             None => None,
         };
         let is_due = polls_left == 0 || current != reported;
         if is_due && handle.view().lead().is_some() && is_token(&handle, &token) {
             let is_done =
-                handle.store().confirm_server(&Caller::new(&token), initial.clone()).await;
+                handle.admission().confirm_server(&Caller::new(&token), initial.clone()).await;
             polls_left = if is_done { REPORT_POLLS } else { FIRST_REQUEST_POLLS };
             reported = current;
         }
@@ -212,12 +212,12 @@ async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: Str
     host.management = Some(management);
     loop {
         // A leader of version 0.5.0 would create a deleted token again.
-        let may_ask = |reason: Reason| reason == Reason::Deleted && handle.store().revokes();
+        let may_ask = |reason: Reason| reason == Reason::Deleted && handle.admission().revokes();
         let is_missing =
             !is_token(&handle, &host.token) && revocation(&handle, &host.token).is_none_or(may_ask);
         if is_missing && is_token(&handle, caller.secret()) {
             // If it keeps failing, `stay_enrolled` reports the missing token.
-            let _ = handle.store().enroll(&caller, &host, None).await;
+            let _ = handle.admission().enroll(&caller, &host, None).await;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -248,7 +248,7 @@ fn note_servers(known: &mut Vec<SocketAddr>, view: &View) -> bool {
 
 /// The `configured` server addresses, and then those that this agent has learned.
 fn servers_to_ask(handle: &AgentHandle, configured: &[String]) -> Vec<String> {
-    let known = handle.store().host.servers.borrow();
+    let known = handle.own_host().servers.borrow();
     let others = known.iter().map(ToString::to_string).filter(|addr| !configured.contains(addr));
     configured.iter().cloned().chain(others).collect()
 }
@@ -257,7 +257,7 @@ fn servers_to_ask(handle: &AgentHandle, configured: &[String]) -> Vec<String> {
 /// decrypt. It may have missed a rotation of the gossip key. Only a client without a leader
 /// listens to the servers of another Raft cluster.
 async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<String>) {
-    let Some(tls) = handle.store().keys().tls() else { return };
+    let Some(tls) = handle.keys().tls() else { return };
     let name = tls.server_name(handle.info.label.as_str());
     let agent = Some(handle.info.id);
     let mut polls_left = FIRST_REQUEST_POLLS;
@@ -269,8 +269,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
     let mut cluster = None;
     let mut revoked = None;
     let mut held = Vec::new();
-    let known_servers = &handle.store().host.servers;
-    let known_standing = &handle.store().host.standing;
+    let known_servers = &handle.own_host().servers;
+    let known_standing = &handle.own_host().standing;
     let mut set_standing = |standing| {
         known_standing.send_if_modified(|old| std::mem::replace(old, standing) != standing);
         let hold =
@@ -284,8 +284,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         known_servers.send_if_modified(|known| note_servers(known, &view));
         // An agent with a void credential still hears gossip, but is no member. So the servers
         // close its connections, and its replica of the ACLs never gets the revocation.
-        let is_shut_out = handle.store().enforces_hosts() && handle.store().is_distrusted();
-        let is_served = has_leader(&view) && !handle.store().meets_unknown_ca() && !is_shut_out;
+        let is_shut_out = handle.own_host().enforces_hosts() && handle.agent_cas().is_distrusted();
+        let is_served = has_leader(&view) && !handle.agent_cas().meets_unknown_ca() && !is_shut_out;
         let has_token = is_token(&handle, &host.token);
         if is_served && has_token && dropped == explained {
             polls_left = FIRST_REQUEST_POLLS;
@@ -383,7 +383,7 @@ async fn rejoin(handle: &AgentHandle, grant: &Grant) {
 async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     let parse = |text: &String| Key::new(&key_bytes(text).ok()?).ok();
     let keys: Vec<Key> = grant.keys.iter().filter_map(parse).collect();
-    let (Some(own), Some(primary)) = (handle.store().keys().get(), keys.first()) else {
+    let (Some(own), Some(primary)) = (handle.keys().get(), keys.first()) else {
         return false;
     };
     let is_heard = own.keys().next().is_some_and(|key| keys.contains(key));
@@ -391,7 +391,7 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
         return false;
     }
     tracing::info!("this agent has missed a rotation of the gossip key; a server has sent it");
-    keyring::replace_keys(handle.node(), handle.store().keys(), &keys).await;
+    keyring::replace_keys(handle.node(), handle.keys(), &keys).await;
     keyring::copy_to_wan(handle).await;
     rejoin(handle, grant).await;
     true

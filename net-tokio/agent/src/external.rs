@@ -222,7 +222,9 @@ async fn await_cluster(handle: &AgentHandle) -> Result<(), WriteError> {
         if Instant::now() >= end {
             let missing = if has_had_servers { "a server of its cluster" } else { "its cluster" };
             let why = || format!("this agent has not reached {missing} yet; see its log");
-            return Err(StoreError::NoLeader(handle.store().trouble().unwrap_or_else(why)).into());
+            return Err(
+                StoreError::NoLeader(handle.server_links().trouble().unwrap_or_else(why)).into()
+            );
         }
         sleep(LEADER_POLL_INTERVAL).await;
     }
@@ -339,7 +341,7 @@ pub async fn write_keys(
     caller: &Caller,
     ops: Vec<Op>,
 ) -> Result<KeyResults, StoreError> {
-    match handle.store().write(caller, Command::Keys(ops)).await?.1 {
+    match handle.leader().write(caller, Command::Keys(ops)).await?.1 {
         Outcome::Found(found) => Ok(Ok(found)),
         Outcome::Refused(why) => Ok(Err(why)),
         _ => Err(StoreError::Unknown),
@@ -356,7 +358,7 @@ async fn commit(
 ) -> Result<Committed, WriteError> {
     let (verdict, found) = if ops.is_empty() {
         let write = WriteExternal { change: change.clone() };
-        (handle.store().run(caller, write).await??.0, Vec::new())
+        (handle.leader().run(caller, write).await??.0, Vec::new())
     } else {
         let mut found = match write_keys(handle, caller, [ops, &[change.to_op()]].concat()).await? {
             Ok(found) => found,
@@ -545,7 +547,7 @@ async fn reconcile_and_list(handle: &AgentHandle, is_leader: bool) -> Result<Log
     let mut missing = Vec::new();
     let mut after = None;
     loop {
-        let Binary(page) = handle.store().run(&Caller::Anybody, ListExternal { after }).await??;
+        let Binary(page) = handle.leader().run(&Caller::Anybody, ListExternal { after }).await??;
         let Some(last) = page.last() else { break };
         after = Some(last.key.clone());
         logged.count += page.len();
@@ -609,7 +611,7 @@ async fn reconcile_and_list(handle: &AgentHandle, is_leader: bool) -> Result<Log
 
 /// The Raft index of the last change of external nodes on this server, or 0 if there was none.
 async fn last_change(handle: &AgentHandle) -> Option<u64> {
-    let guards = handle.store().own_entries(GUARDS, true, POLL_INTERVAL).await?;
+    let guards = handle.local_server().own_entries(GUARDS, true, POLL_INTERVAL).await?;
     Some(guards.iter().map(|(_, guard)| guard.modify_index).max().unwrap_or(0))
 }
 
@@ -637,7 +639,9 @@ async fn follow_sessions(
     checks: &BTreeSet<RecordKey>,
 ) -> Result<Duration, WriteError> {
     // Bypass ACLs: a normal query would get only the sessions that the anonymous token may read.
-    let Some(sessions) = handle.store().own_sessions().await else { return Ok(Duration::ZERO) };
+    let Some(sessions) = handle.local_server().own_sessions().await else {
+        return Ok(Duration::ZERO);
+    };
     for key in checks {
         if correction(&handle.view(), key, &sessions).is_some() {
             let decide = |view: &View| {
@@ -677,9 +681,10 @@ pub async fn follow(handle: AgentHandle) {
                 Err(e) => tracing::debug!(error = %e, "checks of sessions not updated: {e}"),
             }
         }
-        let signing = handle.store().authority().map(|key| (key, handle.store().enforces_hosts()));
+        let signing =
+            handle.own_host().authority().map(|key| (key, handle.own_host().enforces_hosts()));
         let is_settled =
-            handle.store().enforces_hosts() && unsettled_at.elapsed() >= tombstones::SETTLE_TIME;
+            handle.own_host().enforces_hosts() && unsettled_at.elapsed() >= tombstones::SETTLE_TIME;
         let state = Some((index, revision, signing, is_settled));
         if reconciled == state {
             continue;

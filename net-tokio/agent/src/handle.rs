@@ -24,14 +24,23 @@ use tokio::{
 
 use crate::{
     acl::{AccessConfig, AclResolver},
+    admission::HostAdmission,
+    ca::{
+        agents::AgentCas,
+        leaves::{LeafSigner, Leaves},
+    },
     catalog::published::Published,
-    federation::Datacenters,
+    federation::{Datacenters, Federation},
+    leader::LeaderClient,
+    local_server::{self, LocalRequest, LocalServer},
+    own_host::OwnHost,
     pool::{
         near::{Distances, Unknown},
         node::{Coordinates, NodeHandle, Request, RequestError},
     },
-    rpc::{keys::Keys, remote::Links},
-    servers::{self, LocalRequest, Store},
+    rpc::keys::Keys,
+    server_links::ServerLinks,
+    servers::{Store, StoreConfig},
     services::{CheckTls, Local, LocalParts},
 };
 
@@ -140,18 +149,13 @@ impl AgentHandle {
     ) -> (Self, LocalParts, mpsc::Receiver<LocalRequest>) {
         let HandleConfig { access, data_dir, keys, check_tls, runs_store, datacenters } = config;
         let name = node.info.name.to_string();
-        let datacenter = node.info.label.to_string();
-        let Published { view, changes, history } = published.clone();
-        let (local, parts) = Local::new(&name, Arc::clone(&view), changes, check_tls);
-        let links = Links::new(view, keys);
-        let (server, requests) = servers::channel();
+        let Published { view, changes, .. } = published.clone();
+        let (local, parts) = Local::new(&name, view, changes, check_tls);
+        let (server, requests) = local_server::channel();
         let server = runs_store.then_some(server);
-        let store = Store::new(links, history, server, datacenters, node.info.domain.clone());
-        let store = Arc::new(store);
-        let resolver =
-            AclResolver::new(access, data_dir, name, datacenter, published, Arc::clone(&store));
-        let access = Arc::new(resolver);
-        store.resolver.get_or_init(|| Arc::downgrade(&access));
+        let config = StoreConfig { access, data_dir, keys, server, datacenters };
+        let store = Arc::new(Store::new(&node.info, published, config));
+        let access = Arc::clone(&store.access);
         let distances = Arc::default();
         let proxies = Arc::default();
         (Self { node, local, store, access, distances, proxies }, parts, requests)
@@ -172,9 +176,59 @@ impl AgentHandle {
         &self.store
     }
 
+    /// The client of the Raft leader.
+    pub(crate) fn leader(&self) -> &Arc<LeaderClient> {
+        &self.store.leader
+    }
+
+    /// The Raft server in this process.
+    pub(crate) fn local_server(&self) -> &Arc<LocalServer> {
+        &self.store.local_server
+    }
+
+    /// The connections to the servers of this datacenter.
+    pub(crate) fn server_links(&self) -> &ServerLinks {
+        &self.store.server_links
+    }
+
+    /// Forwards requests to other datacenters.
+    pub(crate) fn federation(&self) -> &Federation {
+        &self.store.federation
+    }
+
+    /// The enrollment of this host.
+    pub(crate) fn own_host(&self) -> &Arc<OwnHost> {
+        &self.store.own_host
+    }
+
+    /// The CAs that sign the certificates of agents.
+    pub(crate) fn agent_cas(&self) -> &AgentCas {
+        &self.store.agent_cas
+    }
+
+    /// The cached certificates of this host's services.
+    pub(crate) fn leaves(&self) -> &Leaves {
+        &self.store.leaves
+    }
+
+    /// Requests the certificates that [`Self::leaves`] lacks.
+    pub(crate) fn leaf_signer(&self) -> &LeafSigner {
+        &self.store.leaf_signer
+    }
+
+    /// The server's side of enrollment.
+    pub(crate) fn admission(&self) -> &Arc<HostAdmission> {
+        &self.store.admission
+    }
+
+    /// The current keys for traffic between agents.
+    pub(crate) fn keys(&self) -> &Keys {
+        &self.store.keys
+    }
+
     /// Whether this agent encrypts its traffic with the first of these keys.
     pub fn encrypts_with(&self, keys: &Keyring) -> bool {
-        self.store.keys().get().is_some_and(|used| used.keys().next() == keys.keys().next())
+        self.keys().get().is_some_and(|used| used.keys().next() == keys.keys().next())
     }
 
     /// The resolver for ACL tokens.
@@ -186,7 +240,7 @@ impl AgentHandle {
     /// itself, so it must ask a server for whatever concerns the whole cluster.
     #[doc(hidden)]
     pub fn is_confined(&self) -> bool {
-        !self.info.role.is_server() && self.store.enforces_hosts()
+        !self.info.role.is_server() && self.own_host().enforces_hosts()
     }
 
     /// The caller of a request that is forwarded to `datacenter`. A local token counts only in this
@@ -228,13 +282,13 @@ impl AgentHandle {
 
     /// The WAN pool. `None` if this agent is not a server in it.
     pub fn datacenters(&self) -> Option<&Arc<Datacenters>> {
-        self.store.datacenters()
+        self.federation().datacenters()
     }
 
     /// Tells the leader if this agent runs under another name than its host token was issued for.
     /// Returns `false` if that has to be repeated.
     pub(crate) async fn report_alias(&self) -> bool {
-        let Some(token) = self.store.host.token.get() else { return true };
+        let Some(token) = self.own_host().token.get() else { return true };
         let who = self
             .access
             .with_book(|acls| if acls.is_on() { acls.who(token, now_ms()) } else { None });
@@ -243,7 +297,7 @@ impl AgentHandle {
             return true;
         }
         let caller = Caller::new(token);
-        let report = self.store.run(&caller, ReportAlias { member: self.info.id });
+        let report = self.leader().run(&caller, ReportAlias { member: self.info.id });
         matches!(timeout(ALIAS_TIMEOUT, report).await, Ok(Ok(Ok(_))))
     }
 
@@ -256,7 +310,7 @@ impl AgentHandle {
     pub async fn leave(&self) -> Result<usize, RequestError> {
         // A removal often follows a leave, and must find the host of this member.
         self.report_alias().await;
-        self.store.leave().await;
+        self.leader().leave().await;
         if let Some(all) = self.datacenters() {
             // Leave the WAN pool first, because leaving the LAN pool stops the agent. This is best
             // effort.

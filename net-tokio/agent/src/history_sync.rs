@@ -8,8 +8,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
-use quorate_core::NodeId;
+use quorate_catalog::view::View;
+use quorate_core::{Backoff, NodeId};
 use quorate_host::sync::Lock as _;
 use serde::{Deserialize, Serialize};
 use store::{
@@ -20,10 +22,12 @@ use store::{
 use tokio::time::sleep;
 
 use crate::{
+    acl::AclResolver,
     catalog::history::{Change, History, Key, STEP, Span, What, now},
-    leader::reconnect::jitter,
+    leader::jitter,
+    own_host::OwnHost,
     rpc::message::{Request, Response},
-    servers::Store,
+    server_links::ServerLinks,
 };
 
 /// Time between two syncs of this agent's history with the leader's. Jitter can double it.
@@ -107,12 +111,32 @@ fn parts((from, to): Span) -> impl Iterator<Item = Span> {
     starts.map(move |start| (start, to.min(start + width)))
 }
 
-impl Store {
+/// Compares this agent's history with the leader's, and on a server answers other agents.
+pub(crate) struct HistorySync {
+    view: Arc<ArcSwap<View>>,
+    history: Arc<History>,
+    servers: Arc<ServerLinks>,
+    access: Arc<AclResolver>,
+    host: Arc<OwnHost>,
+}
+
+impl HistorySync {
+    pub(crate) fn new(servers: Arc<ServerLinks>, host: Arc<OwnHost>) -> Self {
+        Self {
+            view: Arc::clone(&servers.view),
+            history: Arc::clone(&servers.history),
+            servers,
+            access: Arc::clone(&host.access),
+            host,
+        }
+    }
+
     /// Keeps this agent's history in sync with the leader's. Never returns.
-    pub async fn follow_history(self: Arc<Self>) {
+    pub(crate) async fn follow(self: Arc<Self>) {
         let mut since = 0;
-        let mut pause = INITIAL_BACKOFF;
+        let mut backoff = Backoff::doubling(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
+            let pause = backoff.pause();
             sleep(pause + jitter(pause)).await;
             let view = self.view.load();
             let leads = view.lead().is_none_or(|(leader, _)| leader == view.local_id);
@@ -125,7 +149,7 @@ impl Store {
             }
             let mut comparison = Comparison::new(&self.history, own, since);
             comparison.is_confined =
-                !is_server && self.with_acls(|acls| acls.confines(&Sender::CLIENT));
+                !is_server && self.access.with_book(|acls| acls.confines(&Sender::CLIENT));
             let is_done = loop {
                 let Some(question) = comparison.next() else { break true };
                 let Some(answer) = self.ask_about(&question).await else { break false };
@@ -135,14 +159,14 @@ impl Store {
                 since = comparison.since;
                 // Compare again soon if the changes missed during startup are not all covered yet.
                 let is_complete = comparison.until > self.history.log().ready.unwrap_or(u64::MAX);
-                pause = if is_complete { SYNC_INTERVAL } else { INITIAL_BACKOFF };
+                backoff.set(if is_complete { SYNC_INTERVAL } else { INITIAL_BACKOFF });
             } else {
                 // The sync has failed. Back off, because a firewall may block this agent from the
                 // leader's server port permanently.
-                pause = match self.trouble() {
-                    Some(_) => KNOWN_FAILURE_BACKOFF,
-                    None => MAX_BACKOFF.min(2 * pause),
-                };
+                match self.servers.trouble() {
+                    Some(_) => backoff.set(KNOWN_FAILURE_BACKOFF),
+                    None => backoff.grow(),
+                }
             }
         }
     }
@@ -152,11 +176,11 @@ impl Store {
         let view = self.view.load();
         let (leader, _) = view.lead().filter(|(leader, _)| *leader != view.local_id)?;
         drop(view);
-        let (to, request) = match self.via(leader) {
+        let (to, request) = match self.servers.via(leader) {
             Some(via) => (via, Request::ForwardHistory(leader, question.into())),
             None => (leader, Request::History(question.into())),
         };
-        match self.attempt_there(to, request, REQUEST_TIMEOUT, to == leader).await {
+        match self.servers.attempt_there(to, request, REQUEST_TIMEOUT, to == leader).await {
             Delivery::Answered(Response::History(answer)) => {
                 postcard::take_from_bytes(&answer).ok().map(|(answer, _)| answer)
             }
@@ -166,15 +190,15 @@ impl Store {
 
     /// Reduces a confined client's offer to past changes of which the client is a witness, up to
     /// its host's share. Empties an offer in the name of another member.
-    pub(crate) fn vet_history(&self, sender: &Sender, question: Bytes) -> Bytes {
-        if !self.confines(sender) {
+    pub(crate) fn vet(&self, sender: &Sender, question: Bytes) -> Bytes {
+        if !self.host.confines(sender) {
             return question;
         }
         let Ok((SyncRequest::Offer(agent, mut changes), _)) = postcard::take_from_bytes(&question)
         else {
             return question;
         };
-        let host = self.with_acls(|acls| acls.host(sender)).unwrap_or_default();
+        let host = self.access.with_book(|acls| acls.host(sender)).unwrap_or_default();
         let view = self.view.load();
         let is_own = view
             .by_id(agent)
@@ -188,15 +212,19 @@ impl Store {
     }
 
     /// Forwards a history request to the leader, on behalf of an agent that cannot reach it.
-    pub(crate) async fn forward_history(&self, leader: NodeId, question: Bytes) -> Response {
-        match self.attempt_there(leader, Request::History(question), REQUEST_TIMEOUT, true).await {
+    pub(crate) async fn forward(&self, leader: NodeId, question: Bytes) -> Response {
+        match self
+            .servers
+            .attempt_there(leader, Request::History(question), REQUEST_TIMEOUT, true)
+            .await
+        {
             Delivery::Answered(response) => response,
             delivery => Response::NoPath(matches!(delivery, Delivery::Lost)),
         }
     }
 
     /// Answers another agent's request to sync its history, if this server leads.
-    pub(crate) fn answer_about_history(&self, question: &[u8]) -> Response {
+    pub(crate) fn answer(&self, question: &[u8]) -> Response {
         let view = self.view.load();
         if view.lead().is_none_or(|(leader, _)| leader != view.local_id) {
             return server::Response::NotLeader.into();
@@ -384,7 +412,8 @@ mod tests {
     fn vetted(server: &fake::Agent, secret: &str, question: &SyncRequest) -> SyncRequest {
         let sender = Sender::new(false, Some(HostProof::new(secret)), String::new());
         let question = postcard::to_allocvec(question).unwrap();
-        postcard::from_bytes(&server.handle.store().vet_history(&sender, question.into())).unwrap()
+        postcard::from_bytes(&server.handle.store().history_sync.vet(&sender, question.into()))
+            .unwrap()
     }
 
     #[tokio::test(start_paused = true)]
@@ -523,7 +552,7 @@ mod tests {
         simulate(async |rig| {
             let agent = rig.start(server(1));
             let question = postcard::to_allocvec(&SyncRequest::Compare(Vec::new())).unwrap();
-            let ask = || agent.store().answer_about_history(&question);
+            let ask = || agent.store().history_sync.answer(&question);
             assert_eq!(ask(), server::Response::NotLeader.into());
             rig.lead(1, 1);
             assert_eq!(ask(), server::Response::Busy.into());
@@ -540,7 +569,7 @@ mod tests {
         rig.set([server(2)]);
         rig.lead(2, 1);
         let agent = rig.start(client(1));
-        let task = Task::start(Arc::clone(agent.store()).follow_history());
+        let task = Task::start(Arc::clone(&agent.store().history_sync).follow());
         (agent, task)
     }
 

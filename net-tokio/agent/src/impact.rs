@@ -156,7 +156,7 @@ fn quorum(handle: &AgentHandle, view: &View, who: &Who) -> Option<String> {
 /// Members that are down may lack the remaining gossip keys. Enrolled hosts fetch those by
 /// themselves.
 fn locked_out(handle: &AgentHandle, who: &Who) -> Option<String> {
-    if handle.store().is_enrolled() || !who.may_whole(Whole::Keyring, Access::Read) {
+    if handle.own_host().is_enrolled() || !who.may_whole(Whole::Keyring, Access::Read) {
         return None;
     }
     let view = handle.view();

@@ -134,7 +134,7 @@ pub(crate) fn parse_key(text: &str) -> Option<Key> {
 /// The IDs of the gossip keys that this agent accepts, in either pool.
 pub fn gossip_key_ids(handle: &AgentHandle) -> BTreeSet<u32> {
     let wan = handle.datacenters().and_then(|wan| wan.keys().get());
-    let rings = [handle.store().keys().get(), wan];
+    let rings = [handle.keys().get(), wan];
     let keys = rings.iter().flatten().flat_map(|ring| ring.keys());
     keys.map(key_id).collect()
 }
@@ -161,7 +161,7 @@ pub async fn run(
         None => Vec::new(),
     };
     let wan = all.map(|all| all.node());
-    let is_enforced = handle.store().enforces_hosts();
+    let is_enforced = handle.own_host().enforces_hosts();
     delivery::set_sharing(handle, is_enforced).await;
     if is_enforced && let Some(reply) = delegate(handle, caller, op, scope).await? {
         return pools_in(reply);
@@ -195,8 +195,10 @@ const fn can_split(op: &KeyOp) -> bool {
 /// Fails if this enrolled agent is outside the WAN pool of a federation. It would change only the
 /// LAN keys, and the other servers would copy them to the WAN pool, where nobody else has them.
 async fn check_wan_membership(handle: &AgentHandle) -> Result<(), KeyringError> {
-    let store = handle.store();
-    if store.is_enrolled() && handle.datacenters().is_none() && store.has_federated_server().await {
+    if handle.own_host().is_enrolled()
+        && handle.datacenters().is_none()
+        && handle.federation().has_federated_server().await
+    {
         return Err(KeyringError::Incomplete(format!(
             "this would cut off other datacenters, because {} is not in the WAN pool; give it a \
              free 'ports.serf_wan', or use another server (if it leads, run 'operator raft \
@@ -213,7 +215,7 @@ async fn drop_made_up(handle: &AgentHandle, wan: &Datacenters, names: &mut Vec<S
     if names.iter().all(|name| wan.has_answered(name)) {
         return;
     }
-    let entries = handle.store().own_entries(Rotation::KEY, true, REQUEST_TIMEOUT).await;
+    let entries = handle.local_server().own_entries(Rotation::KEY, true, REQUEST_TIMEOUT).await;
     let Some(entries) = entries else { return };
     let entry = entries.iter().find(|(key, _)| **key == *Rotation::KEY);
     wan.set_recorded(Rotation::of(entry.map(|(_, entry)| entry)).datacenters);
@@ -233,11 +235,11 @@ async fn delegate(
     let asked = request(caller, op, (scope == Scope::Lan).then_some(own));
     match op {
         _ if !handle.info.role.is_server() => {
-            handle.store().pass_to_own_server(caller, asked, None).await.map(Some)
+            handle.federation().pass_to_own_server(caller, asked, None).await.map(Some)
         }
-        KeyOp::Install(_) => handle.store().pass_to_leader(caller, asked).await,
+        KeyOp::Install(_) => handle.leader().pass_to_leader(caller, asked).await,
         KeyOp::Use(_) | KeyOp::Remove(_) if scope == Scope::All => {
-            handle.store().pass_to_leader(caller, asked).await
+            handle.leader().pass_to_leader(caller, asked).await
         }
         KeyOp::List | KeyOp::Use(_) | KeyOp::Remove(_) => Ok(None),
     }
@@ -339,7 +341,7 @@ pub(crate) async fn forward(
     let there = datacenter.unwrap_or(handle.info.label.as_str());
     let caller = handle.caller_in(there, caller).await;
     let asked = request(&caller, &twins::outward(handle, op), datacenter);
-    pools_in(handle.store().pass(&caller, there, asked).await?)
+    pools_in(handle.federation().pass(&caller, there, asked).await?)
 }
 
 /// The HTTP request for an operation in the LAN pool of `datacenter`, or else in all pools.

@@ -1,54 +1,162 @@
-//! Drives [`store::client`], which has the retry rules, and explains why a request failed.
+//! The client of the Raft leader. It drives [`store::client`], which has the retry rules.
+//!
+//! Every agent takes every request, and passes it to the leader: through a connection to its server
+//! port, or to the local server if this agent leads.
+//!
+//! - `reads` has queries, and avoids servers that lag.
+//! - `membership` removes servers from the Raft configuration, and compares their logs.
+//! - `reconnect` spreads out the connections of a large cluster's agents to a new leader.
 
-pub(crate) mod reads;
-pub(crate) mod reconnect;
+mod membership;
+mod reads;
+mod reconnect;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use quorate_base::task::BoxFuture;
-use quorate_catalog::{
-    lead::{broken_disks, obstacle},
-    view::{Status, View},
-};
+use quorate_catalog::view::View;
 use quorate_core::NodeId;
-use quorate_host::sync::Lock as _;
+use quorate_host::random;
 use store::{
     access::Caller,
     client::{
-        ClusterStatus, Delivery, KnownLeader, LEADER_POLL_INTERVAL, LeaderRequest, RetryError,
-        Transmit,
+        ClusterStatus, Delivery, KnownLeader, LEADER_POLL_INTERVAL, LeaderRequest, REQUEST_TIMEOUT,
+        RetryError, Transmit, WriteIds,
+    },
+    manage::{
+        Manage, Managed,
+        ops::{Operation, ReadRotation, Refusal},
     },
     server::{Call, Request, Response},
-    versions::{NAMES, RELEASED},
+    state::{Command, Outcome, Query, SessionId},
 };
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::{
-    catalog::history::now,
-    rpc::{failures::LinkError, keys::ServerTls, message},
-    servers::Store,
+    federation::FORWARD_TIMEOUT,
+    local_server::LocalServer,
+    management::Management,
+    rpc::message::{self, Asked, Passed, Replied},
+    server_links::{ServerLinks, of_store},
     store_error::StoreError,
 };
 
-/// Extracts the store's response. Any other response leaves the outcome unknown, as if it was lost.
-pub(crate) fn of_store(delivery: Delivery<message::Response>) -> Delivery {
-    match delivery {
-        Delivery::Answered(
-            message::Response::Store(response) | message::Response::Aged(response, _),
-        ) => Delivery::Answered(response),
-        Delivery::NotSent => Delivery::NotSent,
-        Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,
-    }
+pub use reads::Read;
+pub(crate) use reconnect::jitter;
+
+/// Sends requests to the Raft leader, and retries them until they have an outcome. Every agent has
+/// one.
+pub(crate) struct LeaderClient {
+    view: Arc<ArcSwap<View>>,
+    pub(crate) servers: Arc<ServerLinks>,
+    local: Arc<LocalServer>,
+    /// Takes the requests while this agent is the leader itself.
+    management: Arc<Management>,
+    /// The IDs by which the leader recognizes a retried write.
+    write_ids: Arc<WriteIds>,
 }
 
-impl Store {
+impl LeaderClient {
+    pub(crate) fn new(servers: Arc<ServerLinks>, management: Arc<Management>) -> Self {
+        Self {
+            view: Arc::clone(&servers.view),
+            local: Arc::clone(&servers.local),
+            servers,
+            management,
+            // The default is never used: an agent without a source of randomness does not start.
+            write_ids: Arc::new(WriteIds::new(random::u64().unwrap_or_default())),
+        }
+    }
+
+    /// The leader to which a request would go now.
+    pub(crate) fn known_leader(&self) -> Option<KnownLeader> {
+        self.servers.known_leader()
+    }
+
+    /// Commits a command through the Raft leader. Returns the command's Raft index and result.
+    pub(crate) async fn write(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<(u64, Outcome), StoreError> {
+        let operations = if let Command::Keys(ops) = &command { ops.len() } else { 0 };
+        match self.ask_leader(caller, Request::Write(command), REQUEST_TIMEOUT).await? {
+            Response::Written(index, mut outcome) => {
+                // Each write carries an ID by which retries are recognized. A leader of version
+                // 0.3.0 treats that ID as one more KV operation, so drop its extra result.
+                if let Outcome::Found(found) = &mut outcome {
+                    found.truncate(operations);
+                }
+                Ok((index, outcome))
+            }
+            _ => Err(StoreError::Unknown),
+        }
+    }
+
+    /// Renews a session. Returns `false` if it is about to end.
+    pub(crate) async fn renew(
+        &self,
+        caller: &Caller,
+        session: SessionId,
+    ) -> Result<bool, StoreError> {
+        let response = self.ask_leader(caller, Request::Renew(session), REQUEST_TIMEOUT).await?;
+        Ok(response != Response::SessionEnds)
+    }
+
+    /// Sends a management request (ACLs, intentions, CAs and so on) to the leader. Returns the Raft
+    /// index of the leader's state, and the HTTP status and body.
+    pub(crate) async fn manage(
+        &self,
+        caller: &Caller,
+        request: Manage,
+    ) -> Result<(u64, Managed), StoreError> {
+        match self.ask_leader(caller, Request::Manage(Box::new(request)), REQUEST_TIMEOUT).await? {
+            Response::Managed(index, managed) => Ok((index, managed)),
+            _ => Err(StoreError::Unknown),
+        }
+    }
+
+    /// Runs a typed management operation at the leader. The inner result is the operation's output,
+    /// or the leader's reason to refuse it.
+    pub(crate) async fn run<O: Operation>(
+        &self,
+        caller: &Caller,
+        operation: O,
+    ) -> Result<Result<O::Output, Refusal>, StoreError> {
+        Ok(self.manage(caller, operation.encode(random_bytes()?)).await?.1.decode::<O>())
+    }
+
+    /// Lets the leader answer a request. Returns `None` if this server leads.
+    pub(crate) async fn pass_to_leader(
+        &self,
+        caller: &Caller,
+        asked: Asked,
+    ) -> Result<Option<Replied>, StoreError> {
+        // The read waits for an election, and its error says why there is no leader.
+        let _ = self.run(caller, ReadRotation {}).await?;
+        let datacenter = self.view.load().label.to_string();
+        let unreached = StoreError::NoServer(datacenter.clone());
+        let Some(leader) = self.known_leader() else { return Err(unreached) };
+        if leader.id == self.view.load().local_id {
+            return Ok(None);
+        }
+        let request =
+            message::Request::Pass(caller.clone(), Box::new(Passed { datacenter, asked }));
+        match self.servers.attempt_there(leader.id, request, FORWARD_TIMEOUT, false).await {
+            Delivery::Answered(message::Response::Passed(reply)) => Ok(Some(reply)),
+            Delivery::Lost => Err(StoreError::Unknown),
+            Delivery::Answered(_) | Delivery::NotSent => Err(unreached),
+        }
+    }
+
     /// Sends a request to the leader. Waits for a new one if necessary.
     ///
     /// The future is boxed so that it is compiled once, and not in each calling crate.
     #[inline(never)]
-    pub(crate) fn ask_leader<'a>(
+    fn ask_leader<'a>(
         &'a self,
         caller: &'a Caller,
         request: Request,
@@ -75,13 +183,13 @@ impl Store {
                 Some(Transmit { to, call, timeout, reconnects_if_lost }) => {
                     let delivery = self.deliver(to, call, timeout).await;
                     if reconnects_if_lost && matches!(delivery, Delivery::Lost) {
-                        let age = timeout.max(self.links.patience());
-                        self.links.replace(to, age);
+                        let age = timeout.max(self.servers.links.patience());
+                        self.servers.links.replace(to, age);
                         // A firewall that has lost the state of one connection may have lost all.
                         // If another server forwards requests to the leader, reconnect to that
                         // server too.
-                        if let Some(via) = self.via(to) {
-                            self.links.replace(via, age);
+                        if let Some(via) = self.servers.via(to) {
+                            self.servers.links.replace(via, age);
                         }
                     }
                     delivery
@@ -93,34 +201,22 @@ impl Store {
                 Ok(None) => {}
                 Err(e) => return Err(self.explain(e, None)),
             }
-            let obstacle = self.obstacle();
-            let is_loading = self.is_reading.load(Ordering::Relaxed);
+            let obstacle = self.servers.obstacle();
+            let is_loading = self.local.is_loading();
             // A follower hears only the leader, and cannot check the other reports. So one false
             // report is reason enough to keep trying.
-            let cannot_elect = obstacle.is_some() && self.falsely_failed.locked().is_empty();
+            let cannot_elect = obstacle.is_some() && !self.local.knows_false_failure();
             let status = ClusterStatus { cannot_elect, is_loading };
             request.check_retry(began.elapsed(), status).map_err(|e| self.explain(e, obstacle))?;
             sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
-    /// The leader with the highest term, according to gossip or the local Raft replica. The replica
-    /// matters when this server's gossip is blocked, or the leader is falsely reported as failed.
-    pub(crate) fn known_leader(&self) -> Option<KnownLeader> {
-        let view = self.view.load();
-        let told = view.lead().map(|(id, lead)| (id, lead.term));
-        let is_alive = |id| view.by_id(id).is_some_and(|m| m.status == Status::Alive);
-        let own = *self.raft_leader.locked();
-        let own = own.filter(|(id, _)| is_alive(*id) || self.falsely_failed.locked().contains(id));
-        let (id, term) = own.into_iter().chain(told).max_by_key(|(_, term)| *term)?;
-        Some(KnownLeader { id, term, knows_write_ids: self.links.knows(id, NAMES) })
-    }
-
     /// Converts a failed request into a `StoreError` that names the cause. `obstacle` is the reason
     /// why no leader can be elected, if one is known.
     fn explain(&self, error: RetryError, obstacle: Option<String>) -> StoreError {
         let RetryError::NoLeader { unreachable } = error else { return StoreError::Unknown };
-        let why = obstacle.unwrap_or_else(|| self.why_not(unreachable));
+        let why = obstacle.unwrap_or_else(|| self.servers.why_not(unreachable));
         if unreachable.is_some() {
             tracing::warn!(error = %why, "store: {why}");
         }
@@ -149,51 +245,6 @@ impl Store {
         }
     }
 
-    /// Why no leader can be elected. If no server is known, prefers the reason why joining failed.
-    fn obstacle(&self) -> Option<String> {
-        let view = self.view.load();
-        let why = obstacle(&view)?;
-        match self.history.trouble(&view) {
-            Some(trouble) if view.servers().next().is_none() => Some(trouble),
-            _ => Some(why),
-        }
-    }
-
-    /// Explains to the user why no leader has answered a request in time. `unreachable` is the
-    /// leader, if one is known but no connection to it works.
-    fn why_not(&self, unreachable: Option<NodeId>) -> String {
-        if let Some(why) = unreachable.and_then(|id| self.failure(id)) {
-            return why;
-        }
-        let view = self.view.load();
-        let leader = unreachable.and_then(|id| view.by_id(id));
-        if let Some((member, at)) = leader.and_then(|m| Some((m, View::server_addr(m)?))) {
-            let name = &member.record.name;
-            return format!(
-                "{name} leads, but this agent cannot reach {at} (TCP); check firewalls"
-            );
-        }
-        if let Some(why) = self.history.trouble(&view) {
-            return why;
-        }
-        let why = broken_disks(&view).unwrap_or_else(|| "see the servers' logs".into());
-        format!("no server was elected in time; {why}")
-    }
-
-    /// Why connections to the leader fail. `None` if they work, or the network may be the cause.
-    fn failure(&self, leader: NodeId) -> Option<String> {
-        let view = self.view.load();
-        let member = view.by_id(leader)?;
-        let at = View::server_addr(member)?;
-        let cause = self.keys().failures.with(at.ip())?;
-        let mut why = cause.to_string();
-        let uses_tls = |tls: &ServerTls| tls.certificates.current().verify_outgoing;
-        if cause == LinkError::Closed && !self.keys().tls().is_some_and(uses_tls) {
-            why += ", and whether it requires TLS, which this agent does not use (auto_encrypt)";
-        }
-        Some(format!("{} leads, but the connection to {at} fails: {why}", member.record.name))
-    }
-
     /// Sends a request to a server's store, without retries. If it is addressed as the leader
     /// (`leads`), the wait ends when another server takes over.
     pub(crate) async fn attempt(
@@ -204,56 +255,50 @@ impl Store {
         leads: bool,
     ) -> Delivery {
         if server == self.view.load().local_id {
-            return match timeout(time, self.ask_self(call)).await {
-                _ if self.server().is_none() => Delivery::NotSent,
+            return match timeout(time, self.management.ask_self(call)).await {
+                _ if !self.local.is_running() => Delivery::NotSent,
                 Ok(Some(response)) => Delivery::Answered(response),
                 _ => Delivery::Lost,
             };
         }
         if let Request::Query { ack, .. } = &mut call.request {
-            *ack = *self.ack.locked();
+            *ack = self.local.ack();
         }
-        of_store(Box::pin(self.attempt_there(server, call.into(), time, leads)).await)
+        of_store(Box::pin(self.servers.attempt_there(server, call.into(), time, leads)).await)
     }
 
-    /// Sends a request to a remote server, without retries. If it is addressed as the leader
-    /// (`leads`), the wait ends when another server takes over.
-    pub(crate) async fn attempt_there(
-        &self,
-        server: NodeId,
-        request: message::Request,
-        time: Duration,
-        leads: bool,
-    ) -> Delivery<message::Response> {
-        let since = request.since();
-        if since > RELEASED && !self.links.knows(server, since) {
-            return Delivery::Answered(Response::Upgrade(vec![server]).into());
-        }
-        let sent = self.links.send(server, request).await;
-        if leads {
-            let why = if sent.is_some() { None } else { self.failure(server) };
-            self.history.asked(now(), why);
-        }
-        let Some(mut answer) = sent else { return Delivery::NotSent };
-        let end = Instant::now() + time;
-        loop {
-            match timeout(Duration::from_millis(250), &mut answer).await {
-                Ok(response) => return response.map_or(Delivery::Lost, Delivery::Answered),
-                Err(_) if Instant::now() >= end => return Delivery::Lost,
-                Err(_) => {}
+    /// Sends a request to the leader: directly, or through another server (a detour) if the direct
+    /// connection has failed.
+    async fn deliver(&self, leader: NodeId, call: Call, time: Duration) -> Delivery {
+        // Never send a snapshot query through another server: the answer would lack the CAs that
+        // sign agent certificates, which only a snapshot streamed from a server includes.
+        let is_snapshot = matches!(call.request, Request::Query { query: Query::Snapshot, .. });
+        let detour = self.servers.via(leader);
+        let via = if is_snapshot { None } else { detour };
+        let began = Instant::now();
+        let is_blocking = matches!(call.request, Request::Query { after: Some(_), .. });
+        let delivery = match via {
+            None => self.attempt(leader, call, time, true).await,
+            Some(via) => {
+                let request = message::Request::Forward(leader, call);
+                match Box::pin(self.servers.attempt_there(via, request, time, false)).await {
+                    Delivery::Answered(message::Response::NoPath(false)) => Delivery::NotSent,
+                    delivery => of_store(delivery),
+                }
             }
-            // Stop waiting if gossip says that the server has failed or no longer leads. The
-            // connection cannot tell, because a dead host or a hung process leaves it open.
-            let view = self.view.load();
-            let is_deposed = leads
-                && view.lead().is_some_and(|(leader, _)| leader != server)
-                && self.known_leader().is_some_and(|leader| leader.id != server);
-            let has_failed = view.by_id(server).is_none_or(|m| m.status == Status::Failed);
-            // A failed server remains the known leader only while Raft hears it.
-            let still_leads = || leads && self.known_leader().is_some_and(|l| l.id == server);
-            if is_deposed || (has_failed && !still_leads()) {
-                return Delivery::Lost;
-            }
+        };
+        let is_answered = matches!(delivery, Delivery::Answered(_));
+        let has_blocked_to_the_end = || is_blocking && began.elapsed() >= time;
+        if !is_answered && !has_blocked_to_the_end() {
+            self.servers.give_up(leader, via);
         }
+        delivery
     }
+}
+
+/// Random bytes for new IDs.
+pub fn random_bytes() -> Result<[u8; 32], StoreError> {
+    let mut bytes = [0; 32];
+    random::fill(&mut bytes).map_err(|e| StoreError::NoLeader(e.to_string()))?;
+    Ok(bytes)
 }

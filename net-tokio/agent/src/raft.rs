@@ -1,5 +1,12 @@
-//! Drives this agent's Raft server: feeds it packets, requests, ticks and finished disk writes, and
-//! carries out its outputs.
+//! Drives this agent's Raft server, which is in [`store::server`]: feeds it packets, requests,
+//! ticks and finished disk writes, and carries out its outputs. The rest of the agent talks to the
+//! server through the module `local_server`.
+//!
+//! - `disk` writes in the background, many changes at a time.
+//! - `jobs` applies large entries on another thread.
+//! - `outbox` sends the server's packets, and keeps its heartbeats going during long steps.
+//! - `sessions` decides whether a session's node and health checks invalidate it.
+//! - `leader_transfer` asks an old or unseen leader to step down.
 
 mod disk;
 mod jobs;
@@ -18,11 +25,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_base::{
-    counters::count,
-    limit::LogLimit,
-    task::{self, Task},
-};
+use quorate_base::{counters::count, limit::LogLimit, task};
 use quorate_catalog::{
     doctor::report::NoticeKind,
     lead,
@@ -30,8 +33,9 @@ use quorate_catalog::{
     view::{Member, MembersVersion, Status, View},
 };
 use quorate_core::CommandError;
-use quorate_host::{clock::now_ms, fs, net::TcpListener, random, standby, sync::Lock as _};
+use quorate_host::{clock::now_ms, fs, random, standby, sync::Lock as _};
 use store::{
+    access::Sender,
     disk::DiskError,
     manage::ops::BootstrapAcls,
     replica::{Autopilot, Fault, Image, Packet, Replica, Settings, TICK, Why},
@@ -45,18 +49,18 @@ use tokio::{
 };
 
 use crate::{
+    federation::Datacenters,
+    leader::LeaderClient,
+    local_server::{LocalRequest, LocalServer, QUEUE_CAPACITY, RemoteRequest, ReplicaCopy},
     pool::node::{NodeHandle, RequestError},
-    raft::{
-        disk::{Found, Writer},
-        jobs::{Jobs, STEP_RECORDS},
-        leader_transfer::{older_leader, unseen_leader},
-        outbox::Outbox,
-        sessions::judge,
-    },
     rpc::peers::Peers,
-    server_port::{ServerPort, listen},
-    servers::{Answers, LocalRequest, RemoteRequest, ReplicaCopy, Store},
+    server_links::ServerLinks,
 };
+use disk::{Found, Writer};
+use jobs::{Jobs, STEP_RECORDS};
+use leader_transfer::{older_leader, relieve, unseen_leader};
+use outbox::Outbox;
+use sessions::judge;
 
 /// The name of the Raft database in the data directory.
 const FILE: &str = "store.redb";
@@ -64,8 +68,6 @@ const FILE: &str = "store.redb";
 const RESET_FILE: &str = "acl-bootstrap-reset";
 /// The file with which Consul recovers from a lost quorum. quorate only warns if it exists.
 const PEERS_FILE: &str = "raft/peers.json";
-/// Capacity of each of the Raft server's input queues, for packets and for requests.
-const QUEUE_CAPACITY: usize = 4096;
 /// Maximum number of queued inputs fed to the Raft server before its outputs are processed.
 const MAX_BATCH_INPUTS: usize = 256;
 /// Ticks between cleanups of abandoned queries and of servers that were replaced.
@@ -87,40 +89,31 @@ const FORMER_SERVERS_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time after which a failed server that is not in the Raft configuration is marked as left.
 const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Everything that `start` needs to run this agent's Raft server.
-pub struct StoreParts {
-    /// This agent in its gossip pool.
-    pub node: NodeHandle,
-    /// The client side of the store.
-    pub store: Arc<Store>,
-    /// The receiving end of [`channel`], on which `store` sends local requests.
-    pub requests: mpsc::Receiver<LocalRequest>,
-    /// The server port.
-    pub listener: TcpListener,
-    /// Maximum number of connections on the server port, from all agents together.
-    pub max_connections: usize,
+/// Everything that [`start`] needs to run this agent's Raft server.
+pub(crate) struct RaftParts {
+    pub(crate) node: NodeHandle,
+    pub(crate) leader: Arc<LeaderClient>,
+    /// The WAN pool, from which a replaced server is removed too.
+    pub(crate) datacenters: Option<Arc<Datacenters>>,
+    /// The requests of this agent.
+    pub(crate) requests: mpsc::Receiver<LocalRequest>,
     /// The data directory. With `None`, nothing is persisted.
-    pub data_dir: Option<PathBuf>,
-    /// The settings of the server.
-    pub control: Control,
-    /// Answers HTTP and DNS requests that other agents forward.
-    pub answers: Arc<dyn Answers>,
+    pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) control: Control,
 }
 
 /// A running server. Dropping it stops it.
 #[derive(Debug)]
-pub struct StoreServer {
+pub(crate) struct RaftServer {
     /// Receives the result of loading the Raft database.
     opened: Option<oneshot::Receiver<Result<(), DiskError>>>,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
-    _listener: Task,
-    _answers: Arc<dyn Answers>,
 }
 
-impl StoreServer {
+impl RaftServer {
     /// Waits until the Raft database is loaded, which takes seconds if it is large. Cancel safe.
-    pub async fn opened(&mut self) -> Result<(), DiskError> {
+    pub(crate) async fn opened(&mut self) -> Result<(), DiskError> {
         let Some(opened) = &mut self.opened else { return Ok(()) };
         let opened = opened.await.unwrap_or_else(|_| Err(stopped()));
         self.opened = None;
@@ -128,7 +121,7 @@ impl StoreServer {
     }
 
     /// Stops the server. The Raft database is closed when this returns.
-    pub async fn finish(self) {
+    pub(crate) async fn finish(self) {
         drop(self.stop);
         // This fails only if the task has panicked, which is in the log.
         let _ = self.server.await;
@@ -161,14 +154,11 @@ async fn hear_of_servers(node: &NodeHandle) {
     }
 }
 
-/// Creates the channel for requests to the server in this process.
-pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
-    mpsc::channel(QUEUE_CAPACITY)
-}
-
-/// Starts the Raft server. It loads its database in the background, see [`StoreServer::opened`].
-pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
-    let StoreParts { node, store, requests, listener, data_dir, control, answers, .. } = parts;
+/// Starts the Raft server. It loads its database in the background, see [`RaftServer::opened`].
+/// Also returns the queue for the Raft packets of other servers.
+pub(crate) fn start(parts: RaftParts) -> Result<(RaftServer, mpsc::Sender<Packet>), DiskError> {
+    let RaftParts { node, leader, datacenters, requests, data_dir, control } = parts;
+    let local = Arc::clone(&leader.servers.local);
     let reset = data_dir.as_ref().map(|dir| dir.join(RESET_FILE));
     if let Some(peers) =
         data_dir.as_ref().map(|dir| dir.join(PEERS_FILE)).filter(|path| fs::exists(path))
@@ -180,13 +170,11 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
              recover' on one remaining server, and remove the file"
         );
     }
-    let stats = Arc::clone(&store.stats);
+    let stats = Arc::clone(&local.stats);
     let (writer, found) = Writer::start(data_dir.map(|dir| dir.join(FILE)), stats)?;
     let (packet_tx, mut packets) = mpsc::channel(QUEUE_CAPACITY);
     let (remote_tx, remote) = mpsc::channel(QUEUE_CAPACITY);
-    *store.remote.locked() = Some(remote_tx);
-    let driver_node = node.clone();
-    let driver_store = Arc::clone(&store);
+    local.set_remote_queue(remote_tx);
     let (stop, mut stopped) = oneshot::channel();
     let (opened_tx, opened) = oneshot::channel();
     let server = task::spawn(async move {
@@ -198,27 +186,24 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
         // The sends on `opened_tx` fail only if nobody waits for the database to load any more.
         match found {
             Ok(image) => {
-                driver_store.is_reading.store(false, Ordering::Relaxed);
+                local.set_loading(false);
                 drop(opened_tx.send(Ok(())));
-                let heard = timeout(FORMER_SERVERS_TIMEOUT, hear_of_servers(&driver_node));
+                let heard = timeout(FORMER_SERVERS_TIMEOUT, hear_of_servers(&node));
                 tokio::select! {
                     biased;
                     _ = &mut stopped, if image.is_none() => return writer.finish().await,
                     _ = heard, if image.is_none() => {}
                     else => {}
                 }
-                let driver = Driver::new(driver_node, driver_store, image, control, reset, writer);
-                let standby = driver.store.standby.clone();
+                let driver = Driver::new(node, leader, datacenters, image, control, reset, writer);
+                let standby = local.standby.clone();
                 let _watch = outbox::watch(&standby, Arc::clone(&driver.outbox));
                 standby.driver(driver.run(packets, requests, remote, stopped)).await;
             }
             Err(e) => drop(opened_tx.send(Err(e))),
         }
     });
-    let port = ServerPort { node, store, packets: packet_tx, answers: Arc::downgrade(&answers) };
-    let listener = Task::start(listen(port, listener, parts.max_connections));
-    let opened = Some(opened);
-    Ok(StoreServer { opened, stop, server, _listener: listener, _answers: answers })
+    Ok((RaftServer { opened: Some(opened), stop, server }, packet_tx))
 }
 
 #[derive(Debug)]
@@ -233,7 +218,10 @@ struct Driver {
     node: NodeHandle,
     /// The path of the file with which an operator allows another ACL bootstrap.
     reset: Option<PathBuf>,
-    store: Arc<Store>,
+    local: Arc<LocalServer>,
+    servers: Arc<ServerLinks>,
+    leader_client: Arc<LeaderClient>,
+    datacenters: Option<Arc<Datacenters>>,
     server: Server<Client>,
     writer: Writer,
     jobs: Jobs,
@@ -254,7 +242,8 @@ struct Driver {
 impl Driver {
     fn new(
         node: NodeHandle,
-        store: Arc<Store>,
+        leader_client: Arc<LeaderClient>,
+        datacenters: Option<Arc<Datacenters>>,
         image: Option<Image>,
         control: Control,
         reset: Option<PathBuf>,
@@ -263,8 +252,10 @@ impl Driver {
         let view = node.view();
         // The seed randomizes election timeouts, so that servers do not keep splitting the vote.
         let settings = Settings::new(random::u64().unwrap_or(1));
-        let mut peers = Peers::new(Arc::clone(&store.view), store.keys().clone());
-        peers.standby = store.standby.clone();
+        let servers = Arc::clone(&leader_client.servers);
+        let local = Arc::clone(&servers.local);
+        let mut peers = Peers::new(Arc::clone(&servers.view), servers.keys().clone());
+        peers.standby = local.standby.clone();
         Self {
             server: Server::new(image, lead::members(&view), settings)
                 .with_control(control)
@@ -282,8 +273,17 @@ impl Driver {
             ticks: 0,
             started: Instant::now(),
             node,
-            store,
+            local,
+            servers,
+            leader_client,
+            datacenters,
         }
+    }
+
+    /// This agent as the sender of a request to its own server.
+    fn own_sender(&self) -> Sender {
+        let name = self.servers.view.load().local().map(|own| own.record.name.to_string());
+        Sender::new(true, self.servers.keys().host_proof(), name.unwrap_or_default())
     }
 
     async fn run(
@@ -293,7 +293,7 @@ impl Driver {
         mut remote: mpsc::Receiver<RemoteRequest>,
         mut stop: oneshot::Receiver<()>,
     ) {
-        let own = self.store.own_sender();
+        let own = self.own_sender();
         let mut ticks = interval(TICK);
         // The server counts time in ticks. With `MissedTickBehavior::Delay`, late ticks would add
         // up, and stretch each session's lock-delay.
@@ -380,9 +380,9 @@ impl Driver {
         self.ticks += 1;
         self.outbox.locked().renew(self.server.replica());
         let view = self.look();
-        self.store.stats.look(self.server.replica());
+        self.local.stats.look(self.server.replica());
         self.report_overload();
-        let is_full = self.store.history.notices.has_event(NoticeKind::LimitReached);
+        let is_full = self.servers.history.notices.has_event(NoticeKind::LimitReached);
         // The server remembers each session's initial node ID and check states (its anchor), to
         // detect later failures. Supply an anchor only once the catalog is complete, because a
         // catalog loaded from disk may be older than the session.
@@ -391,13 +391,11 @@ impl Driver {
             let (health, now) = judge(&view, session, anchor, is_full);
             (health, if is_complete { now } else { None })
         }));
-        self.store.stats.set_progress(self.server.replica());
+        self.local.stats.set_progress(self.server.replica());
         let replica = self.server.replica();
-        *self.store.raft_leader.locked() = replica.and_then(|r| Some((r.leader()?, r.term())));
-        *self.store.falsely_failed.locked() =
-            replica.map(Replica::falsely_failed).unwrap_or_default();
+        self.local.follow_replica(replica);
         if let Some(replica) = replica {
-            self.store.follow_freshness(replica);
+            self.local.freshness.follow(replica, || self.servers.known_leader().is_some());
         }
         self.report_disk();
         if self.ticks.is_multiple_of(VERDICT_TICKS) {
@@ -405,8 +403,8 @@ impl Driver {
         }
         self.answer_copy_request(&view);
         self.answer_sessions_request();
-        if let Some(change) = self.store.entries_change.locked().take() {
-            self.server.reload_initial_entries(&change.old, change.new);
+        if let Some(entries) = self.local.take_reloaded_entries() {
+            self.server.reload_initial_entries(&entries.old, entries.new);
         }
         let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);
         let was_skipped = std::mem::replace(&mut self.has_skipped_rebase, is_skipped);
@@ -420,7 +418,7 @@ impl Driver {
             && let Some(replica) = self.server.replica()
             && let Some(leader) = older_leader(&view, replica)
         {
-            self.store.relieve(leader);
+            relieve(&self.leader_client, leader);
         }
         // Ask the Raft leader to step down if gossip lists it as failed. Check on every tick,
         // because a leader that can still send packets quickly refutes its failure.
@@ -428,7 +426,7 @@ impl Driver {
             && let Some(leader) = self.server.replica().and_then(|r| unseen_leader(&view, r))
         {
             self.relieves_from = self.ticks + UNSEEN_LEADER_TICKS;
-            self.store.relieve(leader);
+            relieve(&self.leader_client, leader);
         }
         if self.ticks.is_multiple_of(CONNECT_TICKS) {
             self.connect_to_voters(&view);
@@ -447,7 +445,7 @@ impl Driver {
         if fault == before || self.writer.problem().is_some() {
             return;
         }
-        let Some(path) = self.store.stats.file.get().map(|file| file.display()) else { return };
+        let Some(path) = self.local.stats.file.get().map(|file| file.display()) else { return };
         match fault {
             None => tracing::info!(%path, "store: writes to {path} are fast again"),
             Some(Fault::DiskSlow) => tracing::warn!(
@@ -477,7 +475,7 @@ impl Driver {
 
     fn report_overload(&mut self) {
         let now = self.server.overload();
-        let before = std::mem::replace(&mut *self.store.stats.overload.locked(), now);
+        let before = std::mem::replace(&mut *self.local.stats.overload.locked(), now);
         let count = now.above_limits;
         if count > before.above_limits && self.overload_log.admits() {
             tracing::warn!(
@@ -500,15 +498,14 @@ impl Driver {
         }
     }
 
-    /// Answers a pending [`Store::copy_replica`]. It waits for a complete catalog, because a
+    /// Answers a pending [`LocalServer::copy_replica`]. It waits for a complete catalog, because a
     /// snapshot also contains the external nodes.
     fn answer_copy_request(&mut self, view: &View) {
-        let mut request = self.store.copy_request.locked();
         if let Some(replica) = self.server.replica()
-            && request.is_some()
+            && self.local.has_copy_request()
             && replica.is_ready()
             && self.node.is_complete(view)
-            && let Some(to) = request.take()
+            && let Some(to) = self.local.take_copy_request()
         {
             let cluster = replica.identity().log_id.cluster;
             let last_index = replica.last().index;
@@ -525,7 +522,7 @@ impl Driver {
     }
 
     fn answer_sessions_request(&self) {
-        let Some(to) = self.store.sessions_request.locked().take() else { return };
+        let Some(to) = self.local.take_sessions_request() else { return };
         let state = self.server.replica().filter(|r| r.is_serving()).map(Replica::state);
         if let Some(state) = state.filter(|state| !state.is_migrating())
             && let Answer::Sessions(all) = state.answer(&Query::Sessions(None))
@@ -549,14 +546,14 @@ impl Driver {
         };
         for member in view.servers().filter(is_replaced) {
             let node = self.node.clone();
-            let store = Arc::clone(&self.store);
+            let datacenters = self.datacenters.clone();
             let name = member.record.name.clone();
             tracing::info!(
                 node = %name,
                 "store: another server has replaced {name}, which is removed"
             );
             task::spawn(async move {
-                if let Some(all) = store.datacenters() {
+                if let Some(all) = datacenters {
                     all.force_leave(name.as_str(), node.info.label.as_str(), false).await;
                 }
                 // If the force-leave fails, the next periodic call of this function retries it.
@@ -572,7 +569,7 @@ impl Driver {
         if is_acl_bootstrap {
             self.server.set_reset(self.reset.as_deref().and_then(take_reset));
         }
-        self.server.set_request_limits(*self.store.request_limits.locked());
+        self.server.set_request_limits(self.local.request_limits());
         self.server.request_from(
             sender,
             call,
@@ -583,10 +580,10 @@ impl Driver {
     /// Carries out all pending outputs of the server.
     fn drain(&mut self) {
         while let Some(output) = self.server.poll() {
-            *self.store.ack.locked() = self.server.ack();
+            self.local.set_ack(self.server.ack());
             // Update the Raft indexes in the statistics before sending any reply, so that a client
             // that reads them after its write sees that write included.
-            self.store.stats.set_progress(self.server.replica());
+            self.local.stats.set_progress(self.server.replica());
             match output {
                 Output::Send(to, packet) => self.outbox.locked().peers.send(to, packet),
                 Output::Write(write) => self.writer.write(*write),
@@ -611,7 +608,7 @@ impl Driver {
             );
         }
         if matches!(response, Response::Written(..)) {
-            let stats = &self.store.stats;
+            let stats = &self.local.stats;
             stats.commits.add(client.since.elapsed());
             count(&stats.writes);
         }

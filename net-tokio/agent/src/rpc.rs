@@ -3,6 +3,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `raw` is a connection for tests, which choose every message.
+//! - `stream` carries snapshots, which are too large for a message.
 //! - `peers` has the connections for Raft packets.
 //! - `remote` keeps a connection to each server that this agent sends requests to.
 //! - `requests` sends the requests of one connection, and holds back excess writes.
@@ -24,3 +25,4 @@ pub(crate) mod peers;
 pub mod raw;
 pub(crate) mod remote;
 mod requests;
+pub(crate) mod stream;

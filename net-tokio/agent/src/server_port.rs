@@ -3,11 +3,16 @@
 //! Only cluster members may connect, and if gossip is encrypted they need a gossip key. An agent
 //! sends its node ID, because behind NAT its connections do not come from its advertised address.
 //! That ID proves nothing: a server is known by its certificate, and a host by its token.
+//!
+//! - `requests` answers each kind of request, and decides who may send it.
+//! - `passed` answers the HTTP and DNS requests that other agents forward.
+//! - `peer` says who is at the other end of a connection.
 
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz_tests;
+mod passed;
 mod peer;
-mod stream;
+mod requests;
 #[cfg(test)]
 mod tests;
 
@@ -29,15 +34,8 @@ use quorate_host::{
     net::{TcpListener, TcpStream},
     process::ProcessLocal,
     sync::Lock as _,
-    thread::spawn_blocking,
 };
-use store::{
-    access::Sender,
-    client::REQUEST_TIMEOUT,
-    replica::Packet,
-    server::{self, Call},
-    state::{Answer, State},
-};
+use store::{replica::Packet, server};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     sync::{mpsc, oneshot},
@@ -46,16 +44,29 @@ use tokio::{
 };
 
 use crate::{
+    acl::AclResolver,
+    admission::HostAdmission,
+    ca::agents::AgentCas,
+    federation::Federation,
+    history_sync::HistorySync,
+    leader::LeaderClient,
+    local_server::LocalServer,
+    management::Management,
+    own_host::OwnHost,
     pool::node::NodeHandle,
     rpc::{
         enroll::FIRST_BYTE,
-        keys::ServerTls,
+        keys::{Keys, ServerTls},
         link::{self, Connection, PoolCredentials, Purpose, Reader, Writer, invalid},
-        message::{Received, Request, Response, decode_message, encode_response},
+        message::{Received, Request, decode_message, encode_response},
     },
-    server_port::peer::{Certified, Peer},
-    servers::{Answers, Store},
+    server_links::ServerLinks,
 };
+use passed::answer_stream;
+use peer::{Certified, Peer};
+use requests::respond;
+
+pub use passed::Answers;
 
 /// Time between checks of whether this host's address has changed.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,14 +76,29 @@ const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// and would be delayed by a long run of TLS handshakes.
 const ACCEPT_BATCH: u64 = 4;
 
-/// The state that all connections on the server port share.
+/// What all connections on the server port share: the parts of the agent that answer requests.
 pub(crate) struct ServerPort {
     pub(crate) node: NodeHandle,
-    pub(crate) store: Arc<Store>,
     /// Passes Raft packets from other servers to the local Raft server.
     pub(crate) packets: mpsc::Sender<Packet>,
     /// Answers HTTP and DNS requests that other agents forward.
     pub(crate) answers: Weak<dyn Answers>,
+    pub(crate) local: Arc<LocalServer>,
+    pub(crate) servers: Arc<ServerLinks>,
+    pub(crate) management: Arc<Management>,
+    pub(crate) leader: Arc<LeaderClient>,
+    pub(crate) access: Arc<AclResolver>,
+    pub(crate) host: Arc<OwnHost>,
+    pub(crate) agent_cas: Arc<AgentCas>,
+    pub(crate) admission: Arc<HostAdmission>,
+    pub(crate) history_sync: Arc<HistorySync>,
+    pub(crate) federation: Federation,
+}
+
+impl ServerPort {
+    fn keys(&self) -> &Keys {
+        self.servers.keys()
+    }
 }
 
 /// Serves the server port, with up to `most` open connections. A listener that is bound to the
@@ -111,7 +137,7 @@ pub(crate) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
             let why = invalid(
                 "too many connections are open, from this address or above limits.rpc_max_conns",
             );
-            port.store.keys().failures.add("connection from agent", from, &why);
+            port.keys().failures.add("connection from agent", from, &why);
             continue;
         };
         let port = Arc::clone(&port);
@@ -125,7 +151,7 @@ pub(crate) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
             if let Err(e) = served
                 && e.kind() != io::ErrorKind::UnexpectedEof
             {
-                port.store.keys().failures.add("connection from agent", from, &e);
+                port.keys().failures.add("connection from agent", from, &e);
             }
             drop(permit);
         });
@@ -172,8 +198,8 @@ async fn admit(
 ) -> io::Result<()> {
     static LOG: ProcessLocal<std::sync::Mutex<LogLimit>> = ProcessLocal::new();
     let ip = from.ip().to_canonical();
-    let has_key = port.store.keys().get().is_some();
-    let pool = match port.store.datacenters() {
+    let has_key = port.keys().get().is_some();
+    let pool = match port.federation.datacenters() {
         Some(wan) if !is_near => wan.node(),
         _ => &port.node,
     };
@@ -212,7 +238,7 @@ async fn secure(
     stream: TcpStream,
     from: SocketAddr,
 ) -> io::Result<Option<Secured>> {
-    let keys = port.store.keys();
+    let keys = port.keys();
     let role_in = |tls: &ServerTls, peer: &PeerCertificate| {
         let name = tls.server_name(port.node.info.label.as_str());
         if tls.certificates.is_server(peer, &name) { Certified::Server } else { Certified::Client }
@@ -233,7 +259,7 @@ async fn secure(
     if let Some(peer) = peer {
         let certified = role_in(tls, &peer);
         if certified == Certified::Server {
-            port.store.note_calling_server(from.ip());
+            port.admission.note_calling_server(from.ip());
         }
         return Ok(Some(Secured {
             connection: Connection::Tls(stream),
@@ -244,7 +270,7 @@ async fn secure(
     }
     let mut stream = BufReader::new(stream);
     if timeout(link::HANDSHAKE_TIMEOUT, stream.fill_buf()).await??.first() == Some(&FIRST_BYTE) {
-        return Box::pin(port.store.serve_enrollment(&mut stream, from)).await.map(|()| None);
+        return Box::pin(port.admission.serve_enrollment(&mut stream, from)).await.map(|()| None);
     }
     let connection = Connection::Tls(Box::new(stream));
     Ok(Some(Secured {
@@ -256,16 +282,22 @@ async fn secure(
 }
 
 /// Whether `certificate` is that of a server in the datacenter of the WAN member `named`.
-fn is_remote_server(store: &Store, certificate: &PeerCertificate, named: Option<NodeId>) -> bool {
-    let Some((tls, wan)) = store.keys().tls().zip(store.datacenters()) else { return false };
+fn is_remote_server(
+    port: &ServerPort,
+    certificate: &PeerCertificate,
+    named: Option<NodeId>,
+) -> bool {
+    let Some((tls, wan)) = port.keys().tls().zip(port.federation.datacenters()) else {
+        return false;
+    };
     let view = wan.node().view();
     let mut claimed = view.members().filter(|m| named.is_none_or(|id| id == m.record.id));
     claimed.any(|m| tls.certificates.is_server(certificate, &tls.server_name(view.datacenter(m))))
 }
 
 /// Corrects the advice for an agent without a certificate, if `auto_encrypt` alone would not help.
-fn advise_enrollment(store: &Store, e: io::Error) -> io::Error {
-    if e.kind() != io::ErrorKind::NotFound || !store.enforces_hosts() {
+fn advise_enrollment(host: &OwnHost, e: io::Error) -> io::Error {
+    if e.kind() != io::ErrorKind::NotFound || !host.enforces_hosts() {
         return e;
     }
     let why = "it has no certificate, and this cluster admits only enrolled hosts; if 'quorate \
@@ -280,14 +312,13 @@ async fn begin(
     stream: TcpStream,
     from: SocketAddr,
 ) -> io::Result<Option<Accepted>> {
-    let ServerPort { node, store, .. } = port;
-    let keys = store.keys().get();
+    let keys = port.keys().get();
     // Members of the WAN pool connect with that pool's label and keys.
-    let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
+    let others = port.federation.datacenters().map(|all| (all.node().view(), all.keys().get()));
     let socket = stream.options()?;
     let Some(secured) = secure(port, stream, from).await? else { return Ok(None) };
     let Secured { connection, purpose, mut certified, certificate } = secured;
-    let own = &node.info.label;
+    let own = &port.node.info.label;
     let mut pools = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
     if let Some((view, keys)) = &others {
         pools.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
@@ -298,13 +329,13 @@ async fn begin(
         admit(port, from, label == own, named)
     };
     let answered = link::answer(connection, &pools, purpose, admit).await;
-    let (rd, wr, label, purpose) = answered.map_err(|e| advise_enrollment(store, e))?;
+    let (rd, wr, label, purpose) = answered.map_err(|e| advise_enrollment(&port.host, e))?;
     if purpose == Purpose::Stream {
         // Allow more time, because the receiver of a snapshot stream may read slowly.
         socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
     }
     let is_near = label == own;
-    if !is_near && certificate.is_some_and(|shown| is_remote_server(store, &shown, claimed)) {
+    if !is_near && certificate.is_some_and(|shown| is_remote_server(port, &shown, claimed)) {
         certified = Certified::RemoteServer;
     }
     let ip = from.ip().to_canonical();
@@ -315,7 +346,7 @@ async fn begin(
 async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     let Some(accepted) = begin(port, stream, from).await? else { return Ok(()) };
     if accepted.purpose == Purpose::Stream {
-        stream::answer(&port.answers, accepted.rd, accepted.wr, accepted.peer.is_near).await;
+        answer_stream(&port.answers, accepted.rd, accepted.wr, accepted.peer.is_near).await;
         return Ok(());
     }
     if !accepted.peer.is_server(&port.node.view()) {
@@ -323,7 +354,7 @@ async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> i
     }
     // Raft packets may arrive here, which must be read even while the event loop is stalled.
     let (ended, result) = oneshot::channel();
-    let standby = port.store.standby.clone();
+    let standby = port.local.standby.clone();
     let port = Arc::clone(port);
     let receiving = async move { drop(ended.send(receive(&port, accepted, from).await)) };
     standby.connection(receiving).await;
@@ -341,7 +372,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
     });
     let is_client = peer.certified == Certified::Client;
     let result = loop {
-        let is_limited = (is_client || !is_near) && port.store.enforces_hosts();
+        let is_limited = (is_client || !is_near) && port.host.enforces_hosts();
         let limit = if is_limited { link::MAX_CLIENT_BYTES } else { link::MAX_BYTES };
         let message = match rd.receive_up_to(limit).await {
             Ok(bytes) => decode_message(&bytes),
@@ -356,7 +387,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
             break Err(invalid("other datacenters may only ask questions"));
         }
         // Clients may know the key of the WAN pool, and other datacenters may forward far more.
-        if !is_near && is_client && !is_application && port.store.enforces_hosts() {
+        if !is_near && is_client && !is_application && port.host.enforces_hosts() {
             break Err(invalid("it acts as another datacenter, but has no server's certificate"));
         }
         match message {
@@ -371,7 +402,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
             }
             Received::Request(number, request) => {
                 let sender = peer.sender(&port.node.view());
-                if is_near && peer.is_evicted(&port.store, &sender) {
+                if is_near && peer.is_evicted(&port.access, port.keys(), &sender) {
                     break Ok(());
                 }
                 let port = Arc::clone(port);
@@ -406,118 +437,5 @@ fn is_allowed_over_wan(message: &Received) -> bool {
         Received::Request(_, Request::Pass(..)) => true,
         Received::UnknownRequest(_) | Received::Unknown => true,
         Received::Request(..) | Received::Packet(_) | Received::Host(_) => false,
-    }
-}
-
-/// Answers a request. `is_near`: the agent that sends it is in this datacenter. Each arm decides
-/// whether `sender` may ask, or passes `sender` to the code that does.
-async fn respond(
-    port: &ServerPort,
-    from: SocketAddr,
-    sender: Sender,
-    request: Request,
-    is_near: bool,
-) -> Response {
-    let store = &port.store;
-    match request {
-        Request::Store(mut call) => {
-            // Only a server can confirm that it still follows the leader.
-            if !sender.is_server()
-                && let server::Request::Query { ack, .. } = &mut call.request
-            {
-                *ack = None;
-            }
-            answer_call(port, sender, call).await
-        }
-        Request::Forward(leader, call) => Box::pin(store.forward(leader, sender, call)).await,
-        Request::Relayed(original, call) if sender.is_server() => {
-            answer_call(port, original, call).await
-        }
-        Request::Relayed(..) => server::Response::NotLeader.into(),
-        Request::Pass(caller, passed) => {
-            store.answer(&port.answers, &sender, &caller, *passed, is_near).await
-        }
-        Request::History(question) => {
-            store.answer_about_history(&store.vet_history(&sender, question))
-        }
-        Request::ForwardHistory(leader, question) => {
-            Box::pin(store.forward_history(leader, store.vet_history(&sender, question))).await
-        }
-        Request::Sign(mut application) => {
-            let Some(issuer) = store.keys().issuer() else {
-                return server::Response::NotLeader.into();
-            };
-            if store::limits::check_certificate_names(&application.names).is_err() {
-                return server::Response::NotLeader.into();
-            }
-            store.drop_foreign_names(issuer, &sender, from.ip(), &mut application);
-            store.answer_application(issuer, from.ip(), &application).await
-        }
-    }
-}
-
-/// Answers a request for the store. The store checks the permissions, except for those that depend
-/// on the catalog or on a signature.
-async fn answer_call(port: &ServerPort, sender: Sender, mut call: Call) -> Response {
-    let store = &port.store;
-    if !sender.is_server() && call.request.needs_vetting() {
-        // Vetting parses the request before the store has checked its size.
-        if let Some(why) = call.request.excess() {
-            return server::Response::Denied(why).into();
-        }
-        let Some(answers) = port.answers.upgrade() else {
-            return server::Response::NotLeader.into();
-        };
-        if let Err(response) = answers.vet(&sender, &mut call).await {
-            // Another server may have refused only because its data are outdated.
-            let leads =
-                store.known_leader().is_some_and(|leader| leader.id == port.node.view().local_id);
-            return Response::Store(if leads { response } else { server::Response::NotLeader });
-        }
-    }
-    match call.request {
-        server::Request::Query { is_stale: true, .. } => {
-            Box::pin(store.answer_stale(sender, call)).await
-        }
-        _ => ask_store(store, sender, call).await.into(),
-    }
-}
-
-/// Passes another agent's request to the local Raft server, and waits for the response.
-pub(crate) async fn ask_store(store: &Store, sender: Sender, call: Call) -> server::Response {
-    let time = match &call.request {
-        request if request.stays_here() => return server::Response::NotLeader,
-        server::Request::Query { time, .. } => *time,
-        _ => REQUEST_TIMEOUT,
-    };
-    match timeout(time, store.ask_self_for(Some(sender), call)).await {
-        Ok(Some(server::Response::Answer(index, Answer::Copy(state)))) => {
-            encoded(index, *state).await
-        }
-        Ok(response) => response.unwrap_or(server::Response::NotLeader),
-        // The client uses the same timeout, so it no longer waits for this response.
-        Err(_) => server::Response::Unknown,
-    }
-}
-
-/// Encodes a whole snapshot in one response, for agents of version 0.3.0, which lack streams.
-async fn encoded(index: u64, state: State) -> server::Response {
-    let encode = move || {
-        let mut all = Vec::new();
-        state.to_parts(link::FRAME_BYTES, |part, _| {
-            all.extend_from_slice(&part);
-            all.len() < link::MAX_BYTES - link::FRAME_BYTES
-        });
-        all
-    };
-    match spawn_blocking(encode).await {
-        Ok(all) if all.len() < link::MAX_BYTES - link::FRAME_BYTES => {
-            server::Response::Answer(index, Answer::Snapshot(all.into()))
-        }
-        _ => server::Response::Denied(
-            "the snapshot has more than 1 GiB: upgrade the agent that you ask, or ask the server \
-             that leads"
-                .into(),
-        ),
     }
 }

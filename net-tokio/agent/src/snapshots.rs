@@ -28,7 +28,7 @@ use store::{
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::{handle::AgentHandle, servers::ReplicaCopy, services::run_program};
+use crate::{handle::AgentHandle, local_server::ReplicaCopy, services::run_program};
 use directory::Series;
 #[doc(hidden)]
 pub use directory::SnapshotName;
@@ -113,7 +113,7 @@ impl SnapshotError {
 
 /// Saves snapshots in `dir` on schedule, until the future is dropped.
 pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
-    let stats = &handle.store().stats;
+    let stats = &handle.local_server().stats;
     stats.update_snapshots(|_| {});
     let backoff = config.interval.min(RETRY_BACKOFF);
     let mut schedule = Schedule {
@@ -202,7 +202,7 @@ impl Schedule<'_> {
         self.due = Some(due);
         if let Some((file, time)) = &self.pending {
             self.run_command(file).await?;
-            self.handle.store().stats.update_snapshots(|s| s.last_success = time.as_secs());
+            self.handle.local_server().stats.update_snapshots(|s| s.last_success = time.as_secs());
         }
         self.pending = None;
         Ok(due)
@@ -211,7 +211,7 @@ impl Schedule<'_> {
     /// Waits until the next snapshot is due. A restore makes it due early, because no scheduled
     /// snapshot has the restored data yet.
     async fn wait(&mut self, due: Instant) {
-        let mut restored = self.handle.store().stats.restored.subscribe();
+        let mut restored = self.handle.local_server().stats.restored.subscribe();
         let saved = self.index;
         if timeout_at(due, restored.wait_for(|index| *index > saved)).await.is_ok() {
             sleep(RESTORE_DELAY.min(due.saturating_duration_since(Instant::now()))).await;
@@ -237,14 +237,14 @@ impl Schedule<'_> {
     /// good snapshots with stale ones.
     async fn copy(&mut self) -> Result<(Series, Box<State>, Extras), SnapshotError> {
         let info = &self.handle.info;
-        let store = self.handle.store();
+        let handle = &self.handle;
         let current = async {
             loop {
                 // Retry until the agent CAs can be read, because `init -restore` needs them. They
                 // are unreadable while ACLs are being turned on.
-                if let Some(copy) = store.copy_replica().await
-                    && let Some(agent_cas) = store.export_agent_cas().await
-                    && !(agent_cas.is_empty() && store.is_enrolled())
+                if let Some(copy) = handle.local_server().copy_replica().await
+                    && let Some(agent_cas) = handle.agent_cas().export_agent_cas().await
+                    && !(agent_cas.is_empty() && handle.own_host().is_enrolled())
                 {
                     return (copy, Extras { agent_cas, ..Extras::default() });
                 }

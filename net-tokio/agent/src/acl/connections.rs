@@ -15,7 +15,7 @@ impl AclResolver {
     /// Runs an operation at the leader, and waits until its result has been replicated to this
     /// agent.
     async fn have_made(&self, operation: impl Operation) -> Result<(), StoreError> {
-        let made = self.store.run(&Caller::Anybody, operation).await?.map(drop);
+        let made = self.leader.run(&Caller::Anybody, operation).await?.map(drop);
         made.map_err(|e| StoreError::NoLeader(e.to_string()))?;
         self.catch_up().await;
         Ok(())

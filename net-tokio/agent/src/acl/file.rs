@@ -103,10 +103,10 @@ fn read(path: &Path) -> io::Result<AclReplica> {
     let is_verified = Checksum::JSON.verify_file(&file)?;
     file.rewind()?;
     let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
-    let is_trusted = is_verified && saved.has_revocations && saved.has_enforcement;
+    let is_complete = is_verified && saved.has_revocations && saved.has_enforcement;
     Ok(AclReplica {
         book: saved.entries.0,
-        index: if is_trusted { saved.index } else { saved.index.min(UNVERIFIED) },
+        index: if is_complete { saved.index } else { saved.index.min(UNVERIFIED) },
         confirmed: Some(UNIX_EPOCH + Duration::from_millis(saved.confirmed)),
     })
 }

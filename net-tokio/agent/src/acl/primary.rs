@@ -63,12 +63,12 @@ impl AclResolver {
         }
         // With a replication token, all tokens are replicated, including that token itself. Having
         // no tokens therefore means that replication has not run yet.
-        if self.tokens().replication.is_some() || self.store.known_leader().is_none() {
+        if self.tokens().replication.is_some() || self.leader.known_leader().is_none() {
             return Some(primary);
         }
         // Without a replication token, tokens are copied only on first use, so having none proves
         // nothing. Ask the leader whether replication has run.
-        match self.store.run(&Caller::Anybody, ReadReplication {}).await {
+        match self.leader.run(&Caller::Anybody, ReadReplication {}).await {
             Ok(Ok(status)) if status["Enabled"] == false || status["ReplicatedIndex"] != 0 => None,
             _ => Some(primary),
         }
@@ -92,10 +92,10 @@ impl AclResolver {
             let has_token = token.is_some();
             let is_partial = is_controlled && !has_token;
             let token_source = if leads && is_partial { Some(primary) } else { None };
-            self.store.set_token_source(token_source, &caller);
+            self.replication.set_token_source(token_source, &caller);
             let is_too_old = rules.last.as_ref().is_some_and(ReplicationError::needs_upgrade);
             let intention_source = if is_too_old || is_partial { None } else { Some(primary) };
-            self.store.set_intention_source(intention_source);
+            self.replication.set_intention_source(intention_source);
             if !leads {
                 continue;
             }
@@ -127,7 +127,7 @@ impl AclResolver {
     ) -> Option<ReplicationError> {
         // Each call of `follow` copies one limited batch, so repeat until a call finds no change.
         loop {
-            match self.store.follow(what, primary).await {
+            match self.replication.follow(what, primary).await {
                 Ok(true) => sleep(ACL_POLL_INTERVAL).await,
                 Ok(false) => return None,
                 Err(why) => return Some(why),

@@ -169,7 +169,7 @@ impl AclResolver {
             return true;
         }
         let report = ReportPairs { pairs: seen.to_vec() };
-        matches!(self.store.run(&Caller::Anybody, report).await, Ok(Ok(_)))
+        matches!(self.leader.run(&Caller::Anybody, report).await, Ok(Ok(_)))
     }
 }
 

@@ -15,7 +15,7 @@ use store::{
     versions::SENDERS,
 };
 
-use crate::servers::Store;
+use super::HostAdmission;
 
 /// Compares a request from the address `from` with one view of the cluster.
 fn rivals(view: &View, request: &CredentialRequest, from: IpAddr) -> Result<Rivals, Refusal> {
@@ -42,7 +42,7 @@ fn rivals(view: &View, request: &CredentialRequest, from: IpAddr) -> Result<Riva
     })
 }
 
-impl Store {
+impl HostAdmission {
     /// Lets the leader approve a request from the address `from`, and signs the result.
     pub(crate) async fn issue(
         &self,
@@ -50,16 +50,21 @@ impl Store {
         from: IpAddr,
     ) -> Result<Issued, Refusal> {
         let rivals = rivals(&self.view.load(), &request, from)?;
-        let cas = self.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await.unwrap_or_default();
+        let cas =
+            self.local.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await.unwrap_or_default();
         let Some(authority) = authority_of(&cas) else {
             return Err(Refusal::Failed("it does not have the cluster's data yet".into()));
         };
         let is_name_taken = rivals.name_holder.is_some_and(|holder| holder != request.member);
-        let answer = self.run(&Caller::Anybody, BindHost { host: (request.clone(), rivals) }).await;
+        let answer =
+            self.leader.run(&Caller::Anybody, BindHost { host: (request.clone(), rivals) }).await;
         let approval = answer.map_err(|e| Refusal::Failed(e.to_string()))?;
         // Enforcing gossip reports no conflict with an agent that has no credential, because
         // anybody could make one up. Here, the leader has checked the agent's token.
-        if is_name_taken && self.enforces_hosts() && matches!(approval, Err(Refusal::Conflict(_))) {
+        if is_name_taken
+            && self.host.enforces_hosts()
+            && matches!(approval, Err(Refusal::Conflict(_)))
+        {
             let copy = format!("{} {}", from.to_canonical(), request.node);
             self.history.notices.add(Notice::about(HOST_COPIED, &copy));
         }

@@ -8,14 +8,14 @@ use store::{
     state::Entry,
 };
 
-use crate::servers::Store;
+use super::HostAdmission;
 
-impl Store {
+impl HostAdmission {
     /// The records of the hosts whose names begin with `start`. Unless the read `is_stale`, only
     /// the leader answers.
     pub(super) async fn host_entries(&self, start: &str, is_stale: bool) -> Option<Vec<Entry>> {
         let prefix = format!("{HOSTS}{}", start.to_ascii_lowercase());
-        let all = self.own_entries(&prefix, is_stale, REQUEST_TIMEOUT).await?;
+        let all = self.local.own_entries(&prefix, is_stale, REQUEST_TIMEOUT).await?;
         Some(all.into_iter().map(|(_, entry)| entry).collect())
     }
 
@@ -34,7 +34,7 @@ impl Store {
 
     /// The names under which a host has expired. Some may be enrolled again.
     pub(crate) async fn expired_names(&self) -> BTreeSet<String> {
-        let notes = self.own_entries(EnrolledHost::LAPSED, true, REQUEST_TIMEOUT).await;
+        let notes = self.local.own_entries(EnrolledHost::LAPSED, true, REQUEST_TIMEOUT).await;
         notes.iter().flatten().filter_map(|(_, note)| EnrolledHost::expired_name(note)).collect()
     }
 }

@@ -4,7 +4,7 @@ use quorate_catalog::testing::view;
 use quorate_core::{ClusterId, NodeId};
 use quorate_fixtures::TestHost;
 use serde_json::json;
-use store::manage::HOSTS;
+use store::manage::{HOSTS, ops::EnrollHost};
 
 use super::*;
 use crate::{
@@ -53,7 +53,7 @@ async fn the_leader_learns_whether_a_name_is_alive_and_says_whether_it_has_repla
         let (host, known) =
             (HostRequest { node: node.into(), ..HostRequest::default() }, with_id(id));
         let done =
-            agent.handle.store().enroll(&Caller::Anybody, &host, Some((&known, ip(id)))).await;
+            agent.handle.admission().enroll(&Caller::Anybody, &host, Some((&known, ip(id)))).await;
         assert_eq!(done, Ok(replaces), "{node} {id}");
         let (_, told) = agent.take(&EnrollHost::ROUTE).remove(0);
         let (_, told): (HostRequest, Option<bool>) = serde_json::from_slice(&told.body).unwrap();
@@ -67,7 +67,7 @@ async fn only_a_cluster_with_enrollment_introduces_itself() {
     let ca = authority("own");
     for is_enrolled in [false, true] {
         let agent = Agent::with_tls(ServerTls { is_enrolled, ..server_tls(&ca) });
-        let cas = agent.handle.store().cluster_info().await.map(|info| info.cas);
+        let cas = agent.handle.admission().cluster_info().await.map(|info| info.cas);
         assert_eq!(cas.as_deref(), is_enrolled.then(|| ca.certificate()));
     }
 }
@@ -79,7 +79,7 @@ async fn secrets_can_be_revoked_unless_an_older_server_is_alive() {
     agent.set_member(server("agent-one", 10, FORWARDING, Status::Alive));
     for (status, revokes) in [(Status::Alive, false), (Status::Failed, true)] {
         agent.set_member(server("old", 20, FORWARDING - 1, status));
-        assert_eq!(agent.handle.store().revokes(), revokes);
+        assert_eq!(agent.handle.admission().revokes(), revokes);
     }
 }
 
@@ -94,12 +94,12 @@ async fn an_ephemeral_host_is_forgotten_at_the_second_look_without_it_or_later_i
     {
         agent.put(&format!("{HOSTS}{node}"), json!({"node": node, "is_ephemeral": is_ephemeral}));
     }
-    let store = agent.handle.store();
+    let local = agent.handle.local_server();
     let hosts = async || {
-        let all = store.own_entries(HOSTS, false, REQUEST_TIMEOUT).await.unwrap();
+        let all = local.own_entries(HOSTS, false, REQUEST_TIMEOUT).await.unwrap();
         Vec::from_iter(all.iter().map(|(_, entry)| EnrolledHost::of(entry).node))
     };
-    tokio::spawn(Arc::clone(store).reap_hosts());
+    tokio::spawn(Arc::clone(agent.handle.admission()).reap_hosts());
     sleep(REAP_INTERVAL * 3 / 2).await;
     agent.change_view(|view| view.set_member(reaped.record.id, None));
     sleep(REAP_INTERVAL).await;

@@ -1,8 +1,9 @@
 //! Signs TLS certificates for other agents, and requests this agent's own from the servers. The CAs
 //! and their private keys are replicated through Raft, so that each server can sign.
 
-use std::{cell::LazyCell, io, net::IpAddr};
+use std::{cell::LazyCell, io, net::IpAddr, sync::Arc};
 
+use arc_swap::ArcSwap;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_certificates::{
     issuer::{Application, Issuer, StoredCa, now},
@@ -20,8 +21,14 @@ use store::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    rpc::message::{self, Response},
-    servers::Store,
+    acl::AclResolver,
+    leader::LeaderClient,
+    local_server::LocalServer,
+    own_host::OwnHost,
+    rpc::{
+        message::{self, Response},
+        remote::Links,
+    },
     store_error::StoreError,
 };
 
@@ -60,10 +67,40 @@ pub enum CertifyError {
     Rpc(String, io::Error),
 }
 
-impl Store {
+/// The CAs that sign the certificates of agents. A client agent only asks the servers to sign.
+pub(crate) struct AgentCas {
+    view: Arc<ArcSwap<View>>,
+    links: Links,
+    local: Arc<LocalServer>,
+    leader: Arc<LeaderClient>,
+    access: Arc<AclResolver>,
+    host: Arc<OwnHost>,
+}
+
+impl AgentCas {
+    pub(crate) fn new(leader: Arc<LeaderClient>, host: Arc<OwnHost>) -> Self {
+        let servers = &leader.servers;
+        Self {
+            view: Arc::clone(&servers.view),
+            links: servers.links.clone(),
+            local: Arc::clone(&servers.local),
+            leader,
+            access: Arc::clone(&host.access),
+            host,
+        }
+    }
+
+    /// The agent CA, if this agent is a server that enrolls hosts.
+    pub(crate) fn enrollment_ca(&self) -> Option<&Authority> {
+        if !self.host.is_enrolled() {
+            return None;
+        }
+        self.links.keys.issuer()?.settings.authority.as_ref()
+    }
+
     /// The valid agent CAs, oldest first. On the leader, adds a new CA when one is due. Returns
     /// `None` if this server has no data yet.
-    async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, CertifyError> {
+    async fn current_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, CertifyError> {
         let Some(known) = self.known_cas().await else { return Ok(None) };
         if !issuer.needs_another(&known)? {
             return Ok(Some(known));
@@ -91,7 +128,7 @@ impl Store {
             ops.push(Op { key: key(0), verb: Verb::Set(first.clone().into(), 0) });
         }
         ops.push(add(now, &new));
-        match self.ask_self(Request::Write(Command::Own(ops))).await {
+        match self.local.submit(Request::Write(Command::Own(ops))).await {
             Some(server::Response::Written(..)) => {
                 tracing::info!("new authority for certificates");
                 Ok(self.known_cas().await)
@@ -115,10 +152,10 @@ impl Store {
         from: IpAddr,
         application: &mut Application,
     ) {
-        if !self.confines(sender) {
+        if !self.host.confines(sender) {
             return;
         }
-        let host = self.with_acls(|acls| acls.host(sender)).unwrap_or_default();
+        let host = self.access.with_book(|acls| acls.host(sender)).unwrap_or_default();
         let view = self.view.load();
         let from = from.to_canonical();
         let may_write = |node: &str| host.may(Kind::Node, node, Access::Write);
@@ -133,7 +170,7 @@ impl Store {
                 || view.members().any(|m| m.record.addr.ip() == ip && is_foreign(m))
         };
         // A host keeps its name after gossip has reaped its member.
-        let enrolled = LazyCell::new(|| self.with_acls(AclState::host_names));
+        let enrolled = LazyCell::new(|| self.access.with_book(AclState::host_names));
         let is_foreign_node = |node: &str| match view.by_name(node) {
             Some(member) => is_foreign(member),
             None => !may_write(node) && enrolled.contains(node),
@@ -174,7 +211,7 @@ impl Store {
 
     /// The CAs of agents that are valid now. `None`: this agent is no server, or has no data yet.
     pub(crate) async fn known_cas(&self) -> Option<Vec<StoredCa>> {
-        let all = self.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await?;
+        let all = self.local.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await?;
         let all = all.iter().filter_map(|(key, entry)| {
             let since = key.strip_prefix(AGENT_CAS)?.parse().ok()?;
             let ca = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
@@ -185,20 +222,20 @@ impl Store {
 
     /// The valid agent CAs with their private keys, for a snapshot. In a cluster from `init`, the
     /// list begins with the CA behind the gossip authority, even if that CA has expired.
-    pub async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
+    pub(crate) async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
         let entry = |(since, ca): StoredCa| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
         let end = Instant::now() + LEADER_TIMEOUT;
         let mut cas: Vec<(Key, String)> = loop {
             let cas = self.known_cas().await?;
             // In a cluster created by `quorate init`, the first CA enters the Raft log a moment
             // after the start. Wait for it, because `init -restore` needs it in the snapshot.
-            if !cas.is_empty() || !self.is_enrolled() || Instant::now() >= end {
+            if !cas.is_empty() || !self.host.is_enrolled() || Instant::now() >= end {
                 break cas.into_iter().map(entry).collect();
             }
             sleep(LEADER_POLL_INTERVAL).await;
         };
-        if self.is_enrolled() {
-            let stored = self.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await?;
+        if self.host.is_enrolled() {
+            let stored = self.local.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await?;
             if let Some((first, pem)) = first_ca(&stored) {
                 cas.retain(|(key, _)| key != first);
                 cas.insert(0, (first.clone(), pem.to_owned()));
@@ -207,19 +244,9 @@ impl Store {
         Some(cas)
     }
 
-    /// Adds the CAs of a snapshot to those of the cluster.
-    #[deprecated(note = "use adopt_agent_cas, which says whether the CAs were left out")]
-    pub async fn restore_agent_cas(
-        &self,
-        caller: &Caller,
-        cas: &[(Key, String)],
-    ) -> Result<(), StoreError> {
-        self.adopt_agent_cas(caller, cas).await.map(drop)
-    }
-
     /// Adds the CAs of a snapshot to those of the cluster. Returns false if the leader has left
     /// them out, because the snapshot is from an unrelated cluster.
-    pub async fn adopt_agent_cas(
+    pub(crate) async fn adopt_agent_cas(
         &self,
         caller: &Caller,
         cas: &[(Key, String)],
@@ -227,7 +254,7 @@ impl Store {
         if cas.is_empty() {
             return Ok(true);
         }
-        let restored = self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await?;
+        let restored = self.leader.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await?;
         if let Err(Refusal::Conflict(_)) = restored {
             return Ok(false);
         }
@@ -244,29 +271,28 @@ impl Store {
     }
 
     /// Whether a server has lately shown a certificate from a CA that this agent does not know.
-    pub fn meets_unknown_ca(&self) -> bool {
+    pub(crate) fn meets_unknown_ca(&self) -> bool {
         let view = self.view.load();
         let mut servers = view.live_servers().filter_map(View::server_addr);
-        servers.any(|at| self.keys().failures.has_unknown_ca(at.ip()))
+        servers.any(|at| self.links.keys.failures.has_unknown_ca(at.ip()))
     }
 
     /// Whether the leader seems not to know the CA of this agent's certificate, as after the
     /// restore of a snapshot from before a rotation.
-    #[doc(hidden)]
-    pub fn is_distrusted(&self) -> bool {
+    pub(crate) fn is_distrusted(&self) -> bool {
         let view = self.view.load();
         let leader = view.lead().and_then(|(id, _)| View::server_addr(view.member(id)?));
-        leader.is_some_and(|at| self.keys().failures.keeps_closing(at.ip()))
+        leader.is_some_and(|at| self.links.keys.failures.keeps_closing(at.ip()))
     }
 
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it in PEM
     /// together with all CA certificates. If `application` has no public key, returns only the CA
     /// certificates that the local server has.
-    pub async fn certify(&self, application: &Application) -> Result<String, CertifyError> {
+    pub(crate) async fn certify(&self, application: &Application) -> Result<String, CertifyError> {
         store::limits::check_certificate_names(&application.names)?;
-        let issuer = self.keys().issuer();
+        let issuer = self.links.keys.issuer();
         let mut known = match issuer {
-            Some(issuer) => self.agent_cas(issuer).await?.unwrap_or_default(),
+            Some(issuer) => self.current_cas(issuer).await?.unwrap_or_default(),
             None => Vec::new(),
         };
         // A server that has just joined by invitation needs a certificate before it can receive the

@@ -15,16 +15,21 @@ use std::{
 
 use quorate_base::persist::{read_sealed, write_sealed};
 use quorate_certificates::tls::{IssuedAuthority, chains_to, names_in, new_key, read_authority};
-use quorate_host::{clock::now_ms, random, sync::Lock as _, thread::spawn_blocking};
+use quorate_host::{clock::now_ms, sync::Lock as _, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use store::{
-    access::{Caller, Who, revocations::host_tag},
+    access::Caller,
     authority::Root,
     manage::ops::{Refusal, SignLeaf},
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{catalog::history::Expiring, servers::Store, store_error::StoreError};
+use crate::{
+    catalog::history::{Expiring, History},
+    leader::LeaderClient,
+    own_host::OwnHost,
+    store_error::StoreError,
+};
 use active::{ActiveServices, MAX_CERTIFICATES};
 
 /// The file in the data directory that holds the service certificates and their private keys.
@@ -44,6 +49,9 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(5);
 const FAILURE_TTL_SECONDS: u64 = 600;
 /// Seconds for which an expired certificate stays cached, so that its failed renewal is reported.
 const KEEP_EXPIRED_SECONDS: u64 = 3600;
+
+/// Time between checks of whether a certificate that a client is watching needs renewal.
+pub const LEAF_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A leaf certificate as saved on disk: the service name, the private key, the certificate, the ID
 /// of the signing CA, and the index for blocking queries.
@@ -141,13 +149,13 @@ struct LeafCache {
 /// Caches and renews the leaf certificates of mesh services.
 #[derive(Debug, Default)]
 pub struct Leaves {
-    known: Mutex<LeafCache>,
+    known: Arc<Mutex<LeafCache>>,
     /// Serializes signing requests, so that concurrent callers get the same certificate. Holds the
     /// last failed renewal, unless ACLs denied it. For a short time, other renewals reuse that
     /// error instead of each waiting for an unavailable leader.
     asking: tokio::sync::Mutex<Option<(Instant, StoreError)>>,
     /// The data directory.
-    dir: OnceLock<PathBuf>,
+    dir: Arc<OnceLock<PathBuf>>,
 }
 
 impl Leaves {
@@ -238,41 +246,41 @@ impl Leaves {
         let _ = self.dir.set(dir);
     }
 
-    /// Saves the certificates, blocking on disk IO. Returns the time until the next save, which is
-    /// longer for a large file.
-    fn save(&self) -> Duration {
-        let Some(dir) = self.dir.get() else { return LEAF_POLL_INTERVAL };
-        let leaves = {
-            let mut known = self.known.locked();
-            known.has_news = false;
-            known.leaves.clone()
-        };
-        let saved = leaves.iter().map(|(service, leaf)| -> Saved<&str> {
-            (service, &leaf.key, &leaf.certificate, &leaf.root, leaf.index)
-        });
-        match write_sealed(dir, FILE, VERSION, &saved.collect::<Vec<_>>()) {
-            Ok(bytes) => {
-                LEAF_POLL_INTERVAL.mul_f64(1.0 + bytes as f64 / SAVED_BYTES_PER_SECOND as f64)
-            }
-            Err(e) => {
-                tracing::warn!(error = %e, "certificates of services not saved, trying again: {e}");
-                self.known.locked().has_news = true;
-                Duration::from_secs(MIN_RENEWAL_SECONDS)
+    /// Periodically saves new certificates to disk, and reports to `history` those whose renewal is
+    /// failing. Never returns.
+    pub(crate) async fn keep_saved(&self, history: &History) {
+        let mut next = Instant::now();
+        loop {
+            sleep(LEAF_POLL_INTERVAL).await;
+            history.note_expiring(self.expiring());
+            if Instant::now() >= next {
+                next = Instant::now() + self.save_news().await;
             }
         }
     }
 
-    /// Like [`Leaves::get`], but also renews a certificate that is for another DNS domain, or
+    /// Saves new certificates, if there are any. Returns the time until the next write.
+    pub(crate) async fn save_news(&self) -> Duration {
+        if !self.known.locked().has_news {
+            return Duration::ZERO;
+        }
+        let known = Arc::clone(&self.known);
+        let dir = Arc::clone(&self.dir);
+        // The task fails only by panicking, and the panic is logged.
+        spawn_blocking(move || save(&known, &dir)).await.unwrap_or(RETRY_BACKOFF)
+    }
+
+    /// Like [`Self::certificate`], but also renews a certificate that is for another DNS domain, or
     /// chains to none of `roots`. These are the CAs that this agent knows, with the active CA last.
     ///
     /// # Errors
     /// Fails if the request is denied, or if no valid certificate is cached and the leader cannot
     /// sign a new one.
-    #[doc(hidden)]
-    pub async fn get_from(
+    pub(crate) async fn verified_certificate(
         &self,
-        store: &Store,
-        (service, roots): (&str, &[Root]),
+        signer: &LeafSigner,
+        service: &str,
+        roots: &[Root],
         caller: &Caller,
     ) -> Result<Arc<Leaf>, StoreError> {
         let known = self.known.locked().leaves.get(service).cloned();
@@ -283,11 +291,13 @@ impl Leaves {
         if let Some(leaf) = known
             && !leaf.root.is_empty()
             && is_settled(&leaf)
-            && (leaf.is_foreign(roots) || leaf.may_gain_domain(&store.domain, leader_term(store)))
+            && (leaf.is_foreign(roots)
+                || leaf.may_gain_domain(&signer.domain, signer.leader_term()))
         {
             self.keep(service, &Arc::new(Leaf { root: String::new(), ..Leaf::clone(&leaf) }));
         }
-        self.get(store, (service, roots.last().map_or("", |root| &root.id)), caller).await
+        let root = roots.last().map_or("", |root| &root.id);
+        self.certificate(signer, service, root, caller).await
     }
 
     /// Returns the certificate of a service, renewed if it is due. `root` is the ID of the active
@@ -297,15 +307,16 @@ impl Leaves {
     /// # Errors
     /// Fails if the request is denied, or if no valid certificate is cached and the leader cannot
     /// sign a new one.
-    pub async fn get(
+    pub(crate) async fn certificate(
         &self,
-        store: &Store,
-        (service, root): (&str, &str),
+        signer: &LeafSigner,
+        service: &str,
+        root: &str,
         caller: &Caller,
     ) -> Result<Arc<Leaf>, StoreError> {
         // The tag identifies this host's token. Append it to the CA's ID, so that a host that has
         // rejoined with a new token renews its certificates, as it does after a CA rotation.
-        let root = &*store.host.tag.get().map_or(root.to_owned(), |tag| format!("{root}/{tag}"));
+        let root = &*signer.host.tag.get().map_or(root.to_owned(), |tag| format!("{root}/{tag}"));
         let admitted = self.known.locked().active.admit(service);
         if let (Some(leaf), true) = self.find(service, root) {
             return Ok(leaf);
@@ -325,7 +336,7 @@ impl Leaves {
         let applied = match recent {
             Some((_, why)) => Err(why.clone()),
             None => {
-                let applied = request_leaf(store, service, root, caller).await;
+                let applied = signer.request_leaf(service, root, caller).await;
                 *failed = match &applied {
                     Err(StoreError::Denied(_)) => None,
                     Err(why) if old.is_some() => Some((Instant::now(), why.clone())),
@@ -351,87 +362,73 @@ impl Leaves {
     }
 }
 
-impl Store {
-    /// Whether the caller uses a host token (issued when a host joins by invitation) that is not
-    /// this host's own.
-    pub fn is_other_host(&self, who: &Who, caller: &Caller) -> bool {
-        who.is_host() && self.host.tag.get() != Some(&host_tag(caller.secret()))
-    }
-
-    /// Refuses certificates to the token of another enrolled host, because certificates from this
-    /// agent would stay valid after that host is removed.
-    ///
-    /// # Errors
-    /// Returns the denial message if the token belongs to another host.
-    pub fn permit_leaves(&self, who: &Who, caller: &Caller) -> Result<(), String> {
-        const REFUSAL: &str = "Permission denied: a host gets certificates only from its own agent";
-        if self.is_other_host(who, caller) { Err(REFUSAL.into()) } else { Ok(()) }
-    }
-
-    /// Periodically saves new leaf certificates to disk, and reports those whose renewal is
-    /// failing. Never returns.
-    pub async fn keep_leaves(self: Arc<Self>) {
-        let mut next = Instant::now();
-        loop {
-            sleep(LEAF_POLL_INTERVAL).await;
-            self.history.note_expiring(self.leaves.expiring());
-            if Instant::now() >= next {
-                next = Instant::now() + self.save_leaves().await;
-            }
-        }
-    }
-
-    /// Saves new certificates, if there are any. Returns the time until the next write.
-    pub async fn save_leaves(self: &Arc<Self>) -> Duration {
-        if !self.leaves.known.locked().has_news {
-            return Duration::ZERO;
-        }
-        let store = Arc::clone(self);
-        // The task fails only by panicking, and the panic is logged.
-        spawn_blocking(move || store.leaves.save()).await.unwrap_or(RETRY_BACKOFF)
-    }
-}
-
-/// Time between checks of whether a certificate that a client is watching needs renewal.
-pub const LEAF_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The Raft term of the current leader, or 0 without a leader.
-fn leader_term(store: &Store) -> u64 {
-    store.view.load().lead().map_or(0, |(_, lead)| lead.term)
-}
-
-async fn request_leaf(
-    store: &Store,
-    service: &str,
-    root: &str,
-    caller: &Caller,
-) -> Result<Leaf, StoreError> {
-    let broken = |e: String| StoreError::NoLeader(format!("no certificate for {service}: {e}"));
-    let key = new_key().map_err(|e| broken(e.to_string()))?;
-    let host = store.host.tag.get().map(u64::to_string);
-    let sign = SignLeaf { service: service.into(), key: key.subject_public_key_info(), host };
-    let term = leader_term(store);
-    let certificate = match store.run(caller, sign).await? {
-        Ok(signed) => signed.pem,
-        Err(Refusal::Denied(why)) => return Err(StoreError::Denied(why)),
-        Err(e) => return Err(broken(e.to_string())),
+/// Saves the certificates, blocking on disk IO. Returns the time until the next save, which is
+/// longer for a large file.
+fn save(known: &Mutex<LeafCache>, dir: &OnceLock<PathBuf>) -> Duration {
+    let Some(dir) = dir.get() else { return LEAF_POLL_INTERVAL };
+    let leaves = {
+        let mut known = known.locked();
+        known.has_news = false;
+        known.leaves.clone()
     };
-    let content = read_authority(&certificate);
-    let content = content.ok_or_else(|| broken("the leader has sent none".into()))?;
-    let key = key.serialize_pem();
-    let root = root.to_owned();
-    let now = now_ms();
-    let received = now / 1000;
-    let anchor = OnceLock::new();
-    let names = names_in(&certificate);
-    Ok(Leaf { key, certificate, content, index: now, root, received, anchor, names, term })
+    let saved = leaves.iter().map(|(service, leaf)| -> Saved<&str> {
+        (service, &leaf.key, &leaf.certificate, &leaf.root, leaf.index)
+    });
+    match write_sealed(dir, FILE, VERSION, &saved.collect::<Vec<_>>()) {
+        Ok(bytes) => LEAF_POLL_INTERVAL.mul_f64(1.0 + bytes as f64 / SAVED_BYTES_PER_SECOND as f64),
+        Err(e) => {
+            tracing::warn!(error = %e, "certificates of services not saved, trying again: {e}");
+            known.locked().has_news = true;
+            Duration::from_secs(MIN_RENEWAL_SECONDS)
+        }
+    }
 }
 
-/// Random bytes for new IDs.
-pub fn random() -> Result<[u8; 32], StoreError> {
-    let mut bytes = [0; 32];
-    random::fill(&mut bytes).map_err(|e| StoreError::NoLeader(e.to_string()))?;
-    Ok(bytes)
+/// Asks the leader to sign the certificates of this host's services.
+pub(crate) struct LeafSigner {
+    leader: Arc<LeaderClient>,
+    host: Arc<OwnHost>,
+    /// The DNS domain whose names a certificate should have.
+    domain: String,
+}
+
+impl LeafSigner {
+    pub(crate) const fn new(leader: Arc<LeaderClient>, host: Arc<OwnHost>, domain: String) -> Self {
+        Self { leader, host, domain }
+    }
+
+    /// The Raft term of the current leader, or 0 without a leader.
+    fn leader_term(&self) -> u64 {
+        self.leader.servers.view.load().lead().map_or(0, |(_, lead)| lead.term)
+    }
+
+    /// Creates a private key, and lets the leader sign a certificate for it.
+    async fn request_leaf(
+        &self,
+        service: &str,
+        root: &str,
+        caller: &Caller,
+    ) -> Result<Leaf, StoreError> {
+        let broken = |e: String| StoreError::NoLeader(format!("no certificate for {service}: {e}"));
+        let key = new_key().map_err(|e| broken(e.to_string()))?;
+        let host = self.host.tag.get().map(u64::to_string);
+        let sign = SignLeaf { service: service.into(), key: key.subject_public_key_info(), host };
+        let term = self.leader_term();
+        let certificate = match self.leader.run(caller, sign).await? {
+            Ok(signed) => signed.pem,
+            Err(Refusal::Denied(why)) => return Err(StoreError::Denied(why)),
+            Err(e) => return Err(broken(e.to_string())),
+        };
+        let content = read_authority(&certificate);
+        let content = content.ok_or_else(|| broken("the leader has sent none".into()))?;
+        let key = key.serialize_pem();
+        let root = root.to_owned();
+        let now = now_ms();
+        let received = now / 1000;
+        let anchor = OnceLock::new();
+        let names = names_in(&certificate);
+        Ok(Leaf { key, certificate, content, index: now, root, received, anchor, names, term })
+    }
 }
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ impl RemoteDatacenters {
         {
             return is_in(all);
         }
-        let all = timeout(DATACENTERS_TIMEOUT, handle.store().datacenter_names()).await;
+        let all = timeout(DATACENTERS_TIMEOUT, handle.federation().datacenter_names()).await;
         is_in(&self.names.locked().insert((Instant::now(), all.unwrap_or_default())).1)
     }
 
@@ -121,7 +121,7 @@ impl RemoteDatacenters {
         let caller = handle.access().elsewhere(&caller).await;
         let known = || self.answers.locked();
         let failed = || Answer::bare(ResponseCode::ServFail);
-        match handle.store().pass(&caller, datacenter, asked).await {
+        match handle.federation().pass(&caller, datacenter, asked).await {
             Ok(Replied::Dns(packet)) => {
                 let answer = Message::from_vec(&packet).ok().map_or_else(failed, forwarded);
                 if answer.code != ResponseCode::ServFail && !max_age.is_zero() {

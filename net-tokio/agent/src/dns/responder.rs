@@ -307,7 +307,7 @@ impl Responder {
             Outcome::Reply(reply) | Outcome::FallBack(reply) => Some(Answer { options, ..reply }),
             _ => return None,
         };
-        let others = self.handle.store().datacenters_for(&query.service.failover).await;
+        let others = self.handle.federation().datacenters_for(&query.service.failover).await;
         self.first_of(lookup, others, Some(&query)).await.or(last_resort)
     }
 
@@ -331,7 +331,7 @@ impl Responder {
     /// The answer of the nearest datacenter that has a healthy instance.
     async fn fall_back(&self, lookup: Lookup<'_>) -> Option<Answer> {
         let all = &lookup.zone.config.fallback_datacenters;
-        self.first_of(lookup, self.handle.store().nearest_first(all).await, None).await
+        self.first_of(lookup, self.handle.federation().nearest_first(all).await, None).await
     }
 
     /// Asks `datacenters` in order, and returns the first NOERROR answer, even if it has no

@@ -46,7 +46,7 @@ pub(super) async fn running_server(dialer: &Dialer) -> Option<SocketAddr> {
         let handle = dialer.handle.clone();
         asked.spawn(async move {
             // A replacement with an empty log may have taken over the address of a lost server.
-            let (end, _) = handle.store().log_end(id).await?;
+            let (end, _) = handle.leader().log_end(id).await?;
             (end.index > 0).then_some(addr)
         });
         let dialer = dialer.clone();

@@ -28,13 +28,13 @@ pub(super) fn statement(challenger: NodeId, challenge: u64) -> Vec<u8> {
 
 /// Answers a challenge, if this agent has the key of the cluster's authority.
 pub(super) fn sign(handle: &AgentHandle, challenger: NodeId, challenge: u64) -> Option<Signature> {
-    let key = handle.store().authority_secret()?;
+    let key = handle.own_host().authority_secret()?;
     Some(key.sign(Purpose::Report, &key.public(), &statement(challenger, challenge)))
 }
 
 /// Whether a server has answered this agent's challenge.
 pub(super) fn verify(handle: &AgentHandle, challenge: u64, answer: &Signature) -> bool {
-    let Some(key) = handle.store().authority() else { return false };
+    let Some(key) = handle.own_host().authority() else { return false };
     key.verifies(Purpose::Report, &key, &statement(handle.info.id, challenge), answer)
 }
 
@@ -52,7 +52,7 @@ impl WholeReports {
         }
         let target = format!("/v1/quorate/doctor?reports&{query}");
         let asked = Asked::http_as(caller, "GET".into(), target, Bytes::new());
-        let passed = handle.store().pass_to_own_server(caller, asked, None);
+        let passed = handle.federation().pass_to_own_server(caller, asked, None);
         // After a failure, the diagnosis says which reports are incomplete.
         let Ok(Ok(Replied::Http { status: 200, body, .. })) = timeout(time, passed).await else {
             return Self::default();

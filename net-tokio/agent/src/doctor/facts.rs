@@ -101,7 +101,7 @@ pub(super) fn read(
     measured: Report,
 ) -> Report {
     let resolver = handle.access();
-    let keys = handle.store().keys();
+    let keys = handle.keys();
     let history = handle.history();
     let mut notices = history.notices.all();
     // `measured` may be a complete earlier report. Keep only the problems that `measure` detects,
@@ -112,10 +112,10 @@ pub(super) fn read(
     notices.extend(measured.notices.iter().filter(|n| n.subject == PROBED).cloned());
     let observed = mesh::observations(handle).into_iter().chain(resolver.token_observations());
     notices.extend(observed.map(|seen| seen.notice(OBSERVED)));
-    if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
+    if handle.own_host().is_enrolled() && started.elapsed() < STARTUP_TIME {
         notices.insert(Notice::about(STARTING, ""));
     }
-    let is_enrolled_server = handle.store().is_enrolled() && handle.info.role.is_server();
+    let is_enrolled_server = handle.own_host().is_enrolled() && handle.info.role.is_server();
     if is_enrolled_server
         && resolver.is_confirmed()
         && !resolver.with_book(AclState::enforces_hosts)
@@ -142,7 +142,7 @@ pub(super) fn read(
         settings.verify_outgoing && (settings.verify_incoming || !handle.info.role.is_server())
     };
     let expiry = |tls: &Arc<Certificates>| Some((tls.time_left()?, shortened(&tls.warning()?)));
-    let snapshots = handle.store().stats.snapshots().map(|stats| Snapshots {
+    let snapshots = handle.local_server().stats.snapshots().map(|stats| Snapshots {
         interval: config.snapshot_interval.as_secs(),
         age: now().saturating_sub(stats.last_success).min(started.elapsed().as_secs()),
     });
@@ -151,7 +151,7 @@ pub(super) fn read(
         notices: notices.into_iter().collect(),
         join_error: history.cut_off().map(|(_, why)| shortened(without_output(&why))),
         snapshots,
-        is_enrolled: handle.store().is_enrolled(),
+        is_enrolled: handle.own_host().is_enrolled(),
         lacks_gossip_key: keys.get().is_none(),
         has_old_key: keys.is_configured_key_gone(),
         lacks_tls: !keys.tls().is_some_and(requires_tls),
@@ -231,13 +231,14 @@ async fn disk(dir: Option<PathBuf>) -> Option<(Option<(u64, u64)>, bool)> {
 /// how many entries up to that index are still not applied here.
 async fn lag(handle: &AgentHandle) -> Option<u64> {
     let leader = handle.view().lead()?.0;
-    let store = handle.store();
     if !handle.info.role.is_server() || leader == handle.info.id {
         return None;
     }
     let began = Instant::now();
-    let (end, _) = timeout_at(began + OPEN_TIMEOUT / 2, store.log_end(leader)).await.ok()??;
-    let lag = || end.index.saturating_sub(store.stats.progress().map_or(0, |own| own.applied));
+    let (end, _) =
+        timeout_at(began + OPEN_TIMEOUT / 2, handle.leader().log_end(leader)).await.ok()??;
+    let stats = &handle.local_server().stats;
+    let lag = || end.index.saturating_sub(stats.progress().map_or(0, |own| own.applied));
     while lag() > 0 && began.elapsed() < OPEN_TIMEOUT {
         sleep(OPEN_TIMEOUT / 100).await;
     }

@@ -85,8 +85,12 @@ async fn ask(to: &AgentHandle, stream: DuplexStream, how: u8, data: &[u8]) -> io
 pub fn session(handle: &AgentHandle, data: &[u8]) -> bool {
     let Some((&how, data)) = data.split_first() else { return false };
     let verifier = Verifier::new(authority().public(), true);
-    handle.store().host.signing.trust.send_modify(|trust| trust.verifier = Some(verifier));
-    handle.store().keys().set(Some(&Keyring::new(gossip_key())));
+    handle
+        .own_host()
+        .signing
+        .credentials
+        .send_modify(|credentials| credentials.verifier = Some(verifier));
+    handle.keys().set(Some(&Keyring::new(gossip_key())));
     let (near, far) = duplex(PIPE_BYTES);
     let accept = async {
         let pools = [PoolCredentials { label: &handle.info.label, keys: None }];

@@ -70,10 +70,10 @@ impl Gauges {
 
 /// The gossip that a server has refused lately. All agents refuse the same, so clients omit it.
 pub(super) fn refusals(handle: &AgentHandle, who: &Who) -> Option<GaugeFamily> {
-    if !handle.info.role.is_server() || !handle.store().enforces_hosts() {
+    if !handle.info.role.is_server() || !handle.own_host().enforces_hosts() {
         return None;
     }
-    let recent = handle.store().host.signing.refused.locked().recent.clone();
+    let recent = handle.own_host().signing.refused.locked().recent.clone();
     let mut series = Vec::new();
     for ((host, subject, reason), count) in recent {
         if who.may(Kind::Node, &host, Access::Read) {

@@ -133,7 +133,7 @@ impl Scraper {
 
     async fn ask(&self, to: &Record, request: &Request) -> Option<Response> {
         let (mut session, _) = self.dialer.open(to.id, to.addr, SessionKind::Metrics).await.ok()?;
-        if self.dialer.handle.store().enforces_hosts() {
+        if self.dialer.handle.own_host().enforces_hosts() {
             self.prove_token(&mut session, to, request).await?;
         } else {
             session.send(request).await.ok()?;
@@ -149,7 +149,7 @@ impl Scraper {
         request: &Request,
     ) -> Option<()> {
         let handle = &self.dialer.handle;
-        let authority = handle.store().authority()?;
+        let authority = handle.own_host().authority()?;
         let who = handle.access().who(&Caller::Token(request.token.clone())).await.ok()?;
         let accessor = Some(who.accessor().to_owned());
         session.send(&Request { token: String::new(), accessor, ..*request }).await.ok()?;
@@ -181,7 +181,7 @@ impl Scraper {
             // The token may be newer than this agent's replica.
             handle.access().catch_up().await;
         }
-        let Some((key, authority)) = find_key().zip(handle.store().authority()) else {
+        let Some((key, authority)) = find_key().zip(handle.own_host().authority()) else {
             return false;
         };
         key.verifies(Purpose::Scrape, &authority, &statement(handle.info.id, challenge), proof)

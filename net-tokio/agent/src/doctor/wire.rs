@@ -118,7 +118,7 @@ impl Session {
         wr: Writer,
         expect: impl FnOnce(u64) -> T,
     ) -> io::Result<(Self, Option<T>)> {
-        let is_cleared = !handle.store().enforces_hosts();
+        let is_cleared = !handle.own_host().enforces_hosts();
         let mut session = Self { rd, wr, nonce: 0, is_scrape: false, key: None, is_cleared };
         let SessionRequest { to, nonce, is_scrape, key, is_server } =
             session.receive(MAX_MESSAGE_BYTES).await?;
@@ -162,7 +162,7 @@ pub(super) struct Dialer {
 impl Dialer {
     pub(super) fn lan(handle: AgentHandle, sockets: TestSockets) -> Self {
         let label = handle.info.label.clone();
-        let keys = handle.store().keys().clone();
+        let keys = handle.keys().clone();
         Self { handle, sockets, label, keys }
     }
 
@@ -225,7 +225,7 @@ impl Dialer {
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
                 let view = own.handle.view();
-                let keys = own.handle.store().keys();
+                let keys = own.handle.keys();
                 let route = Route::of(&view, id).ok_or(Reach::Unknown)?;
                 let (_, mut wr) = route.begin(stream, &view, keys, Purpose::Everything).await?;
                 let _ = wr.finish().await;

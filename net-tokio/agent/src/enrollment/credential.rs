@@ -1,4 +1,5 @@
-//! Keeps this host's [`Trust`] in the data directory, in the gossip node, and equal to the ACLs.
+//! Keeps this host's [`GossipCredentials`] in the data directory, in the gossip node, and equal to
+//! the ACLs.
 
 use std::{
     path::{Path, PathBuf},
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::{
     handle::AgentHandle,
-    own_host::signing::Trust,
+    own_host::signing::GossipCredentials,
     rpc::{enroll::Anchor, keys::Keys},
 };
 
@@ -47,8 +48,8 @@ pub struct HostKeys {
     applicant: Applicant,
     dir: Option<PathBuf>,
     first_ca: Option<String>,
-    saved: Trust,
-    trust: Trust,
+    saved: GossipCredentials,
+    credentials: GossipCredentials,
 }
 
 store::shows!(HostKeys { dir });
@@ -76,28 +77,32 @@ fn reissue(issued: &mut Issued, authority: &SecretKey, info: &AgentInfo) {
 /// Until a leader has answered, a server takes the authority from its own Raft data. After a
 /// rotation of the CA, its settings lead to another one, and the quorum may need this server.
 async fn recover_authority(handle: AgentHandle) {
-    let store = handle.store();
-    while handle.info.role.is_server() && !store.host.signing.trust.borrow().knows_authority() {
+    let host = handle.own_host();
+    while handle.info.role.is_server() && !host.signing.credentials.borrow().knows_authority() {
         sleep(POLL_INTERVAL).await;
-        let cas = store.own_entries(AGENT_CAS, true, POLL_INTERVAL).await.unwrap_or_default();
+        let cas = handle
+            .local_server()
+            .own_entries(AGENT_CAS, true, POLL_INTERVAL)
+            .await
+            .unwrap_or_default();
         let Some(authority) = authority_of(&cas) else { continue };
         let mut verifier = handle.access().with_book(|acls| acls.verifier(authority.public()));
         if !handle.access().is_confirmed() {
-            verifier.is_enforced |= store.enforces_hosts();
+            verifier.is_enforced |= host.enforces_hosts();
         }
-        store.host.signing.trust.send_modify(|trust| {
-            if !trust.knows_authority()
-                && let Some(issued) = &mut trust.issued
+        host.signing.credentials.send_modify(|credentials| {
+            if !credentials.knows_authority()
+                && let Some(issued) = &mut credentials.issued
             {
                 reissue(issued, &authority, &handle.info);
-                trust.verifier = Some(verifier);
-                trust.is_presumed = false;
+                credentials.verifier = Some(verifier);
+                credentials.is_presumed = false;
             }
         });
     }
 }
 
-async fn load(dir: Option<&PathBuf>) -> Option<Trust> {
+async fn load(dir: Option<&PathBuf>) -> Option<GossipCredentials> {
     let path = dir?.join(FILE);
     let read = spawn_blocking(move || read_sealed(&path, VERSION)).await.ok()?;
     read.unwrap_or_else(|e| {
@@ -131,68 +136,68 @@ impl HostKeys {
             keys.issuer().and_then(|issuer| Some(issuer.settings.authority.as_ref()?.to_pem()));
         let key = host_key(&token, ca.as_deref());
         let saved = load(dir.as_ref()).await.unwrap_or_default();
-        let mut trust = saved.clone();
-        if let Some(issued) = &mut trust.issued
+        let mut credentials = saved.clone();
+        if let Some(issued) = &mut credentials.issued
             && let Some(seed) = issued.authority_seed
         {
             reissue(issued, &SecretKey::from_seed(seed), info);
         }
-        trust.issued.take_if(|issued| !fits(issued, info));
-        if trust.verifier.is_none() {
+        credentials.issued.take_if(|issued| !fits(issued, info));
+        if credentials.verifier.is_none() {
             let path = ca_file.map(|file| file.with_file_name(Anchor::FILE));
             let anchor =
                 read_setup(path, |json| serde_json::from_slice::<Anchor>(&json).ok()).await;
-            trust.verifier =
+            credentials.verifier =
                 anchor.map(|anchor| Verifier::new(anchor.authority, anchor.is_enforced));
-            trust.is_presumed = true;
+            credentials.is_presumed = true;
         }
         let path = dir.as_ref().map(|dir| dir.join(FIRST_CA));
         let first_ca = read_setup(path, |pem| String::from_utf8(pem).ok()).await;
-        if trust.issued.is_none()
+        if credentials.issued.is_none()
             && let Some(ca) = first_ca.as_ref().or(ca.as_ref())
         {
-            trust.issued = self_issue(ca, &token, info.id, info.name.as_str(), key.public());
-            trust.seed = key.seed();
+            credentials.issued = self_issue(ca, &token, info.id, info.name.as_str(), key.public());
+            credentials.seed = key.seed();
         }
         let ca = ca.as_deref().map(proof_of);
         let applicant = Applicant { token, key, ca, servers: config.all_servers() };
-        Some(Self { applicant, dir, first_ca, saved, trust })
+        Some(Self { applicant, dir, first_ca, saved, credentials })
     }
 
     /// Whom this agent believes at its start.
     pub fn verifier(&self) -> Option<Verifier> {
-        self.trust.verifier.clone()
+        self.credentials.verifier.clone()
     }
 
     /// Gives the keys to a gossip node that does not run yet.
     pub fn apply(&self, node: &mut Node, now: Instant) {
-        self.trust.apply(node, now);
+        self.credentials.apply(node, now);
     }
 
     /// Shares the keys with the rest of the agent. A new agent, or one with new secrets, then asks
     /// for its credential, so that it signs and checks from its first packet on. An upgraded agent
     /// (`has_run`) without an anchor does not, because its servers may be too old.
     pub async fn complete(&mut self, handle: &AgentHandle, has_run: bool) {
-        let shared = &handle.store().host.signing.trust;
-        shared.send_replace(self.trust.clone());
+        let shared = &handle.own_host().signing.credentials;
+        shared.send_replace(self.credentials.clone());
         if let Some(ca) = self.first_ca.take() {
-            handle.store().host.first_ca.get_or_init(|| ca);
+            handle.own_host().first_ca.get_or_init(|| ca);
         }
-        let must_ask = if self.trust.knows_authority() {
-            self.trust.issued.is_none() || self.trust.seed != self.applicant.key.seed()
+        let must_ask = if self.credentials.knows_authority() {
+            self.credentials.issued.is_none() || self.credentials.seed != self.applicant.key.seed()
         } else {
-            !has_run || self.trust.verifier.is_some()
+            !has_run || self.credentials.verifier.is_some()
         };
         if must_ask {
             // After a failure, the task for renewals tries again and reports it.
             let _ = timeout(FIRST_TIMEOUT, self.applicant.ask_others(handle)).await;
-            self.trust = shared.borrow().clone();
+            self.credentials = shared.borrow().clone();
         }
     }
 
     /// Starts the tasks that keep the keys current. Gossip and the local services must be running.
     pub fn start(self, handle: &AgentHandle) -> Vec<Task> {
-        grants::restore(handle, &self.trust);
+        grants::restore(handle, &self.credentials);
         let mut tasks = vec![
             Task::start(feed_node(handle.clone())),
             Task::start(recover_authority(handle.clone())),
@@ -206,10 +211,10 @@ impl HostKeys {
 }
 
 async fn feed_node(handle: AgentHandle) {
-    let mut trust = handle.store().host.signing.trust.subscribe();
+    let mut credentials = handle.own_host().signing.credentials.subscribe();
     loop {
         install(&handle).await;
-        while timeout(CLOCK_INTERVAL, trust.changed()).await.is_err() {
+        while timeout(CLOCK_INTERVAL, credentials.changed()).await.is_err() {
             let set = |node: &mut Node, now| {
                 node.set_wall_clock(now, quorate_host::clock::since_epoch());
             };
@@ -221,13 +226,13 @@ async fn feed_node(handle: AgentHandle) {
 /// Takes the switch, the revocations and the amendments from the replica of the ACLs. A saved
 /// replica may be older than the saved verifier, so only a confirmed one counts.
 async fn follow_acls(handle: AgentHandle) {
-    let signing = &handle.store().host.signing;
-    let mut changes = signing.trust.subscribe();
+    let signing = &handle.own_host().signing;
+    let mut changes = signing.credentials.subscribe();
     let source = || {
         if !handle.access().is_confirmed() {
             return None;
         }
-        Some((handle.store().authority()?, handle.access().with_book(AclState::trust_version)))
+        Some((handle.own_host().authority()?, handle.access().with_book(AclState::trust_version)))
     };
     let topic = Topic::acls();
     let mut followed = None;
@@ -237,8 +242,8 @@ async fn follow_acls(handle: AgentHandle) {
             && let Some((authority, _)) = current
         {
             let new = Some(handle.access().with_book(|acls| acls.verifier(authority)));
-            signing.trust.send_if_modified(|trust| {
-                std::mem::replace(&mut trust.verifier, new) != trust.verifier
+            signing.credentials.send_if_modified(|credentials| {
+                std::mem::replace(&mut credentials.verifier, new) != credentials.verifier
             });
             signing.wake.notify_one();
         }
@@ -253,13 +258,14 @@ async fn follow_acls(handle: AgentHandle) {
     }
 }
 
-async fn save(handle: AgentHandle, dir: PathBuf, mut saved: Trust) {
-    let mut trust = handle.store().host.signing.trust.subscribe();
+async fn save(handle: AgentHandle, dir: PathBuf, mut saved: GossipCredentials) {
+    let mut credentials = handle.own_host().signing.credentials.subscribe();
     loop {
-        let mut current = trust.borrow_and_update().clone();
+        let mut current = credentials.borrow_and_update().clone();
         if !current.knows_authority() {
             // The anchor, and a credential that a server has issued to itself, may be wrong.
-            current = Trust { pending: current.pending, ..Trust::default() };
+            current =
+                GossipCredentials { pending: current.pending, ..GossipCredentials::default() };
         }
         if current != saved {
             saved = current.clone();
@@ -269,8 +275,8 @@ async fn save(handle: AgentHandle, dir: PathBuf, mut saved: Trust) {
                 |e| tracing::warn!(error = %e, "gossip credential not saved: {e} (trying again)");
             write_until_saved(write, report).await;
         }
-        handle.store().host.signing.saved.send_replace(Some(saved.claimed().cloned().collect()));
-        if trust.changed().await.is_err() {
+        handle.own_host().signing.saved.send_replace(Some(saved.claimed().cloned().collect()));
+        if credentials.changed().await.is_err() {
             return;
         }
     }

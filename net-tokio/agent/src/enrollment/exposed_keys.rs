@@ -27,7 +27,7 @@ const MAX_DELAY_MS: u32 = 30_000;
 
 /// Asks the servers for their keys for as long as this agent has an exposed spare key.
 pub(super) async fn drop_exposed(handle: AgentHandle, host: HostRequest, configured: Vec<String>) {
-    let Some(tls) = handle.store().keys().tls() else { return };
+    let Some(tls) = handle.keys().tls() else { return };
     let name = tls.server_name(handle.info.label.as_str());
     let agent = Some(handle.info.id);
     let mut turn = 0_usize;
@@ -59,7 +59,7 @@ pub(super) async fn drop_exposed(handle: AgentHandle, host: HostRequest, configu
 
 /// This agent's keys that an evicted host knows, except the primary key.
 fn exposed(handle: &AgentHandle) -> Vec<Key> {
-    let Some(ring) = handle.store().keys().get() else { return Vec::new() };
+    let Some(ring) = handle.keys().get() else { return Vec::new() };
     let is_exposed = |key: &&Key| {
         let id = BTreeSet::from([key_id(key)]);
         handle.access().with_book(|acls| !acls.revoked().key_holders(&id).is_empty())
@@ -71,7 +71,7 @@ fn exposed(handle: &AgentHandle) -> Vec<Key> {
 /// proves nothing, because it may have missed a rotation.
 async fn drop_missing(handle: &AgentHandle, spare: Vec<Key>, granted: &[String]) {
     let theirs = Vec::from_iter(granted.iter().filter_map(|text| parse_key(text)));
-    let primary = handle.store().keys().get().map(|ring| ring.primary());
+    let primary = handle.keys().get().map(|ring| ring.primary());
     if theirs.first().map(Key::id) != primary {
         return;
     }

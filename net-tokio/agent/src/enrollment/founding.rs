@@ -34,7 +34,7 @@ pub fn enforce_from_start(handle: &AgentHandle, dir: PathBuf) -> Task {
             return;
         }
         // Ask even if the replica has the switch, because it may be from a lost Raft log.
-        while !matches!(handle.store().run(&Caller::Anybody, StartEnforcement {}).await, Ok(Ok(_)))
+        while !matches!(handle.leader().run(&Caller::Anybody, StartEnforcement {}).await, Ok(Ok(_)))
         {
             sleep(POLL_INTERVAL / 10).await;
         }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::{has_leader, install};
 use crate::{
     handle::AgentHandle,
-    own_host::signing::{Claim, Trust},
+    own_host::signing::{Claim, GossipCredentials},
     services::ServiceDefinition,
 };
 
@@ -60,7 +60,7 @@ pub(super) struct Wishes {
 /// waits briefly for its grant. Also waits until the grant or the token is saved, because a crash
 /// must not leave the service with neither. The caller's permissions must have been checked.
 pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &ServiceDefinition) {
-    let host = &handle.store().host;
+    let host = &handle.own_host();
     if handle.info.role.is_server() || host.token.get().is_none_or(|own| own == caller.secret()) {
         return;
     }
@@ -71,7 +71,9 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
         let new = Claim::new(Some(caller.secret().to_owned()));
         // Some programs repeat their registration every few seconds, which needs no leader.
         let is_news = match claims.get(name) {
-            Some(old) => old.tag != new.tag || !host.signing.trust.borrow().has_valid_grant(name),
+            Some(old) => {
+                old.tag != new.tag || !host.signing.credentials.borrow().has_valid_grant(name)
+            }
             None => claims.len() < MAX_CLAIMS,
         };
         if is_news {
@@ -79,12 +81,13 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
         }
     }
     host.signing.wake.notify_one();
-    let is_allowed = |trust: &Trust| names.iter().all(|name| trust.allows(name));
-    let mut trust = host.signing.trust.subscribe();
-    let was_allowed = is_allowed(&trust.borrow());
+    let is_allowed =
+        |credentials: &GossipCredentials| names.iter().all(|name| credentials.allows(name));
+    let mut credentials = host.signing.credentials.subscribe();
+    let was_allowed = is_allowed(&credentials.borrow());
     if !was_allowed && handle.is_confined() && has_leader(&handle.view()) {
         let arrival = async {
-            drop(trust.wait_for(is_allowed).await);
+            drop(credentials.wait_for(is_allowed).await);
             install(handle).await;
         };
         let _ = timeout(GRANT_TIMEOUT, arrival).await;
@@ -92,24 +95,24 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
     keep_pending(handle);
     let is_saved = |saved: &Option<BTreeSet<String>>| {
         let Some(saved) = saved else { return true };
-        trust.borrow().claimed().all(|name| !names.contains(name) || saved.contains(name))
+        credentials.borrow().claimed().all(|name| !names.contains(name) || saved.contains(name))
     };
     let mut saved = host.signing.saved.subscribe();
     let _ = timeout(GRANT_TIMEOUT, saved.wait_for(is_saved)).await;
 }
 
 /// Claims what the last run had, or was waiting for.
-pub(super) fn restore(handle: &AgentHandle, trust: &Trust) {
-    let mut claims = handle.store().host.signing.claims.locked();
-    for name in trust.claimed() {
-        let token = trust.pending.get(name).cloned();
+pub(super) fn restore(handle: &AgentHandle, credentials: &GossipCredentials) {
+    let mut claims = handle.own_host().signing.claims.locked();
+    for name in credentials.claimed() {
+        let token = credentials.pending.get(name).cloned();
         claims.insert(name.clone(), Claim::new(token));
     }
 }
 
 /// The default token and those in service definitions, as far as the ACLs have them.
 fn configured_tokens(handle: &AgentHandle) -> Vec<(String, Who)> {
-    let host = &handle.store().host;
+    let host = &handle.own_host();
     let mut secrets = host.service_tokens.borrow().clone();
     secrets.insert(handle.access().caller(&Caller::Anybody).secret().to_owned());
     secrets.retain(|secret| Some(secret) != host.token.get());
@@ -129,14 +132,14 @@ pub(super) fn review(handle: &AgentHandle, announced: &Announced) -> Wishes {
     }
     let configured = configured_tokens(handle);
     let default = handle.access().caller(&Caller::Anybody);
-    let signing = &handle.store().host.signing;
+    let signing = &handle.own_host().signing;
     let mut claims = signing.claims.locked();
-    let trust = signing.trust.borrow();
+    let credentials = signing.credentials.borrow();
     // A service from the HTTP API stays with the token of its request. That token is unknown if an
     // older version has registered the service, so the default token stands in until enforcement.
-    let is_enforced = trust.verifier.as_ref().is_some_and(|verifier| verifier.is_enforced);
+    let is_enforced = credentials.verifier.as_ref().is_some_and(|verifier| verifier.is_enforced);
     let grantor = |name: &str| {
-        let takes_default = !is_enforced && !trust.has_grant(name);
+        let takes_default = !is_enforced && !credentials.has_grant(name);
         let found = configured.iter().find(|(secret, who)| {
             (defined.contains(name) || takes_default && secret == default.secret())
                 && who.may(Kind::Service, name, Access::Write)
@@ -146,7 +149,11 @@ pub(super) fn review(handle: &AgentHandle, announced: &Announced) -> Wishes {
     let used = Instant::now();
     for name in announced {
         let has_token = claims.get(name).is_some_and(|claim| claim.token.is_some());
-        if has_token || !trust.covers(name) || trust.has_grant(name) || grantor(name).is_some() {
+        if has_token
+            || !credentials.covers(name)
+            || credentials.has_grant(name)
+            || grantor(name).is_some()
+        {
             claims.entry(name.clone()).or_insert_with(|| Claim::new(None)).used = used;
         } else {
             claims.remove(name);
@@ -156,7 +163,7 @@ pub(super) fn review(handle: &AgentHandle, announced: &Announced) -> Wishes {
     let mut ranked = Vec::from_iter(claims.iter());
     ranked.sort_by_cached_key(|(name, claim)| {
         let is_gone = claim.token.is_none() && !announced.contains(*name);
-        (is_gone, trust.covers(name), !trust.has_grant(name))
+        (is_gone, credentials.covers(name), !credentials.has_grant(name))
     });
     let mut bytes = 0;
     let mut room = Room::FOR_GRANTS;
@@ -181,7 +188,7 @@ pub(super) fn settle(
     wishes: &Wishes,
     known: &BTreeSet<String>,
 ) -> BTreeSet<String> {
-    let signing = &handle.store().host.signing;
+    let signing = &handle.own_host().signing;
     for (name, claim) in signing.claims.locked().iter_mut() {
         claim.token.take_if(|token| wishes.offers.get(name) == Some(&*token));
     }
@@ -189,7 +196,7 @@ pub(super) fn settle(
         return BTreeSet::new();
     }
     let mut refused = wishes.present.clone();
-    refused.retain(|name| !signing.trust.borrow().allows(name));
+    refused.retain(|name| !signing.credentials.borrow().allows(name));
     for name in refused.difference(known) {
         tracing::warn!(
             service = %name,
@@ -205,17 +212,17 @@ pub(super) fn settle(
 /// as there is room for their grants.
 pub(super) fn keep_pending(handle: &AgentHandle) {
     let is_enforced = handle.is_confined();
-    let signing = &handle.store().host.signing;
+    let signing = &handle.own_host().signing;
     let claims = signing.claims.locked();
-    signing.trust.send_if_modified(|trust| {
-        let granted = BTreeSet::from_iter(trust.grants().map(|grant| &grant.service));
+    signing.credentials.send_if_modified(|credentials| {
+        let granted = BTreeSet::from_iter(credentials.grants().map(|grant| &grant.service));
         let offered = claims.iter().filter_map(|(name, claim)| Some((name, claim.token.as_ref()?)));
         let waiting = offered.filter(|(name, _)| !granted.contains(name));
         let (allowed, refused): (Vec<_>, Vec<_>) =
-            waiting.partition(|(name, _)| trust.covers(name));
+            waiting.partition(|(name, _)| credentials.covers(name));
         let room = if is_enforced { MAX_GRANTS.saturating_sub(granted.len()) } else { 0 };
         let kept = refused.into_iter().chain(allowed.into_iter().take(room)).take(MAX_GRANTS);
         let pending = kept.map(|(name, token)| (name.clone(), token.clone())).collect();
-        std::mem::replace(&mut trust.pending, pending) != trust.pending
+        std::mem::replace(&mut credentials.pending, pending) != credentials.pending
     });
 }

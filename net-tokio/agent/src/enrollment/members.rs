@@ -35,10 +35,10 @@ pub(super) async fn prune_removed(handle: AgentHandle) {
             continue;
         }
         let expired =
-            if poll == 0 { handle.store().expired_names().await } else { BTreeSet::new() };
+            if poll == 0 { handle.admission().expired_names().await } else { BTreeSet::new() };
         for name in suspects(&handle, &expired) {
             let node = name.as_str().to_ascii_lowercase();
-            let Some(enrolled) = handle.store().host_names(&node).await else { break };
+            let Some(enrolled) = handle.admission().host_names(&node).await else { break };
             if !enrolled.contains(&node) {
                 // It fails if the member has gone in the meantime.
                 let _ = handle.force_leave(name, true).await;

@@ -102,12 +102,12 @@ pub(super) async fn report(handle: AgentHandle) {
     let mut senders = BTreeSet::new();
     let mut seen = BTreeMap::<Statement, Option<Arc<Notice>>>::new();
     let mut log = LogLimit::default();
-    let shared = &handle.store().host.signing.refused;
+    let shared = &handle.own_host().signing.refused;
     loop {
         sleep(POLL_INTERVAL).await;
         let mut before = std::mem::take(&mut seen);
         let earlier_senders = std::mem::take(&mut senders);
-        if !handle.store().enforces_hosts() {
+        if !handle.own_host().enforces_hosts() {
             shared.locked().recent.clear();
             continue;
         }

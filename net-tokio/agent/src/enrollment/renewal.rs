@@ -67,12 +67,12 @@ struct Difference {
 impl Difference {
     fn new(handle: &AgentHandle, wishes: &Wishes) -> Self {
         let index = handle.access().copy_index();
-        let trust = handle.store().host.signing.trust.borrow();
-        let amendment = trust.issued.as_ref().and_then(|issued| {
+        let credentials = handle.own_host().signing.credentials.borrow();
+        let amendment = credentials.issued.as_ref().and_then(|issued| {
             let terms = &issued.credential.terms;
-            Some(trust.verifier.as_ref()?.amendment(terms.host, terms.serial)?.serial)
+            Some(credentials.verifier.as_ref()?.amendment(terms.host, terms.serial)?.serial)
         });
-        let granted = BTreeSet::from_iter(trust.grants().map(|grant| grant.service.clone()));
+        let granted = BTreeSet::from_iter(credentials.grants().map(|grant| grant.service.clone()));
         let missing = &wishes.present - &granted;
         let means = (!missing.is_empty()).then(|| (index, wishes.tokens.clone()));
         Self { amendment, surplus: &granted - &wishes.services, missing, means }
@@ -90,11 +90,11 @@ fn up_to(time: Duration) -> Duration {
 /// Renews the credential after a server has confirmed this host, which may not be able to hear that
 /// server's gossip: `init -restore` can bring another authority.
 pub(super) async fn renew_now(handle: &AgentHandle) {
-    let signing = &handle.store().host.signing;
-    let mut answers = signing.trust.subscribe();
+    let signing = &handle.own_host().signing;
+    let mut answers = signing.credentials.subscribe();
     signing.is_urgent.store(true, Ordering::Relaxed);
     signing.wake.notify_one();
-    if handle.store().enforces_hosts() {
+    if handle.own_host().enforces_hosts() {
         let renewal = async {
             let _ = answers.changed().await;
             install(handle).await;
@@ -106,15 +106,18 @@ pub(super) async fn renew_now(handle: &AgentHandle) {
 /// Follows servers that were downgraded while this host was off. It would refuse their unsigned
 /// gossip, and so never get the replica in which enforcement is off.
 pub(super) fn stop_enforcing(handle: &AgentHandle) {
-    handle.store().host.signing.trust.send_if_modified(|trust| {
-        trust.verifier.as_mut().is_some_and(|verifier| std::mem::take(&mut verifier.is_enforced))
+    handle.own_host().signing.credentials.send_if_modified(|credentials| {
+        credentials
+            .verifier
+            .as_mut()
+            .is_some_and(|verifier| std::mem::take(&mut verifier.is_enforced))
     });
 }
 
 impl Applicant {
     fn request(&self, handle: &AgentHandle) -> CredentialRequest {
         let view = handle.view();
-        let held = handle.store().host.signing.trust.borrow().issued.as_ref().map(Issued::held);
+        let held = handle.own_host().signing.credentials.borrow().issued.as_ref().map(Issued::held);
         CredentialRequest {
             node: handle.info.name.to_string(),
             token: self.token.clone(),
@@ -142,7 +145,7 @@ impl Applicant {
         if handle.info.role.is_server()
             && has_leader(&handle.view())
             && let Ok(issued) =
-                handle.store().issue(request.clone(), handle.info.advertise.ip()).await
+                handle.admission().issue(request.clone(), handle.info.advertise.ip()).await
         {
             self.adopt(handle, issued);
             return Ok(());
@@ -155,7 +158,7 @@ impl Applicant {
         handle: &AgentHandle,
         request: CredentialRequest,
     ) -> Result<(), EnrollError> {
-        let tls = handle.store().keys().tls().ok_or_else(client::no_server)?;
+        let tls = handle.keys().tls().ok_or_else(client::no_server)?;
         let name = tls.server_name(handle.info.label.as_str());
         let view = handle.view();
         let live = view.live_servers().filter(|m| !m.suspect).filter_map(View::server_addr);
@@ -172,8 +175,8 @@ impl Applicant {
 
     fn adopt(&self, handle: &AgentHandle, issued: Issued) {
         let has_replica = handle.access().is_confirmed();
-        handle.store().host.signing.trust.send_modify(|trust| {
-            match &mut trust.verifier {
+        handle.own_host().signing.credentials.send_modify(|credentials| {
+            match &mut credentials.verifier {
                 Some(known) if known.authority == issued.authority => {
                     if !has_replica {
                         known.is_enforced = issued.is_enforced;
@@ -181,15 +184,15 @@ impl Applicant {
                 }
                 other => *other = Some(Verifier::new(issued.authority, issued.is_enforced)),
             }
-            trust.is_presumed = false;
-            trust.seed = self.key.seed();
-            trust.issued = Some(issued);
+            credentials.is_presumed = false;
+            credentials.seed = self.key.seed();
+            credentials.issued = Some(issued);
         });
     }
 
     /// Keeps the credential and the grants current.
     pub(super) async fn renew(self, handle: AgentHandle) {
-        let signing = &handle.store().host.signing;
+        let signing = &handle.own_host().signing;
         let mut changes = handle.local().changes();
         let mut announced = Announced::new(&handle);
         let mut schedule = Schedule::new();
@@ -276,12 +279,12 @@ impl Schedule {
     fn admits(&mut self, handle: &AgentHandle, is_urgent: bool, can_wait: bool) -> bool {
         let view = handle.view();
         let waited = self.last_request.elapsed();
-        let is_blind = !handle.store().host.signing.trust.borrow().knows_authority();
+        let is_blind = !handle.own_host().signing.credentials.borrow().knows_authority();
         if is_urgent || is_blind && waited >= BLIND_INTERVAL {
             return true;
         }
         // Enforcement needs new servers, so an old one in its member list is a forgery.
-        if has_old_server(&view) && !handle.store().enforces_hosts() {
+        if has_old_server(&view) && !handle.own_host().enforces_hosts() {
             return false;
         }
         if can_wait {

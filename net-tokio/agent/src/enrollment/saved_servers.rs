@@ -20,9 +20,9 @@ pub async fn remember_servers(handle: &AgentHandle, dir: PathBuf) -> Task {
     let path = dir.join(FILE);
     if let Ok(Ok(Some(bytes))) = spawn_blocking(move || read_file(&path, MAX_BYTES)).await {
         let text = String::from_utf8_lossy(&bytes);
-        handle.store().host.add_servers(text.lines().filter_map(|line| line.parse().ok()));
+        handle.own_host().add_servers(text.lines().filter_map(|line| line.parse().ok()));
     }
-    let mut known = handle.store().host.servers.subscribe();
+    let mut known = handle.own_host().servers.subscribe();
     Task::start(async move {
         while known.changed().await.is_ok() {
             let text = String::from_iter(known.borrow().iter().map(|addr| format!("{addr}\n")));

@@ -65,7 +65,7 @@ store::shows!(ServiceGuard { dir });
 /// Sets the tokens in the service definitions of this agent.
 #[doc(hidden)]
 pub fn set_service_tokens(handle: &AgentHandle, tokens: BTreeSet<String>) {
-    handle.store().host.service_tokens.send_replace(tokens);
+    handle.own_host().service_tokens.send_replace(tokens);
 }
 
 impl ServiceGuard {
@@ -78,7 +78,7 @@ impl ServiceGuard {
         has_run: bool,
     ) -> Option<Self> {
         let (handle, token) = (handle.clone(), config.host_token.clone()?);
-        let _ = handle.store().host.tag.set(host_tag(&token));
+        let _ = handle.own_host().tag.set(host_tag(&token));
         let path = dir.as_ref().map(|dir| dir.join(FILE));
         let read = spawn_blocking(move || read_sealed(&path?, VERSION).ok()?).await;
         let saved: Option<(Allowed, Bound)> = read.ok().flatten();
@@ -98,7 +98,7 @@ impl ServiceGuard {
         let (dir, handle) = (self.dir.clone(), self.handle.clone());
         let follow = async move {
             let mut changes = self.handle.local().changes();
-            let mut tokens = self.handle.store().host.service_tokens.subscribe();
+            let mut tokens = self.handle.own_host().service_tokens.subscribe();
             let mut acls = self.handle.access().updates();
             let mut names = self.handle.local().registry().guarded_names();
             loop {
@@ -202,7 +202,7 @@ async fn save(dir: Option<PathBuf>, mut decided: watch::Receiver<(Allowed, Bound
 /// Only the leader knows whose token it is if its secret is no UUID.
 async fn resolve_chosen(handle: &AgentHandle) {
     loop {
-        let secrets = handle.store().host.service_tokens.borrow().clone();
+        let secrets = handle.own_host().service_tokens.borrow().clone();
         for secret in secrets.iter().filter(|secret| !is_uuid(secret)) {
             let _ = timeout(POLL_INTERVAL, handle.access().who(&Caller::new(secret))).await;
         }

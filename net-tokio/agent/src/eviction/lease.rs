@@ -35,7 +35,7 @@ impl Lease<'_> {
     async fn hold(&self) -> Result<bool, KeyringError> {
         let Self { handle, caller, driver, holder } = *self;
         if driver == Driver::AskedAgent {
-            return match handle.store().run(caller, HoldRotation { holder }).await? {
+            return match handle.leader().run(caller, HoldRotation { holder }).await? {
                 // A leader of version 0.5.0 does not know the lease, so go ahead without it.
                 Err(Refusal::Unsupported(_)) => Ok(true),
                 answer => answer.map_err(incomplete),
@@ -65,7 +65,7 @@ impl Lease<'_> {
     async fn release(&self) {
         let Self { handle, caller, driver, holder } = *self;
         if driver == Driver::AskedAgent {
-            let _ = handle.store().run(caller, ReleaseRotation { holder }).await;
+            let _ = handle.leader().run(caller, ReleaseRotation { holder }).await;
         } else if let Ok(entry) = records::read(handle, RotationLease::KEY).await
             && let Some(op) = RotationLease::release(entry.as_ref(), holder)
         {

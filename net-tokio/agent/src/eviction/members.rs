@@ -33,7 +33,7 @@ pub(super) async fn remove_voter(handle: &AgentHandle, caller: &Caller, id: Node
         !is_alive(&view, id) && view.voters().contains(&id)
     };
     let removal = async {
-        while votes() && handle.store().remove_server(caller, id).await.is_ok() {
+        while votes() && handle.leader().remove_server(caller, id).await.is_ok() {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -106,7 +106,7 @@ pub(super) async fn await_successor(handle: &AgentHandle, caller: &Caller, name:
     let may_arrive = match handle.force_leave(name.clone(), false).await {
         Ok(is_free) => is_free,
         // Enforcement has dropped the old member together with its credential.
-        Err(_) if handle.store().enforces_hosts() => {
+        Err(_) if handle.own_host().enforces_hosts() => {
             let enrolled = enrolled_names(handle, caller, Some(name.as_str())).await;
             enrolled.is_ok_and(|names| names.iter().any(|node| is_it(node)))
         }

@@ -68,7 +68,7 @@ async fn pending(handle: &AgentHandle) -> Option<Rotation> {
     }
     // An eviction has no request if a leader of version 0.6 has begun it, or if its revocation has
     // come from a snapshot.
-    let keys = BTreeSet::from_iter(handle.store().keys().get()?.keys().map(key_id));
+    let keys = BTreeSet::from_iter(handle.keys().get()?.keys().map(key_id));
     if handle.access().with_book(|acls| !acls.revoked().key_holders(&keys).is_empty()) {
         update(handle, |rotation| {
             if !rotation.is_pending() {

@@ -23,13 +23,14 @@ fn deposed() -> StoreError {
 /// Reads an internal record from the local server. The result may be outdated, so a write that is
 /// based on it must be a check-and-set.
 pub(super) async fn read(handle: &AgentHandle, key: &str) -> Result<Option<Entry>, StoreError> {
-    let all = handle.store().own_entries(key, true, REQUEST_TIMEOUT).await.ok_or_else(deposed)?;
+    let all =
+        handle.local_server().own_entries(key, true, REQUEST_TIMEOUT).await.ok_or_else(deposed)?;
     Ok(all.into_iter().find(|(found, _)| **found == *key).map(|(_, entry)| entry))
 }
 
 /// Commits an operation if this server leads. Returns `false` if its condition has failed.
 pub(super) async fn write(handle: &AgentHandle, op: Op) -> Result<bool, StoreError> {
-    match handle.store().ask_self(Request::Write(Command::Own(vec![op]))).await {
+    match handle.local_server().submit(Request::Write(Command::Own(vec![op]))).await {
         Some(Response::Written(_, outcome)) => Ok(!matches!(outcome, Outcome::Refused(_))),
         _ => Err(deposed()),
     }
@@ -43,11 +44,11 @@ pub(super) async fn enrolled_names(
     node: Option<&str>,
 ) -> Result<BTreeSet<String>, StoreError> {
     if leads(handle)
-        && let Some(names) = handle.store().host_names(node.unwrap_or_default()).await
+        && let Some(names) = handle.admission().host_names(node.unwrap_or_default()).await
     {
         return Ok(names);
     }
-    let hosts = handle.store().run(caller, ListHosts { node: node.map(str::to_owned) }).await?;
+    let hosts = handle.leader().run(caller, ListHosts { node: node.map(str::to_owned) }).await?;
     let hosts = hosts.map_err(|refusal| StoreError::Denied(refusal.to_string()))?;
     Ok(hosts.into_iter().map(|host| host.node).collect())
 }

@@ -83,7 +83,7 @@ pub async fn force_leave(
     removal: Removal,
 ) -> Result<(), RemovalError> {
     let scope = match removal {
-        Removal::Prune | Removal::Evict if handle.store().is_enrolled() => Scope::MemberAndHost,
+        Removal::Prune | Removal::Evict if handle.own_host().is_enrolled() => Scope::MemberAndHost,
         _ => Scope::Member,
     };
     let target = identify(handle, caller, name, scope).await?;
@@ -228,7 +228,7 @@ async fn prune_unenrolled(handle: &AgentHandle, name: &Name) -> Result<(), Remov
 /// Refuses an eviction that this agent could not see through, or that would cost the quorum.
 fn check_eviction(handle: &AgentHandle, id: Option<NodeId>) -> Result<(), RemovalError> {
     let live = id.filter(|id| is_alive(&handle.view(), *id));
-    if !handle.store().is_enrolled() {
+    if !handle.own_host().is_enrolled() {
         return refuse("only a cluster from 'quorate init' can evict a host; use -prune");
     } else if live == Some(handle.info.id) {
         return refuse("a host cannot evict itself; run this command on another server");
@@ -252,7 +252,7 @@ async fn revoke_hosts(
     let mut has_revoked = false;
     for name in &target.hosts {
         let keys = (removal == Removal::Evict).then(|| ids.join(","));
-        match handle.store().run(caller, RemoveHost { node: name.to_string(), keys }).await {
+        match handle.leader().run(caller, RemoveHost { node: name.to_string(), keys }).await {
             Ok(Ok(was_enrolled)) => has_revoked |= was_enrolled,
             Ok(Err(e)) => return Err(RemovalError::TokensKept(e.to_string())),
             Err(e) => return Err(RemovalError::TokensKept(e.to_string())),
@@ -272,7 +272,7 @@ async fn former_names(
     name: &Name,
     member: NodeId,
 ) -> Vec<Name> {
-    let request = handle.store().run(caller, ResolveAlias { node: name.to_string(), member });
+    let request = handle.leader().run(caller, ResolveAlias { node: name.to_string(), member });
     let Ok(Ok(Ok(names))) = timeout(VOTER_TIMEOUT, request).await else { return Vec::new() };
     let view = handle.view();
     let free = names.iter().filter(|former| view.member_by_name(former).is_none());
@@ -280,13 +280,13 @@ async fn former_names(
 }
 
 async fn has_record(handle: &AgentHandle, caller: &Caller, name: &Name) -> bool {
-    let hosts = handle.store().run(caller, ListHosts { node: Some(name.to_string()) }).await;
+    let hosts = handle.leader().run(caller, ListHosts { node: Some(name.to_string()) }).await;
     matches!(hosts, Ok(Ok(found)) if !found.is_empty())
 }
 
 /// The node ID of a server that gossip has reaped, from the leader's list of enrolled hosts.
 async fn reaped_voter(handle: &AgentHandle, caller: &Caller, name: &Name) -> Option<NodeId> {
-    let list = handle.store().run(caller, ListHosts { node: None });
+    let list = handle.leader().run(caller, ListHosts { node: None });
     let hosts = timeout(VOTER_TIMEOUT, list).await.ok()?.ok()?.ok()?;
     let view = handle.view();
     let missing = view.voters().into_iter().filter(|id| view.member(*id).is_none());

@@ -30,7 +30,7 @@ pub async fn rotate_key(
     let rotator = Rotator::new(handle, caller, BTreeSet::new());
     // Without enrollment, the operator must put the new key into all configuration files, so no
     // rotation may happen after the command has ended.
-    if !handle.store().is_enrolled() {
+    if !handle.own_host().is_enrolled() {
         return rotator.run().await;
     }
     // Without a leader, check the members first, because that error names the failed servers.
@@ -39,7 +39,7 @@ pub async fn rotate_key(
     }
     match ask_leader(handle, caller, evicted).await? {
         Ok(()) => {
-            let primary = handle.store().keys().get().and_then(|ring| ring.keys().next().cloned());
+            let primary = handle.keys().get().and_then(|ring| ring.keys().next().cloned());
             primary.ok_or_else(|| incomplete("this agent has no gossip key"))
         }
         Err(Refusal::Unsupported(_)) => rotate_alone(rotator, Driver::AskedAgent).await,
@@ -54,14 +54,14 @@ async fn ask_leader(
     evicted: Option<&str>,
 ) -> Result<Result<(), Refusal>, KeyringError> {
     let request = RequestRotation { evicted: evicted.map(str::to_owned) };
-    let number = match handle.store().run(caller, request).await? {
+    let number = match handle.leader().run(caller, request).await? {
         Ok(number) => number,
         Err(refusal) => return Ok(Err(refusal)),
     };
     let end = Instant::now() + 2 * TURN_WAIT;
     let obstacle = loop {
         sleep(PROGRESS_INTERVAL).await;
-        let progress = match handle.store().run(caller, ReadRotation {}).await {
+        let progress = match handle.leader().run(caller, ReadRotation {}).await {
             Ok(Ok(progress)) => progress,
             Ok(Err(refusal)) => return Ok(Err(refusal)),
             Err(e) => break e.to_string(),

@@ -47,7 +47,7 @@ pub(super) fn still_alive(node: &str) -> KeyringError {
 /// the key from the leader when it returns, so in such a cluster only voters count: without them
 /// there may be no leader.
 fn locked_out<'a>(handle: &AgentHandle, view: &'a View) -> Vec<&'a str> {
-    let is_enrolled = handle.store().is_enrolled();
+    let is_enrolled = handle.own_host().is_enrolled();
     let voters = view.voters();
     let failed = view.members().filter(|m| m.status == Status::Failed);
     let failed = failed.filter(|m| !is_enrolled || voters.contains(&m.record.id));
@@ -56,14 +56,14 @@ fn locked_out<'a>(handle: &AgentHandle, view: &'a View) -> Vec<&'a str> {
 
 /// Whether this agent has yet to hear of the leader or of some members, as it has after its start.
 fn is_behind(handle: &AgentHandle, view: &View) -> bool {
-    let has_servers = handle.store().is_enrolled() || !view.voters().is_empty();
+    let has_servers = handle.own_host().is_enrolled() || !view.voters().is_empty();
     has_servers && view.lead().is_none() || !handle.is_complete(view)
 }
 
 /// Fails if a new gossip key could lock out a member that is down or unreachable.
 fn check_members(handle: &AgentHandle) -> Result<(), KeyringError> {
     let view = handle.view();
-    let is_enrolled = handle.store().is_enrolled();
+    let is_enrolled = handle.own_host().is_enrolled();
     let names = locked_out(handle, &view);
     if !names.is_empty() {
         return Err(KeyringError::Incomplete(format!(

@@ -58,7 +58,7 @@ async fn versions(
     keys: Vec<RecordKey>,
 ) -> Result<Vec<(SharedRecord, SharedRecord)>, WriteError> {
     let gossiped = copies(handle, keys.clone(), Vec::new()).await?;
-    let Binary(stored) = handle.store().run(&Caller::Anybody, ReadExternal { keys }).await??;
+    let Binary(stored) = handle.leader().run(&Caller::Anybody, ReadExternal { keys }).await??;
     Ok(gossiped.into_iter().zip(stored).collect())
 }
 

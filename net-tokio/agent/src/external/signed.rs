@@ -24,7 +24,7 @@ pub async fn announce(
 ) -> Result<Vec<Records>, WriteError> {
     keys.truncate(RECORDS_PER_JOB);
     let read = ReadExternal { keys: keys.clone() };
-    let Binary(mut stored) = handle.store().run(&Caller::Anybody, read).await??;
+    let Binary(mut stored) = handle.leader().run(&Caller::Anybody, read).await??;
     stored.retain(|record| record.number > 0);
     merge_at_once(handle, stored).await?;
     let signed =
@@ -34,7 +34,7 @@ pub async fn announce(
 
 /// Fetches signed records from the leader. If that fails, gossip brings them later.
 pub(super) async fn fetch(handle: &AgentHandle, keys: Vec<RecordKey>) -> Result<(), RequestError> {
-    let answer = handle.store().run(&Caller::Anybody, AnnounceExternal { keys }).await;
+    let answer = handle.leader().run(&Caller::Anybody, AnnounceExternal { keys }).await;
     let Ok(Ok(Binary(records))) = answer else { return Ok(()) };
     on_node(handle, move |node, now| node.merge_signed(now, records)).await
 }

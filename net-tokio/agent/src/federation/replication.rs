@@ -2,7 +2,11 @@
 //! intentions and the mesh CA. The leader of a secondary datacenter copies them into its own Raft
 //! log. With ACLs but no replication token it keeps a *partial copy*: only the tokens in use there.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use quorate_base::text::escape;
 use quorate_host::sync::Lock as _;
@@ -11,17 +15,18 @@ use store::{
     manage::{
         Manage, Managed, News, UNKNOWN_TOKEN,
         ops::{
-            CompareAcls, CompareLinkedAcls, CompareMesh, CompareUsedAcls, FollowAcls, FollowMesh,
-            Followed, Groups, Operation, Refusal, ScopeAclRead, Subject,
+            CompareAcls, CompareMesh, CompareUsedAcls, FollowAcls, FollowMesh, Followed, Groups,
+            Operation, Refusal, ScopeAclRead, Subject,
         },
     },
     server::{Call, Request, Response},
 };
 use tokio::time::{Instant, timeout};
 
+use super::Federation;
 use crate::{
+    local_server::LocalServer,
     rpc::message::{Asked, Replied},
-    servers::Store,
 };
 
 /// Time before the primary datacenter is asked again about a token that it did not know.
@@ -83,7 +88,7 @@ impl ReplicationScope<'_> {
 
 /// What a server in a secondary datacenter knows about the primary datacenter.
 #[derive(Default)]
-pub(crate) struct PrimaryState {
+struct PrimaryState {
     /// The datacenter to ask about unknown tokens. `None` if this server replicates all tokens, or
     /// does not lead.
     name: Option<String>,
@@ -97,28 +102,39 @@ pub(crate) struct PrimaryState {
     changes: Arc<tokio::sync::Mutex<u64>>,
 }
 
-impl Store {
+/// Copies the primary datacenter's data into the local Raft log, and forwards writes of that data.
+pub(crate) struct Replication {
+    local: Arc<LocalServer>,
+    federation: Federation,
+    primary: Mutex<PrimaryState>,
+}
+
+impl Replication {
+    pub(crate) fn new(local: Arc<LocalServer>, federation: Federation) -> Self {
+        Self { local, federation, primary: Mutex::default() }
+    }
+
     /// Lets this server ask a datacenter about tokens that it does not know, while it leads.
     /// `copier` is the caller whose permissions are used to replicate intentions.
     pub(crate) fn set_token_source(&self, name: Option<&str>, copier: &Caller) {
-        let mut replication = self.replication.locked();
-        replication.copier = copier.clone();
-        if replication.name.as_deref() != name {
-            replication.name = name.map(str::to_owned);
-            replication.unknown = BTreeMap::new();
+        let mut state = self.primary.locked();
+        state.copier = copier.clone();
+        if state.name.as_deref() != name {
+            state.name = name.map(str::to_owned);
+            state.unknown = BTreeMap::new();
         }
     }
 
     /// Sets the datacenter to which writes of intentions and config entries are forwarded.
     pub(crate) fn set_intention_source(&self, primary: Option<&str>) {
-        self.replication.locked().intention_source = primary.map(str::to_owned);
+        self.primary.locked().intention_source = primary.map(str::to_owned);
     }
 
     /// The primary datacenter, if `request` changes intentions or config entries and must go there.
     /// This uses the configured primary, because the Raft state names it only after the first
     /// replication. That replication would overwrite a change that was made locally before it.
     pub(crate) fn primary_for(&self, request: &Manage) -> Option<String> {
-        let primary = self.replication.locked().intention_source.clone()?;
+        let primary = self.primary.locked().intention_source.clone()?;
         if request.changes_rules() { Some(primary) } else { None }
     }
 
@@ -132,8 +148,8 @@ impl Store {
     ) -> Response {
         let answer = self.ask_primary(caller, primary, request).await;
         let (is_partial, copier) = {
-            let replication = self.replication.locked();
-            (replication.name.is_some(), replication.copier.clone())
+            let state = self.primary.locked();
+            (state.name.is_some(), state.copier.clone())
         };
         let what = match request.is_about(Subject::Acls) {
             true if is_partial => ReplicationScope::Used(None),
@@ -155,7 +171,7 @@ impl Store {
         here: Managed,
     ) -> Managed {
         let is_denied = here.status == 403 && here.body != UNKNOWN_TOKEN;
-        let primary = self.replication.locked().name.clone();
+        let primary = self.primary.locked().name.clone();
         let Some(primary) = primary else { return here };
         if is_denied {
             return here;
@@ -163,7 +179,7 @@ impl Store {
         let scope = ScopeAclRead { item: request.item.clone() }.encode([0; 32]);
         let scope = Request::Manage(Box::new(scope));
         let call = Call { request: scope, caller: caller.clone(), attempt: None };
-        let Some(Response::Managed(_, scope)) = self.hand_in(None, call).await else {
+        let Some(Response::Managed(_, scope)) = self.local.submit(call).await else {
             return here;
         };
         let Some(scope) = scope.decode::<ScopeAclRead>().ok().filter(|scope| !scope.is_local)
@@ -179,42 +195,24 @@ impl Store {
         }
     }
 
-    /// Answers a secondary datacenter that replicates only the tokens in use there. Returns `None`
-    /// to leave the request to the HTTP API, if it is of another kind or the leader is too old.
-    pub(crate) async fn answer_replica(&self, asked: &Asked) -> Option<Replied> {
-        let Asked::Http { body, .. } = asked else { return None };
-        if !is_from_replica(asked) {
-            return None;
-        }
-        let request = Manage { body: body.to_vec(), ..CompareLinkedAcls::ROUTE.request([0; 32]) };
-        let Managed { status, body } = match self.manage(&Caller::Anybody, request).await {
-            Ok((_, answer)) => answer,
-            Err(e) => Managed::failed(e.to_string()),
-        };
-        if status == 501 {
-            return None;
-        }
-        Some(Replied::Http { status, headers: Vec::new(), body: body.into() })
-    }
-
     /// Fetches an unknown token from the primary datacenter. Returns whether anything was copied.
     pub(crate) async fn learn_token(&self, caller: &Caller) -> bool {
         let secret = caller.secret();
         let name = {
-            let mut replication = self.replication.locked();
-            replication.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
-            if secret.is_empty() || replication.unknown.contains_key(secret) {
+            let mut state = self.primary.locked();
+            state.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
+            if secret.is_empty() || state.unknown.contains_key(secret) {
                 return false;
             }
-            replication.name.clone()
+            state.name.clone()
         };
         let Some(name) = name else { return false };
         match Box::pin(self.follow(ReplicationScope::Used(Some(secret)), &name)).await {
             Ok(true) => return true,
             Ok(false) => {
-                let mut replication = self.replication.locked();
-                if replication.unknown.len() < MAX_UNKNOWN_TOKENS {
-                    replication.unknown.insert(secret.to_owned(), Instant::now());
+                let mut state = self.primary.locked();
+                if state.unknown.len() < MAX_UNKNOWN_TOKENS {
+                    state.unknown.insert(secret.to_owned(), Instant::now());
                 }
             }
             Err(why) => tracing::debug!(
@@ -240,7 +238,7 @@ impl Store {
         {
             headers.push((REPLICA_HEADER.into(), "true".into()));
         }
-        match self.pass(caller, datacenter, asked).await {
+        match self.federation.pass(caller, datacenter, asked).await {
             Ok(Replied::Http { status, body, .. }) => {
                 let body = String::from_utf8_lossy(&body).into_owned();
                 let body = if status >= 500 { format!("{datacenter}: {body}") } else { body };
@@ -266,7 +264,7 @@ impl Store {
         what: ReplicationScope<'_>,
         primary: &str,
     ) -> Result<bool, ReplicationError> {
-        let changes = Arc::clone(&self.replication.locked().changes);
+        let changes = Arc::clone(&self.primary.locked().changes);
         let before = *changes.lock().await;
         let Some(mut answer) = self.fetch(what, primary).await else { return Ok(false) };
         let mut changes = changes.lock().await;
@@ -300,7 +298,7 @@ impl Store {
             ReplicationScope::Connections(_) => FollowMesh { news }.encode([0; 32]),
             _ => FollowAcls { news, used: what.used() }.encode([0; 32]),
         };
-        match self.ask_self(Request::Manage(Box::new(request))).await {
+        match self.local.submit(Request::Manage(Box::new(request))).await {
             Some(Response::Managed(_, answer)) => Ok(answer.decode::<FollowAcls>().ok()),
             Some(Response::Upgrade(_)) => Err(ReplicationError::OldServers),
             _ => Ok(None),

@@ -83,7 +83,7 @@ fn datacenters_are_sorted_by_their_median_server_and_servers_by_name() {
         assert_eq!(Vec::from_iter(sorted.iter().map(|dc| &dc.name)), ["dc1", "dc3", "dc2"]);
         assert_eq!(Vec::from_iter(sorted[1].servers.iter().map(|(name, _)| name)), ["a", "a-1"]);
         let names = ["unknown", "dc2", "DC3", "dc1"].map(String::from);
-        let sorted = own.agent.store().nearest_first(&names).await;
+        let sorted = own.agent.federation().nearest_first(&names).await;
         assert_eq!(sorted, ["dc1", "DC3", "dc2", "unknown"]);
     });
 }
@@ -148,7 +148,7 @@ fn a_stream_goes_only_to_a_datacenter_that_knows_streams() {
         let servers = vec![named("a.dc2", server(2)), named("a.dc3", old_server(3, 3))];
         let own = Federated::start(&rig, Keys::default(), servers);
         for (datacenter, is_opened) in [("DC2", true), ("dc3", false)] {
-            let stream = own.agent.store().stream_to(datacenter).await.unwrap();
+            let stream = own.agent.federation().stream_to(datacenter).await.unwrap();
             assert_eq!(stream.is_some(), is_opened, "{datacenter}");
         }
     });
@@ -160,7 +160,8 @@ fn without_other_servers_a_server_knows_no_datacenter_and_a_client_misses_its_se
         [(server(1), StoreError::NoDatacenter), (client(1), StoreError::NoServer("dc2".into()))]
     {
         simulate(async |rig| {
-            let passed = rig.start(own).store().pass(&Caller::Anybody, "dc2", Asked::Ping).await;
+            let passed =
+                rig.start(own).federation().pass(&Caller::Anybody, "dc2", Asked::Ping).await;
             assert_eq!(passed, Err(want));
         });
     }
@@ -175,7 +176,7 @@ fn after_a_lost_answer_only_a_read_goes_to_the_next_server() {
         let agent = rig.start(client(1));
         for (method, want) in [("PUT", Err(StoreError::Unknown)), ("GET", Ok(Replied::Pong))] {
             let asked = Asked::http_as(&Caller::Anybody, method.into(), "/".into(), "".into());
-            assert_eq!(agent.store().pass(&Caller::Anybody, "dc2", asked).await, want);
+            assert_eq!(agent.federation().pass(&Caller::Anybody, "dc2", asked).await, want);
         }
         assert_eq!(next.requests().len(), 1);
     });

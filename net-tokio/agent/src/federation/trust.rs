@@ -19,7 +19,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 impl Datacenters {
     /// Keeps the trusted CAs of another datacenter up to date. Returns immediately if this server's
     /// own certificate is not issued by its cluster.
-    pub(crate) async fn keep_trust(self: Arc<Self>, datacenter: String) {
+    pub(super) async fn keep_trust(self: Arc<Self>, datacenter: String) {
         let Some(issuer) = self.keys().issuer().filter(|i| i.serves_servers) else { return };
         let usual = MAX_POLL_INTERVAL.min(issuer.settings.lifetime / 12);
         loop {
@@ -41,7 +41,7 @@ impl Datacenters {
 
     /// Fetches the CAs of another datacenter, and trusts them. Retries until a server there sends
     /// them, or answers that it issues no certificates.
-    pub(crate) async fn begin_trust(&self, datacenter: &str) {
+    pub(super) async fn begin_trust(&self, datacenter: &str) {
         let is_issuer = self.keys().issuer().is_some_and(|issuer| issuer.serves_servers);
         if !is_issuer {
             return;

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Lets the gossip nodes conceal their keys for as long as the cluster enforces host policies.
 pub(crate) async fn follow_enforcement(handle: AgentHandle) {
     loop {
-        set_sharing(&handle, handle.store().enforces_hosts()).await;
+        set_sharing(&handle, handle.own_host().enforces_hosts()).await;
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -66,7 +66,7 @@ pub(super) async fn install(handle: &AgentHandle, key: &Key) -> Result<(), Keyri
 /// # Errors
 /// Fails if one of them does not confirm that.
 pub async fn update_own_wan(handle: &AgentHandle) -> Result<(), KeyringError> {
-    let primary = handle.store().keys().get().and_then(|ring| ring.keys().next().cloned());
+    let primary = handle.keys().get().and_then(|ring| ring.keys().next().cloned());
     let Some(primary) = primary else { return Ok(()) };
     copy_to_wan(handle).await;
     let servers = others(&handle.view(), |m| m.record.role.is_server());
@@ -88,7 +88,7 @@ pub(super) async fn update_wan(
         // Version 0.6 ignores the parameter, and refuses the empty body.
         let target = format!("/v1/operator/keyring?dc={name}&copy-to-wan");
         let asked = Asked::http_as(&caller, "POST".into(), target, Bytes::new());
-        let reply = handle.store().pass(&caller, name, asked).await;
+        let reply = handle.federation().pass(&caller, name, asked).await;
         if let Err(e) = reply.map_err(KeyringError::from).and_then(pools_in) {
             return Err(KeyringError::Incomplete(format!(
                 "{name} has not updated its keys in the WAN pool: {e} (its servers need version \
@@ -107,7 +107,7 @@ fn others(view: &View, is_chosen: impl Fn(&Member) -> bool) -> Vec<Arc<Record>> 
 
 /// Makes the `members` run [`answer_prompt`]. The error names some that lack `key` afterwards.
 async fn prompt(handle: &AgentHandle, members: Vec<Arc<Record>>, key: &Key) -> Result<(), String> {
-    let ask = handle.store().host.key_prompt.locked().clone();
+    let ask = handle.own_host().key_prompt.locked().clone();
     let mut lacking = BTreeSet::from_iter(members.iter().map(|record| record.name.to_string()));
     let mut waiting = members.into_iter();
     let mut asked = JoinSet::new();
@@ -133,7 +133,7 @@ async fn prompt(handle: &AgentHandle, members: Vec<Arc<Record>>, key: &Key) -> R
 /// pool. Returns whether the agent has the key now. Anybody may prompt this, because the leader
 /// alone decides what is installed.
 pub(crate) async fn answer_prompt(handle: &AgentHandle, id: u32) -> bool {
-    let Some(ring) = handle.store().keys().get() else { return false };
+    let Some(ring) = handle.keys().get() else { return false };
     let has_key = ring.keys().any(|key| key_id(key) == id) || fetch(handle, id).await.is_some();
     if has_key {
         copy_to_wan(handle).await;
@@ -143,11 +143,11 @@ pub(crate) async fn answer_prompt(handle: &AgentHandle, id: u32) -> bool {
 
 async fn fetch(handle: &AgentHandle, id: u32) -> Option<()> {
     // An agent that has not heard of enforcement yet would list the key to others.
-    if !handle.store().enforces_hosts() {
+    if !handle.own_host().enforces_hosts() {
         return None;
     }
     set_sharing(handle, true).await;
-    let texts = handle.store().run(&Caller::Anybody, FetchGossipKeys {}).await.ok()?.ok()?;
+    let texts = handle.leader().run(&Caller::Anybody, FetchGossipKeys {}).await.ok()?.ok()?;
     let mut keys = texts.iter().filter_map(|text| parse_key(text));
     let key = keys.find(|key| key_id(key) == id)?;
     handle.node().change_own_keyring(KeyOp::Install(key)).await.ok()
@@ -163,12 +163,12 @@ pub(crate) async fn copy_to_wan(handle: &AgentHandle) {
 /// Keeps the keys of this server's WAN pool up to date.
 pub(crate) async fn follow_lan_keys(handle: AgentHandle) {
     // A new server may learn the authority's secret just before the others join its WAN pool.
-    let mut trust = handle.store().host.signing.trust.subscribe();
+    let mut credentials = handle.own_host().signing.credentials.subscribe();
     loop {
         if is_wan_outdated(&handle) {
             copy_to_wan(&handle).await;
         }
-        let _ = timeout(POLL_INTERVAL, trust.changed()).await;
+        let _ = timeout(POLL_INTERVAL, credentials.changed()).await;
     }
 }
 
@@ -178,7 +178,7 @@ pub(crate) async fn follow_lan_keys(handle: AgentHandle) {
 fn is_wan_outdated(handle: &AgentHandle) -> bool {
     let own = handle.datacenters().and_then(|wan| wan.keys().get());
     let Some((own, due)) = own.zip(wan_keys(handle)) else { return false };
-    if handle.store().enforces_hosts() {
+    if handle.own_host().enforces_hosts() {
         return own.keys().ne(&due);
     }
     let extra = BTreeSet::from_iter(own.keys().filter(|key| !due.contains(key)).map(key_id));

@@ -17,10 +17,10 @@ use crate::handle::AgentHandle;
 
 /// Makes the new key of a rotation.
 pub(crate) fn new_key(handle: &AgentHandle) -> io::Result<Key> {
-    if !handle.store().enforces_hosts() {
+    if !handle.own_host().enforces_hosts() {
         return Key::new(&random_bytes::<32>()?).map_err(io::Error::other);
     }
-    let secret = handle.store().authority_secret();
+    let secret = handle.own_host().authority_secret();
     let secret = secret.ok_or_else(|| io::Error::other("this agent has no server's credential"))?;
     Ok(Key::local(&random_bytes()?, &secret.seed()))
 }
@@ -32,7 +32,7 @@ fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
 }
 
 fn twin(handle: &AgentHandle, key: &Key) -> Key {
-    match handle.store().authority_secret() {
+    match handle.own_host().authority_secret() {
         Some(secret) => key.twin(&secret.seed()),
         None => key.clone(),
     }
@@ -45,13 +45,13 @@ pub(super) fn outward(handle: &AgentHandle, op: &KeyOp) -> KeyOp {
 
 /// The LAN key whose twin is `key`, or else `key` itself.
 pub(super) fn inward(handle: &AgentHandle, key: &Key) -> Key {
-    let ring = handle.store().keys().get();
+    let ring = handle.keys().get();
     let mut own = ring.iter().flat_map(|ring| ring.keys());
     own.find(|own| twin(handle, own) == *key).unwrap_or(key).clone()
 }
 
 /// The keys that this server's WAN pool should have, the primary one first.
 pub(super) fn wan_keys(handle: &AgentHandle) -> Option<Vec<Key>> {
-    let lan = handle.store().keys().get()?;
+    let lan = handle.keys().get()?;
     Some(lan.keys().map(|key| twin(handle, key)).collect())
 }

@@ -6,22 +6,18 @@
 
 use std::time::Duration;
 
-use quorate_catalog::view::UNKNOWN_AGE;
 use quorate_core::NodeId;
-use quorate_host::sync::Lock as _;
 use store::{
-    access::{Caller, Sender},
+    access::Caller,
     client::{Delivery, ReadOptions},
-    replica::{Replica, TICK},
-    server::{Call, Request, Response},
+    server::{Call, Response},
     state::{Answer, Query},
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use crate::{rpc::message, server_port::ask_store, servers::Store, store_error::StoreError};
+use super::LeaderClient;
+use crate::{local_server::freshness::MAX_LAG, rpc::message, store_error::StoreError};
 
-/// A server lags if it has not been caught up with a leader for this long: one election timeout.
-const MAX_LAG: Duration = Duration::from_secs(1);
 /// Time to wait for the leader before falling back to a lagging server's answer.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 /// How often a waiting stale read checks whether its server is suspected.
@@ -60,40 +56,9 @@ impl Read {
     }
 }
 
-/// Tracks when the local server was last caught up with a leader.
-///
-/// A heartbeat alone does not prove freshness, because the server may still be applying a backlog.
-/// The time of a heartbeat therefore counts only once the server has applied the commit index that
-/// the leader had then. Later heartbeats do not raise that target index, or a server under steady
-/// writes might never reach it.
-#[derive(Debug, Default)]
-pub(crate) struct Freshness {
-    level_at: Option<Instant>,
-    /// The time of a contact with the leader, and its commit index, which is not yet applied here.
-    contact: Option<(Instant, u64)>,
-}
-
-impl Freshness {
-    fn follow(&mut self, replica: &Replica) {
-        let applied = replica.state().index();
-        if self.contact.is_none() || replica.leader_commit() <= applied {
-            let silence = replica.ticks_since_quorum().and_then(|n| u32::try_from(n).ok());
-            let at = silence.and_then(|ticks| Instant::now().checked_sub(TICK * ticks));
-            self.contact = at.map(|at| (at, replica.leader_commit()));
-        }
-        if let Some((at, _)) = self.contact.take_if(|(_, commit)| *commit <= applied) {
-            self.level_at = Some(at);
-        }
-    }
-
-    fn age(&self) -> Duration {
-        self.level_at.map_or(UNKNOWN_AGE, |at| at.elapsed())
-    }
-}
-
-impl Store {
-    /// [`Store::read`] without the age: the index, the answer, and whether it is filtered.
-    pub async fn query(
+impl LeaderClient {
+    /// [`Self::read`] without the age: the index, the answer, and whether it is filtered.
+    pub(crate) async fn query(
         &self,
         caller: &Caller,
         query: Query,
@@ -104,7 +69,7 @@ impl Store {
     }
 
     /// Answers a query. If a blocking query times out, this returns the current answer.
-    pub async fn read(
+    pub(crate) async fn read(
         &self,
         caller: &Caller,
         query: Query,
@@ -157,7 +122,7 @@ impl Store {
         loop {
             let (request, time) = reading.request(query.clone());
             let call = Call { caller: caller.clone(), ..request.into() };
-            let server = self.any_server()?;
+            let server = self.servers.any_server()?;
             let read = tokio::select! {
                 biased;
                 read = self.read_at(server, call, time) => read?,
@@ -185,7 +150,7 @@ impl Store {
             return std::future::pending().await;
         }
         let is_suspect = |id| self.view.load().by_id(id).is_some_and(|m| m.suspect);
-        while !is_suspect(server) || self.any_server().is_none_or(is_suspect) {
+        while !is_suspect(server) || self.servers.any_server().is_none_or(is_suspect) {
             sleep(SUSPICION_POLL_INTERVAL).await;
         }
     }
@@ -193,62 +158,18 @@ impl Store {
     async fn read_at(&self, server: NodeId, call: Call, time: Duration) -> Option<Read> {
         if server == self.view.load().local_id {
             let ask = |call| self.attempt(server, call, time, false);
-            let Delivery::Answered(response) = self.unless_left_behind(call, ask).await else {
+            let freshness = &self.local.freshness;
+            let Delivery::Answered(response) = freshness.unless_left_behind(call, ask).await else {
                 return None;
             };
-            return Read::new(response, self.freshness.locked().age());
+            return Read::new(response, freshness.age());
         }
-        match self.attempt_there(server, call.into(), time, false).await {
+        match self.servers.attempt_there(server, call.into(), time, false).await {
             Delivery::Answered(message::Response::Aged(response, age)) => Read::new(response, age),
             Delivery::Answered(message::Response::Store(response)) => {
                 Read::new(response, Duration::ZERO)
             }
             _ => None,
         }
-    }
-
-    /// Answers the stale read of another agent.
-    pub(crate) async fn answer_stale(&self, sender: Sender, call: Call) -> message::Response {
-        let response =
-            self.unless_left_behind(call, |call| ask_store(self, sender.clone(), call)).await;
-        message::Response::Aged(response, self.freshness.locked().age())
-    }
-
-    /// Lets the local server answer a stale read. If the cluster goes on without this server, a
-    /// blocking query would miss all changes. In that case the query returns the old answer early,
-    /// whose age makes the requesting agent turn to the leader.
-    async fn unless_left_behind<F: Future>(
-        &self,
-        mut call: Call,
-        ask: impl Fn(Call) -> F,
-    ) -> F::Output {
-        if matches!(call.request, Request::Query { after: Some(_), .. }) {
-            let left_behind = async {
-                // Block for at least `MAX_LAG` even if this server already lags. Otherwise an agent
-                // that cannot reach the leader would repeat its query here in a busy loop.
-                sleep(MAX_LAG).await;
-                drop(self.is_left_behind.subscribe().wait_for(|is_behind| *is_behind).await);
-            };
-            tokio::select! {
-                biased;
-                answer = ask(call.clone()) => return answer,
-                () = left_behind => {}
-            }
-        }
-        if let Request::Query { after, .. } = &mut call.request {
-            *after = None;
-        }
-        ask(call).await
-    }
-
-    /// Updates the age of the local server's data. Called on each tick.
-    pub(crate) fn follow_freshness(&self, replica: &Replica) {
-        let age = {
-            let mut freshness = self.freshness.locked();
-            freshness.follow(replica);
-            freshness.age()
-        };
-        let is_behind = age > MAX_LAG && self.known_leader().is_some();
-        self.is_left_behind.send_if_modified(|old| std::mem::replace(old, is_behind) != is_behind);
     }
 }

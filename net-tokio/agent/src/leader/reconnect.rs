@@ -9,7 +9,7 @@ use quorate_host::random;
 use store::{server::Request, state::Query};
 use tokio::time::{Duration, Instant, sleep_until};
 
-use crate::servers::Store;
+use super::LeaderClient;
 
 /// Time between checks of whether the leader has changed, or the connection has opened.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,20 +21,20 @@ pub(crate) fn jitter(max: Duration) -> Duration {
 
 /// Whether a request is the blocking query that replicates ACLs. An agent's first ACL query does
 /// not block, so it is never delayed.
-pub(crate) const fn can_wait(request: &Request) -> bool {
+pub(super) const fn can_wait(request: &Request) -> bool {
     matches!(request, Request::Query { query: Query::Access(_), after: Some(_), .. })
 }
 
-impl Store {
+impl LeaderClient {
     /// Sleeps for a random time if this client agent needs a new connection to the leader, so that
     /// agents do not all connect together after an election. Only for requests that [`can_wait`].
-    pub(crate) async fn await_turn(&self) {
+    pub(super) async fn await_turn(&self) {
         let mut turn: Option<(NodeId, Instant)> = None;
         while let Some(leader) = self.unconnected_leader() {
             let now = Instant::now();
             turn.take_if(|(former, _)| *former != leader);
-            let (_, end) =
-                *turn.get_or_insert_with(|| (leader, now + jitter(self.links.handshake_time())));
+            let (_, end) = *turn
+                .get_or_insert_with(|| (leader, now + jitter(self.servers.links.handshake_time())));
             if end <= now {
                 return;
             }
@@ -45,10 +45,10 @@ impl Store {
     /// The leader, if this agent is a client that needs a new connection to reach it.
     fn unconnected_leader(&self) -> Option<NodeId> {
         let leader = self.known_leader()?.id;
-        if self.server.is_some() {
+        if self.local.exists() {
             return None;
         }
-        let next_hop = self.via(leader).unwrap_or(leader);
-        if self.links.is_open(next_hop) { None } else { Some(leader) }
+        let next_hop = self.servers.via(leader).unwrap_or(leader);
+        if self.servers.links.is_open(next_hop) { None } else { Some(leader) }
     }
 }

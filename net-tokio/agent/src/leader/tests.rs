@@ -1,26 +1,34 @@
 //! Requests for the leader: where they go, how long they wait, and how failures are explained.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use quorate_catalog::view::{Member, Status};
-use quorate_core::{Name, NodeId, Record};
-use quorate_host::{net::TcpListener, sync::Lock as _};
+use quorate_core::{Name, NodeId, PROTOCOL_VERSIONS, Record, Role};
+use quorate_host::net::TcpListener;
 use store::{
     access::Caller,
     client::{Delivery, ReadOptions},
-    server::{Request, Response},
-    state::{Answer, Query},
+    server::{Lead, Request, Response},
+    state::{Answer, Command, Query},
 };
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
+use super::LeaderClient;
 use crate::{
+    local_server::LocalRequest,
     rpc::link::invalid,
-    server_links::tests::request,
-    servers::Store,
+    server_links::tests::{PEER, request, view},
     store_error::StoreError,
-    tests::rig::{
-        Agent, Peer, Reaction, Rig, client, id, just, ms, port, secs, server, session, simulate,
-        timed,
+    tests::{
+        idle_store,
+        rig::{
+            Agent, Peer, Reaction, Rig, client, id, just, ms, port, secs, server, session,
+            simulate, timed,
+        },
     },
 };
 
@@ -37,8 +45,8 @@ fn answering(n: u8) -> Peer {
     Peer::start(n, |_, _| Reaction::now(Response::Answer(2, Answer::Entries(Vec::new()))))
 }
 
-async fn read(store: &Store, reading: ReadOptions) -> Result<(), StoreError> {
-    store.query(&Caller::Anybody, Query::Key("a".into()), reading).await.map(drop)
+async fn read(client: &LeaderClient, reading: ReadOptions) -> Result<(), StoreError> {
+    client.query(&Caller::Anybody, Query::Key("a".into()), reading).await.map(drop)
 }
 
 #[test]
@@ -46,7 +54,7 @@ fn a_blocking_query_takes_a_detour_to_a_leader_that_it_cannot_reach() {
     simulate(async |rig| {
         let agent = client_of_three(&rig);
         let follower = answering(3);
-        assert_eq!(read(agent.store(), BLOCKING).await, Ok(()));
+        assert_eq!(read(agent.leader(), BLOCKING).await, Ok(()));
         assert_eq!(follower.requests().len(), 1);
     });
 }
@@ -57,7 +65,7 @@ fn requests_on_a_detour_try_the_direct_connection_only_now_and_then() {
         let agent = client_of_three(&rig);
         let _follower = answering(3);
         for _ in 0..60 {
-            assert_eq!(read(agent.store(), ReadOptions::default()).await, Ok(()));
+            assert_eq!(read(agent.leader(), ReadOptions::default()).await, Ok(()));
             sleep(ms(300)).await;
         }
         assert!((2..10).contains(&rig.dials(2)), "{}", rig.dials(2));
@@ -69,8 +77,8 @@ fn a_late_failure_of_an_earlier_way_does_not_change_the_detour() {
     simulate(async |rig| {
         let agent = client_of_three(&rig);
         for (failed, via) in [(None, 3), (Some(3), 4), (None, 4), (Some(3), 4)] {
-            agent.store().give_up(id(2), failed.map(id));
-            assert_eq!(agent.store().via(id(2)), Some(id(via)));
+            agent.server_links().give_up(id(2), failed.map(id));
+            assert_eq!(agent.server_links().via(id(2)), Some(id(via)));
         }
     });
 }
@@ -81,7 +89,7 @@ fn renewals_that_are_answered_keep_their_connection() {
         let agent = client_of_three(&rig);
         let leader = Peer::start(2, |_, _| Reaction::now(Response::Done));
         for _ in 0..3 {
-            assert_eq!(agent.store().renew(&Caller::Anybody, session().id).await, Ok(true));
+            assert_eq!(agent.leader().renew(&Caller::Anybody, session().id).await, Ok(true));
             sleep(secs(5)).await;
         }
         assert_eq!(leader.seen().connections.len(), 1);
@@ -97,10 +105,10 @@ fn a_renewal_on_a_detour_is_in_time_after_a_firewall_has_forgotten_all_connectio
             _ => Reaction::now(Response::Done),
         };
         let _followers = [3, 4].map(|n| Peer::start(n, forgetful));
-        let store = agent.store();
-        tokio::join!(store.links.open(id(3)), store.links.open(id(4)));
+        let links = &agent.server_links().links;
+        tokio::join!(links.open(id(3)), links.open(id(4)));
         sleep(secs(60)).await;
-        let (renewed, time) = timed(store.renew(&Caller::Anybody, session().id)).await;
+        let (renewed, time) = timed(agent.leader().renew(&Caller::Anybody, session().id)).await;
         assert!(renewed == Ok(true) && time < secs(5), "{renewed:?} after {time:?}");
     });
 }
@@ -120,10 +128,10 @@ fn in_a_large_cluster_only_queries_for_acls_wait_before_they_connect() {
         for (query, waits) in [(Query::Access(1), true), (Query::Key("a".into()), false)] {
             let mut times = JoinSet::new();
             for n in 10..20 {
-                let store = Arc::clone(rig.start(client(n)).store());
+                let leader = Arc::clone(rig.start(client(n)).leader());
                 let query = query.clone();
                 times.spawn(timed(async move {
-                    store.query(&Caller::Anybody, query, BLOCKING).await.unwrap();
+                    leader.query(&Caller::Anybody, query, BLOCKING).await.unwrap();
                 }));
             }
             let ((), longest) = times.join_all().await.into_iter().max().unwrap();
@@ -139,8 +147,8 @@ fn a_server_asks_the_leader_of_its_raft_if_that_is_newer_and_alive() {
         rig.lead(2, 5);
         let agent = rig.start(server(1));
         for (followed, term, asked) in [(3, 6, 3), (3, 4, 2), (4, 6, 2)] {
-            *agent.store().raft_leader.locked() = Some((id(followed), term));
-            assert_eq!(agent.store().known_leader().unwrap().id, id(asked));
+            agent.local_server().set_raft_leader(Some((id(followed), term)));
+            assert_eq!(agent.leader().known_leader().unwrap().id, id(asked));
         }
     });
 }
@@ -160,11 +168,11 @@ fn a_request_waits_until_its_server_has_failed_or_was_deposed() {
         simulate(async |rig| {
             let agent = client_of_three(&rig);
             let _slow = Peer::start(2, |_, _| Reaction::After(secs(3), Response::Done.into()));
-            let asked = agent.store().attempt(id(2), Request::LogEnd.into(), secs(10), leads);
+            let asked = agent.leader().attempt(id(2), Request::LogEnd.into(), secs(10), leads);
             let (delivery, ()) = tokio::join!(asked, async {
                 sleep(secs(1)).await;
                 rig.lead(by_gossip, 2);
-                *agent.store().raft_leader.locked() = Some((id(by_raft), 3));
+                agent.local_server().set_raft_leader(Some((id(by_raft), 3)));
                 rig.set([just(status, server(2))]);
             });
             assert_eq!(matches!(delivery, Delivery::Answered(_)), waits, "{case:?}");
@@ -177,7 +185,8 @@ fn a_request_without_an_answer_is_lost_after_its_time() {
     simulate(async |rig| {
         let agent = client_of_three(&rig);
         let _leader = Peer::silent(2);
-        let asked = agent.store().attempt_there(id(2), request(Request::LogEnd), secs(3), true);
+        let asked =
+            agent.server_links().attempt_there(id(2), request(Request::LogEnd), secs(3), true);
         let (delivery, time) = timed(asked).await;
         assert!(matches!(delivery, Delivery::Lost) && time.as_secs() == 3, "{time:?}");
     });
@@ -194,12 +203,15 @@ fn the_error_names_tls_only_if_the_leader_closes_connections() {
                 let port = TcpListener::bind(port(2)).unwrap();
                 tokio::spawn(async move { while port.accept().await.is_ok() {} });
             } else {
-                agent.store().keys().failures.add("connection", port(2), &invalid("a wrong key"));
+                agent.keys().failures.add("connection", port(2), &invalid("a wrong key"));
             }
-            let why = read(agent.store(), ReadOptions::default()).await.unwrap_err().to_string();
+            let why = read(agent.leader(), ReadOptions::default()).await.unwrap_err().to_string();
             assert!(why.contains("n2 leads, but the connection to 127.0.0.2:8300 fails"), "{why}");
             assert_eq!(why.contains("whether it requires TLS"), is_closed, "{why}");
-            assert!(why.ends_with(&agent.store().trouble().unwrap()), "the agent remembers it");
+            assert!(
+                why.ends_with(&agent.server_links().trouble().unwrap()),
+                "the agent remembers it"
+            );
         });
     }
 }
@@ -211,7 +223,7 @@ fn a_server_that_is_alone_says_why_it_has_found_nobody() {
         agent.script(|_| Some(Response::NotLeader));
         agent.history().looked(Some("the gossip key differs".into()));
         let why = StoreError::NoLeader("the gossip key differs".into());
-        assert_eq!(read(agent.store(), ReadOptions::default()).await, Err(why));
+        assert_eq!(read(agent.leader(), ReadOptions::default()).await, Err(why));
     });
 }
 
@@ -220,8 +232,71 @@ fn a_server_that_stops_waits_only_for_seconds_and_a_client_not_at_all() {
     simulate(async |rig| {
         let busy = rig.start(server(1));
         busy.script(|_| Some(Response::Busy));
-        let ((), time) = timed(busy.store().retire()).await;
+        let ((), time) = timed(busy.local_server().retire()).await;
         assert!((secs(1)..secs(5)).contains(&time), "{time:?}");
-        assert!(timed(rig.start(client(2)).store().retire()).await.1.is_zero());
+        assert!(timed(rig.start(client(2)).local_server().retire()).await.1.is_zero());
     });
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() {
+    let mut view = view(1);
+    for n in 1..2000_u128 {
+        let id = NodeId::from_bytes(n.to_be_bytes());
+        let name = Name::new(format!("n{n}")).unwrap();
+        let record = Record::of_client(id, name, ([127, 0, 0, 2], 8301).into());
+        view.set_member(id, Some(Member::new(Arc::new(record), Status::Alive)));
+    }
+    view.set_lead(PEER, Some(Lead { term: 1, is_serving: true, ..Lead::default() }));
+    let client = idle_store(view, None).leader;
+    let began = Instant::now();
+    let mut turns = JoinSet::new();
+    for _ in 0..1000 {
+        let client = Arc::clone(&client);
+        turns.spawn(async move {
+            client.await_turn().await;
+            began.elapsed().as_millis() / 101
+        });
+    }
+    // The waits are spread evenly: about 100 of the 1,000 end in each tenth of a second.
+    let mut counts = [0; 10];
+    turns.join_all().await.into_iter().for_each(|tenth| counts[tenth as usize] += 1);
+    assert!(counts.iter().all(|count| (1..300).contains(count)), "{counts:?}");
+
+    let can_wait = |query, blocking| {
+        super::reconnect::can_wait(&ReadOptions { is_stale: false, blocking }.request(query).0)
+    };
+    let blocking = Some((1, Duration::from_secs(30)));
+    assert!(can_wait(Query::Access(1), blocking));
+    assert!(!can_wait(Query::Access(1), None) && !can_wait(Query::Key("a".into()), blocking));
+}
+
+/// A leader that started after a write was first sent cannot tell whether that write was committed.
+/// It answers `Unknown` every time, so the client must soon stop retrying.
+#[tokio::test(start_paused = true)]
+async fn a_write_that_the_leader_does_not_remember_fails_soon() {
+    let mut view = view(1);
+    let id = view.local_id;
+    let role = Role::Server { port: 2, expect: 1, bootstrap: false };
+    let record = Record {
+        role,
+        protocol: PROTOCOL_VERSIONS,
+        ..Record::of_client(id, Name::new("own").unwrap(), ([127, 0, 0, 1], 1).into())
+    };
+    view.set_member(id, Some(Member::new(Arc::new(record), Status::Alive)));
+    let term = 1;
+    let is_serving = true;
+    let voters = vec![id];
+    view.set_lead(id, Some(Lead { term, is_serving, voters, ..Lead::default() }));
+    let (sender, mut requests) = mpsc::channel::<LocalRequest>(1);
+    let client = idle_store(view, Some(sender)).leader;
+    tokio::spawn(async move {
+        while let Some((_, reply)) = requests.recv().await {
+            reply.send(Response::Unknown).unwrap();
+        }
+    });
+    let began = Instant::now();
+    let written = client.write(&Caller::Anybody, Command::Keys(Vec::new())).await;
+    assert!(matches!(written, Err(StoreError::Unknown)), "{written:?}");
+    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
 }

@@ -92,8 +92,8 @@ impl Snapshot {
         if dropped > 0 {
             counters.push(("proxy_counts_dropped", dropped));
         }
-        if handle.store().is_enrolled() {
-            counters.push(("gossip_refused", handle.store().host.signing.refused.locked().total));
+        if handle.own_host().is_enrolled() {
+            counters.push(("gossip_refused", handle.own_host().signing.refused.locked().total));
         }
         let mut gauges = vec![
             ("awareness", u64::from(stats.awareness)),
@@ -110,7 +110,7 @@ impl Snapshot {
         let memory = |bytes| ("consul.runtime.alloc_bytes", help, Value::Gauge(bytes));
         let mut named = Vec::from_iter(process::resident_bytes().map(memory));
         if view.local().is_some_and(|m| m.record.role.is_server()) {
-            named.extend(handle.store().stats.metrics());
+            named.extend(handle.local_server().stats.metrics());
         }
         let left = sources.certificates.iter().filter_map(|tls| tls.time_left()).min();
         let help = "seconds until the certificate of this agent expires";

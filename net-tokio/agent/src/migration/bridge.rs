@@ -361,5 +361,5 @@ pub async fn ask_leader<O: Operation>(
     caller: &Caller,
     about: fn(String) -> O,
 ) -> Result<O::Output, MigrationError> {
-    handle.store().run(caller, about(handle.info.name.to_string())).await?.map_err(failed)
+    handle.leader().run(caller, about(handle.info.name.to_string())).await?.map_err(failed)
 }

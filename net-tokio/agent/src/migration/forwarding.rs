@@ -190,7 +190,7 @@ impl Bridge {
         let mut refusal = None;
         if forwarding == Forwarding::Start && consul.is_management(&token).await? {
             let replace = ReplaceMigrationToken { secret: caller.secret().into() };
-            refusal = handle.store().run(&Caller::Anybody, replace).await?.err();
+            refusal = handle.leader().run(&Caller::Anybody, replace).await?.err();
         } else if self.is_stalled.load(Ordering::Relaxed) {
             return Ok(());
         }

@@ -59,7 +59,7 @@ impl Bridge {
             () = self.until_finished() => {}
             never = watching => never,
         }
-        handle.store().stats.set_consul_health(None);
+        handle.local_server().stats.set_consul_health(None);
         let mut looks = 0;
         while looks < LOOKS_WITHOUT_CONSUL {
             let found = self.examine_leftover().await;
@@ -94,12 +94,12 @@ impl Bridge {
             false => None,
         };
         let Some(attempt) = attempt else {
-            handle.store().stats.set_consul_health(None);
+            handle.local_server().stats.set_consul_health(None);
             return Vec::new();
         };
         let health = attempt.consul().health().await;
         let tolerance = health["FailureTolerance"].as_u64().unwrap_or(0);
-        handle.store().stats.set_consul_health(Some((health["Healthy"] == true, tolerance)));
+        handle.local_server().stats.set_consul_health(Some((health["Healthy"] == true, tolerance)));
         let mut found = Vec::from_iter(trouble(&health).map(|why| notice(CONSUL_UNHEALTHY, &why)));
         let error = &attempt.migration.copy_error;
         if !error.is_empty() {

@@ -183,7 +183,7 @@ async fn own_entries(
 ) -> Result<BTreeMap<Key, Entry>, MigrationError> {
     let reading = ReadOptions { is_stale: false, blocking: None };
     let (request, _) = reading.request(Query::Own(prefix.into()));
-    match timeout(LOG_TIMEOUT, handle.store().ask_self(request)).await {
+    match timeout(LOG_TIMEOUT, handle.local_server().submit(request)).await {
         Ok(Some(Response::Answer(_, Answer::Entries(all)))) => Ok(BTreeMap::from_iter(all)),
         _ => Err(MigrationError::Interrupted),
     }
@@ -236,7 +236,7 @@ impl<'a> Attempt<'a> {
 
     async fn write(&self, caller: Caller, command: Command) -> Result<Outcome, MigrationError> {
         let call = Call { caller, ..Request::Write(command).into() };
-        match self.handle.store().ask_self(call).await {
+        match self.handle.local_server().submit(call).await {
             Some(Response::Written(_, outcome @ (Outcome::Done | Outcome::Found(_)))) => {
                 Ok(outcome)
             }

@@ -8,24 +8,19 @@ use std::{
 use quorate_core::{
     Node,
     catalog::Grant,
-    signed::{PublicKey, SecretKey, Verifier},
+    signed::{SecretKey, Verifier},
 };
 use quorate_host::clock;
 use serde::{Deserialize, Serialize};
-use store::{
-    access::{AclState, revocations::host_tag},
-    manage::ops::Issued,
-};
+use store::{access::revocations::host_tag, manage::ops::Issued};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
 
-use crate::servers::Store;
-
 /// What an agent needs to take part in signed gossip without any server.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Trust {
+pub(crate) struct GossipCredentials {
     /// The credential and the grants of this host.
     pub(crate) issued: Option<Issued>,
     /// The seed of the key that the credential names.
@@ -39,7 +34,7 @@ pub(crate) struct Trust {
     pub(crate) is_presumed: bool,
 }
 
-impl Trust {
+impl GossipCredentials {
     /// Whether the Raft log has named the authority, in this run or an earlier one.
     pub(crate) const fn knows_authority(&self) -> bool {
         self.verifier.is_some() && !self.is_presumed
@@ -132,8 +127,9 @@ pub(crate) struct Refused {
 #[derive(Default)]
 pub(crate) struct Signing {
     /// Each answer of a server is sent here, even if it changes nothing.
-    pub(crate) trust: watch::Sender<Trust>,
-    /// The [`Trust::claimed`] services in the data directory. `None` if nothing is saved.
+    pub(crate) credentials: watch::Sender<GossipCredentials>,
+    /// The [`GossipCredentials::claimed`] services in the data directory. `None` if nothing is
+    /// saved.
     pub(crate) saved: watch::Sender<Option<BTreeSet<String>>>,
     pub(crate) claims: Mutex<BTreeMap<String, Claim>>,
     /// Whether to ask for the credential even if gossip shows no leader.
@@ -141,25 +137,4 @@ pub(crate) struct Signing {
     /// Wakes the task that asks.
     pub(crate) wake: Notify,
     pub(crate) refused: Mutex<Refused>,
-}
-
-impl Store {
-    /// Whether the cluster checks what hosts say against their policies.
-    #[doc(hidden)]
-    pub fn enforces_hosts(&self) -> bool {
-        let saved = self.host.signing.trust.borrow().verifier.as_ref().map(|v| v.is_enforced);
-        saved.unwrap_or_else(|| self.with_acls(AclState::enforces_hosts))
-    }
-
-    /// The key that verifies what the servers sign. `None` while this agent has none.
-    #[doc(hidden)]
-    pub fn authority(&self) -> Option<PublicKey> {
-        Some(self.host.signing.trust.borrow().verifier.as_ref()?.authority)
-    }
-
-    /// The key with which the servers sign. `None` on a client.
-    #[doc(hidden)]
-    pub fn authority_secret(&self) -> Option<SecretKey> {
-        self.host.signing.trust.borrow().issued.as_ref()?.authority_seed.map(SecretKey::from_seed)
-    }
 }

@@ -146,7 +146,7 @@ impl EndpointsWatch {
             |reach: &Endpoints| reach.targets.values().all(|way| *way == Transport::Plain);
         if is_empty(&best) || best.is_last_resort {
             let given = escape(&serde_json::to_string(wanted).unwrap_or_default());
-            for datacenter in self.handle.store().datacenters_for(&wanted.failover).await {
+            for datacenter in self.handle.federation().datacenters_for(&wanted.failover).await {
                 let asked = self.ask(&datacenter, &wanted.service, &format!("query={given}")).await;
                 match asked.ok().filter(|(_, there)| !is_empty(there)) {
                     Some((_, there)) if !there.is_last_resort => return Ok(there),

@@ -34,7 +34,7 @@ pub(super) async fn get<T: DeserializeOwned>(
     let resolver = handle.access();
     let caller = resolver.elsewhere(&resolver.caller(caller)).await;
     let asked = Asked::http_as(&caller, "GET".into(), target, Bytes::new());
-    match handle.store().pass(&caller, there, asked).await? {
+    match handle.federation().pass(&caller, there, asked).await? {
         Replied::Http { status: 200, headers, body } => {
             let index = headers.into_iter().find(|(name, _)| name == "x-consul-index");
             let found = serde_json::from_slice(&body)?;
@@ -76,7 +76,7 @@ pub(super) async fn cas(handle: &AgentHandle) -> String {
 
 /// Refreshes the CAs of all other datacenters. A datacenter that does not answer keeps its old CAs.
 async fn ask_all(handle: AgentHandle) {
-    let mut others = handle.store().datacenter_names().await;
+    let mut others = handle.federation().datacenter_names().await;
     others.retain(|name| name != handle.info.label.as_str());
     for there in others {
         ask(&handle, &there).await;

@@ -245,19 +245,21 @@ impl SetupWatch {
 
     /// Adds each service's certificate. A service that gets none is moved to `setup.problems`.
     async fn certify(&self, setup: &mut Setup, who: &Who, roots: &[Root]) {
-        let store = self.handle.store();
+        let host = self.handle.own_host();
+        let leaves = self.handle.leaves();
+        let signer = self.handle.leaf_signer();
         let resolver = self.handle.access();
         // A signing request to the leader can take seconds to fail. After one failure, the
         // remaining services without a cached certificate get the same error without a request.
         let mut trouble: Option<StoreError> = None;
-        let mut gives_addresses = store.trouble().is_none();
+        let mut gives_addresses = self.handle.server_links().trouble().is_none();
         for (name, service) in &mut setup.services {
             let allowed = who.check_identity(&service.name).map_err(|e| e.to_string());
-            let allowed = allowed.and_then(|()| store.permit_leaves(who, &self.caller));
+            let allowed = allowed.and_then(|()| host.permit_leaves(who, &self.caller));
             let leaf = match (allowed.and_then(|()| fits_certificate(name)), &trouble) {
                 (Err(why), _) => Err(StoreError::Denied(why)),
-                (_, Some(why)) if !store.leaves.has(&service.name) => Err(why.clone()),
-                _ => store.leaves.get_from(store, (&service.name, roots), &self.caller).await,
+                (_, Some(why)) if !leaves.has(&service.name) => Err(why.clone()),
+                _ => leaves.verified_certificate(signer, &service.name, roots, &self.caller).await,
             };
             match leaf {
                 Ok(leaf) => {

@@ -31,7 +31,7 @@ pub(super) async fn resolve(
     // This agent's copy of the ACLs may lack a valid token: one with a user-chosen (non-UUID)
     // secret, or one created after the copy was saved. Report the token as unknown only if the
     // leader says so, and not if the leader fails to answer.
-    match handle.store().run(&caller, ReadOwnToken {}).await {
+    match handle.leader().run(&caller, ReadOwnToken {}).await {
         Err(StoreError::Denied(_)) | Ok(Err(Refusal::Denied(_))) => Err(why),
         Ok(_) => Err(ProxyConfigError::TokenNotReplicated),
         Err(e) => Err(ProxyConfigError::TokenUnchecked(e)),

@@ -39,14 +39,14 @@ enum Job {
 }
 
 /// The result of loading the Raft database at startup, with `None` if it holds no data yet.
-pub(crate) type Found = Result<Option<Image>, DiskError>;
+pub(super) type Found = Result<Option<Image>, DiskError>;
 
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(super) struct Writer {
     jobs: mpsc::UnboundedSender<Job>,
     /// Reports finished batches of writes, each by the identifying number (`token`) of its last
     /// write.
-    pub(crate) done: mpsc::UnboundedReceiver<u64>,
+    pub(super) done: mpsc::UnboundedReceiver<u64>,
     /// The current disk write error, if any. The channel closes when the disk thread has ended.
     problem: watch::Receiver<Option<String>>,
 }
@@ -55,7 +55,7 @@ impl Writer {
     /// Starts the disk thread, which loads the database and then carries out writes. Loading can
     /// take seconds, so its result arrives on the returned channel. Without a `path`, nothing is
     /// persisted.
-    pub(crate) fn start(
+    pub(super) fn start(
         path: Option<PathBuf>,
         stats: Arc<StoreStats>,
     ) -> Result<(Self, oneshot::Receiver<Found>), DiskError> {
@@ -96,25 +96,25 @@ impl Writer {
         Ok((Self { jobs, done, problem }, image))
     }
 
-    pub(crate) fn write(&self, write: Write) {
+    pub(super) fn write(&self, write: Write) {
         // The result can be ignored: the disk thread runs until this sender is dropped.
         let _ = self.jobs.send(Job::Write(Box::new(write)));
     }
 
     /// Queues a snapshot, which is written in parts between the log writes.
-    pub(crate) fn keep(&self, snapshot: Box<Snapshot>) {
+    pub(super) fn keep(&self, snapshot: Box<Snapshot>) {
         let _ = self.jobs.send(Job::Snapshot(snapshot));
     }
 
     /// Finishes the pending writes, and closes the database. Gives up if the disk is full.
-    pub(crate) async fn finish(self) {
+    pub(super) async fn finish(self) {
         let Self { jobs, done: _done, mut problem } = self;
         drop(jobs);
         let _ = timeout(CLOSE_TIMEOUT, problem.wait_for(Option::is_some)).await;
     }
 
     /// The error that currently prevents writes to the database, if any.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
 }

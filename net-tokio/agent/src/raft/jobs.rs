@@ -5,15 +5,15 @@ use store::server::{FinishedJob, Server};
 use tokio::sync::oneshot;
 
 /// How many records the Raft server may visit in one step, at 1 to 2 µs each.
-pub(crate) const STEP_RECORDS: usize = 16_384;
+pub(super) const STEP_RECORDS: usize = 16_384;
 
 /// The job that is running, if there is one.
 #[derive(Default)]
-pub(crate) struct Jobs(Option<oneshot::Receiver<FinishedJob>>);
+pub(super) struct Jobs(Option<oneshot::Receiver<FinishedJob>>);
 
 impl Jobs {
     /// Starts the server's next job, unless one is still running.
-    pub(crate) fn start<C>(&mut self, server: &mut Server<C>) {
+    pub(super) fn start<C>(&mut self, server: &mut Server<C>) {
         if self.0.is_none()
             && let Some(job) = server.take_job()
         {
@@ -25,7 +25,7 @@ impl Jobs {
     }
 
     /// Waits for the running job. `None` if it has panicked. Cancel safe.
-    pub(crate) async fn finished(&mut self) -> Option<FinishedJob> {
+    pub(super) async fn finished(&mut self) -> Option<FinishedJob> {
         let Some(result) = &mut self.0 else { return std::future::pending().await };
         let finished = result.await.ok();
         self.0 = None;

@@ -20,20 +20,20 @@ const MIN_STALL: Duration = TICK.saturating_add(Duration::from_millis(20));
 /// The longest stall through which a leader stays in office. Its clients wait meanwhile.
 const MAX_STALL: Duration = Duration::from_secs(10);
 
-pub(crate) struct Outbox {
-    pub(crate) peers: Peers,
+pub(super) struct Outbox {
+    pub(super) peers: Peers,
     keepalives: Vec<(NodeId, Box<Packet>)>,
     /// When to send `keepalives`, unless they are renewed first.
     due: Instant,
 }
 
 impl Outbox {
-    pub(crate) fn new(peers: Peers) -> Arc<Mutex<Self>> {
+    pub(super) fn new(peers: Peers) -> Arc<Mutex<Self>> {
         Arc::new(Mutex::new(Self { peers, keepalives: Vec::new(), due: Instant::now() }))
     }
 
     /// Takes the current keepalives of a replica, which is evidently not in a long step.
-    pub(crate) fn renew(&mut self, replica: Option<&Replica>) {
+    pub(super) fn renew(&mut self, replica: Option<&Replica>) {
         self.keepalives = replica.map(Replica::keepalives).unwrap_or_default();
         self.due = Instant::now() + MIN_STALL;
     }
@@ -50,7 +50,7 @@ impl Outbox {
 }
 
 /// Starts the threads that keep Raft running during a stall, until the result is dropped.
-pub(crate) fn watch(standby: &Standby, outbox: Arc<Mutex<Outbox>>) -> Option<Watch> {
+pub(super) fn watch(standby: &Standby, outbox: Arc<Mutex<Outbox>>) -> Option<Watch> {
     let window = Window { from: MIN_STALL, to: MAX_STALL };
     let watch = standby.watch(window, move || outbox.locked().send_keepalives_if_due());
     if let Err(e) = &watch {

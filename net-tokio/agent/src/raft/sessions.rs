@@ -55,7 +55,7 @@ pub fn anchor(view: &View, node: &Member, session: &Session) -> Anchor {
 /// before the session began. Comparing the stamps tells these cases apart. If the local catalog is
 /// at its size limit (`is_full`), a missing node or check might just not have fit in, and ends no
 /// session.
-pub(crate) fn judge(
+pub(super) fn judge(
     view: &View,
     session: &Session,
     began: Option<Anchor>,

@@ -44,7 +44,7 @@ fn number((agent, _): &Running) -> u8 {
 
 async fn put(agent: &Agent, bytes: usize) -> Result<(), StoreError> {
     let op = Op { key: "a".into(), verb: Verb::Set(vec![1; bytes].into(), 0) };
-    agent.store().write(&Caller::Anybody, Command::Keys(vec![op])).await.map(drop)
+    agent.leader().write(&Caller::Anybody, Command::Keys(vec![op])).await.map(drop)
 }
 
 /// Makes `leader` refuse leadership transfers, and counts how many transfer requests it receives
@@ -133,9 +133,12 @@ fn a_catalog_that_may_be_outdated_gives_no_anchor_and_no_snapshot() {
         store.write(&Caller::Anybody, Command::CreateSession(Box::new(session))).await.unwrap();
         for is_synced in [false, true] {
             agent.edit(|view| view.is_synced = is_synced);
-            assert_eq!(timeout(secs(1), store.copy_replica()).await.is_ok(), is_synced);
+            assert_eq!(
+                timeout(secs(1), agent.local_server().copy_replica()).await.is_ok(),
+                is_synced
+            );
             sleep(secs(1)).await;
-            let own = store.own_entries("", true, secs(1)).await.unwrap();
+            let own = agent.local_server().own_entries("", true, secs(1)).await.unwrap();
             assert_eq!(own.iter().any(|(key, _)| key.ends_with(&name)), is_synced);
         }
     });
@@ -147,7 +150,7 @@ fn a_request_between_two_ticks_meets_the_latest_members() {
         let (agent, _running) = rig.start_leader(None).await;
         sleep(TICK / 7).await;
         rig.set([old_server(2, 2)]);
-        let response = agent.store().ask_self(Request::Write(Command::Own(Vec::new()))).await;
+        let response = agent.local_server().submit(Request::Write(Command::Own(Vec::new()))).await;
         assert_eq!(response, Some(Response::Upgrade(vec![id(2)])));
     });
 }
@@ -243,7 +246,7 @@ fn nothing_remains_of_a_server_that_has_left() {
         let before = tasks();
         let (agent, running) = rig.start_server(2);
         until(|| agent.view().voters().len() == 2).await;
-        agent.store().leave().await;
+        agent.leader().leave().await;
         drop((agent, running));
         rig.edit(|view| view.set_member(id(2), None));
         until(|| tasks() == before).await;

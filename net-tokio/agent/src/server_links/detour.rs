@@ -6,63 +6,22 @@
 use quorate_base::task;
 use quorate_core::NodeId;
 use quorate_host::sync::Lock as _;
-use store::{
-    access::Sender,
-    client::{Delivery, REQUEST_TIMEOUT},
-    server::{self, Call},
-    state::Query,
-    versions::{FORWARDING, SENDERS},
-};
+use store::versions::FORWARDING;
 use tokio::time::{Duration, Instant};
 
-use crate::{
-    leader::of_store,
-    rpc::message::{Request, Response},
-    servers::Store,
-};
+use super::ServerLinks;
 
 /// Minimum time between attempts to reach the leader directly while another server forwards to it.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Upper bound on the wait for a forwarded request, longer than any blocking query.
-const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Detour {
+pub(super) struct Detour {
     leader: NodeId,
     via: NodeId,
     next_probe: Instant,
 }
 
-impl Store {
-    /// Sends a request to the leader: directly, or through another server (a detour) if the direct
-    /// connection has failed.
-    pub(crate) async fn deliver(&self, leader: NodeId, call: Call, time: Duration) -> Delivery {
-        // Never send a snapshot query through another server: the answer would lack the CAs that
-        // sign agent certificates, which only a snapshot streamed from a server includes.
-        let is_snapshot =
-            matches!(call.request, server::Request::Query { query: Query::Snapshot, .. });
-        let detour = self.via(leader);
-        let via = if is_snapshot { None } else { detour };
-        let began = Instant::now();
-        let is_blocking = matches!(call.request, server::Request::Query { after: Some(_), .. });
-        let delivery = match via {
-            None => self.attempt(leader, call, time, true).await,
-            Some(via) => {
-                let request = Request::Forward(leader, call);
-                match Box::pin(self.attempt_there(via, request, time, false)).await {
-                    Delivery::Answered(Response::NoPath(false)) => Delivery::NotSent,
-                    delivery => of_store(delivery),
-                }
-            }
-        };
-        let is_answered = matches!(delivery, Delivery::Answered(_));
-        let has_blocked_to_the_end = || is_blocking && began.elapsed() >= time;
-        if !is_answered && !has_blocked_to_the_end() {
-            self.give_up(leader, via);
-        }
-        delivery
-    }
-
+impl ServerLinks {
     /// The server through which requests to `leader` are routed, or `None` if they are sent
     /// directly.
     pub(crate) fn via(&self, leader: NodeId) -> Option<NodeId> {
@@ -95,34 +54,5 @@ impl Store {
         let next = others.filter(|id| Some(*id) > failed).min();
         *detour =
             next.map(|via| Detour { leader, via, next_probe: Instant::now() + PROBE_INTERVAL });
-    }
-
-    /// Forwards another agent's request to the leader, which checks it as if it had come directly.
-    pub(crate) async fn forward(&self, leader: NodeId, sender: Sender, mut call: Call) -> Response {
-        // Refuse if this server is the leader itself: the request would be handed in as a local
-        // one, and skip the restrictions on what other agents may ask.
-        if leader == self.view.load().local_id {
-            return Response::NoPath(false);
-        }
-        let time = match call.request {
-            server::Request::Query { time, .. } => time,
-            _ => REQUEST_TIMEOUT,
-        };
-        if let server::Request::Query { ack, .. } = &mut call.request {
-            *ack = *self.ack.locked();
-        }
-        let request = if self.links.knows(leader, SENDERS) {
-            Request::Relayed(sender, call)
-        } else if self.confines(&sender) {
-            // The leader would take the request for one of this server.
-            return Response::NoPath(false);
-        } else {
-            Request::Store(call)
-        };
-        match of_store(self.attempt_there(leader, request, time.min(MAX_WAIT), true).await) {
-            Delivery::Answered(response) => response.into(),
-            Delivery::NotSent => Response::NoPath(false),
-            Delivery::Lost => Response::NoPath(true),
-        }
     }
 }

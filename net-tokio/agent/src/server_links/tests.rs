@@ -1,10 +1,10 @@
-//! Connections between agents: sizes, keys, datacenters and addresses, and who may ask what.
+//! Connections between agents: sizes, keys, datacenters and addresses.
 
 mod links;
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     task::{Context, Waker},
     time::Duration,
 };
@@ -12,34 +12,25 @@ use std::{
 use arc_swap::ArcSwap;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{
-    ClusterId, Label, Name, NodeId, PROTOCOL_VERSIONS, Pairs, Record, Role, Version,
+    ClusterId, Label, Name, NodeId, Pairs, Record, Role, Version,
     wire::{Key, Keyring},
 };
 use store::{
-    access::Caller,
-    client::ReadOptions,
     replica::{Body, Identity, LogId, Packet, Start},
-    server::{Lead, Request, Response},
-    state::{Command, Query},
+    server::Request,
 };
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::mpsc,
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 
-use crate::{
-    rpc::{
-        keys::Keys,
-        link::{Connection, PoolCredentials, Purpose, Reader, Writer, answer, begin},
-        message::{self, Received, decode_message},
-        peers::Peers,
-        remote::Links,
-    },
-    server_port::ask_store,
-    servers::{LocalRequest, Store},
-    store_error::StoreError,
+use crate::rpc::{
+    keys::Keys,
+    link::{Connection, PoolCredentials, Purpose, Reader, Writer, answer, begin},
+    message::{self, Received, decode_message},
+    peers::Peers,
+    remote::Links,
 };
 
 const ALL: Purpose = Purpose::Everything;
@@ -104,10 +95,10 @@ async fn agents_that_do_not_belong_together_are_refused_with_the_reason() {
     }
 }
 
-const PEER: NodeId = NodeId::from_bytes([2; 16]);
+pub(crate) const PEER: NodeId = NodeId::from_bytes([2; 16]);
 
 /// A view with one server besides this agent, which listens on this port.
-fn view(port: u16) -> View {
+pub(crate) fn view(port: u16) -> View {
     let record = Record {
         id: PEER,
         version: Version::default(),
@@ -234,112 +225,4 @@ async fn requests_at_the_same_moment_share_one_new_connection() {
     // Only one handshake is answered, so all requests must share that connection.
     let _only = next(&listener).await;
     assert_eq!(sent.join_all().await.iter().flatten().count(), 50);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() {
-    let mut view = view(1);
-    for n in 1..2000_u128 {
-        let id = NodeId::from_bytes(n.to_be_bytes());
-        let name = Name::new(format!("n{n}")).unwrap();
-        let record = Record::of_client(id, name, ([127, 0, 0, 2], 8301).into());
-        view.set_member(id, Some(Member::new(Arc::new(record), Status::Alive)));
-    }
-    view.set_lead(PEER, Some(Lead { term: 1, is_serving: true, ..Lead::default() }));
-    let history = Arc::new(crate::catalog::history::History::new(view.local_id));
-    let links = Links::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
-    let store = Arc::new(Store::new(links, history, None, None, "consul".into()));
-    let began = Instant::now();
-    let mut turns = JoinSet::new();
-    for _ in 0..1000 {
-        let store = Arc::clone(&store);
-        turns.spawn(async move {
-            store.await_turn().await;
-            began.elapsed().as_millis() / 101
-        });
-    }
-    // The waits are spread evenly: about 100 of the 1,000 end in each tenth of a second.
-    let mut counts = [0; 10];
-    turns.join_all().await.into_iter().for_each(|tenth| counts[tenth as usize] += 1);
-    assert!(counts.iter().all(|count| (1..300).contains(count)), "{counts:?}");
-
-    let can_wait = |query, blocking| {
-        crate::leader::reconnect::can_wait(
-            &ReadOptions { is_stale: false, blocking }.request(query).0,
-        )
-    };
-    let blocking = Some((1, Duration::from_secs(30)));
-    assert!(can_wait(Query::Access(1), blocking));
-    assert!(!can_wait(Query::Access(1), None) && !can_wait(Query::Key("a".into()), blocking));
-}
-
-/// Other agents must not read the store's internal entries, which include the private keys of CAs.
-#[tokio::test]
-async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
-    let history = Arc::new(crate::catalog::history::History::new(NodeId::from_bytes([1; 16])));
-    let (sender, mut requests) = mpsc::channel(1);
-    let links = Links::new(Arc::new(ArcSwap::from_pointee(view(1))), Keys::default());
-    let store =
-        Store::new(links, history, Some(crate::servers::channel().0), None, "consul".into());
-    *store.remote.lock().unwrap() = Some(sender);
-    store.is_reading.store(false, Ordering::Relaxed);
-    tokio::spawn(async move {
-        while let Some((_, (_, reply))) = requests.recv().await {
-            reply.send(Response::Done).unwrap();
-        }
-    });
-    let query = |query| Request::Query {
-        query,
-        is_stale: true,
-        after: None,
-        time: Duration::from_secs(1),
-        ack: None,
-    };
-    for (request, want) in [
-        (query(Query::Key("a".into())), Response::Done),
-        (query(Query::Own("a".into())), Response::NotLeader),
-        (Request::Write(Command::Keys(Vec::new())), Response::Done),
-        (Request::Write(Command::Own(Vec::new())), Response::NotLeader),
-        (Request::Recover, Response::NotLeader),
-        (Request::Leave, Response::NotLeader),
-    ] {
-        assert_eq!(
-            ask_store(&store, store::access::Sender::CLIENT, request.clone().into()).await,
-            want,
-            "{request:?}"
-        );
-    }
-}
-
-/// A leader that started after a write was first sent cannot tell whether that write was committed.
-/// It answers `Unknown` every time, so the client must soon stop retrying.
-#[tokio::test(start_paused = true)]
-async fn a_write_that_the_leader_does_not_remember_fails_soon() {
-    let mut view = view(1);
-    let id = view.local_id;
-    let role = Role::Server { port: 2, expect: 1, bootstrap: false };
-    let record = Record {
-        role,
-        protocol: PROTOCOL_VERSIONS,
-        ..Record::of_client(id, Name::new("own").unwrap(), ([127, 0, 0, 1], 1).into())
-    };
-    view.set_member(id, Some(Member::new(Arc::new(record), Status::Alive)));
-    let term = 1;
-    let is_serving = true;
-    let voters = vec![id];
-    view.set_lead(id, Some(Lead { term, is_serving, voters, ..Lead::default() }));
-    let history = Arc::new(crate::catalog::history::History::new(NodeId::from_bytes([1; 16])));
-    let (sender, mut requests) = mpsc::channel::<LocalRequest>(1);
-    let links = Links::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
-    let store = Store::new(links, history, Some(sender), None, "consul".into());
-    store.is_reading.store(false, Ordering::Relaxed);
-    tokio::spawn(async move {
-        while let Some((_, reply)) = requests.recv().await {
-            reply.send(Response::Unknown).unwrap();
-        }
-    });
-    let began = Instant::now();
-    let written = store.write(&Caller::Anybody, Command::Keys(Vec::new())).await;
-    assert!(matches!(written, Err(StoreError::Unknown)), "{written:?}");
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
 }

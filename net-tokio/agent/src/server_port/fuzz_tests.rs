@@ -24,17 +24,14 @@ use tokio::{
     time::advance,
 };
 
-use super::stream;
-use crate::{
-    rpc::{
-        fuzz_tests::{PIPE_BYTES, block_on},
-        link::{self, Connection, PoolCredentials, Purpose, Reader, Writer},
-        message::{
-            Received, Request, decode_message, decode_response, encode_packet, encode_request,
-            encode_response,
-        },
+use super::passed::{Answers, answer_stream};
+use crate::rpc::{
+    fuzz_tests::{PIPE_BYTES, block_on},
+    link::{self, Connection, PoolCredentials, Purpose, Reader, Writer},
+    message::{
+        Received, Request, decode_message, decode_response, encode_packet, encode_request,
+        encode_response,
     },
-    servers::Answers,
 };
 
 /// The fuzz targets for bytes that other agents send.
@@ -200,7 +197,7 @@ pub fn snapshot_stream(answers: Arc<dyn Answers>, data: &[u8]) -> bool {
     let serve = async {
         let (reader, writer, _, purpose) = answer(far, Purpose::Everything).await?;
         assert_eq!(purpose, Purpose::Stream);
-        stream::answer(&Arc::downgrade(&answers), reader, writer, size % 2 == 1).await;
+        answer_stream(&Arc::downgrade(&answers), reader, writer, size % 2 == 1).await;
         Ok(())
     };
     let ask = async {

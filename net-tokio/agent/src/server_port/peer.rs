@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use quorate_catalog::view::View;
 use quorate_core::{NodeId, wire::Keyring};
-use store::access::{AclState, HostProof, Sender};
+use store::access::{HostProof, Sender};
 
-use crate::servers::Store;
+use crate::{acl::AclResolver, rpc::keys::Keys};
 
 /// What the TLS handshake has proven about an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Certified {
+pub(super) enum Certified {
     Server,
     /// A server of another datacenter.
     RemoteServer,
@@ -20,21 +20,21 @@ pub(crate) enum Certified {
 }
 
 /// An agent that is connected to the server port.
-pub(crate) struct Peer {
-    pub(crate) ip: IpAddr,
+pub(super) struct Peer {
+    pub(super) ip: IpAddr,
     /// The node ID that the agent claims. Version 0.4.0 sends none.
-    pub(crate) named: Option<NodeId>,
+    pub(super) named: Option<NodeId>,
     /// Whether the agent is in this datacenter.
-    pub(crate) is_near: bool,
-    pub(crate) certified: Certified,
-    pub(crate) host: Option<HostProof>,
+    pub(super) is_near: bool,
+    pub(super) certified: Certified,
+    pub(super) host: Option<HostProof>,
     /// The gossip keys at the time of the handshake. The agent knows one of them.
-    pub(crate) keys: Option<Keyring>,
+    pub(super) keys: Option<Keyring>,
 }
 
 impl Peer {
     /// Whether the agent is a server of this datacenter.
-    pub(crate) fn is_server(&self, view: &View) -> bool {
+    pub(super) fn is_server(&self, view: &View) -> bool {
         let is_listed = || match self.named {
             Some(id) => view.by_id(id).is_some_and(|m| m.record.role.is_server()),
             None => view.servers().any(|m| m.record.addr.ip() == self.ip),
@@ -46,7 +46,7 @@ impl Peer {
         }
     }
 
-    pub(crate) fn sender(&self, view: &View) -> Sender {
+    pub(super) fn sender(&self, view: &View) -> Sender {
         let member = self.named.and_then(|id| view.by_id(id));
         let label = match member.filter(|m| m.record.addr.ip() == self.ip) {
             Some(member) => member.record.name.to_string(),
@@ -58,30 +58,11 @@ impl Peer {
     /// Whether the connection has outlived the agent's eviction: the agent is no enrolled host, and
     /// a gossip key with which it may have connected is gone. If it has a current key, it can
     /// connect again.
-    pub(crate) fn is_evicted(&self, store: &Store, sender: &Sender) -> bool {
-        if !store.with_acls(|acls| acls.confines(sender) && acls.host(sender).is_none()) {
+    pub(super) fn is_evicted(&self, access: &AclResolver, keys: &Keys, sender: &Sender) -> bool {
+        if !access.with_book(|acls| acls.confines(sender) && acls.host(sender).is_none()) {
             return false;
         }
-        let Some((then, now)) = self.keys.as_ref().zip(store.keys().get()) else { return false };
+        let Some((then, now)) = self.keys.as_ref().zip(keys.get()) else { return false };
         then.keys().any(|old| now.keys().all(|key| key != old))
-    }
-}
-
-impl Store {
-    /// Whether `sender` is limited to what its host may do. A new server answers before it has a
-    /// replica of the ACLs, and meanwhile goes by what it has learned at its enrollment.
-    pub(crate) fn confines(&self, sender: &Sender) -> bool {
-        if self.with_acls(AclState::enforcement).is_none() {
-            return !sender.is_server() && self.enforces_hosts();
-        }
-        self.with_acls(|acls| acls.confines(sender))
-    }
-
-    /// Reads this agent's replica of the ACLs.
-    pub(crate) fn with_acls<T>(&self, read: impl FnOnce(&AclState) -> T) -> T {
-        match self.resolver.get().and_then(std::sync::Weak::upgrade) {
-            Some(resolver) => resolver.with_book(read),
-            None => read(&AclState::default()),
-        }
     }
 }

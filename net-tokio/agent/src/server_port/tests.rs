@@ -2,6 +2,8 @@
 
 mod limit;
 
+use std::time::Duration;
+
 use quorate_catalog::view::Status;
 use quorate_core::{
     Name,
@@ -13,15 +15,20 @@ use store::{
     access::{Caller, Sender},
     manage::ops::{RemoveHost, ResolveAlias},
     replica::Ack,
-    server::Request,
-    state::Query,
+    server::{Request, Response},
+    state::{Command, Query},
 };
+use tokio::sync::mpsc;
 
+use super::requests::ask_store;
 use crate::{
     eviction::{Removal, force_leave},
+    local_server::channel,
     rpc::message,
+    server_links::tests::view,
     tests::{
         agent::{self, Agent, Setup, authority, managed, server_tls},
+        idle_store,
         rig::{client, id, secs, server, simulate},
     },
 };
@@ -42,7 +49,7 @@ fn only_a_server_can_confirm_a_read() {
             let agent = rig.start(from);
             leader.calls();
             let request = message::Request::Store(read(ack).into());
-            agent.store().links.send(id(1), request).await.unwrap().await.unwrap();
+            agent.server_links().links.send(id(1), request).await.unwrap().await.unwrap();
             assert_eq!(leader.calls().pop().unwrap().request, read(believed));
         }
     });
@@ -52,13 +59,13 @@ fn only_a_server_can_confirm_a_read() {
 async fn a_new_server_confines_clients_before_it_has_the_acls() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup::default());
-    let store = agent.handle.store();
-    assert!(!store.confines(&Sender::CLIENT));
+    let host = agent.handle.own_host();
+    assert!(!host.confines(&Sender::CLIENT));
     let verifier = Verifier::new(SecretKey::from_seed([1; 32]).public(), true);
-    store.host.signing.trust.send_modify(|trust| trust.verifier = Some(verifier));
-    assert!(store.confines(&Sender::CLIENT) && !store.confines(&Sender::SERVER));
+    host.signing.credentials.send_modify(|credentials| credentials.verifier = Some(verifier));
+    assert!(host.confines(&Sender::CLIENT) && !host.confines(&Sender::SERVER));
     agent.know(&[agent::switch(true), ("enforcement/".into(), json!({"is_enforced": false}))]);
-    assert!(!store.confines(&Sender::CLIENT));
+    assert!(!host.confines(&Sender::CLIENT));
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,4 +79,38 @@ async fn a_false_claim_to_be_a_renamed_member_does_not_save_its_token() {
     force_leave(&leader.handle, &Caller::Anybody, name, Removal::Prune).await.unwrap();
     let removed = leader.take(&RemoveHost::ROUTE).into_iter().map(|(_, request)| request.item);
     assert_eq!(Vec::from_iter(removed), ["liar", "original"]);
+}
+
+/// Other agents must not read the store's internal entries, which include the private keys of CAs.
+#[tokio::test]
+async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
+    let (sender, mut requests) = mpsc::channel(1);
+    let store = idle_store(view(1), Some(channel().0));
+    store.local_server.set_remote_queue(sender);
+    tokio::spawn(async move {
+        while let Some((_, (_, reply))) = requests.recv().await {
+            reply.send(Response::Done).unwrap();
+        }
+    });
+    let query = |query| Request::Query {
+        query,
+        is_stale: true,
+        after: None,
+        time: Duration::from_secs(1),
+        ack: None,
+    };
+    for (request, want) in [
+        (query(Query::Key("a".into())), Response::Done),
+        (query(Query::Own("a".into())), Response::NotLeader),
+        (Request::Write(Command::Keys(Vec::new())), Response::Done),
+        (Request::Write(Command::Own(Vec::new())), Response::NotLeader),
+        (Request::Recover, Response::NotLeader),
+        (Request::Leave, Response::NotLeader),
+    ] {
+        assert_eq!(
+            ask_store(&store.management, Sender::CLIENT, request.clone().into()).await,
+            want,
+            "{request:?}"
+        );
+    }
 }

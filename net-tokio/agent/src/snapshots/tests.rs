@@ -1,6 +1,6 @@
 //! The schedule, with a fake server in paused time.
 
-use std::sync::{Arc, Mutex, atomic::Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 
 use quorate_catalog::{
     testing::{info, member},
@@ -29,16 +29,16 @@ impl Server {
         let (node, _) = NodeHandle::new(info(), published.clone());
         let config = HandleConfig { runs_store: true, ..HandleConfig::default() };
         let (handle, _, mut requests) = AgentHandle::with(node, published, config);
-        let store = Arc::clone(handle.store());
+        let local = Arc::clone(handle.local_server());
         let cluster = Arc::new(Mutex::new(0x10));
         let byte = Arc::clone(&cluster);
-        store.is_reading.store(false, Relaxed);
+        local.set_loading(false);
         tokio::spawn(async move {
             loop {
                 if let Ok(Some((_, reply))) = timeout(MINUTE / 60, requests.recv()).await {
                     reply.send(Response::Answer(1, Answer::Entries(Vec::new()))).unwrap();
                 }
-                if let Some(request) = store.copy_request.lock().unwrap().take() {
+                if let Some(request) = local.take_copy_request() {
                     let cluster = ClusterId::from_random([*byte.lock().unwrap(); 16]);
                     let state = Box::new(State::new(Servers::new(&[NodeId::from_bytes([10; 16])])));
                     assert!(request.send(ReplicaCopy { cluster, last_index: 1, state }).is_ok());
@@ -89,7 +89,7 @@ async fn a_file_that_is_moved_away_does_not_change_the_schedule() {
 #[tokio::test(start_paused = true)]
 async fn a_restore_that_is_saved_already_brings_no_snapshot_forward() {
     let server = Server::start();
-    server.handle.store().stats.restored.send_replace(1);
+    server.handle.local_server().stats.restored.send_replace(1);
     server.schedule(&[]).advance().await.unwrap();
     let mut restarted = server.schedule(&[]);
     restarted.advance().await.unwrap();
@@ -126,7 +126,7 @@ async fn the_command_gets_a_file_until_it_succeeds_and_doctor_does_not_show_its_
     let mut schedule = server.schedule(&["/bin/sh", "-c", &script]);
     schedule.due = Some(Instant::now() + 60 * MINUTE);
     schedule.pending = Some((file.clone(), MINUTE));
-    let last_success = || server.handle.store().stats.snapshots().map(|s| s.last_success);
+    let last_success = || server.handle.local_server().stats.snapshots().map(|s| s.last_success);
     let error = schedule.advance().await.unwrap_err();
     assert!(error.to_string().contains("password"), "{error}");
     assert_eq!(error.notice().unwrap().detail, "snapshots.command has failed");

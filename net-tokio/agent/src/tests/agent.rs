@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -38,9 +38,9 @@ use crate::{
     catalog::published::Published,
     federation::Datacenters,
     handle::{AgentHandle, HandleConfig},
+    local_server::LocalRequest,
     pool::node::{self, NodeHandle},
     rpc::keys::{Keys, ServerTls},
-    servers::LocalRequest,
     services::LocalParts,
 };
 
@@ -304,7 +304,7 @@ impl Agent {
         let config =
             HandleConfig { access, data_dir, keys, check_tls: None, runs_store, datacenters };
         let (handle, local, calls) = AgentHandle::with(node, published.clone(), config);
-        handle.store().is_reading.store(false, Ordering::Relaxed);
+        handle.local_server().set_loading(false);
         let leader = watch::Sender::new(Leader { index: 10, ..Leader::default() });
         let requests = Requests::default();
         tokio::spawn(lead(leader.clone(), Arc::clone(&requests), calls));

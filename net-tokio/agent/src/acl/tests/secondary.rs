@@ -36,7 +36,7 @@ async fn a_partial_copy_is_compared_less_often_but_asks_about_unknown_tokens() {
         agent.follow();
         assert_eq!(agent.count(&FollowAcls::ROUTE, 25_500).await, looks);
         agent.answer(&ReadOwnToken::ROUTE, Response::Denied(UNKNOWN_TOKEN.into()));
-        let who = agent.handle.store().run(&Caller::new(OTHER_SECRET), ReadOwnToken {}).await;
+        let who = agent.handle.leader().run(&Caller::new(OTHER_SECRET), ReadOwnToken {}).await;
         assert!(who.is_err());
         assert_eq!(agent.take(&FollowAcls::ROUTE).len(), questions);
     }

@@ -33,7 +33,7 @@ async fn a_new_ca_is_the_last_one_even_if_the_clock_was_ahead() {
     let agent = Agent::with_tls(server_tls(&new));
     put_ca(&agent, now() - 1000, &old);
     put_ca(&agent, now() + 1000, &ahead);
-    let all = agent.handle.store().certify(&Application::for_authorities()).await.unwrap();
+    let all = agent.handle.agent_cas().certify(&Application::for_authorities()).await.unwrap();
     assert_eq!(all, [old.certificate(), ahead.certificate(), new.certificate()].concat());
 }
 
@@ -42,11 +42,11 @@ async fn an_enrolled_server_signs_its_own_certificate_before_it_has_the_log() {
     let _host = TestHost::install();
     let ca = authority("own");
     let agent = Agent::with_tls(server_tls(&ca));
-    let store = agent.handle.store();
-    store.is_reading.store(true, std::sync::atomic::Ordering::Relaxed);
-    check_signed(ca.certificate(), &store.certify(&application(true)).await.unwrap()).unwrap();
+    let agent_cas = agent.handle.agent_cas();
+    agent.handle.local_server().set_loading(true);
+    check_signed(ca.certificate(), &agent_cas.certify(&application(true)).await.unwrap()).unwrap();
     let too_long = Application { names: vec!["a".repeat(1000)], ..application(true) };
-    assert!(matches!(store.certify(&too_long).await, Err(CertifyError::Names(_))));
+    assert!(matches!(agent_cas.certify(&too_long).await, Err(CertifyError::Names(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,9 +66,9 @@ async fn only_a_known_server_gets_the_certificate_of_a_server() {
         put_ca(&agent, now(), &ca);
         let issuer = Issuer { serves_servers, ..issuer };
         let wanted = application(is_server);
-        let store = agent.handle.store();
+        let agent_cas = agent.handle.agent_cas();
         let ip = [127, 0, 0, from].into();
-        let answer = store.answer_application(&issuer, ip, &wanted).await;
+        let answer = agent_cas.answer_application(&issuer, ip, &wanted).await;
         let case = (from, is_server, serves_servers);
         assert_eq!(matches!(answer, Response::Signed(_)), is_signed, "{case:?}");
     }
@@ -82,7 +82,7 @@ async fn only_the_snapshot_of_an_enrolled_cluster_waits_for_the_first_ca() {
         [(false, 500, 0, 0..1), (true, 500, 1, 500..700), (true, 60_000, 0, 5000..10_000)]
     {
         let agent = Agent::with_tls(ServerTls { is_enrolled, ..server_tls(&ca) });
-        let export = agent.handle.store().export_agent_cas();
+        let export = agent.handle.agent_cas().export_agent_cas();
         let (cas, ms) = timed_with(export, ca_after, || put_ca(&agent, now(), &ca)).await;
         assert!(
             cas.unwrap().len() == count && waits.contains(&ms),
@@ -95,13 +95,13 @@ async fn only_the_snapshot_of_an_enrolled_cluster_waits_for_the_first_ca() {
 async fn a_restore_fails_if_its_cas_are_refused_unless_the_leader_is_too_old() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup::default());
-    let store = agent.handle.store();
+    let agent_cas = agent.handle.agent_cas();
     let cas = [("key".into(), "CA".to_owned())];
-    assert_eq!(timed(store.adopt_agent_cas(&Caller::Anybody, &[])).await, (Ok(true), 0));
+    assert_eq!(timed(agent_cas.adopt_agent_cas(&Caller::Anybody, &[])).await, (Ok(true), 0));
     let denied = Err(StoreError::Denied("true".into()));
     for (status, result) in [(200, Ok(true)), (501, Ok(true)), (409, Ok(false)), (403, denied)] {
         agent.answer(&RestoreAgentCas::ROUTE, managed(status, true));
-        assert_eq!(store.adopt_agent_cas(&Caller::Anybody, &cas).await, result);
+        assert_eq!(agent_cas.adopt_agent_cas(&Caller::Anybody, &cas).await, result);
         assert_eq!(agent.take(&RestoreAgentCas::ROUTE).len(), 1);
     }
 }
@@ -110,17 +110,17 @@ async fn a_restore_fails_if_its_cas_are_refused_unless_the_leader_is_too_old() {
 async fn failed_connections_tell_which_side_lacks_a_ca() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup { is_client: true, ..Setup::default() });
-    let store = agent.handle.store();
+    let agent_cas = agent.handle.agent_cas();
     let leader = SocketAddr::from(([127, 0, 0, 10], 8300));
-    let signs = || (store.is_distrusted(), store.meets_unknown_ca());
-    store.keys().failures.add("connection", leader, &io::ErrorKind::UnexpectedEof.into());
+    let signs = || (agent_cas.is_distrusted(), agent_cas.meets_unknown_ca());
+    agent.handle.keys().failures.add("connection", leader, &io::ErrorKind::UnexpectedEof.into());
     assert_eq!(signs(), (false, false), "it may be starting");
     pass(10_000).await;
     assert_eq!(signs(), (true, false));
-    store.keys().failures.clear(leader.ip());
+    agent.handle.keys().failures.clear(leader.ip());
     let unknown = Error::InvalidCertificate(CertificateError::UnknownIssuer);
     let unknown = io::Error::new(io::ErrorKind::InvalidData, unknown);
-    store.keys().failures.add("connection", leader, &unknown);
+    agent.handle.keys().failures.add("connection", leader, &unknown);
     assert_eq!(signs(), (false, true));
 }
 
@@ -146,7 +146,7 @@ async fn a_host_that_is_down_or_reaped_keeps_its_names_to_itself() {
         let names = names.split(' ').map(str::to_owned).collect();
         let mut wanted = Application { names, ..application(false) };
         let from = [10, 0, 0, last].into();
-        agent.handle.store().drop_foreign_names(&issuer, &sender, from, &mut wanted);
+        agent.handle.agent_cas().drop_foreign_names(&issuer, &sender, from, &mut wanted);
         wanted.names.join(" ")
     };
     let free = "own own.node.consul localhost lb.example.com 10.0.0.1 10.0.0.99";

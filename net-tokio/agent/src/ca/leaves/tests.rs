@@ -2,16 +2,17 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use arc_swap::ArcSwap;
 use quorate_core::{Label, NodeId};
 use quorate_fixtures::{DIR, TestHost};
-use store::server::Response;
+use store::{access::revocations::host_tag, server::Response};
 
 use super::*;
 use crate::{
-    catalog::history::History,
-    rpc::{keys::Keys, remote::Links},
-    tests::agent::{Agent, OTHER_SECRET, SECRET, Setup, local_token, pass, switch, timed, token},
+    servers::Store,
+    tests::{
+        agent::{Agent, OTHER_SECRET, SECRET, Setup, local_token, pass, switch, timed, token},
+        idle_store,
+    },
 };
 use quorate_catalog::view::View;
 use quorate_certificates::tls::for_authority;
@@ -20,8 +21,7 @@ use quorate_certificates::tls::for_authority;
 fn store() -> Arc<Store> {
     let id = NodeId::from_bytes([1; 16]);
     let view = View::new(1, id, Label::new("dc1").unwrap(), Vec::new());
-    let links = Links::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
-    Arc::new(Store::new(links, Arc::new(History::new(id)), None, None, "consul".into()))
+    Arc::new(idle_store(view, None))
 }
 
 /// A certificate that was issued `age` seconds ago, and expires in `rest` seconds.
@@ -76,7 +76,7 @@ fn a_file_has_the_certificates_for_the_next_start() {
     let web = leaf(10, 5000);
     first.keep("web", &web);
     first.keep("expired", &leaf(10, 0));
-    first.save();
+    save(&first.known, &first.dir);
     let path = dir.path().join(FILE);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let (found, is_fresh) = opened().find("web", "r");
@@ -134,7 +134,7 @@ fn half_of_its_life_is_enough_for_a_certificate() {
 fn with_old_leaves() -> Agent {
     let agent = Agent::start(Setup::default());
     for service in ["web", "db"] {
-        agent.handle.store().leaves.keep(service, &leaf(5000, 2000));
+        agent.handle.leaves().keep(service, &leaf(5000, 2000));
     }
     agent
 }
@@ -223,7 +223,7 @@ async fn the_token_of_another_host_gets_no_certificate() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup::default());
     let store = agent.handle.store();
-    store.host.tag.set(host_tag(SECRET)).unwrap();
+    store.own_host.tag.set(host_tag(SECRET)).unwrap();
     for (record, secret, is_allowed) in [
         (local_token("own", SECRET), SECRET, true),
         (token("operator", OTHER_SECRET), OTHER_SECRET, true),

@@ -144,7 +144,7 @@ async fn a_client_takes_the_keys_of_the_cluster_only_if_it_cannot_talk_with_it()
         agent.pool().unreachable = vec![gossip(1)];
         pass(FIRST_REQUEST_MS).await;
         let due = if is_adopted { (theirs, vec![gossip(1), gossip(2)]) } else { (own, vec![]) };
-        let found = (&ring(agent.handle.store().keys())[..], agent.pool().joins.clone());
+        let found = (&ring(agent.handle.keys())[..], agent.pool().joins.clone());
         assert_eq!(found, due, "{own:?} {theirs:?}");
     }
 }
@@ -172,7 +172,7 @@ async fn a_client_drops_the_key_of_an_evicted_host_once_a_server_has() {
         let (agent, _tasks) = client(&ca, own, &enrolled());
         agent.know(&records);
         pass(45_000).await;
-        assert_eq!(ring(agent.handle.store().keys()), due, "{own:?} {theirs:?}");
+        assert_eq!(ring(agent.handle.keys()), due, "{own:?} {theirs:?}");
         assert_eq!(!candidates.locked().is_empty(), asks, "{own:?} {theirs:?}");
     }
 }

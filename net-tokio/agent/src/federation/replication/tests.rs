@@ -92,7 +92,7 @@ fn a_refusal_of_the_primary_says_what_to_repair() {
         ] {
             let _primary = primary(&[(ms(0), status, body)]);
             sleep(secs(1)).await;
-            let e = agent.store().follow(ALL, PRIMARY).await.unwrap_err();
+            let e = agent.access().replication.follow(ALL, PRIMARY).await.unwrap_err();
             assert_eq!((e.to_string().as_str(), e.needs_upgrade()), (want, needs_upgrade));
         }
     });
@@ -106,9 +106,9 @@ fn after_a_forwarded_change_a_partial_copy_asks_only_for_used_tokens() {
         simulate(async |rig| {
             let agent = secondary(&rig);
             let primary = primary(&[]);
-            agent.store().set_token_source(replication, &Caller::Anybody);
+            agent.access().replication.set_token_source(replication, &Caller::Anybody);
             let change = manage("PUT", "/v1/acl/policy");
-            agent.store().forward_change(&Caller::Anybody, PRIMARY, &change).await;
+            agent.access().replication.forward_change(&Caller::Anybody, PRIMARY, &change).await;
             assert_eq!(targets(&primary), ["/v1/acl/policy", want]);
         });
     }
@@ -119,12 +119,12 @@ fn the_primary_gets_what_a_read_selects_but_neither_blocks_nor_filters() {
     simulate(async |rig| {
         let agent = secondary(&rig);
         let primary = primary(&[]);
-        agent.store().set_token_source(Some(PRIMARY), &Caller::Anybody);
+        agent.access().replication.set_token_source(Some(PRIMARY), &Caller::Anybody);
         let query = [("index", "7"), ("policy", "p"), ("filter", "f"), ("role", "r")];
         let query = query.map(|(name, value)| (name.into(), value.into())).into();
         let read = Manage { query, ..manage("GET", "/v1/acl/tokens") };
         let here = Managed { status: 200, body: "[]".into() };
-        agent.store().complete_read(&Caller::Anybody, &read, here).await;
+        agent.access().replication.complete_read(&Caller::Anybody, &read, here).await;
         assert_eq!(targets(&primary), ["/v1/acl/tokens?policy=p&role=r"]);
     });
 }
@@ -134,10 +134,13 @@ fn the_primary_is_asked_again_about_an_unknown_token_only_after_a_while() {
     simulate(async |rig| {
         let agent = secondary(&rig);
         let _primary = primary(&[(ms(0), 200, "{}"), (ms(0), 200, r#"{"token/ab": {}}"#)]);
-        agent.store().set_token_source(Some(PRIMARY), &Caller::Anybody);
+        agent.access().replication.set_token_source(Some(PRIMARY), &Caller::Anybody);
         for (pause, is_known) in [(0, false), (1, false), (30, true)] {
             sleep(secs(pause)).await;
-            assert_eq!(agent.store().learn_token(&Caller::Token("new".into())).await, is_known);
+            assert_eq!(
+                agent.access().replication.learn_token(&Caller::Token("new".into())).await,
+                is_known
+            );
         }
     });
 }
@@ -155,9 +158,12 @@ fn an_answer_that_another_one_has_overtaken_is_fetched_again() {
         ]);
         let later = async {
             sleep(secs(1)).await;
-            agent.store().follow(ALL, PRIMARY).await
+            agent.access().replication.follow(ALL, PRIMARY).await
         };
-        assert_eq!(tokio::join!(agent.store().follow(ALL, PRIMARY), later), (Ok(true), Ok(true)));
+        assert_eq!(
+            tokio::join!(agent.access().replication.follow(ALL, PRIMARY), later),
+            (Ok(true), Ok(true))
+        );
         assert_eq!(applied(&agent), ["second", "third"]);
         assert_eq!(primary.requests().len(), 3);
     });

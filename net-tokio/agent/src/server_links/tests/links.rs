@@ -25,9 +25,9 @@ fn a_connection_names_its_node_only_to_a_server_that_reads_that() {
         for (n, version, named) in [(2, 4, None), (3, 5, Some(id(1)))] {
             rig.set([old_server(n, version)]);
             let peer = Peer::silent(n);
-            agent.store().links.open(id(n)).await.unwrap();
+            agent.server_links().links.open(id(n)).await.unwrap();
             assert_eq!(peer.seen().connections, [named]);
-            assert_eq!(agent.store().links.knows(id(n), 5), named.is_some());
+            assert_eq!(agent.server_links().links.knows(id(n), 5), named.is_some());
         }
     });
 }
@@ -38,7 +38,7 @@ fn a_connection_to_a_silent_host_ends_within_seconds() {
         rig.set([server(2)]);
         let agent = rig.start(client(1));
         let _peer = Peer::silent(2);
-        agent.store().links.open(id(2)).await.unwrap();
+        agent.server_links().links.open(id(2)).await.unwrap();
         let is_short = |set: &Timeout| matches!(set, Timeout::Keepalive(time) if *time < secs(8));
         assert!(rig.host.state().timeouts.iter().any(is_short));
     });
@@ -52,7 +52,7 @@ fn a_closed_port_is_logged_only_if_its_server_is_alive_in_gossip() {
         let agent = rig.start(client(1));
         for _ in 0..20 {
             for n in 2..=4 {
-                assert!(agent.store().links.open(id(n)).await.is_none());
+                assert!(agent.server_links().links.open(id(n)).await.is_none());
             }
             sleep(secs(1)).await;
         }
@@ -66,7 +66,7 @@ fn the_cause_of_a_failure_is_known_until_a_connection_works() {
     simulate(async |rig| {
         rig.set([server(2)]);
         let agent = rig.start(client(1));
-        let links = &agent.store().links;
+        let links = &agent.server_links().links;
         let closing = quorate_host::net::TcpListener::bind(port(2)).unwrap();
         tokio::join!(links.open(id(2)), async { drop(closing.accept().await) });
         assert_eq!(links.keys.failures.with(port(2).ip()), Some(LinkError::Closed));
@@ -81,7 +81,7 @@ fn requests_get_their_answers_on_a_replaced_connection_but_fail_on_a_closed_one(
     simulate(async |rig| {
         rig.set([server(2)]);
         let agent = rig.start(client(1));
-        let links = &agent.store().links;
+        let links = &agent.server_links().links;
         let peer = Peer::start(2, |_, _| Reaction::After(secs(5), Response::Done.into()));
         let answer = links.send(id(2), request(Request::LogEnd)).await.unwrap();
         links.replace(id(2), secs(0));
@@ -101,7 +101,7 @@ fn excess_writes_are_refused_unsent_and_hold_up_no_other_request() {
     simulate(async |rig| {
         rig.set([server(2)]);
         let agent = rig.start(client(1));
-        let links = &agent.store().links;
+        let links = &agent.server_links().links;
         let peer = Peer::start(2, |_, _| Reaction::After(secs(4), Response::Done.into()));
         let mut answers = Vec::new();
         for size in [600_000, 600_000, 600_000, 600_000, 600_000, 10] {
@@ -125,7 +125,7 @@ fn only_an_old_connection_to_that_server_is_replaced() {
         rig.set([server(2), server(3)]);
         let agent = rig.start(client(1));
         let _peers = [2, 3].map(Peer::silent);
-        let links = &agent.store().links;
+        let links = &agent.server_links().links;
         tokio::join!(links.open(id(2)), links.open(id(3)));
         for want in [[true, true], [false, true]] {
             sleep(secs(2)).await;
@@ -141,7 +141,7 @@ fn a_request_does_not_wait_for_an_attempt_that_has_lost_its_first_packet() {
         rig.set([server(2)]);
         let agent = rig.start(client(1));
         let _peer = Peer::silent(2);
-        let links = &agent.store().links;
+        let links = &agent.server_links().links;
         rig.host.state().black_hole = Some(port(2));
         let later = async {
             sleep(ms(500)).await;
@@ -158,7 +158,7 @@ fn packets_for_a_server_that_is_down_do_not_open_a_connection_each() {
     simulate(async |rig| {
         rig.set([server(2)]);
         let agent = rig.start(server(1));
-        let mut peers = Peers::new(Arc::clone(&agent.store().view), agent.store().keys().clone());
+        let mut peers = Peers::new(Arc::clone(&agent.server_links().view), agent.keys().clone());
         for _ in 0..100 {
             peers.send(id(2), packet());
             sleep(ms(10)).await;
@@ -173,7 +173,7 @@ fn connections_for_packets_stay_only_to_servers() {
         rig.set([server(2), server(3)]);
         let agent = rig.start(server(1));
         let others = [2, 3].map(Peer::silent);
-        let mut peers = Peers::new(Arc::clone(&agent.store().view), agent.store().keys().clone());
+        let mut peers = Peers::new(Arc::clone(&agent.server_links().view), agent.keys().clone());
         [2, 3].into_iter().for_each(|n| peers.send(id(n), packet()));
         sleep(secs(1)).await;
         peers.retain(|server| *server == id(2));
@@ -190,7 +190,8 @@ fn a_server_reads_a_stream_for_a_moment_after_its_answer() {
         let _leader = rig.start_leader(None).await;
         let agent = rig.start(client(2));
         let route = Route::of(&agent.view(), id(1)).unwrap();
-        let (mut rd, mut wr) = agent.store().links.connect(route, Purpose::Stream).await.unwrap();
+        let (mut rd, mut wr) =
+            agent.server_links().links.connect(route, Purpose::Stream).await.unwrap();
         assert_eq!(rd.receive().await.unwrap(), b"refused");
         assert_eq!(rd.receive().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         for (pause, is_read) in [(ms(500), true), (secs(10), false)] {
@@ -207,7 +208,7 @@ fn a_stream_waits_for_a_leader_and_takes_a_detour_to_it() {
         rig.set([server(2), server(3)]);
         let agent = rig.start(client(1));
         let follower = Peer::silent(3);
-        let mut stream = Box::pin(agent.store().stream_to_server(false));
+        let mut stream = Box::pin(agent.server_links().stream_to_server(false));
         assert!(timeout(secs(1), &mut stream).await.is_err());
         rig.lead(2, 1);
         assert!(stream.await.is_some());
@@ -223,7 +224,7 @@ fn no_stream_goes_to_an_old_leader_or_to_this_agent() {
         let _peers = [1, 2].map(Peer::silent);
         for n in [1, 2] {
             rig.lead(n, n.into());
-            assert!(agent.store().stream_to_server(false).await.is_none());
+            assert!(agent.server_links().stream_to_server(false).await.is_none());
             assert_eq!(rig.dials(n), 0);
         }
     });

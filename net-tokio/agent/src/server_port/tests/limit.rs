@@ -1,21 +1,23 @@
 //! The limit on open connections.
 
-use quorate_base::task::BoxFuture;
+use std::sync::Weak;
 
+use quorate_base::task::{BoxFuture, Task};
+use quorate_catalog::testing::{info, view};
+use quorate_core::NodeId;
+use quorate_host::net::{TcpListener, TcpStream};
 use store::access::Caller;
-use tokio::io::DuplexStream;
+use tokio::{io::DuplexStream, sync::mpsc};
 
-use super::super::*;
 use crate::{
     acl::AccessConfig,
     handle::AgentHandle,
     rpc::{
-        link::Connection,
+        link::{self, Connection, Purpose},
         message::{Asked, Replied},
     },
+    server_port::{Answers, listen},
 };
-use quorate_base::task::Task;
-use quorate_catalog::testing::{info, view};
 
 #[derive(Debug)]
 enum Nobody {}
@@ -34,9 +36,8 @@ impl Answers for Nobody {
 async fn a_connection_above_the_limit_is_closed_with_a_reason() {
     let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
     let node = handle.node().clone();
-    let store = Arc::clone(handle.store());
     let (packets, _received) = mpsc::channel(1);
-    let port = ServerPort { node, store, packets, answers: Weak::<Nobody>::new() };
+    let port = handle.store().server_port(node, packets, Weak::<Nobody>::new());
     let listener = TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = listener.local_addr().unwrap();
     let _server = Task::start(listen(port, listener, 2));
@@ -47,7 +48,7 @@ async fn a_connection_above_the_limit_is_closed_with_a_reason() {
     };
     let _open = [connect().await.unwrap(), connect().await.unwrap()];
     assert!(connect().await.is_err());
-    let why = handle.store().keys().failures.with(to.ip());
+    let why = handle.keys().failures.with(to.ip());
     let why = why.unwrap().to_string();
     assert!(why.starts_with("too many connections are open") && why.ends_with("rpc_max_conns"));
 }

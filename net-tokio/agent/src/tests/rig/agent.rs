@@ -33,12 +33,14 @@ use crate::{
     catalog::{jobs::Job, published::Published},
     federation::Datacenters,
     handle::{AgentHandle, HandleConfig},
+    local_server::LocalRequest,
     pool::{
         driver::Publisher,
         node::{NodeHandle, Request},
     },
     rpc::message::{Asked, Replied},
-    servers::{self, Answers, LocalRequest, StoreParts, StoreServer},
+    server_port::Answers,
+    servers::{self, StoreParts, StoreServer},
 };
 
 /// The size limit of a test agent's catalog.
@@ -120,7 +122,7 @@ impl Agent {
     /// Lets `script` answer requests for the local server. If it returns `None`, the real server
     /// does.
     pub(crate) fn script(&self, script: impl FnMut(&Call) -> Option<Response> + Send + 'static) {
-        self.store().is_reading.store(false, Relaxed);
+        self.local_server().set_loading(false);
         self.tap.locked().script = Some(Box::new(script));
     }
 
@@ -131,7 +133,7 @@ impl Agent {
 
     /// Takes the pending request for the local server's sessions.
     pub(crate) fn wants_sessions(&self) -> Option<oneshot::Sender<Vec<Session>>> {
-        self.store().sessions_request.locked().take()
+        self.local_server().take_sessions_request()
     }
 
     /// Starts a real Raft server for this agent. It gets the requests that no script answers.
@@ -148,7 +150,7 @@ impl Agent {
         };
         let running = servers::start(parts).unwrap();
         let (tapped, mut requests) = mpsc::channel(1024);
-        let pass = self.store().remote.locked().replace(tapped).unwrap();
+        let pass = self.local_server().set_remote_queue(tapped).unwrap();
         let tap = Arc::clone(&self.tap);
         tokio::spawn(async move {
             while let Some((sender, request)) = requests.recv().await {

@@ -1,0 +1,125 @@
+//! Answers the whole HTTP and DNS requests that other agents pass to this server.
+
+use std::{fmt, sync::Weak};
+
+use quorate_base::task::BoxFuture;
+use store::{
+    access::{Caller, Sender},
+    manage::{Manage, Managed, ops::CompareLinkedAcls},
+    server,
+};
+use tokio::io::{DuplexStream, duplex};
+
+use super::ServerPort;
+use crate::{
+    federation::{refused, replication::is_from_replica},
+    leader::LeaderClient,
+    rpc::{
+        link::{Reader, Writer},
+        message::{Asked, Passed, Replied, Response},
+        stream::{PART_BYTES, pump},
+    },
+};
+
+type Answer<'a> = BoxFuture<'a, Replied>;
+
+/// Answers HTTP and DNS requests that other agents forward.
+pub trait Answers: fmt::Debug + Send + Sync {
+    /// Answers a forwarded request with the permissions of `caller`.
+    fn answer<'a>(&'a self, caller: &'a Caller, asked: Asked) -> Answer<'a>;
+
+    /// Whether an agent of this datacenter may have `answer` called for this request.
+    fn is_for_clients(&self, _asked: &Asked) -> bool {
+        false
+    }
+
+    /// Serves HTTP requests for snapshots on `stream`. `is_near` says whether the forwarding agent
+    /// is in this datacenter.
+    fn serve(&self, stream: DuplexStream, is_near: bool) -> BoxFuture<'_, ()>;
+
+    /// Checks a client's request whose permissions the store cannot check, and removes the parts
+    /// that the client may not send. An error is the answer to the client.
+    fn vet<'a>(
+        &'a self,
+        _sender: &'a Sender,
+        _call: &'a mut server::Call,
+    ) -> BoxFuture<'a, Result<(), server::Response>> {
+        Box::pin(async { Err(server::Response::NotLeader) })
+    }
+}
+
+/// Answers a request that another agent has forwarded. Only an agent in this datacenter
+/// (`is_near`) may have its request forwarded again, to another datacenter.
+///
+/// A handler checks the caller's token, but the store takes the handler's requests for this
+/// server's own. They escape the limits for clients, and the journal names this server. So
+/// within a datacenter, an agent may forward only what it cannot ask of the store itself.
+pub(super) async fn answer(
+    port: &ServerPort,
+    sender: &Sender,
+    caller: &Caller,
+    passed: Passed,
+    is_near: bool,
+) -> Response {
+    let is_client = is_near && !sender.is_server();
+    if passed.asked.is_too_large() || is_client && is_from_replica(&passed.asked) {
+        return forbidden();
+    }
+    let own = port.servers.view.load().label.clone();
+    if !passed.datacenter.eq_ignore_ascii_case(own.as_str()) {
+        if !is_near {
+            return refused();
+        }
+        let Some(all) = port.federation.datacenters() else { return refused() };
+        return all.ask(caller, passed).await;
+    }
+    match (passed.asked, port.answers.upgrade()) {
+        (Asked::Ping, _) => Response::Passed(Replied::Pong),
+        (asked, Some(answers)) if is_near && !answers.is_for_clients(&asked) => forbidden(),
+        (asked, Some(answers)) => {
+            Response::Passed(match answer_replica(&port.leader, &asked).await {
+                Some(reply) => reply,
+                None => answers.answer(caller, asked).await,
+            })
+        }
+        // The HTTP and DNS handler (`answers`) is missing while this agent starts or stops.
+        (_, None) => refused(),
+    }
+}
+
+/// Answers a secondary datacenter that replicates only the tokens in use there. Returns `None`
+/// to leave the request to the HTTP API, if it is of another kind or the leader is too old.
+async fn answer_replica(leader: &LeaderClient, asked: &Asked) -> Option<Replied> {
+    let Asked::Http { body, .. } = asked else { return None };
+    if !is_from_replica(asked) {
+        return None;
+    }
+    let request = Manage { body: body.to_vec(), ..CompareLinkedAcls::ROUTE.request([0; 32]) };
+    let Managed { status, body } = match leader.manage(&Caller::Anybody, request).await {
+        Ok((_, answer)) => answer,
+        Err(e) => Managed::failed(e.to_string()),
+    };
+    if status == 501 {
+        return None;
+    }
+    Some(Replied::Http { status, headers: Vec::new(), body: body.into() })
+}
+
+/// Serves the HTTP requests for snapshots that another agent tunnels through this RPC connection.
+/// `is_near` says whether that agent is in this datacenter.
+pub(super) async fn answer_stream(
+    answers: &Weak<dyn Answers>,
+    rd: Reader,
+    wr: Writer,
+    is_near: bool,
+) {
+    let Some(answers) = answers.upgrade() else { return };
+    let (own, other) = duplex(PART_BYTES);
+    tokio::join!(pump(rd, wr, other), answers.serve(own, is_near));
+}
+
+/// The response to a request that no agent of this version would forward.
+fn forbidden() -> Response {
+    let why = "Permission denied: servers take no request of this kind or size from another agent";
+    Response::Store(server::Response::Denied(why.into()))
+}
