@@ -4,6 +4,8 @@ use std::process::{Command, Output};
 
 use tokio::net::TcpSocket;
 
+use crate::support::lab;
+
 fn quorate(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(args)
@@ -44,6 +46,7 @@ fn refusing_addr() -> (TcpSocket, String) {
 
 #[test]
 fn missing_and_unknown_commands_print_the_usage_and_exit_with_127() {
+    let Some(_lab) = lab!() else { return };
     for args in [&[][..], &["frobnicate"], &["-frobnicate"]] {
         let (code, out, err) = run(args);
         assert_eq!((code, out.as_str()), (Some(127), ""), "{args:?}");
@@ -57,6 +60,7 @@ fn missing_and_unknown_commands_print_the_usage_and_exit_with_127() {
 
 #[test]
 fn help_and_version_exit_with_0() {
+    let Some(_lab) = lab!() else { return };
     for args in [&["-h"][..], &["--help"], &["agent", "-h"], &["members", "--help"]] {
         let (code, out, err) = run(args);
         assert_eq!((code, err.as_str()), (Some(0), ""), "{args:?}");
@@ -84,6 +88,7 @@ fn help_and_version_exit_with_0() {
 /// Finds every command by walking the tree of shell completions, and checks its `-help` output.
 #[test]
 fn every_group_and_command_has_help_with_an_example() {
+    let Some(_lab) = lab!() else { return };
     let mut groups = vec![Vec::<String>::new()];
     let mut commands = 0;
     while let Some(words) = groups.pop() {
@@ -110,6 +115,7 @@ fn every_group_and_command_has_help_with_an_example() {
 
 #[test]
 fn wrong_flags_and_arguments_exit_with_1() {
+    let Some(_lab) = lab!() else { return };
     for (args, want) in [
         (&["agent", "-nod=x"][..], "unknown flag -nod (did you mean -node?)"),
         (&["members", "-zz"], "unknown flag -zz"),
@@ -134,6 +140,7 @@ fn wrong_flags_and_arguments_exit_with_1() {
 
 #[test]
 fn errors_at_startup() {
+    let Some(_lab) = lab!() else { return };
     let dir = tempfile::tempdir().expect("a directory");
     let data = format!("-data-dir={}", dir.path().join("data").display());
     let data = data.as_str();
@@ -186,6 +193,7 @@ fn errors_at_startup() {
 
 #[test]
 fn errors_in_files_have_a_path_and_position() {
+    let Some(_lab) = lab!() else { return };
     let dir = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -228,6 +236,7 @@ fn errors_in_files_have_a_path_and_position() {
 
 #[test]
 fn validate_finds_what_would_end_the_start() {
+    let Some(_lab) = lab!() else { return };
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("a.hcl");
     let base = "data_dir = \"data\" bind_addr = \"127.0.0.1\"\n";
@@ -266,6 +275,7 @@ fn validate_finds_what_would_end_the_start() {
 
 #[test]
 fn commands_without_a_running_agent_show_the_request() {
+    let Some(_lab) = lab!() else { return };
     let (_held, addr) = refusing_addr();
     let http = format!("-http-addr={addr}");
     let dial = format!(
@@ -304,6 +314,7 @@ fn commands_without_a_running_agent_show_the_request() {
 
 #[test]
 fn the_agents_address_can_be_set_in_the_environment() {
+    let Some(_lab) = lab!() else { return };
     let (_held, addr) = refusing_addr();
     for (name, value) in
         [("CONSUL_HTTP_ADDR", addr.clone()), ("QUORATE_HTTP_ADDR", format!("http://{addr}"))]
@@ -319,6 +330,7 @@ fn the_agents_address_can_be_set_in_the_environment() {
 
 #[test]
 fn keys_are_random() {
+    let Some(_lab) = lab!() else { return };
     let (code, key, _) = run(&["keygen"]);
     assert_eq!((code, key.trim_end().len()), (Some(0), 44));
     assert_ne!(key, run(&["keygen"]).1);
@@ -326,6 +338,7 @@ fn keys_are_random() {
 
 #[test]
 fn bash_completes_flags_with_one_dash() {
+    let Some(_lab) = lab!() else { return };
     let script = r#"
         eval "$("$0" completion bash)"
         COMP_WORDS=(quorate agent -dev "$1") COMP_CWORD=3
@@ -345,6 +358,7 @@ fn bash_completes_flags_with_one_dash() {
 
 #[test]
 fn a_closed_pipe_is_not_an_error() {
+    let Some(_lab) = lab!() else { return };
     for args in [&["-h"][..], &["version"], &["keygen"], &["agent", "-h"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);

@@ -3,11 +3,12 @@
 
 use std::{path::Path, process::Command};
 
-use crate::support::{binary, require};
+use crate::support::{binary, lab, require};
 
 #[test]
 #[ignore = "needs namespaces, Python, and the client libraries of `scripts/setup programs`"]
 fn the_answers_are_those_of_consul() {
+    let Some(_lab) = lab!() else { return };
     require(&["python3"]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/compare-with-consul");
     let mut python = Command::new("python3");

@@ -24,7 +24,10 @@ use tokio::{
     time::{advance, pause, resume, sleep, timeout},
 };
 
-use crate::support::http::{Reply, read_reply};
+use crate::support::{
+    http::{Reply, read_reply},
+    lab,
+};
 
 const SOON: Duration = Duration::from_secs(60);
 const INDEX: u64 = 1 << 42;
@@ -144,6 +147,7 @@ fn is_streamed(reply: &Reply) -> bool {
 
 #[tokio::test]
 async fn a_packed_catalog_gives_the_same_responses_and_stays_packed() {
+    let Some(_lab) = lab!() else { return };
     let plain = Server::new(view(100, 10, |_| false));
     let packed = Server::new(view(100, 10, |n| n % 7 > 0));
     for path in [
@@ -177,6 +181,7 @@ async fn a_packed_catalog_gives_the_same_responses_and_stays_packed() {
 
 #[tokio::test]
 async fn the_counts_of_the_web_ui_are_those_of_the_lists() {
+    let Some(_lab) = lab!() else { return };
     let server = Server::new(view(40, 0, |n| n % 7 > 0));
     let page = server.get("/v1/internal/ui/catalog?summary&services=3&checks=0").await.json();
     let targets = server.get("/v1/prometheus/sd").await.json();
@@ -204,6 +209,7 @@ async fn the_counts_of_the_web_ui_are_those_of_the_lists() {
 
 #[tokio::test]
 async fn a_stream_has_the_bytes_and_headers_of_a_whole_response() {
+    let Some(_lab) = lab!() else { return };
     let server = Server::new(view(80, LONG_NOTES, |_| true));
     let mut names = Vec::from_iter((1..=80).map(|n| format!("n{n}")));
     names.sort();
@@ -231,6 +237,7 @@ async fn a_stream_has_the_bytes_and_headers_of_a_whole_response() {
 
 #[tokio::test]
 async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
+    let Some(_lab) = lab!() else { return };
     let mut server = Server::new(view(80, LONG_NOTES, |_| true));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -287,6 +294,7 @@ async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
 
 #[tokio::test]
 async fn a_client_that_closes_its_sending_half_gets_a_whole_large_response() {
+    let Some(_lab) = lab!() else { return };
     let server = Server::new(view(80, LONG_NOTES, |_| true));
     for path in [ALL_CHECKS, "/v1/health/checks/web"] {
         let mut client = server.send(path, "HTTP/1.1").await;

@@ -12,10 +12,10 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::{
-    binary, dns, http,
-    place::Place,
+    binary, dns, http, place,
     process::{Line, Output, Process},
-    wait::until,
+    wait::{eventually, until},
+    watchdog,
 };
 
 /// Timeout for an agent to start and answer. It is generous for busy machines.
@@ -27,13 +27,11 @@ pub(crate) const COMMAND: Duration = Duration::from_secs(90);
 /// directory.
 #[derive(Debug)]
 pub(crate) struct Lab {
-    /// Keeps other tests off this test's addresses, through a network namespace or a lock file.
-    _place: Place,
     dir: TempDir,
 }
 
-/// Creates the `Lab` of the calling test. If the system allows it, this reruns the test in a child
-/// process with its own network and mount namespaces. The parent then gets `None`, and has to
+/// Creates the `Lab` of the calling test. This reruns the test in a child process, with its own
+/// network and mount namespaces if the system allows it. The parent then gets `None`, and has to
 /// return. `lab!(private)` is for tests that change the network or mount file systems: it fails if
 /// the system does not allow namespaces.
 macro_rules! lab {
@@ -53,10 +51,13 @@ impl Lab {
     /// which the test's name is derived.
     ///
     /// # Panics
-    /// If the test failed in its namespaces, or no temporary directory can be created.
+    /// If the test fails or hangs in the child process, or no temporary directory can be created.
     pub(crate) fn open(marker: &str, needs_namespaces: bool) -> Option<Self> {
-        let place = super::place::enter(marker, needs_namespaces)?;
-        Some(Self { _place: place, dir: tempfile::tempdir().expect("a temporary directory") })
+        if !watchdog::is_watched() {
+            place::rerun(marker, needs_namespaces);
+            return None;
+        }
+        Some(Self { dir: tempfile::tempdir().expect("a temporary directory") })
     }
 
     /// A path in the test's temporary directory.
@@ -114,6 +115,20 @@ impl Spec {
     /// The data directory.
     pub(crate) fn data(&self) -> &Path {
         &self.data
+    }
+
+    /// Waits until one of `files` in the data directory contains `text`. An agent saves its members
+    /// and its catalog some time after a change.
+    ///
+    /// # Panics
+    /// If no file contains the text after `within`.
+    pub(crate) fn saves(&self, files: &[&str], text: &str, within: Duration) {
+        let has_text = |file: &&str| {
+            let bytes = std::fs::read(self.data.join(file)).unwrap_or_default();
+            bytes.windows(text.len()).any(|part| part == text.as_bytes())
+        };
+        let what = format!("{} saves {text} in {files:?}", self.name);
+        eventually(&what, within, || files.iter().any(has_text));
     }
 
     /// Starts the agent with exactly these arguments.

@@ -9,7 +9,7 @@
 //! `#[ignore = "needs ..."]`, and fails without it: see `lab!(private)` and [`require`].
 //!
 //! All processes end with the test, even if it panics or is killed: agents exit when their standard
-//! input is closed. Use [`wait`] instead of fixed delays.
+//! input is closed. The [`watchdog`] stops a test that hangs. Use [`wait`] instead of fixed delays.
 
 pub(crate) mod agent;
 pub(crate) mod binary;
@@ -20,6 +20,7 @@ pub(crate) mod place;
 pub(crate) mod process;
 pub(crate) mod random;
 pub(crate) mod wait;
+pub(crate) mod watchdog;
 
 pub(crate) use agent::{Agent, Lab, Spec, lab, quorate};
 pub(crate) use browser::Browser;

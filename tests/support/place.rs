@@ -2,7 +2,7 @@
 //!
 //! Each test runs in its own network and mount namespaces, if the system allows it (as root on
 //! Linux, or with user namespaces). Otherwise a lock file makes sure that only one test runs at a
-//! time.
+//! time. In both cases, the test runs in a child process, so that the [`watchdog`] can stop it.
 
 use std::{
     env,
@@ -13,8 +13,8 @@ use std::{
     sync::OnceLock,
 };
 
-/// Environment variable of a test that runs inside its namespaces. Its value is the test's name.
-const INSIDE: &str = "QUORATE_TESTS_NAMESPACE";
+use super::watchdog::{self, Watched};
+
 /// Brings up the loopback interface and runs the test.
 const SCRIPT: &str = r#"ip link set lo up && exec "$0" "$@""#;
 /// Alternative arguments for `unshare`: for root, and for unprivileged users. The first list that
@@ -37,45 +37,30 @@ pub(crate) fn require(programs: &[&str]) {
     }
 }
 
-/// How a test is kept from using the same addresses as other tests.
-#[derive(Debug)]
-pub(crate) enum Place {
-    /// The test has its own namespaces.
-    Private,
-    /// The test uses the host's loopback addresses while it holds the lock.
-    Shared {
-        /// The lock file.
-        _lock: File,
-    },
-}
-
-/// Isolates a test, if possible by rerunning it in a child process with its own namespaces.
+/// Isolates a test by rerunning it in a child process, if possible with its own namespaces.
 /// `marker` is the full path of a function defined inside the test, and yields the test's name.
-///
-/// Returns `None` in the parent process, once the test has passed in the child.
+/// Returns once the test has passed.
 ///
 /// # Panics
-/// If the test has failed in its own namespaces, or needs them and the system does not allow them.
-pub(crate) fn enter(marker: &str, needs_namespaces: bool) -> Option<Place> {
-    if env::var_os(INSIDE).is_some() {
-        return Some(Place::Private);
-    }
+/// If the test fails or hangs, or needs namespaces and the system does not allow them.
+pub(crate) fn rerun(marker: &str, needs_namespaces: bool) {
+    let name = test_name(marker);
     match namespaces() {
-        Some(way) => {
-            run_inside(way, &test_name(marker));
-            None
-        }
+        Some(way) => run_in_child(&[&["unshare"], way, &["sh", "-c", SCRIPT]].concat(), &name),
         None if needs_namespaces => {
             panic!("this test needs unshare, ip, and root or unprivileged user namespaces")
         }
-        None => Some(shared()),
+        None => {
+            let _lock = lock_addresses();
+            run_in_child(&[], &name);
+        }
     }
 }
 
 /// Converts the name of the marker to the name of the test: `krate::module::test::here` becomes
-/// `module::test`.
+/// `module::test`. The body of an `async` test counts as a closure in that path.
 fn test_name(marker: &str) -> String {
-    let inner: Vec<&str> = marker.split("::").collect();
+    let inner: Vec<&str> = marker.split("::").filter(|part| *part != "{{closure}}").collect();
     inner[1..inner.len() - 1].join("::")
 }
 
@@ -92,29 +77,23 @@ fn namespaces() -> Option<&'static [&'static str]> {
     })
 }
 
-fn run_inside(way: &[&str], name: &str) {
-    let exe = env::current_exe().expect("the path of this test");
-    let out = Command::new("unshare")
-        .args(way)
-        .args(["sh", "-c", SCRIPT])
-        .arg(exe)
-        .args([name, "--exact", "--nocapture", "--test-threads=1", "--include-ignored"])
-        .env(INSIDE, name)
-        .stdin(Stdio::null())
-        .output()
-        .expect("unshare runs");
-    let stdout = String::from_utf8_lossy(&out.stdout);
-    let stderr = String::from_utf8_lossy(&out.stderr);
+/// Runs the test `name` in a child process. `wrapper` is a command that executes its arguments.
+fn run_in_child(wrapper: &[&str], name: &str) {
+    let exe = env::current_exe().expect("the path of this test").display().to_string();
+    let test = [&exe, name, "--exact", "--nocapture", "--test-threads=1", "--include-ignored"];
+    let child = Watched::start(name, &[wrapper, &test].concat());
+    let out = child.finish(watchdog::limit()).unwrap_or_else(|hang| panic!("{hang}"));
     // Pass on the child's output with `print!` and `eprint!`, because the test runner captures only
     // what the printing macros write.
-    print!("{stdout}");
-    eprint!("{stderr}");
+    print!("{}", out.stdout);
+    eprint!("{}", out.stderr);
     // If the name were wrong, no test would run and the exit code would still be 0.
-    let passed = out.status.success() && stdout.contains("test result: ok. 1 passed");
-    assert!(passed, "{name} has failed in its namespace ({}), see the output above", out.status);
+    let passed = out.code == Some(0) && out.stdout.contains("test result: ok. 1 passed");
+    assert!(passed, "{name} has failed (exit code {:?}), see the output above", out.code);
 }
 
-fn shared() -> Place {
+/// Waits until no other test uses the host's addresses 127.0.0.x. Closing the file releases them.
+fn lock_addresses() -> File {
     // Some systems, such as macOS, have only the address 127.0.0.1.
     if let Err(e) = TcpListener::bind((IpAddr::V4(Ipv4Addr::new(127, 0, 0, 10)), 0)) {
         panic!(
@@ -127,7 +106,7 @@ fn shared() -> Place {
     let open = || OpenOptions::new().write(true).create(true).truncate(false).open(&path);
     let lock = open().expect("the lock file opens");
     lock.lock().expect("the lock can be waited for");
-    Place::Shared { _lock: lock }
+    lock
 }
 
 #[cfg(test)]
@@ -137,5 +116,6 @@ mod tests {
     #[test]
     fn names_match_those_of_the_test_runner() {
         assert_eq!(test_name("e2e::tutorial::two_agents::here"), "tutorial::two_agents");
+        assert_eq!(test_name("e2e::http::streams::{{closure}}::here"), "http::streams");
     }
 }

@@ -151,16 +151,21 @@ impl Process {
     /// # Panics
     /// If the process still runs after `within`. The message contains its last lines.
     pub(crate) fn wait(&mut self, within: Duration) -> Option<i32> {
+        // Most commands end at once. Their output closes then, which is noticed without polling.
+        self.closes_output(within.min(Duration::from_secs(1)));
         let what = format!("the end of {}", self.what);
         let (status, _) =
             until(&what, within, || self.ended().ok_or_else(|| format!("\n{}", self.tail())));
-        let deadline = Instant::now() + within;
-        let mut log = locked(&self.log);
-        while log.open > 0 && Instant::now() < deadline {
-            let waited = self.log.1.wait_timeout(log, Duration::from_millis(50));
-            log = waited.map_or_else(|e| e.into_inner().0, |w| w.0);
-        }
+        self.closes_output(within);
         status.code()
+    }
+
+    /// Waits until standard output and standard error are closed, by the process and by all that
+    /// have inherited them. Returns `false` if one is still open after `within`.
+    pub(crate) fn closes_output(&self, within: Duration) -> bool {
+        let waited = self.log.1.wait_timeout_while(locked(&self.log), within, |log| log.open > 0);
+        let (log, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        log.open == 0
     }
 
     /// Closes its standard input.
@@ -215,9 +220,9 @@ impl Process {
 
     /// The last 40 lines, for error messages.
     pub(crate) fn tail(&self) -> String {
-        let lines = self.lines();
-        let from = lines.len().saturating_sub(40);
-        lines[from..].iter().map(|l| format!("    | {}\n", l.text)).collect()
+        let log = locked(&self.log);
+        let from = log.lines.len().saturating_sub(40);
+        log.lines[from..].iter().map(|l| format!("    | {}\n", l.text)).collect()
     }
 
     /// Closes standard input and waits until the process has ended. Returns its output.

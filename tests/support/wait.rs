@@ -5,8 +5,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time between two checks of a condition.
-const PAUSE: Duration = Duration::from_millis(20);
+const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+
+/// The time until the next check of a condition that has been false for `waited`.
+///
+/// Many checks start a process. If they kept their pace while an agent takes seconds to notice a
+/// failure, they would take the CPU from the agents of all tests.
+fn pause(waited: Duration) -> Duration {
+    (waited / 4).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+}
 
 /// Calls `look` until it returns a value. Returns the value and the time it took.
 ///
@@ -24,7 +32,7 @@ pub(crate) fn until<T>(
             Err(why) if start.elapsed() > within => {
                 panic!("{what}: timeout after {within:?}; last state: {why}")
             }
-            Err(_) => thread::sleep(PAUSE),
+            Err(_) => thread::sleep(pause(start.elapsed())),
         }
     }
 }
