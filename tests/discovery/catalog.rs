@@ -180,8 +180,10 @@ fn a_host_without_an_agent_survives_a_power_cut_and_gives_way_to_an_agent() {
         "ServiceID": "other"}}"#,
     );
     assert!(lost.body.contains("no service with the ID 'other' on 'box'"), "{}", lost.body);
-    // Wait until the agents have saved the external node, which takes up to a second.
-    std::thread::sleep(Duration::from_secs(3));
+    for spec in &specs {
+        spec.saves(&["catalog"], "127.0.0.12", SOON);
+        spec.saves(&["catalog"], "web", SOON);
+    }
     agents.iter_mut().for_each(Agent::kill);
 
     let agents: Vec<Agent> = specs.iter().map(|spec| spec.start()).collect();

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::support::{Agent, Lab, dns, lab, process::Output, quorate, until};
+use crate::support::{Agent, Lab, dns, lab, process::Output, quorate};
 use hickory_proto::{op::ResponseCode, rr::RecordType};
 
 /// Timeout for a join. It is generous, so that the tests also pass on a busy machine.
@@ -228,14 +228,7 @@ fn a_client_leaves_on_ctrl_c_and_does_not_rejoin_by_itself() {
 fn a_killed_agent_fails_and_rejoins_after_a_restart() {
     let Some(lab) = lab!() else { return };
     let (one, mut two) = joined_pair(&lab);
-    // Known peers are saved with a short delay.
-    until("agent-two has saved its peers", JOINED, || {
-        let holds_peer = ["state.0", "state.1"].iter().any(|slot| {
-            let bytes = std::fs::read(lab.agent("agent-two", TWO).data().join(slot));
-            bytes.is_ok_and(|b| b.windows(9).any(|w| w == b"agent-one"))
-        });
-        if holds_peer { Ok(()) } else { Err("agent-one is in neither state file".into()) }
-    });
+    lab.agent("agent-two", TWO).saves(&["state.0", "state.1"], "agent-one", JOINED);
     two.kill();
     one.sees(&[("agent-one", "alive"), ("agent-two", "failed")], NOTICED);
     one.line("member failed: agent-two", JOINED);

@@ -11,20 +11,23 @@ const SOON: Duration = Duration::from_secs(40);
 fn after_a_power_cut_a_host_that_does_not_come_back_is_listed_as_failed() {
     let Some(lab) = lab!() else { return };
     let specs: Vec<_> =
-        (1..=3).map(|i| lab.agent(&format!("n{i}"), &format!("127.0.0.1{i}"))).collect();
+        (1..=3).map(|i| lab.agent(&format!("node-{i}"), &format!("127.0.0.1{i}"))).collect();
     let mut agents: Vec<Agent> = specs.iter().map(|s| s.start()).collect();
     assert_eq!(agents[0].run(&["join", "127.0.0.12", "127.0.0.13"]).code, Some(0));
-    let alive = [("n1", "alive"), ("n2", "alive"), ("n3", "alive")];
+    let alive = [("node-1", "alive"), ("node-2", "alive"), ("node-3", "alive")];
     for agent in &agents {
         agent.sees(&alive, SOON);
     }
-    // Wait until the agents have saved their member lists, which they do a second after a change.
-    std::thread::sleep(Duration::from_secs(2));
+    for (spec, agent) in specs.iter().zip(&agents) {
+        for other in agents.iter().filter(|other| other.name != agent.name) {
+            spec.saves(&["state.0", "state.1"], &other.name, SOON);
+        }
+    }
     agents.iter_mut().for_each(Agent::kill);
 
     let mut agents: Vec<Agent> = specs[..2].iter().map(|s| s.start()).collect();
     for agent in &agents {
-        agent.sees(&[("n1", "alive"), ("n2", "alive"), ("n3", "failed")], SOON);
+        agent.sees(&[("node-1", "alive"), ("node-2", "alive"), ("node-3", "failed")], SOON);
     }
     agents.push(specs[2].start());
     for agent in &agents {

@@ -64,8 +64,14 @@ fn of_a_small_cluster() {
     browser.size(1200, 700);
     browser.open(&format!("http://{}/ui/", agents[0].http()));
     browser.shows(&["7 alive", "leader", "7 healthy"]);
-    // Spread some incidents over time, so that the timeline in the picture is not empty.
-    let wait = |seconds| thread::sleep(Duration::from_secs(seconds));
+    // Spread some incidents over time, so that the timeline in the picture is not empty. That is
+    // worth the time only if the picture is kept.
+    let kept = env::var_os("QUORATE_SCREENSHOT").map(PathBuf::from);
+    let wait = |seconds| {
+        if kept.is_some() {
+            thread::sleep(Duration::from_secs(seconds));
+        }
+    };
     let fail = |node: usize, check: &str, why: &str| {
         let path = format!("/v1/agent/check/update/{check}");
         send(&agents[node], &path, &json!({"Status": "critical", "Output": why}));
@@ -85,6 +91,6 @@ fn of_a_small_cluster() {
     send(&agents[6], reason, &json!(null));
     browser.shows(&["503 Service Unavailable", "new disk"]);
     wait(15);
-    let file = env::var_os("QUORATE_SCREENSHOT").map_or_else(|| lab.path("ui.png"), PathBuf::from);
+    let file = kept.unwrap_or_else(|| lab.path("ui.png"));
     browser.picture(&file);
 }
