@@ -1,6 +1,7 @@
 //! Tests of ACLs: what each token may do on every HTTP route, also while all servers are down.
 
 mod audit;
+mod expiry;
 mod leader;
 mod permissions;
 pub(crate) mod routes;

@@ -6,4 +6,4 @@ mod envoy;
 #[cfg(target_os = "linux")]
 mod host_proxy;
 pub(crate) mod intentions;
-mod proxies;
+pub(crate) mod proxies;

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::support::{Agent, Lab, binary, eventually, http, lab, process::Process, until};
 
-const SOON: Duration = Duration::from_secs(30);
+pub(crate) const SOON: Duration = Duration::from_secs(30);
 const DAY: Duration = Duration::from_hours(24);
 
 /// A service that sends everything back, until the other side ends.
@@ -37,7 +37,7 @@ fn echo(at: &str) {
 }
 
 /// Sends `text` to the proxy listener at `at`, and returns the whole reply or the I/O error.
-fn ask(at: &str, text: &str) -> Result<String, String> {
+pub(crate) fn ask(at: &str, text: &str) -> Result<String, String> {
     let talk = || {
         let mut stream = TcpStream::connect(at)?;
         stream.set_read_timeout(Some(SOON))?;
@@ -50,7 +50,7 @@ fn ask(at: &str, text: &str) -> Result<String, String> {
     talk().map_err(|e| e.to_string())
 }
 
-fn proxy(agent: &Agent, words: &[&str]) -> Process {
+pub(crate) fn proxy(agent: &Agent, words: &[&str]) -> Process {
     let address = format!("-http-addr={}", agent.http());
     let all: Vec<&str> = ["connect", "proxy", &address].into_iter().chain(words.to_vec()).collect();
     Process::start(binary::path(), &all)
@@ -224,8 +224,12 @@ fn a_proxy_waits_for_its_token_and_gets_only_what_that_allows() {
     host.line("listening on 127.0.0.11:20999", SOON);
     let left_out = host.lines_with("service left out");
     assert!(matches!(&left_out[..], [one] if one.text.contains(r#"'service:write' on "db""#)));
-    let why = agent.run(&["why", "-token=root"]).stdout;
-    assert!(why.contains("the proxy leaves out db"), "{why}");
+    // The agent may have checked the proxy's port before it was open. Until the next check, `why`
+    // names only that failure.
+    until("why names the service", SOON, || {
+        let why = agent.run(&["why", "-token=root"]).stdout;
+        if why.contains("the proxy leaves out db") { Ok(()) } else { Err(why) }
+    });
     let other = proxy(&agent, &["-service=db", &format!("-token={secret}")]);
     other.line("lacks permission 'service:write'", SOON);
 }
@@ -273,7 +277,7 @@ fn upstreams_reach_other_datacenters() {
 
 /// Starts a server with default-deny ACLs, an echo service `db`, and a service `shop` that has an
 /// upstream for `db` on port 5000 and an intention that allows it.
-fn closed_host(lab: &Lab) -> Agent {
+pub(crate) fn closed_host(lab: &Lab) -> Agent {
     let hcl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }
         service { name = "db" port = 7000 }
         service { name = "shop" connect { sidecar_service { proxy { upstreams = [
@@ -287,7 +291,7 @@ fn closed_host(lab: &Lab) -> Agent {
 }
 
 /// Creates a token for the proxy of [`closed_host`]. Returns its secret and its accessor.
-fn proxy_token(agent: &Agent, ttl: &str) -> [String; 2] {
+pub(crate) fn proxy_token(agent: &Agent, ttl: &str) -> [String; 2] {
     let token = json!({
         "ServiceIdentities": [{ "ServiceName": "db" }, { "ServiceName": "shop" }],
         "NodeIdentities": [{ "NodeName": "one", "Datacenter": "dc1" }],
@@ -299,7 +303,7 @@ fn proxy_token(agent: &Agent, ttl: &str) -> [String; 2] {
     ["SecretID", "AccessorID"].map(|field| made[field].as_str().unwrap().to_owned())
 }
 
-fn connect_to_db() -> TcpStream {
+pub(crate) fn connect_to_db() -> TcpStream {
     let connect = || {
         let mut stream = TcpStream::connect("127.0.0.1:5000").map_err(|e| e.to_string())?;
         is_open(&mut stream).then_some(stream).ok_or_else(|| "it is reset".to_owned())
@@ -338,19 +342,6 @@ fn a_reload_reads_the_token_file_and_ends_no_connection() {
     old.line("service left out", SOON);
     assert!(is_open(&mut after), "{}", old.tail());
     connect_to_db();
-}
-
-/// This test takes a minute, which is the shortest lifetime of a token.
-#[test]
-fn connections_end_when_the_token_of_the_proxy_expires() {
-    let Some(lab) = lab!() else { return };
-    let agent = closed_host(&lab);
-    let [secret, _] = proxy_token(&agent, "1m");
-    let _proxy = proxy(&agent, &["-virtual=false", &format!("-token={secret}")]);
-    let mut open = connect_to_db();
-    open.set_read_timeout(Some(4 * SOON)).unwrap();
-    assert_eq!(open.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
-    assert!(ask("127.0.0.1:5000", "hello").is_err());
 }
 
 #[test]
