@@ -202,18 +202,19 @@ fn open_requests_share_a_limit() {
     let agent = capped_agent(&lab);
     let large = filter(&any_of(900, &matches("a")));
     let mut waiting = Vec::new();
-    // The timeout is long, because the agent has to compile more than 100,000 expressions.
-    eventually("the memory is used up", 5 * SOON, || {
+    // The agent has to compile more than 100,000 expressions, which takes minutes on a busy
+    // machine. So the number of queries ends the loop, and no query may time out meanwhile.
+    while send(&agent, &large).status != 429 {
+        assert!(waiting.len() < 250, "the queries hold 500 MiB, and the agent takes more");
         let index = agent.get("/v1/catalog/nodes").index();
+        let line = format!("{}&index={index}&wait=10m HTTP/1.1", large.0);
         for _ in 0..10 {
             let mut stream = TcpStream::connect(agent.http()).unwrap();
-            let head =
-                format!("{}&index={index} HTTP/1.1\r\nHost: {}\r\n\r\n", large.0, agent.http());
+            let head = format!("{line}\r\nHost: {}\r\n\r\n", agent.http());
             stream.write_all(head.as_bytes()).unwrap();
             waiting.push(stream);
         }
-        send(&agent, &large).status == 429
-    });
+    }
     assert!(waiting.len() > 128, "{}", waiting.len());
     accepted(&agent, "an ordinary filter", &filter(&matches("^one$")));
     accepted(&agent, "an ordinary write", &put("kv/a", &json!(1)));
@@ -530,13 +531,15 @@ fn configuration_files() {
         let output = quorate(&[&["validate"], args].concat());
         output.stdout + &output.stderr
     };
-    let large = lab.write("large.json", &" ".repeat(4 * MIB));
+    // A debug build skips a comment several times faster than white space.
+    let large = lab.write("large.hcl", &format!("\n/*{}*/", text(4 * MIB - 5)));
     let dir = lab.path("conf.d");
     std::fs::create_dir(&dir).unwrap();
-    (0..16).for_each(|n| std::fs::hard_link(&large, dir.join(format!("{n}.json"))).unwrap());
+    (0..16).for_each(|n| std::fs::hard_link(&large, dir.join(format!("{n}.hcl"))).unwrap());
     let dir = dir.to_str().unwrap();
     let why = "the limit is 67108864 bytes for all files";
-    assert!(!error(&[dir]).contains(why));
+    let said = error(&[dir]);
+    assert!(said.contains("data_dir cannot be empty") && !said.contains(why), "{said}");
     lab.write("conf.d/more.json", " ");
     assert!(error(&[dir]).contains(why));
 

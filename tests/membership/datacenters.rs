@@ -177,7 +177,8 @@ fn tokens_of_another_datacenter_work_without_it() {
     // An ACL write in the secondary datacenter goes to the primary, and is replicated back.
     let policy = r#"{"Name": "a", "Rules": "key \"a\" { policy = \"write\" }"}"#;
     let path = format!("/v1/acl/policy?datacenter=dc2&token={first}");
-    assert_eq!(ask(&two, "PUT", &path, policy).0, 200);
+    let (status, body) = ask(&two, "PUT", &path, policy);
+    assert_eq!(status, 200, "{body}\n{}", two.tail());
     let path = format!("/v1/acl/policy/name/a?token={first}");
     assert_eq!(ask(&one, "GET", &path, "").0, 200);
     assert_eq!(ask(&two, "GET", &path, "").0, 200, "the client sees it at once");
