@@ -89,22 +89,23 @@ fn a_thousand_hosts_of_which_some_are_down_or_hang() {
     let status = |n| if n > 900 { Status::Failed } else { Status::Alive };
     let all: Vec<_> = (1..=1000).map(|n| member(n, Role::Client, status(n))).collect();
     let _hanging: Vec<_> = all[960..].iter().map(|m| TcpListener::bind(m.record.addr)).collect();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    // One thread does the work of all hosts, which may take longer than `doctor` waits for them. So
+    // the clock is paused, and advances only while no task can run. It then jumps to the next timer
+    // even if a socket is ready, so a ticking task keeps each jump far below any timeout.
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().start_paused(true).build().unwrap();
     let _entered = runtime.enter();
+    runtime.spawn(async {
+        loop {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+    });
     let _others: Vec<_> = all[1..900].chunks(1).map(doctor).collect();
     let asker = doctor(&all);
-    // One thread does the work of all hosts, so a busy machine may need another attempt.
-    crate::support::until("all are named", 3 * super::SOON, || {
-        let found = diagnose(&runtime.block_on(asker.survey()).unwrap(), &|_| true);
-        let count = |id| found.findings.iter().find(|f| f.id == id).map(|f| f.nodes.len());
-        let counts = ["agent-down", "no-answer"].map(count);
-        if counts == [60, 40].map(Some) && found.answered == 900 {
-            return Ok(());
-        }
-        eprintln!("another attempt after {counts:?}");
-        std::thread::sleep(super::SOON / 10);
-        Err(format!("{counts:?}"))
-    });
+    let found = diagnose(&runtime.block_on(asker.survey()).unwrap(), &|_| true);
+    let count = |id| found.findings.iter().find(|f| f.id == id).map(|f| f.nodes.len());
+    assert_eq!(["agent-down", "no-answer"].map(count), [Some(60), Some(40)]);
+    assert_eq!(found.answered, 900);
 }
 
 /// Diagnoses a made-up cluster of three servers. n1 reports that it reaches the gossip port of n3,
