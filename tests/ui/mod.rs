@@ -306,7 +306,8 @@ fn the_page_works_without_servers() {
     browser.shows(&[state, "1 failed", "The node has failed"]);
     register(&two, "web", "web-1");
     open(&mut browser, &two, "services");
-    browser.shows(&["web", "1 passing"]);
+    // The overview, which is shown until the list has loaded, has the last two texts as well.
+    browser.shows(&["2 services with", "web", "1 passing"]);
     // The page must also survive a restart of the agent that serves it.
     two.kill();
     browser.shows(&["No answer since", "1 passing"]);
