@@ -15,9 +15,9 @@ use super::{Output, Process, eventually};
 const MARK: &str = "QUORATE_TESTS_WATCHED";
 /// Environment variable with another time limit, in seconds.
 const LIMIT_VARIABLE: &str = "QUORATE_TEST_TIMEOUT";
-/// The time after which a test counts as hung. The longest tests take a few minutes on a busy
-/// machine.
-const LIMIT: Duration = Duration::from_mins(10);
+/// The time after which a test counts as hung. The longest tests need a minute of CPU time, which
+/// can take ten minutes on a busy machine.
+const LIMIT: Duration = Duration::from_mins(20);
 /// Timeout for killed processes to end.
 const EXIT: Duration = Duration::from_secs(60);
 
