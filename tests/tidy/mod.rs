@@ -182,17 +182,14 @@ fn modules_have_documentation() {
 
 #[test]
 fn no_leftovers() {
+    let macros = LEFT_OVER.map(|(a, b)| (format!("{a}{b}"), format!("remove the macro {a}!")));
+    let paths = MACHINE_PATHS.map(|(a, b)| (format!("{a}{b}"), "remove the absolute path".into()));
     let mut findings = Findings::default();
     for s in sources() {
         for (i, line) in s.lines.iter().enumerate() {
-            for (a, b) in LEFT_OVER {
-                if line.contains(&format!("{a}{b}")) {
-                    findings.add(&s, i + 1, &format!("remove the macro {a}!"));
-                }
-            }
-            for (a, b) in MACHINE_PATHS {
-                if line.contains(&format!("{a}{b}")) {
-                    findings.add(&s, i + 1, "remove the absolute path");
+            for (left_over, advice) in macros.iter().chain(&paths) {
+                if line.contains(left_over) {
+                    findings.add(&s, i + 1, advice);
                 }
             }
         }
