@@ -28,6 +28,14 @@ fn the_demo_and_the_tests_share_their_dependencies() {
 }
 
 #[test]
+fn the_simulator_alone_shares_the_build_of_all_tests() {
+    let simulator = builds(&["--package=sim"]);
+    let tests = builds(&["--workspace"]);
+    let again = Vec::from_iter(simulator.difference(&tests));
+    assert!(again.is_empty(), "give these more features in bin/features/Cargo.toml: {again:#?}");
+}
+
+#[test]
 fn the_packaged_binary_has_no_features_for_tests() {
     let is_for_tests =
         |package: &&String| package.contains("test-util") || package.contains("testing");
