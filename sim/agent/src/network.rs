@@ -23,6 +23,7 @@ const RETRANSMISSION: u64 = 20;
 /// Linux gives up on a connection after these times, unless a program has set its own.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(127);
 const SEND_TIMEOUT: Duration = Duration::from_secs(925);
+const SERVER_PORT: u16 = 8300;
 /// The largest datagram that passes a path with a small MTU.
 const SMALL_DATAGRAM_BYTES: usize = 548;
 
@@ -271,6 +272,18 @@ impl Network {
         {
             self.blackout = Blackout::Due;
         }
+    }
+
+    /// Whether the kernel of `host` still retransmits data to a server port from a socket that its
+    /// process has closed. Such a request takes effect although its sender has long given up.
+    pub(crate) fn has_abandoned_request(&self, host: usize) -> bool {
+        self.connections.values().any(|Connection { ends: [caller, server], .. }| {
+            let has_data = caller.sent.iter().any(|(_, sent)| matches!(sent, Segment::Data(_)));
+            caller.host == Some(host)
+                && caller.is_closed
+                && has_data
+                && server.address.port() == SERVER_PORT
+        })
     }
 
     pub(crate) fn has_address(&self, host: usize, ip: IpAddr) -> bool {

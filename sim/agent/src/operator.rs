@@ -11,6 +11,9 @@ use crate::{
     client::Response,
     cluster::{ACCESSOR, EXPIRING, REVOCABLE, WEB_PORT, connects_by_default, gossip_key},
     consul_snapshot::{CONFIG_ENTRY, KEY, SESSION, archive},
+    lock,
+    network::TICK,
+    socket::Stack,
     workload::{SESSION_TTL, User},
 };
 
@@ -24,6 +27,16 @@ const IMPORTED_SESSION: &str = "00000000-0000-4000-8000-000000000005";
 fn intention(is_allowed: bool) -> String {
     let source = json!({"Name": "web", "Action": if is_allowed { "allow" } else { "deny" }});
     json!({"Kind": "service-intentions", "Name": "db", "Sources": [source]}).to_string()
+}
+
+/// The contents of a generated snapshot of Consul.
+struct Imported {
+    /// The `ModifyIndex` of its keys.
+    index: u64,
+    /// Until when its session holds the lock at least.
+    lock_until: Duration,
+    /// Whether its intention allows `web` to connect to `db`.
+    is_allowed: bool,
 }
 
 impl User {
@@ -82,13 +95,30 @@ impl User {
     /// higher Raft indexes than the cluster, and a session that holds the KV key `lock`.
     pub(crate) async fn import(&self) {
         let end = Instant::now() + LONG_PATIENCE;
-        while let Err(why) = self.import_once().await {
-            self.checks().check("operator", Instant::now() < end, || why);
+        let mut can_be_overtaken = false;
+        loop {
+            match self.import_once().await {
+                Ok(_) if can_be_overtaken => {
+                    // An unanswered restore may still arrive, and replace the acknowledged one, as
+                    // any write may. Only a restore after that tells the clients what to expect.
+                    while self.has_abandoned_request() {
+                        sleep(TICK).await;
+                    }
+                }
+                Ok(imported) => return self.resume_checks(&imported),
+                Err(why) => self.checks().check("operator", Instant::now() < end, || why),
+            }
             sleep(Duration::from_millis(500)).await;
+            can_be_overtaken = self.has_abandoned_request();
         }
     }
 
-    async fn import_once(&self) -> Result<(), String> {
+    fn has_abandoned_request(&self) -> bool {
+        let Stack { network, host, .. } = &self.machine.stack;
+        lock(network).has_abandoned_request(*host)
+    }
+
+    async fn import_once(&self) -> Result<Imported, String> {
         self.client.ask("GET /v1/status/leader", "").await?;
         let (index, until, is_allowed) = {
             let mut checks = self.checks();
@@ -109,6 +139,12 @@ impl User {
         ];
         self.client.ask("PUT /v1/snapshot", archive(index, &records)).await?;
         self.see(format!("Consul's snapshot of index {index} is restored"));
+        Ok(Imported { index, lock_until: until, is_allowed })
+    }
+
+    /// Resumes the checks, with what a restored snapshot contains.
+    fn resume_checks(&self, imported: &Imported) {
+        let Imported { index, lock_until, is_allowed } = *imported;
         let mut checks = self.checks();
         checks.is_restoring = false;
         checks.is_allowed = Some(is_allowed);
@@ -116,9 +152,8 @@ impl User {
         if self.keeps_sessions() {
             // The imported session holds the lock. Record it under a host number that no client
             // has.
-            checks.acquire(self.scenario.members(), until);
+            checks.acquire(self.scenario.members(), lock_until);
         }
-        Ok(())
     }
 
     pub(crate) async fn revoke(&self) {
