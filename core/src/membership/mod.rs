@@ -512,7 +512,11 @@ impl Node {
             return;
         }
         if let Some(claim) = members.remove(cx, id) {
-            self.life.on_change(cx);
+            // A node that is cut off for long reaps everybody. It keeps its saved peers, because
+            // they are its only way back into the cluster after a restart.
+            if !members.live_ids().is_empty() {
+                self.life.on_change(cx);
+            }
             self.coordinates.remove(id);
             self.detect.direct.forget(cx, id);
             self.sharing.forget(id);

@@ -296,6 +296,22 @@ fn a_live_member_refutes_force_leave() {
 // ---- removing members ----
 
 #[test]
+fn a_node_that_has_reaped_all_members_finds_them_again_after_a_restart() {
+    let tuning = Arc::new(Tuning { reconnect_timeout: secs(30), ..Tuning::default() });
+    let impatient = |i| Config { tuning: Arc::clone(&tuning), ..config(i) };
+    let mut w = World::cluster((0..3).map(impatient));
+    w.cut.insert(2);
+    w.run(secs(120));
+    assert_eq!((w.state(2, 0), w.state(0, 2)), (None, None));
+    w.cut.clear();
+    let durable = w.hosts[2].node.cx.durable.clone();
+    w.kill(2);
+    w.restart(2, Config { durable, ..impatient(2) });
+    w.run(secs(10));
+    assert_eq!(w.alive(2), 2);
+}
+
+#[test]
 fn members_are_removed_when_they_have_been_gone_for_long_and_old_claims_do_not_return_them() {
     let configs = (0..5).map(|i| {
         let mut c = config(i);
