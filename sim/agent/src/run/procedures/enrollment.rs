@@ -260,8 +260,7 @@ impl Operator {
             self.stop(machine)?;
             self.prune(&name)?;
         } else if error.contains("stop the agents with that name") {
-            let is_taken = (self.model.state.grants.iter())
-                .any(|(secret, grant)| grant.node == name && host.secrets().all(|s| s != secret));
+            let is_taken = self.model.has_namesake(host);
             self.check("join", is_taken, || format!("{name} has no namesake, but: {error}"))?;
             if !self.model.can_spare(machine) {
                 return Some(false);

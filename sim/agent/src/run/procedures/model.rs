@@ -266,6 +266,15 @@ impl Model {
         host.secrets().all(|secret| self.state.grants.contains_key(secret))
     }
 
+    /// Whether the cluster has another host under the name of `host`. The record of a host keeps
+    /// its name even if an operator has deleted its tokens.
+    pub(super) fn has_namesake(&self, host: &HostModel) -> bool {
+        let grants = self.state.grants.iter().filter(|(_, grant)| grant.node == host.name);
+        let mut secrets =
+            grants.map(|(secret, _)| secret).chain(self.state.records.get(&host.name));
+        secrets.any(|secret| host.secrets().all(|own| own != secret))
+    }
+
     /// What is wrong with a host. `None` if it works, or does not belong to the cluster.
     pub(super) fn defect(&self, host: &HostModel) -> Option<Defect> {
         let is_clone = |other: &HostModel| other.is_running && other.is_rival_of(host);
