@@ -252,6 +252,8 @@ struct Subject {
     /// The highest version that a forged packet has claimed for this member. Other nodes may hold
     /// this version, although the member never published it.
     forged: Option<Version>,
+    /// The versions at which forged packets have said that this member has left.
+    forged_leaves: Vec<Version>,
     /// Whether a backup was ever restored to the member's disk.
     was_restored: bool,
     /// Whether a dishonest program has the member's key, and signs records beside its agent.
@@ -366,6 +368,22 @@ impl Checker {
     pub fn forged(&mut self, subject: u32, version: Version) {
         let known = &mut self.subject(subject).forged;
         *known = (*known).max(Some(version));
+    }
+
+    /// Notes that a forged packet has said that member `subject` has left at `version`.
+    pub(crate) fn forged_leave(&mut self, subject: u32, version: Version) {
+        self.subject(subject).forged_leaves.push(version);
+    }
+
+    /// Notes that the process on host `observer` begins to enforce signatures, and so drops the
+    /// tombstones of forged leaves. Such a member never left, so it may return in the same version.
+    pub(crate) fn begins_to_enforce(&mut self, observer: u32) {
+        let Some(o) = self.observers.get_mut(observer as usize) else { return };
+        o.gone.retain(|&member, (at, state)| {
+            let subject = self.subjects.get(member as usize);
+            let is_forged = subject.is_some_and(|subject| subject.forged_leaves.contains(at));
+            !(*state == State::Left && is_forged)
+        });
     }
 
     /// Whether the disk of member `subject` was ever restored from a backup.

@@ -58,7 +58,11 @@ impl World {
             Forgery::Move => Statement::Alive,
         };
         if !self.hosts[receiver].node.as_ref().is_some_and(|node| node.is_enforcing()) {
-            self.checker.forged(self.hosts[about].identity, record.version);
+            let member = self.hosts[about].identity;
+            self.checker.forged(member, record.version);
+            if matches!(statement, Statement::Left { .. }) {
+                self.checker.forged_leave(member, record.version);
+            }
         }
         let claim = Claim { record: Arc::new(record), statement };
         let mut bytes = self.packets.buffer();

@@ -94,6 +94,7 @@ impl World {
 
     /// Notes the members that the preview of `node` names before it begins to enforce.
     pub(super) fn allows_expulsions(&mut self, h: usize, node: &Node) {
+        self.checker.begins_to_enforce(h as u32);
         for member in node.members() {
             if !matches!(node.check_member(member.record.id), Some(Ok(_))) {
                 self.allowed.expelled.extend(self.identity_of(member.record.id).map(|m| (h, m)));
