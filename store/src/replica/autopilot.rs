@@ -57,19 +57,20 @@ impl Autopilot {
         is_needed.then(|| put(Self::KEY.into(), self, None))
     }
 
-    /// Parses the JSON of the HTTP API. As in Consul, a missing `CleanupDeadServers` means `false`.
-    /// Other missing fields get their defaults.
+    /// Parses the JSON of the HTTP API. As in Consul, missing fields get their defaults.
     ///
     /// # Errors
     /// Fails if the body is not a JSON object, or a field has the wrong type.
     pub fn parse(body: &[u8]) -> Result<Self, String> {
-        let mut new = Self { cleanup_dead_servers: false, ..Self::default() };
+        let mut new = Self::default();
         reader::each(reader::object(body)?, |name, field| {
             let set = |to: &mut Duration, given: Option<Duration>| {
                 *to = given.filter(|time| !time.is_zero()).unwrap_or(*to);
             };
             match name {
-                "cleanupdeadservers" => return field.read_into(&mut new.cleanup_dead_servers),
+                "cleanupdeadservers" => {
+                    new.cleanup_dead_servers = field.flag()?.unwrap_or(new.cleanup_dead_servers);
+                }
                 "lastcontactthreshold" => set(&mut new.last_contact_threshold, field.duration()?),
                 "maxtrailinglogs" => {
                     let given = field.unsigned()?.filter(|n| *n > 0);
