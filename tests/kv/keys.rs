@@ -38,6 +38,35 @@ fn each_path_is_a_key_of_its_own() {
 }
 
 #[test]
+fn a_read_ignores_extra_slashes_unless_a_key_has_them() {
+    let Some(lab) = lab!() else { return };
+    let one = lab.agent("agent-one", "127.0.0.10").server().start();
+    one.says("/v1/status/leader", "\"127.0.0.10:8300\"", SOON);
+    put(&one, "a/b", "clean");
+    for path in ["/a/b?raw", "a//b?raw", "//a///b?raw"] {
+        assert_eq!(one.get(&format!("/v1/kv/{path}")).body, "clean", "{path}");
+    }
+    assert_eq!(one.get("/v1/kv//a?recurse").json()[0]["Key"], "a/b");
+    assert_eq!(one.get("/v1/kv//?keys").body, r#"["a/b"]"#);
+    assert_eq!(one.get("/v1/kv/%2Fa%2Fb").status, 404);
+
+    // A blocking query notices a change of either key.
+    for (key, value) in [("a/b", "changed"), ("/a/b", "exact")] {
+        let before = one.get("/v1/kv//a/b");
+        let index = before.header("x-consul-index").unwrap();
+        let path = format!("/v1/kv//a/b?raw&index={index}&wait=5m");
+        std::thread::scope(|scope| {
+            let address = one.http();
+            let waiting = scope.spawn(move || http::request_with(address, "GET", &path, b""));
+            // Only lets the query begin to wait. Otherwise it gets the same answer at once.
+            std::thread::sleep(Duration::from_millis(300));
+            put(&one, key, value);
+            assert_eq!(waiting.join().unwrap().unwrap().body, value);
+        });
+    }
+}
+
+#[test]
 fn commands_take_a_slash_in_front_for_a_part_of_the_name_only_if_there_is_such_a_key() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("agent-one", "127.0.0.10").server().start();

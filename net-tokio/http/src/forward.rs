@@ -121,8 +121,13 @@ fn reply(replied: Replied) -> Result<Reply, ApiError> {
 /// header.
 pub(super) fn target(uri: &Uri) -> String {
     let path = path::escaped(uri.path());
-    let Some(query) = uri.query() else { return path };
-    format!("{path}?{}", without(query, &["token"]))
+    let query = uri.query().map(|query| without(query, &["token"]));
+    match (query, path == uri.path()) {
+        (None, true) => path,
+        (None, false) => format!("{path}?{}", path::HAD_DOUBLE_SLASH),
+        (Some(query), true) => format!("{path}?{query}"),
+        (Some(query), false) => format!("{path}?{query}&{}", path::HAD_DOUBLE_SLASH),
+    }
 }
 
 /// A query string without some parameters, however their names are encoded.
@@ -267,6 +272,7 @@ mod tests {
             ("/v1/kv/a", "/v1/kv/a"),
             ("/v1/kv/a?token=x&dc=dc2&raw", "/v1/kv/a?dc=dc2&raw"),
             ("/v1/kv/a?tokens=x", "/v1/kv/a?tokens=x"),
+            ("/v1/kv//a?token=x&dc=dc2", "/v1/kv/%2Fa?dc=dc2&had-double-slash"),
         ] {
             assert_eq!(target(&uri.parse().unwrap()), want);
         }

@@ -2,6 +2,10 @@
 
 use std::borrow::Cow;
 
+/// The query parameter which tells another datacenter that it was not the client that has
+/// [escaped] a slash.
+pub(crate) const HAD_DOUBLE_SLASH: &str = "had-double-slash";
+
 /// The path without double slashes.
 pub(crate) fn without_empty_parts(path: &str) -> Cow<'_, str> {
     let mut path = Cow::Borrowed(path);

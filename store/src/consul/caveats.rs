@@ -72,8 +72,8 @@ impl fmt::Display for Caveat {
                  without TLS, set ports.grpc_tls = -1",
             ),
             Self::KeyPaths => f.write_str(
-                "Consul reads the KV path a//b as a/b, but in quorate these are two keys; remove \
-                 doubled slashes from templates and clients, or they find nothing",
+                "Consul redirects the KV path a//b to a/b, but quorate writes a key a//b; remove \
+                 doubled slashes from clients that write or delete",
             ),
             Self::NoDeltaXds => f.write_str(
                 "an Envoy that this Consul has started uses no incremental xDS; restart it after \

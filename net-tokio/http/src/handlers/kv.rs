@@ -1,5 +1,7 @@
 //! `/v1/kv`: keys and values.
 
+mod slashes;
+
 use std::sync::atomic::Ordering;
 
 use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
@@ -81,9 +83,13 @@ pub(crate) async fn read(
     query: Query,
 ) -> Result<(Answer, Option<ReadMeta>), ApiError> {
     let read = read_within_max_stale(handle, call, query, reading(call)?).await?;
+    Ok(with_headers(handle, call, read))
+}
+
+fn with_headers(handle: &AgentHandle, call: &Call<'_>, read: Read) -> (Answer, Option<ReadMeta>) {
     call.has_hidden.store(read.is_filtered, Ordering::Relaxed);
     let meta = ReadMeta::of_server(&read, &handle.view());
-    Ok((read.answer, Some(meta)))
+    (read.answer, Some(meta))
 }
 
 /// Reads from the store, and again from the leader if the answer is older than `?max_stale`.
@@ -107,14 +113,20 @@ pub(crate) async fn get(handle: &ServerState, call: &Call<'_>) -> Result<Reply, 
     if key.is_empty() && !is_list {
         return Err(ApiError::MissingParameter("key name".into()));
     }
-    let query = match is_list {
+    let query = |key: Key| match is_list {
         _ if call.query.has("keys") => {
-            Query::Names(key.clone(), call.query.get("separator").unwrap_or_default().to_owned())
+            Query::Names(key, call.query.get("separator").unwrap_or_default().to_owned())
         }
-        true => Query::Tree(key.clone()),
-        false => Query::Key(key.clone()),
+        true => Query::Tree(key),
+        false => Query::Key(key),
     };
-    let (answer, meta) = read(handle, call, query).await?;
+    let (answer, meta) = match slashes::cleaned(call) {
+        None => read(handle, call, query(key.clone())).await?,
+        Some(clean) => {
+            let found = Box::pin(slashes::read(handle, call, query(key.clone()), query(clean)));
+            with_headers(handle, call, found.await?)
+        }
+    };
     let reply = match answer {
         Answer::Names(names) if !names.is_empty() || key.is_empty() => {
             let words = search_words(call.query.get("containing").unwrap_or_default())?;
