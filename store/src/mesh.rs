@@ -3,7 +3,10 @@
 
 use serde_json::{Map, Value};
 
-use crate::text::reader::{BodyError, Field, is_empty, plain_name, unsigned};
+use crate::text::{
+    filter::parse_bool,
+    reader::{BodyError, Field, is_empty, plain_name, unsigned},
+};
 
 /// A feature of Consul's service mesh that quorate lacks. Its text says what to do instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,6 +78,8 @@ enum Shape {
     ProxyConfig,
     /// Any value. It is not validated here, because it is only stored, or is parsed elsewhere.
     Opaque,
+    /// A list of objects that are parsed elsewhere, or one such object.
+    OpaqueList,
     /// One of these words.
     Choice(&'static [&'static str]),
     /// A choice of two words. The first is accepted. The second is refused, because it needs the
@@ -199,7 +204,7 @@ pub const PROXY_DEFAULTS: Settings = Settings(&[
 
 /// The config entry `service-intentions`. Its sources are read as intentions.
 pub const SERVICE_INTENTIONS: Settings =
-    Settings(&[ENTRY, &[("Sources", Opaque), ("JWT", Needs(Unsupported::Http))]]);
+    Settings(&[ENTRY, &[("Sources", OpaqueList), ("JWT", Needs(Unsupported::Http))]]);
 
 /// An upstream in the registration of a proxy.
 pub const UPSTREAM: Settings = Settings(&[&[
@@ -270,17 +275,28 @@ fn block(field: Field<'_>) -> Field<'_> {
     Field { value, ..field }
 }
 
+/// Reads a flag as Consul does in config entries and the CA's configuration: also from a number or
+/// a string, because templating tools and Terraform write flags that way.
+pub(crate) fn weak_flag(field: Field<'_>) -> Result<bool, BodyError> {
+    let written = match &field.value {
+        value @ Value::Number(_) => Some(!is_empty(value)),
+        Value::String(text) if text.is_empty() => Some(false),
+        Value::String(text) => parse_bool(text),
+        _ => None,
+    };
+    written.map_or_else(|| Ok(field.flag()?.unwrap_or_default()), Ok)
+}
+
 impl Shape {
     fn read(self, field: Field<'_>) -> Result<Value, BodyError> {
         let name = field.name;
         let lacks = |feature: Unsupported| Err(format!("{name}: {feature}").into());
         match self {
-            Opaque => Ok(field.value),
-            Flag => {
-                // Also accept a string, because templating tools write flags and numbers that way.
-                let written: Option<bool> = field.value.as_str().and_then(|text| text.parse().ok());
-                Ok(Value::from(if written.is_some() { written } else { field.flag()? }))
+            OpaqueList if field.value.is_object() && !is_empty(&field.value) => {
+                Ok(Value::Array(vec![field.value]))
             }
+            Opaque | OpaqueList => Ok(field.value),
+            Flag => Ok(weak_flag(field)?.into()),
             Number(max) => {
                 let written = field.value.as_str().and_then(|text| text.parse().ok());
                 let number = written.or_else(|| unsigned(field.value.as_number()?));

@@ -13,11 +13,9 @@ use super::{
 use crate::{
     access::{Access, Kind, Who, Whole},
     authority::{Account, AcmeLeaf, Leaf, Made, Order, Root, acme_life, without_private_keys},
+    mesh::weak_flag,
     state::{Op, own::key},
-    text::{
-        filter::parse_bool,
-        reader::{self, BodyError, Field},
-    },
+    text::reader::{self, BodyError, Field},
 };
 
 /// The record kind under which the mesh CAs are stored, with their private keys.
@@ -81,14 +79,7 @@ impl Settings {
     /// Whether `SkipValidate` is set, which Consul offers so that tests can use short-lived
     /// certificates. A string is accepted too, because Terraform sends all settings as strings.
     fn is_for_tests(&self) -> Result<bool, BodyError> {
-        let name = "SkipValidate";
-        match self.value("skipvalidate") {
-            Value::String(text) if text.is_empty() => Ok(false),
-            Value::String(text) => parse_bool(&text).ok_or_else(|| {
-                format!("{name}: {text:?} is neither \"true\" nor \"false\"").into()
-            }),
-            value => Ok(Field { name, value }.flag()?.unwrap_or_default()),
-        }
+        weak_flag(Field { name: "SkipValidate", value: self.value("skipvalidate") })
     }
 
     /// The configured lifetimes. Fails if they are too short.
@@ -110,6 +101,32 @@ impl Settings {
     /// The CA certificate and key that the operator has set in `RootCert` and `PrivateKey`.
     fn given(&self) -> GivenCa {
         GivenCa { certificate: self.text("rootcert"), key: self.text("privatekey") }
+    }
+
+    /// The type and size of the key for a generated CA, such as `ec 256`.
+    fn key_type(&self) -> String {
+        // Terraform sends all settings as strings.
+        let setting = |name, usual: &str| match self.value(name) {
+            value if reader::is_empty(&value) => usual.to_owned(),
+            Value::String(text) => text,
+            other => other.to_string(),
+        };
+        format!("{} {}", setting("privatekeytype", "ec"), setting("privatekeybits", "256"))
+    }
+
+    /// Refuses a type of key that would have no effect, because the CAs that quorate generates have
+    /// P-256 keys. The type in `old` passes, because an import brings Consul's type with Consul's
+    /// CA, and clients send back what they have read.
+    fn check_key_type(&self, old: &Self) -> Result<(), String> {
+        let wanted = self.key_type();
+        let is_generated = self.given().key.is_empty();
+        if !is_generated || wanted == Self::default().key_type() || wanted == old.key_type() {
+            return Ok(());
+        }
+        Err(format!(
+            "quorate generates only CAs with PrivateKeyType \"ec\" and PrivateKeyBits 256; for a \
+             key of the type {wanted:?}, set RootCert and PrivateKey to a CA of your own"
+        ))
     }
 
     /// Keeps the operator's CA from `old` if its certificate was sent back unchanged. Most callers
@@ -395,6 +412,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if given.certificate.is_empty() != given.key.is_empty() {
         return Err(refuse("set both RootCert and PrivateKey, or neither".into()));
     }
+    wanted.check_key_type(&settings(cx)).map_err(refuse)?;
     if !given.certificate.is_empty()
         && let Some(primary) = cx.primary_for(CA)
     {
@@ -439,6 +457,24 @@ mod tests {
             let mut sent = settings(sent).unwrap();
             sent.keep_key_of(&old);
             assert_eq!(sent.given().key, key);
+        }
+    }
+
+    #[test]
+    fn a_type_of_key_takes_effect_or_is_refused() {
+        let settings = |config| serde_json::from_value::<Settings>(json!({ "config": config }));
+        let rsa = json!({ "PrivateKeyType": "rsa", "PrivateKeyBits": 4096 });
+        for (old, sent, is_accepted) in [
+            (json!({}), json!({ "PrivateKeyType": "ec", "PrivateKeyBits": "256" }), true),
+            (json!({}), json!({ "PrivateKeyType": "", "PrivateKeyBits": 0 }), true),
+            (json!({}), json!({ "private_key_bits": 384 }), false),
+            (json!({}), rsa.clone(), false),
+            (json!({}), json!({ "PrivateKeyType": "rsa", "PrivateKey": "own" }), true),
+            (rsa.clone(), json!({ "PrivateKeyType": "rsa", "PrivateKeyBits": "4096" }), true),
+            (rsa, json!({ "PrivateKeyType": "rsa", "PrivateKeyBits": 2048 }), false),
+        ] {
+            let checked = settings(sent.clone()).unwrap().check_key_type(&settings(old).unwrap());
+            assert_eq!(checked.is_ok(), is_accepted, "{sent}: {checked:?}");
         }
     }
 
