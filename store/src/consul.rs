@@ -49,6 +49,8 @@ pub use proxies::{ignored_settings, missing_feature, why_held};
 pub use records::ImportOptions;
 pub use records::convert;
 
+pub(crate) use self::msgpack::EXPIRATION_ZONE;
+
 /// Which program has written a snapshot, and what reading it yields besides the state.
 #[derive(Debug)]
 pub enum Origin {

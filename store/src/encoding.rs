@@ -1,5 +1,6 @@
 //! The encodings of what is stored or sent: postcard, JSON, times and hexadecimal digits.
 
+use jiff::{fmt::temporal::Pieces, tz::Offset};
 use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
@@ -41,6 +42,24 @@ pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 pub(crate) fn rfc3339(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     time.unwrap_or_default().to_string()
+}
+
+/// Like [`rfc3339`], but in the time zone that is `zone` minutes east of UTC.
+pub(crate) fn rfc3339_in(ms: u64, zone: Option<i16>) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    // Go's clients cannot read an offset of 24 hours or more.
+    let zone = zone.filter(|minutes| minutes.unsigned_abs() < 24 * 60);
+    let offset = zone.and_then(|minutes| Offset::from_seconds(i32::from(minutes) * 60).ok());
+    match (time, offset) {
+        (Some(time), Some(offset)) => time.display_with_offset(offset).to_string(),
+        _ => rfc3339(ms),
+    }
+}
+
+/// The time zone of a time in RFC 3339, in minutes east of UTC. `None` for UTC.
+pub(crate) fn zone_of(time: &str) -> Option<i16> {
+    let seconds = Pieces::parse(time).ok()?.to_numeric_offset()?.seconds();
+    i16::try_from(seconds / 60).ok().filter(|minutes| *minutes != 0)
 }
 
 /// Bytes as hexadecimal digits.

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     consul::{self, Report},
+    encoding::zone_of,
     state::{
         Key,
         import::{self, Record},
@@ -72,6 +73,9 @@ pub fn convert(records: &[(AclKind, Value)]) -> io::Result<(BTreeMap<Key, Bytes>
     for (kind, record) in records {
         state.push(*kind as u8);
         let mut record = record.clone();
+        if let Some(zone) = record["ExpirationTime"].as_str().and_then(zone_of) {
+            record[consul::EXPIRATION_ZONE] = zone.into();
+        }
         for name in ["CreateTime", "ExpirationTime"] {
             if let Some(time) = record[name].as_str() {
                 let time: jiff::Timestamp = time.parse().map_err(io::Error::other)?;
@@ -113,6 +117,7 @@ mod tests {
                 serde_json::from_slice(&entries["acl/token/a"]).unwrap();
             assert_eq!(!token.grants.services.is_empty(), is_granted);
             assert_eq!(token.expires, Some(1_925_028_000_500));
+            assert_eq!(token.expires_zone, Some(120));
         }
     }
 }

@@ -148,6 +148,10 @@ pub(crate) struct Token {
     pub(crate) created: u64,
     /// When the token expires, in milliseconds since 1970. `None`: never.
     pub(crate) expires: Option<u64>,
+    /// The time zone in which `expires` was written, in minutes east of UTC. Reads use it, because
+    /// Terraform replaces a token whose expiration time comes back as another text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires_zone: Option<i16>,
 }
 
 // `Debug` omits the secret.

@@ -11,7 +11,7 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    msgpack::{field, strip, text},
+    msgpack::{EXPIRATION_ZONE, field, strip, text},
     output::{NoteTopic, Output, derived_id},
     rules::{self, Dialect},
 };
@@ -132,6 +132,7 @@ impl Acls {
             kind: field(record, "Type")?,
             created: field(record, "CreateTime")?,
             expires: field(record, "ExpirationTime")?,
+            expires_zone: field(record, EXPIRATION_ZONE)?,
             ..Token::default()
         };
         if token.secret == "anonymous" {

@@ -22,6 +22,8 @@ const TIMES: [&str; 8] = [
     "NotBefore",
     "RotatedOutAt",
 ];
+/// The field that the JSON of a record gets for the time zone of its `ExpirationTime`.
+pub(crate) const EXPIRATION_ZONE: &str = "ExpirationZone";
 
 #[derive(Debug)]
 pub(super) enum Packed {
@@ -163,13 +165,24 @@ impl Packed {
             Self::Bytes(bytes) | Self::Extension(_, bytes) => lossy(bytes).into(),
             Self::List(items) => items.into_iter().map(Self::json).collect(),
             Self::Map(fields) => {
+                let end = fields.iter().find(|(name, _)| name == "ExpirationTime");
+                let zone = (EXPIRATION_ZONE.to_owned(), end.and_then(|(_, end)| end.zone()).into());
                 let all = fields.into_iter().map(|(name, value)| {
                     let time = if TIMES.contains(&&*name) { value.time() } else { None };
                     (name, time.unwrap_or_else(|| value.json()))
                 });
+                let all = all.chain([zone]);
                 all.filter(|(_, value)| !value.is_null()).collect::<Map<_, _>>().into()
             }
         }
+    }
+
+    /// The zone of a time in Go's binary format, in minutes east of UTC. `None` for UTC, which Go
+    /// writes as -1.
+    fn zone(&self) -> Option<i16> {
+        let Self::Bytes(bytes) = self else { return None };
+        let minutes = i16::from_be_bytes(bytes.get(13..15)?.try_into().ok()?);
+        (!matches!(minutes, -1 | 0)).then_some(minutes)
     }
 
     /// The value as milliseconds since 1970, or null for Go's zero time. `None` if it is not a
@@ -227,5 +240,23 @@ pub(super) fn strip(record: &mut Value) {
         ["Namespace", "Partition", "EnterpriseMeta", "Hash", "CreateIndex", "ModifyIndex"];
     if let Some(fields) = record.as_object_mut() {
         fields.retain(|name, _| !internal.contains(&&**name));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_expiration_time_keeps_its_zone() {
+        let record = |zone: i16| {
+            let seconds = (UNIX_EPOCH_SECONDS + 7).to_be_bytes();
+            let time = [&[1][..], &seconds, &[0; 4], &zone.to_be_bytes()].concat();
+            Packed::Map(vec![("ExpirationTime".into(), Packed::Bytes(time))]).json()
+        };
+        assert_eq!(record(-210), json!({ "ExpirationTime": 7000, EXPIRATION_ZONE: -210 }));
+        assert_eq!(record(-1), json!({ "ExpirationTime": 7000 }));
     }
 }

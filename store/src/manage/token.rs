@@ -25,7 +25,7 @@ use crate::{
         revocations::Reason,
         templates,
     },
-    encoding::rfc3339,
+    encoding::{rfc3339, rfc3339_in, zone_of},
     state::{
         Entry,
         own::{FIRST, key},
@@ -61,7 +61,11 @@ fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, shows_secret: bool) -> V
     add_unless_empty(&mut json, "Roles", grants::links(&t.roles, |id| cx.acls.role_name(id)));
     json["Local"] = t.is_local.into();
     add_unless_empty(&mut json, "AuthMethod", &t.method);
-    add_unless_empty(&mut json, "ExpirationTime", t.expires.map(rfc3339));
+    add_unless_empty(
+        &mut json,
+        "ExpirationTime",
+        t.expires.map(|ms| rfc3339_in(ms, t.expires_zone)),
+    );
     json["CreateTime"] = rfc3339(t.created).into();
     hashed(json, entry)
 }
@@ -238,6 +242,7 @@ fn parse(body: &[u8]) -> Result<TokenRequest, reader::BodyError> {
                     field.text()?.filter(|text| !text.is_empty() && !text.starts_with("0001-"));
                 let wrong =
                     |e| format!("ExpirationTime is no time such as 2030-01-31T12:00:00Z: {e}");
+                t.expires_zone = text.as_deref().and_then(zone_of);
                 let time = text.map(|text| text.parse::<Timestamp>().map_err(wrong)).transpose()?;
                 t.expires = time.map(|t| u64::try_from(t.as_millisecond()).unwrap_or(0));
             }

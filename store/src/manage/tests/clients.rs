@@ -61,6 +61,44 @@ fn method() -> Value {
 }
 
 #[test]
+fn an_expiration_time_keeps_its_zone() {
+    let mut client = Client::new();
+    for (written, read) in [
+        ("2040-01-01T00:00:00+02:00", "2040-01-01T00:00:00+02:00"),
+        ("2040-01-01T00:00:00.5-03:30", "2040-01-01T00:00:00.5-03:30"),
+        ("2040-01-01T00:00:00+00:00", "2040-01-01T00:00:00Z"),
+        // Go's clients could not read this offset, and so no list of tokens.
+        ("2040-01-02T01:00:00+25:00", "2040-01-01T00:00:00Z"),
+    ] {
+        let token = client.put("token", &json!({ "ExpirationTime": written }));
+        let path = format!("token/{{{}}}", text(&token["AccessorID"]));
+        assert_eq!(client.put(&path, &json!({ "Description": "new" }))["ExpirationTime"], read);
+    }
+}
+
+#[test]
+fn missing_settings_of_autopilot_get_their_defaults() {
+    let parse = |body: &str| crate::replica::Autopilot::parse(body.as_bytes()).unwrap();
+    let usual = crate::replica::Autopilot::default();
+    assert_eq!(parse(r#"{"MinQuorum": 3}"#), crate::replica::Autopilot { min_quorum: 3, ..usual });
+    assert!(!parse(r#"{"CleanupDeadServers": false}"#).cleanup_dead_servers);
+}
+
+#[test]
+fn config_entries_are_read_as_leniently_as_in_consul() {
+    let decode = |settings: crate::mesh::Settings, given: Value| {
+        Value::from(settings.decode("", given.as_object().unwrap().clone()).unwrap())
+    };
+    for (flag, is_set) in [(json!(1), true), (json!("True"), true), (json!(""), false)] {
+        let read = decode(crate::mesh::SERVICE_DEFAULTS, json!({ "Expose": { "Checks": flag } }));
+        assert_eq!(read["Expose"]["Checks"], is_set);
+    }
+    let source = json!({ "Name": "web", "Action": "allow" });
+    let read = decode(crate::mesh::SERVICE_INTENTIONS, json!({ "Sources": source }));
+    assert_eq!(read["Sources"], json!([source]));
+}
+
+#[test]
 fn a_record_that_is_written_back_changes_only_in_the_changed_field() {
     let mut client = Client::new();
     let role = json!({
