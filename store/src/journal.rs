@@ -193,7 +193,7 @@ pub struct Version {
     /// The session that holds the lock of a KV key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
-    /// When the old value of a KV key was to expire, in RFC 3339.
+    /// When this value of a KV key was to expire, in RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiration_time: Option<String>,
 }
@@ -276,9 +276,9 @@ pub struct Page {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// The object is as the write has left it.
+    /// The object was not changed again, or its later changes were undone.
     Ready,
-    /// The object was changed again, so an undo would overwrite that later change.
+    /// The object was changed again, or the journal cannot rule that out.
     Conflict,
     /// The object is already as it was before the write.
     Done,
@@ -309,7 +309,7 @@ pub struct UndoStep {
     pub name: String,
     /// Whether the undo would write the object.
     pub status: Status,
-    /// The object as it is now.
+    /// The object as it is now. It has no value if the reader may no longer read the object.
     pub current: Option<Version>,
     /// The object as it would be after the undo.
     pub restored: Option<Version>,
@@ -335,7 +335,7 @@ pub struct UndoReport {
     /// The missing keys that the undo skips because of [`Status::Unknown`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unknown: Vec<String>,
-    /// After a dry run: one sentence for each outage or loss that the undo would cause.
+    /// What the undo does not restore, and after a dry run also the outages that it would cause.
     pub warnings: Vec<String>,
 }
 

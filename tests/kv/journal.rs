@@ -185,6 +185,56 @@ fn an_undo_of_keys_shows_the_difference_and_spares_later_changes() {
 }
 
 #[test]
+fn a_repeated_value_or_a_new_ttl_is_a_later_change_and_an_undone_one_is_not() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let undo_of = |write: &str| {
+        ok(&agent, write);
+        format!("history -undo={}", last_id(&agent))
+    };
+    let creation = undo_of("kv put app/a on");
+    let deletion = undo_of("kv delete app/a");
+    let repetition = undo_of("kv put app/a on");
+    fails(&agent, &creation, "1 of 1 objects were changed again");
+    for undo in [&repetition, &deletion, &creation] {
+        assert!(ok(&agent, undo).contains("Undone: 1 of 1"), "{undo}");
+    }
+    fails(&agent, "kv get app/a", "No key exists");
+
+    ok(&agent, "kv put app/b old");
+    let change = undo_of("kv put -ttl=9h app/b new");
+    ok(&agent, "kv put app/b new");
+    fails(&agent, &change, "1 of 1 objects were changed again");
+    fails(&agent, "kv revert app/b", "or its TTL was changed again");
+    ok(&agent, "kv put -ttl=9h app/b old");
+    assert!(ok(&agent, &format!("{change} -force")).contains("    - (expires "));
+    assert!(!ok(&agent, "kv get -detailed app/b").contains("ExpirationTime"));
+}
+
+#[test]
+fn an_undo_says_what_stays() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let (app, edited) = token(&agent, "app", APP);
+    let created = send(&agent, MANAGEMENT, "PUT", "/v1/session/create", "{}");
+    ok(&agent, &format!("kv put -acquire -session={} app/lock", created["ID"].as_str().unwrap()));
+    ok(&agent, "kv put app/a x");
+    ok(&agent, "kv put application x");
+    ok(&agent, "kv delete -recurse app");
+    let report = send(&agent, &app, "PUT", &format!("{JOURNAL}/undo/{}", last_id(&agent)), "");
+    let warnings = report["Warnings"].to_string();
+    assert!(report["Undone"] == 1 && !report.to_string().contains("application"), "{report}");
+    assert!(warnings.contains("may not read") && warnings.contains("1 of 2 keys stay"), "{report}");
+
+    ok(&agent, "acl policy delete -name=app");
+    let undo = format!("history -undo={}", last_id(&agent));
+    ok(&agent, &format!("acl token update -accessor-id={edited} -description=shop"));
+    let warning = run(&agent, &undo).stderr;
+    assert!(warning.contains("stay without the policy app"), "{warning}");
+    assert_eq!(warning.matches(&format!("token {edited} (shop)")).count(), 1, "{warning}");
+}
+
+#[test]
 fn locks_and_keys_with_a_ttl_hide_no_deletion() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);

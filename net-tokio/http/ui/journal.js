@@ -12,8 +12,9 @@ import { may, maySome } from './permissions.js';
 import { clock, count } from './words.js';
 
 /** @import { Get, Outcome, Page, View } from './forms.js' */
-/** @typedef {{Value?: string, Flags?: number, Session?: string} | null} Version Null: absent. */
 /**
+ * @typedef {{Value?: string, Flags?: number, Session?: string, ExpirationTime?: string} | null}
+ *   Version Null: absent.
  * @typedef {{AccessorID?: string, Name?: string, AuthMethod?: string, Description?: string,
  *   Host?: string}} Author
  * @typedef {{ID: number, Cursor: string, Time: string, Kind: string, Action: string, Name: string,
@@ -159,11 +160,17 @@ const effect = ({ Current, Restored }) => {
 };
 
 /** @param {Step} step */
+const deadlines = ({ Current, Restored }) => {
+  const [now, old] = [Current, Restored].map(version => version?.ExpirationTime ?? 'none');
+  return now !== old && h('p', { class: 'notes' }, `ExpirationTime: ${now} → ${old}`);
+};
+
+/** @param {Step} step */
 const stepRow = step => h('li', {},
   h('div', { class: 'line' }, h('b', {}, visibly(step.Name)),
     h('span', { class: 'tag' }, step.Kind), isPlanned(step) && remark(effect(step)),
     h('span', { class: `badge ${isPlanned(step) ? 'critical' : 'gone'}` }, OBSTACLES[step.Status])),
-  isPlanned(step) && versions(step.Current, step.Restored));
+  isPlanned(step) && deadlines(step), isPlanned(step) && versions(step.Current, step.Restored));
 
 /** @type {(plan: Plan, page: Page<Data>) => unknown[]} */
 const preview = ({ Total, Conflicts, Steps, Warnings }, { isSaving }) => {

@@ -53,6 +53,7 @@ fn stampable_commands() -> Vec<(&'static str, Command)> {
         ("keys, external, ID", keys(vec![put(), external().to_op(), NAME.to_op("")])),
         ("own", Command::Own(vec![put()])),
         ("own, ID with note", Command::Own(vec![put(), NAME.to_op("a/note")])),
+        ("undo, ID", keys(vec![put(), Op::undo_mark(812), NAME.to_op("")])),
         ("lock floor", Command::Own(vec![raise_floor(State::default().own(), 1)])),
         ("end", end(Vec::new())),
         ("end, delay", end(vec![("k".into(), 7)])),

@@ -345,7 +345,10 @@ pub(super) fn restore(
     permit(cx, &old.rule.destination)?;
     let other = cx.acls.intentions().exact(&old.rule.source, &old.rule.destination);
     if let Some(other) = other.filter(|other| other.id != id) {
-        let body = format!("a newer intention is in the way; delete it first: {}", other.shown());
+        // Names that differ in case are the same service, but different names for the ACLs.
+        let is_visible = cx.who.may(Kind::Intention, &other.destination, Access::Read);
+        let which = if is_visible { format!(": {}", other.shown()) } else { String::new() };
+        let body = format!("a newer intention is in the way; delete it first{which}");
         return Err(Managed { status: 409, body });
     }
     id.clone_into(&mut old.rule.id);

@@ -4,9 +4,13 @@
 //!
 //! - `settings` changes what the journal keeps, and purges old values.
 //! - `undo` takes a write back.
+//! - `later` finds out which objects of a write were changed again.
+//! - `links` finds the links to policies and roles that an undo does not bring back.
 //! - `read` selects entries, a page at a time.
 //! - `show` decides who may see an entry, and words it.
 
+mod later;
+mod links;
 pub(crate) mod read;
 pub(super) mod settings;
 mod show;

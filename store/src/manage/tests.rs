@@ -13,6 +13,7 @@ mod pairs;
 mod primary;
 mod reports;
 mod templates;
+mod undo;
 
 use serde_json::Value;
 
@@ -24,7 +25,7 @@ use crate::{
     },
     authority::{Made, Root},
     login::{self, Config},
-    state::{Command, Op, Outcome, Servers, State, delete, own::key},
+    state::{Command, Op, Outcome, Servers, State, delete, journal::Stamp, own::key},
 };
 
 /// The fixed time of all tests, in milliseconds since 1970.
@@ -39,6 +40,8 @@ struct Cluster {
     random: u8,
     primary: Option<&'static str>,
     replication: ReplicationStatus,
+    /// The stamp of each write. Without one, the writes get no entries in the journal.
+    stamp: Option<Stamp>,
 }
 
 impl Cluster {
@@ -47,8 +50,16 @@ impl Cluster {
         let acls = AclState::new("dc1");
         let primary = None;
         let replication = ReplicationStatus::default();
-        let mut cluster =
-            Self { state, acls, index: 1, reset: None, random: 0, primary, replication };
+        let mut cluster = Self {
+            state,
+            acls,
+            index: 1,
+            reset: None,
+            random: 0,
+            primary,
+            replication,
+            stamp: None,
+        };
         let switch = Switch { is_on: true, denies: true, lists_need_rule: false };
         let management = Policy {
             id: MANAGEMENT.into(),
@@ -67,13 +78,19 @@ impl Cluster {
     }
 
     fn apply(&mut self, ops: Vec<Op>) {
-        self.index += 1;
-        let (outcome, changes) = self.state.apply(self.index, Command::Own(ops));
+        let outcome = self.execute(Command::Own(ops));
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    }
+
+    fn execute(&mut self, command: Command) -> Outcome {
+        self.index += 1;
+        let stamped = self.stamp.as_ref().and_then(|stamp| command.stamped(stamp));
+        let (outcome, changes) = self.state.apply(self.index, stamped.unwrap_or(command));
         for key in &changes.own {
             let value = self.state.own().get(key).map(|entry| &entry.value[..]);
             self.acls.set(key, value.unwrap_or_default());
         }
+        outcome
     }
 
     /// Sends a request to `/v1/acl/PATH` with this secret. Returns the status and the body.

@@ -7,6 +7,8 @@
 //! - A write ID is the last operation: a read of a prefix that no key has ([`Name::to_op`]).
 //! - The external nodes of a transaction are a `Set` of the empty key, before the write ID
 //!   ([`ExternalChange::to_op`]).
+//! - An undo names the change that it takes back in another such read, before the write ID
+//!   ([`Op::undo_mark`]). The leader copies that number into the stamp.
 //! - A stamp for the journal is the end of the write ID's key, or a lock delay that does not exist
 //!   ([`Command::stamped`]). A new session and a restore have their stamp in the entry before them
 //!   ([`Command::stamp_carrier`]), and a `ConfChange` in its context ([`Stamp::to_context`]).
@@ -255,6 +257,26 @@ pub(crate) fn without_write_id(ops: &[Op]) -> &[Op] {
     }
 }
 
+// Marks of undos. All versions execute the read, which finds and changes nothing.
+
+/// The key prefix of the operation that marks an undo.
+const UNDO_PREFIX: &str = "\0undo/";
+
+impl Op {
+    /// The last operation of a transaction that takes the change `id` back. By this mark, the
+    /// journal tells an undo from a write that merely repeats an earlier value.
+    #[doc(hidden)]
+    pub fn undo_mark(id: u64) -> Self {
+        Self { key: format!("{UNDO_PREFIX}{id}").into(), verb: Verb::GetTree }
+    }
+}
+
+/// Reverses [`Op::undo_mark`]. `None` if the transaction is no undo.
+fn undone_change(ops: &[Op]) -> Option<u64> {
+    let last = without_write_id(ops).last().filter(|op| op.verb == Verb::GetTree)?;
+    last.key.strip_prefix(UNDO_PREFIX)?.parse().ok()
+}
+
 // Stamps. They have no effect on servers of version 0.6, so a cluster with a journal can still be
 // downgraded. The leader's stamp always comes last, and only the last one counts, so a client
 // cannot forge one.
@@ -270,7 +292,10 @@ impl Command {
     pub(crate) fn stamped(&self, stamp: &Stamp) -> Option<Self> {
         let mut command = self.clone();
         match &mut command {
-            Self::Keys(ops) | Self::Own(ops) => add_stamp_to_ops(ops, stamp),
+            Self::Keys(ops) | Self::Own(ops) => match undone_change(ops) {
+                Some(id) => add_stamp_to_ops(ops, &stamp.undoing(id)),
+                None => add_stamp_to_ops(ops, stamp),
+            },
             Self::End { delays, .. } => {
                 let key = [STAMP_MARK, &*stamp.0].concat();
                 delays.push((key.into(), STAMP_DELAY_INDEX));

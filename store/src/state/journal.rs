@@ -250,7 +250,7 @@ impl Journal {
                 expires,
             };
             let before = entry.map(|entry| side(&entry, expires));
-            let after = keys.get(&key).map(|entry| side(entry, None));
+            let after = keys.get(&key).map(|entry| side(entry, keys.expiry().of(&key)));
             if before.is_some() || after.is_some() {
                 let title = String::new();
                 let scopes = Vec::new();

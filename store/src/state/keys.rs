@@ -404,11 +404,6 @@ impl Table {
         slash.map_or("", |slash| &prefix[..=slash])
     }
 
-    /// The index at which a key was last deleted, if its tombstone is still there.
-    pub(crate) fn deleted_at(&self, key: &str) -> Option<u64> {
-        self.deleted.get(key).map(|tombstone| tombstone.index)
-    }
-
     /// Whether it is certain that no key below `prefix` has changed after `index`. Looks at no more
     /// than `limit` keys.
     pub(crate) fn is_quiet_after(&self, prefix: &str, index: u64, limit: usize) -> bool {

@@ -54,6 +54,16 @@ pub(super) fn between(old: Option<&Version>, new: Option<&Version>) -> String {
     text::lines(shown.chain((rest > 0).then(|| format!("    and {rest} more lines"))))
 }
 
+/// The lines for the TTLs of two versions of a key, unless they end at the same time.
+pub(super) fn of_deadlines(old: Option<&Version>, new: Option<&Version>) -> String {
+    let [old, new] = [old, new].map(|version| version?.expiration_time.as_deref());
+    if old == new {
+        return String::new();
+    }
+    let signed = [('-', old), ('+', new)].into_iter();
+    text::lines(signed.filter_map(|(sign, end)| Some(format!("    {sign} (expires {})", end?))))
+}
+
 #[cfg(test)]
 mod tests {
     use base64::{Engine as _, engine::general_purpose::STANDARD};

@@ -60,6 +60,7 @@ pub(in crate::client) fn describe(report: &UndoReport) -> String {
         out += &text::lines([format!("{kind} {} {what}", step.name)]);
         if step.status.writes() {
             out += &diff::between(step.current.as_ref(), step.restored.as_ref());
+            out += &diff::of_deadlines(step.current.as_ref(), step.restored.as_ref());
         }
     }
     if report.total > report.steps.len() {
@@ -95,6 +96,9 @@ pub(in crate::client) async fn command(p: &Parsed, client: &Client, id: &str) ->
     if p.is_on("force") && !is_same(&preview, &undo.preview().await?) {
         return refuse("Error: nothing was undone, because the objects have changed meanwhile");
     }
-    let UndoReport { undone, total, .. } = undo.send("force", p.is_on("force")).await?;
+    let UndoReport { undone, total, mut warnings, .. } =
+        undo.send("force", p.is_on("force")).await?;
+    warnings.retain(|warning| !preview.warnings.contains(warning));
+    confirm::warn(&warnings);
     Ok(output::print(&format!("Undone: {undone} of {total} objects of change {id}\n")))
 }

@@ -173,6 +173,15 @@ pub(super) async fn key(p: &Parsed, client: &Client, name: &str) -> CommandResul
             replacement = check_and_set(step);
         }
     }
+    // A new TTL is a later change, although it is no entry of the key.
+    if step.status == Status::Conflict {
+        confirm::warn(&plan.warnings);
+        let name = printable(name, &[]);
+        return refuse(format!(
+            "Error! '{name}' or its TTL was changed again after change {id}; to overwrite that, \
+             use 'quorate history -undo={id} -key={name} -force'"
+        ));
+    }
     output::note(&format!("Undoing {}{}", entries::line(last), describe(&plan)));
     let code = match replacement {
         Some(write) => write_all(Keys { client, flags: p }, &[write], REVERTED).await?,

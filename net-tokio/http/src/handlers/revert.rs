@@ -8,7 +8,7 @@ use store::{
     access::{Access, Caller, Kind, RecordEdit},
     journal::{KV, Selection, Status, UndoReport, UndoStep},
     manage::ops::{PreviewUndo, Refusal, UndoRecords},
-    state::{Command, Key, Op, Outcome, Refused, Verb},
+    state::{Command, Op, Outcome, Refused, Verb},
 };
 use tokio::time::sleep;
 
@@ -54,6 +54,8 @@ struct Plan {
     has_records: bool,
     edits: Vec<RecordEdit>,
     displaces_others: bool,
+    /// Number of keys that are skipped, because they are locks or their TTL is over.
+    skipped: usize,
 }
 
 impl Plan {
@@ -61,20 +63,13 @@ impl Plan {
     fn restore_key(&mut self, step: &UndoStep) {
         let has_room = |batch: &mut Batch| batch.keys < BATCH_KEYS && batch.bytes < BATCH_BYTES;
         let mut batch = self.batches.pop_if(has_room).unwrap_or_default();
-        let key = Key::from(step.name.as_str());
+        let ops = step.key_ops();
         batch.keys += 1;
-        batch.bytes += key.len();
-        let write = match &step.restored {
-            Some(old) => {
-                let value = old.bytes().unwrap_or_default();
-                batch.bytes += value.len();
-                Verb::Cas(value.into(), old.flags, step.modify_index)
-            }
-            None => Verb::DeleteCas(step.modify_index),
-        };
-        let expire = step.ttl_ms.map(|after_ms| Verb::Expire { after_ms, now_ms: 0 });
-        let verbs = [write].into_iter().chain(expire);
-        batch.ops.extend(verbs.map(|verb| Op { key: key.clone(), verb }));
+        batch.bytes += step.name.len();
+        if let Some(Op { verb: Verb::Cas(value, ..), .. }) = ops.first() {
+            batch.bytes += value.len();
+        }
+        batch.ops.extend(ops);
         self.batches.push(batch);
     }
 
@@ -82,6 +77,7 @@ impl Plan {
         let report = &mut self.report;
         let is_conflict = step.status == Status::Conflict;
         let place = if is_conflict { report.conflicts } else { report.total };
+        self.skipped += usize::from(matches!(step.status, Status::Locked | Status::Expired));
         report.total += 1;
         report.conflicts += usize::from(is_conflict);
         if place >= MAX_REPORTED_STEPS {
@@ -122,6 +118,11 @@ async fn plan(
         let page = ask(server, call.caller, preview).await?;
         plan.edits.extend(page.edits);
         plan.displaces_others |= page.displaces_others;
+        for warning in page.warnings {
+            if !plan.report.warnings.contains(&warning) {
+                plan.report.warnings.push(warning);
+            }
+        }
         for mut step in page.steps {
             if step.kind != KV {
                 plan.has_records = true;
@@ -140,22 +141,31 @@ async fn plan(
             plan.report(step);
         }
         if page.next.is_none() {
-            return Ok(plan);
+            break;
         }
         selection.after = page.next;
     }
+    if plan.skipped > 0 {
+        plan.report.warnings.push(format!(
+            "{} of {} keys stay as they are, because they are locks or their TTL is over.",
+            plan.skipped, plan.report.total
+        ));
+    }
+    Ok(plan)
 }
 
-/// Writes a batch, without the keys that somebody has changed meanwhile. Returns how many keys it
-/// has written. Repeating it is safe, because each key has a check-and-set.
+/// Writes a batch of the undo of change `id`, without the keys that somebody has changed meanwhile.
+/// Returns how many keys it has written. Repeating it is safe, because each has a check-and-set.
 async fn write_batch(
     handle: &AgentHandle,
     caller: &Caller,
+    id: u64,
     mut batch: Batch,
 ) -> Result<usize, Failure> {
     let mut failures = 0;
     while batch.keys > 0 {
-        let refused = match handle.store().write(caller, Command::Keys(batch.ops.clone())).await {
+        let ops = batch.ops.iter().cloned().chain([Op::undo_mark(id)]).collect();
+        let refused = match handle.store().write(caller, Command::Keys(ops)).await {
             Ok((_, Outcome::Refused(refused))) => refused,
             Ok(_) => break,
             Err(e) if failures == MAX_RETRIES => return Err(ApiError::Store(e).into()),
@@ -183,12 +193,13 @@ async fn write_batch(
 async fn write_keys(
     handle: &AgentHandle,
     caller: &Caller,
+    id: u64,
     batches: Vec<Batch>,
 ) -> Result<usize, Failure> {
     let total: usize = batches.iter().map(|batch| batch.keys).sum();
     let mut done = 0;
     for batch in batches {
-        match write_batch(handle, caller, batch).await {
+        match write_batch(handle, caller, id, batch).await {
             Ok(keys) => done += keys,
             Err(e) if done == 0 => return Err(e),
             Err(e) => {
@@ -207,10 +218,11 @@ async fn write_keys(
 async fn carry_out(server: &ServerState, call: &Call<'_>, id: u64) -> Result<UndoReport, Failure> {
     let force = is_on(call, "force")?;
     if is_on(call, "dry-run")? {
-        let Plan { report, edits, displaces_others, .. } = plan(server, call, id, true).await?;
-        let mut warnings = predict_edits(server, &call.who().clone().unobserved(), edits).await;
-        warnings.extend(displaces_others.then(|| DISPLACES_OTHERS.to_owned()));
-        return Ok(UndoReport { warnings, ..report });
+        let Plan { mut report, edits, displaces_others, .. } = plan(server, call, id, true).await?;
+        let outages = predict_edits(server, &call.who().clone().unobserved(), edits).await;
+        report.warnings.extend(outages);
+        report.warnings.extend(displaces_others.then(|| DISPLACES_OTHERS.to_owned()));
+        return Ok(report);
     }
     let turn = Arc::clone(&server.undoing).lock_owned().await;
     let Plan { mut report, batches, has_records, displaces_others, .. } =
@@ -240,7 +252,7 @@ async fn carry_out(server: &ServerState, call: &Call<'_>, id: u64) -> Result<Und
     // The writes have their own task, so that they go on if the client hangs up.
     let writing = tokio::spawn(async move {
         let _turn = turn;
-        write_keys(&handle, &caller, batches).await
+        write_keys(&handle, &caller, id, batches).await
     });
     report.undone += writing.await.map_err(|_| ApiError::internal("the undo was cut short"))??;
     Ok(report)

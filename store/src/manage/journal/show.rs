@@ -30,7 +30,12 @@ pub(super) fn may_see(who: &Who, change: &Change, asked: Option<&Keys>) -> bool 
             _ => may_list && who.may(Resource::Key, &change.id, Access::Read),
         };
     }
-    change.scopes.iter().all(|scope| match scope {
+    may_read(who, &change.scopes)
+}
+
+/// Whether `who` may read a record with these scopes.
+pub(super) fn may_read(who: &Who, scopes: &[Scope]) -> bool {
+    scopes.iter().all(|scope| match scope {
         Scope::Everything => who.may_whole(Whole::Acl, Access::Write),
         Scope::Acls => who.may_whole(Whole::Acl, Access::Read),
         Scope::Operator => who.may_whole(Whole::Operator, Access::Read),

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use super::{
+    later::{Fate, Later},
+    links,
     read::{cost, scan},
     show,
 };
@@ -18,7 +20,7 @@ use crate::{
     },
     encoding::from_json,
     intentions::Intention,
-    journal::{Action, Cursor, Keys, Place, Selection, Status, UndoStep},
+    journal::{Action, Cursor, Keys, Place, Selection, Status, UndoStep, Version},
     manage::{
         config, intention,
         names::rename,
@@ -28,7 +30,7 @@ use crate::{
         role,
     },
     state::{
-        Op, Verb,
+        Key, Op, Verb,
         journal::{Change, Direction, Kind, Side, records},
         own::key,
     },
@@ -46,6 +48,32 @@ pub struct UndoPage {
     /// On the first page: whether the undo's own entries would push the old values of keys that are
     /// not selected out of the journal.
     pub displaces_others: bool,
+    /// What the undo does not restore, besides the steps that it skips. Pages can repeat a warning.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+impl UndoStep {
+    /// The operations that restore a KV key. They fail if somebody changes the key meanwhile.
+    pub fn key_ops(&self) -> Vec<Op> {
+        let write = match &self.restored {
+            Some(old) => {
+                let value = old.bytes().unwrap_or_default();
+                Verb::Cas(value.into(), old.flags, self.modify_index)
+            }
+            None => Verb::DeleteCas(self.modify_index),
+        };
+        let expire = self.ttl_ms.map(|after_ms| Verb::Expire { after_ms, now_ms: 0 });
+        let key = Key::from(self.name.as_str());
+        [write].into_iter().chain(expire).map(|verb| Op { key: key.clone(), verb }).collect()
+    }
+}
+
+/// The changes of the write `id`.
+fn changes_of<'a>(cx: &PlanContext<'a>, id: u64) -> Vec<&'a Change> {
+    let start = Place::end_of(id.saturating_sub(1));
+    let writes = cx.state.journal().writes(None, start, Direction::Forward);
+    writes.take_while(|write| write.index == id).flat_map(|write| &write.changes).collect()
 }
 
 /// Fails if `change` keeps its whole write from being undone. A single key without its old value
@@ -68,56 +96,73 @@ fn check_undoable(id: u64, change: &Change) -> Result<(), Managed> {
     Err(Managed::wrong(format!("change {id} cannot be undone: {why}")))
 }
 
-/// The object of a change as it is now, with its index as clients see it.
-fn current(cx: &PlanContext<'_>, change: &Change) -> Option<(Side, u64)> {
+/// The object of a change as it is now.
+struct Current {
+    side: Side,
+    /// The index of its last write, as clients see it.
+    index: u64,
+    /// Whether the caller may see the change, but not what the object has become. That happens
+    /// when an intention gets another destination.
+    is_hidden: bool,
+}
+
+fn current(cx: &PlanContext<'_>, change: &Change) -> Option<Current> {
     if change.kind == Kind::Key {
         let now = cx.state.keys().get(&change.id)?;
         let value = Some(now.value.clone());
-        let side = Side { value, flags: now.flags, session: now.session, expires: None };
-        return Some((side, now.modify_index));
+        let expires = cx.state.keys().expiry().of(&change.id);
+        let side = Side { value, flags: now.flags, session: now.session, expires };
+        return Some(Current { side, index: now.modify_index, is_hidden: false });
     }
     let key = key(change.kind.name(), &change.id);
     let index = cx.state.own().get(&key)?.modify_index + cx.state.index_offset();
-    Some((records::current(cx.state.own(), &key)?, index))
+    let (side, scopes) = records::current(cx.state.own(), &key)?;
+    let is_hidden = !show::may_read(&cx.who.clone().unobserved(), &scopes);
+    Some(Current { side, index, is_hidden })
 }
 
-/// The index at which the object of a change was last deleted, as clients see it.
-fn deleted_at(cx: &PlanContext<'_>, change: &Change) -> Option<u64> {
-    if change.kind == Kind::Key {
-        return cx.state.keys().deleted_at(&change.id);
-    }
-    let index = cx.state.own().deleted_at(&key(change.kind.name(), &change.id))?;
-    Some(index + cx.state.index_offset())
+fn is_hidden_now(cx: &PlanContext<'_>, change: &Change) -> bool {
+    current(cx, change).is_some_and(|now| now.is_hidden)
 }
 
-fn step(cx: &PlanContext<'_>, id: u64, change: &Change, has_values: bool) -> UndoStep {
-    let (now, index) = current(cx, change).unzip();
+fn status(cx: &PlanContext<'_>, later: &Later<'_>, change: &Change) -> Status {
+    let now = current(cx, change).map(|now| now.side);
+    let old = &change.before;
+    let fate = later.fate(change);
     let content = |side: &Option<Side>| side.as_ref().map(|side| (side.value.clone(), side.flags));
-    let expires = change.before.as_ref().and_then(|old| old.expires);
-    let ttl_ms = expires.map(|end| end.saturating_sub(cx.now));
-    let status = if now.iter().chain(&change.before).any(|side| side.session.is_some()) {
+    let deadline = |side: &Option<Side>| side.as_ref().and_then(|side| side.expires);
+    // An undo gives a key the rest of its TTL, which ends a moment after the old deadline.
+    let has_old_ttl = deadline(&now) == deadline(old) || fate == Fate::Undone;
+    if now.iter().chain(old).any(|side| side.session.is_some()) {
         Status::Locked
-    } else if content(&now) == content(&change.before) {
+    } else if content(&now) == content(old) && has_old_ttl {
         Status::Done
-    } else if ttl_ms == Some(0) {
+    } else if deadline(old).is_some_and(|end| end <= cx.now) {
         Status::Expired
     } else if !show::has_old_value(change) {
         Status::Unknown
-    } else if now.is_none() && deleted_at(cx, change) > Some(id) {
-        Status::Conflict
-    } else if index == Some(id) || content(&now) == content(&change.after) {
+    } else if fate == Fate::Intact {
         Status::Ready
     } else {
         Status::Conflict
+    }
+}
+
+fn step(cx: &PlanContext<'_>, later: &Later<'_>, change: &Change) -> UndoStep {
+    let (current, modify_index) = match current(cx, change) {
+        Some(now) if now.is_hidden => (Some(Version::default()), 0),
+        Some(now) => (Some(show::version(change.kind, &now.side, true)), now.index),
+        None => (None, 0),
     };
+    let expires = change.before.as_ref().and_then(|old| old.expires);
     UndoStep {
         kind: change.kind.name().to_owned(),
         name: show::name(change).to_owned(),
-        status,
-        current: now.map(|now| show::version(change.kind, &now, has_values)),
-        restored: change.before.as_ref().map(|old| show::version(change.kind, old, has_values)),
-        modify_index: index.unwrap_or(0),
-        ttl_ms,
+        status: status(cx, later, change),
+        current,
+        restored: change.before.as_ref().map(|old| show::version(change.kind, old, true)),
+        modify_index,
+        ttl_ms: expires.map(|end| end.saturating_sub(cx.now)),
     }
 }
 
@@ -154,10 +199,10 @@ fn edits_of(cx: &PlanContext<'_>, change: &Change) -> Result<Vec<RecordEdit>, Ma
 
 /// Whether an undo of only `keys` would push the write `id` out of the journal, although others of
 /// its keys can still be undone. The entries of an undo are about as large as those that it undoes.
-fn displaces_others(cx: &PlanContext<'_>, id: u64, keys: &Keys) -> bool {
+fn displaces_others(cx: &PlanContext<'_>, later: &Later<'_>, id: u64, keys: &Keys) -> bool {
     let Some((write, room)) = cx.state.journal().large_write(id) else { return false };
     let who = cx.who.clone().unobserved();
-    let is_pending = |change: &&Change| step(cx, id, change, false).status.writes();
+    let is_pending = |change: &&Change| status(cx, later, change).writes();
     let is_selected = |c: &&Change| keys.contain(&c.id) && show::may_see(&who, c, Some(keys));
     let selected = write.changes.iter().filter(is_selected);
     // These include the keys that the token may not read, such as those of other teams.
@@ -166,11 +211,40 @@ fn displaces_others(cx: &PlanContext<'_>, id: u64, keys: &Keys) -> bool {
     added > room && others.any(|change| is_pending(&change))
 }
 
+/// What an undo of all `changes` of the write `id` would leave as it is.
+///
+/// An undo of some keys gets none of these warnings, or its filter could test for hidden names.
+fn left_out(cx: &PlanContext<'_>, later: &Later<'_>, id: u64, changes: &[&Change]) -> Vec<String> {
+    let who = cx.who.clone().unobserved();
+    let mut seen = changes.to_vec();
+    seen.retain(|change| show::may_see(&who, change, None));
+    if seen.is_empty() {
+        return Vec::new();
+    }
+    let mut warnings = Vec::new();
+    if seen.len() < changes.len() || seen.iter().any(|change| is_hidden_now(cx, change)) {
+        warnings.push(format!(
+            "Change {id} has objects that this token may not read. They stay as they are."
+        ));
+    }
+    seen.retain(|change| matches!(change.kind, Kind::Policy | Kind::Role));
+    seen.retain(|change| change.before.is_some() && status(cx, later, change).writes());
+    warnings.extend(links::lost(cx, id, &seen));
+    warnings
+}
+
 /// A page of the steps that undo the selected write.
 pub(in crate::manage) fn preview(cx: &PlanContext<'_>, selection: &Selection) -> Handled<UndoPage> {
     let id = selection.id.unwrap_or(0);
-    let displaces_others = selection.after.is_none()
-        && selection.keys.as_ref().is_some_and(|keys| displaces_others(cx, id, keys));
+    let changes = changes_of(cx, id);
+    let later = Later::new(cx.state, id, &changes);
+    let mut page = UndoPage::default();
+    if selection.after.is_none() {
+        match &selection.keys {
+            Some(keys) => page.displaces_others = displaces_others(cx, &later, id, keys),
+            None => page.warnings = left_out(cx, &later, id, &changes),
+        }
+    }
     let after = selection.after.unwrap_or_default();
     // Without this check, an undo would end early if its write is dropped between two pages.
     let mut rest = cx.state.journal().writes(None, after.place, Direction::Forward);
@@ -179,38 +253,45 @@ pub(in crate::manage) fn preview(cx: &PlanContext<'_>, selection: &Selection) ->
     }
     let selection = Selection { id: Some(id), after: Some(after), ..selection.clone() };
     let mut steps = Vec::new();
-    let mut edits = Vec::new();
-    let page = scan(cx.state, cx.who, &selection, |write, number, _| {
+    let mut has_doubt = false;
+    let scanned = scan(cx.state, cx.who, &selection, |write, number, _| {
         let change = &write.changes[number];
-        let step = check_undoable(id, change).map(|()| step(cx, id, change, true));
+        let step = check_undoable(id, change).map(|()| step(cx, &later, change));
         let cost = step.as_ref().map_or(0, |s| cost(&s.name, [&s.current, &s.restored]));
-        if step.as_ref().is_ok_and(|s| s.status.writes()) {
+        if step.as_ref().is_ok_and(|s| s.status.writes()) && !is_hidden_now(cx, change) {
+            has_doubt |= later.fate(change) == Fate::Unknown;
             // The undo itself reports an old record that cannot be read.
-            edits.extend(edits_of(cx, change).unwrap_or_default());
+            page.edits.extend(edits_of(cx, change).unwrap_or_default());
         }
         steps.push(step);
         cost
     });
-    let steps = steps.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let next = page.more.then_some(page.cursor);
-    Ok(Step::Done(Vec::new(), UndoPage { steps, edits, next, displaces_others }))
+    page.steps = steps.into_iter().collect::<Result<_, _>>()?;
+    page.next = scanned.more.then_some(scanned.cursor);
+    if has_doubt {
+        page.warnings.push(format!(
+            "The journal lacks some changes after change {id}. An object counts as changed again \
+             if one of them may have changed it."
+        ));
+    }
+    Ok(Step::Done(Vec::new(), page))
 }
 
 /// Undoes the changes of records in the write `id`. Answers with their number.
 pub(in crate::manage) fn records(cx: &PlanContext<'_>, id: u64, force: bool) -> Handled<usize> {
-    let start = Place::end_of(id.saturating_sub(1));
-    let writes = cx.state.journal().writes(None, start, Direction::Forward);
-    let changes = writes.take_while(|write| write.index == id).flat_map(|write| &write.changes);
-    let changes = Vec::from_iter(changes.filter(|change| change.kind != Kind::Key));
-    if !changes.iter().all(|change| show::may_see(cx.who, change, None)) {
+    let mut changes = changes_of(cx, id);
+    changes.retain(|change| change.kind != Kind::Key);
+    // The refusals further down would name what a hidden object has become.
+    if changes.iter().any(|c| !show::may_see(cx.who, c, None) || is_hidden_now(cx, c)) {
         let why = format!("Permission denied: this token may not read all of change {id}");
         return Err(Managed::denied(why));
     }
     changes.iter().try_for_each(|change| check_undoable(id, change))?;
+    let later = Later::new(cx.state, id, &changes);
     let mut guards = Vec::new();
     let mut ops = Vec::new();
     for change in &changes {
-        let status = step(cx, id, change, false).status;
+        let status = status(cx, &later, change);
         if status == Status::Conflict && !force {
             return Err(conflict(change, "was changed again later"));
         }
@@ -225,6 +306,9 @@ pub(in crate::manage) fn records(cx: &PlanContext<'_>, id: u64, force: bool) -> 
     let heirs = intention::leave_entries(cx, &ops);
     ops.extend(heirs);
     let count = guards.len();
+    if count > 0 {
+        ops.push(Op::undo_mark(id));
+    }
     Ok(Step::Done([guards, ops].concat(), count))
 }
 

@@ -256,9 +256,11 @@ fn describe_external(own: &Table, key: &str, entry: &Entry) -> Option<(String, V
     Some((format!("check {id} on {node}"), scopes))
 }
 
-/// A record as the journal would keep it now. `None` if there is no such record.
-pub(crate) fn current(own: &Table, key: &str) -> Option<Side> {
-    Some(row_of(key)?.outline(own, key, own.get(key)?)?.side)
+/// A record as the journal would keep it now, and what its reader must be allowed to read. `None`
+/// if there is no such record.
+pub(crate) fn current(own: &Table, key: &str) -> Option<(Side, Vec<Scope>)> {
+    let Outline { side, scopes, .. } = row_of(key)?.outline(own, key, own.get(key)?)?;
+    Some((side, scopes))
 }
 
 /// The changes by which the `replaced` records have become those in `own`.

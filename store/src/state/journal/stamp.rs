@@ -10,8 +10,9 @@ const SEPARATOR: char = '\x1f';
 /// Each field of an author is cut to this length, because every write carries the fields.
 const MAX_AUTHOR_FIELD_BYTES: usize = 128;
 
-/// The time in milliseconds since 1970, followed by the fields of an [`Author`] and the epoch of
-/// the leader's journal. It stays encoded, because most stamps are never read.
+/// The time in milliseconds since 1970, followed by the fields of an [`Author`], the epoch of the
+/// leader's journal, and for an undo the number of the change that it takes back. A stamp stays
+/// encoded, because most are never read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp(pub(in crate::state) Arc<str>);
 
@@ -40,6 +41,16 @@ impl Stamp {
     /// `None` if the leader's journal had not begun.
     pub(super) fn epoch(&self) -> Option<u64> {
         u64::from_str_radix(self.field(6), 16).ok().filter(|epoch| *epoch != 0)
+    }
+
+    /// Adds to a stamp from [`Stamp::in_epoch`] that its write takes the change `id` back.
+    pub(in crate::state) fn undoing(&self, id: u64) -> Self {
+        Self(format!("{}{SEPARATOR}{id}", self.0).into())
+    }
+
+    /// The number of the change that the write has taken back, if the write is an undo.
+    pub(crate) fn undone_change(&self) -> Option<u64> {
+        self.field(7).parse().ok()
     }
 
     fn field(&self, number: usize) -> &str {

@@ -92,8 +92,8 @@ impl Record {
 }
 
 impl Round<'_> {
-    /// Undoes a transaction, of which a later write may have changed a key again. Then undoes the
-    /// undo.
+    /// Undoes a transaction, of which a later write may have changed a key again. That write may
+    /// have been undone, or the key may have got the same value again. Then undoes the undo.
     pub(super) async fn undo_keys(&mut self) -> Option<()> {
         let root = format!("undo/{}/", self.name);
         let names = ["a/0", "a/1", "b/0", "b/1"].map(|key| format!("{root}{key}"));
@@ -101,14 +101,28 @@ impl Round<'_> {
         self.write(&first).await?;
         let second = self.draw_changes(&names);
         let id = self.write(&second).await?;
-        if self.random.percent(50) {
+        let mut cancelled = Vec::new();
+        if self.random.percent(60) {
             let name = self.random.pick(&names);
             let mut later = self.draw_changes(&[format!("{root}later")]);
             // A deletion that brings back the state before the transaction would be no conflict.
             let may_delete = first.contains_key(&name) && self.keys.contains_key(&name);
             let is_deleted = may_delete && self.random.percent(50);
-            later.insert(name, (!is_deleted).then(|| self.next_version()));
-            self.write(&later).await?;
+            later.insert(name.clone(), (!is_deleted).then(|| self.next_version()));
+            let later_id = self.write(&later).await?;
+            match (self.random.between(0, 2), second.get(&name)) {
+                (0, Some(version)) => {
+                    let mut repeated = self.draw_changes(&[format!("{root}later")]);
+                    repeated.insert(name, *version);
+                    self.write(&repeated).await?;
+                }
+                (1, _) => {
+                    let due = self.undo_latest(&root, later_id).await?;
+                    let entry = self.record_undo(&root, &due).await?;
+                    cancelled = vec![later_id, Entry::parse(&entry).id];
+                }
+                _ => {}
+            }
         }
 
         let writable = format!("{root}a/");
@@ -123,7 +137,8 @@ impl Round<'_> {
             is_dry: self.random.percent(15),
             is_only_missing: self.random.percent(15),
         };
-        let due = self.predict(&undo, |name| token.is_none() || name.starts_with(&writable));
+        let may_write = |name: &str| token.is_none() || name.starts_with(&writable);
+        let due = self.predict(&undo, &cancelled, may_write);
         let secret = token.as_ref().map_or(MANAGEMENT, |token| &token.secret);
         self.expect_undo(&root, &undo, secret, &due).await?;
         if due.changes.is_empty() {
@@ -131,30 +146,47 @@ impl Round<'_> {
         }
 
         // An undo is a write like any other: it has entries, and can be undone.
-        let entries = self.read(MANAGEMENT, &format!("prefix={root}")).await?.ok()?;
-        let last = entries.last()?;
-        let id = Entry::parse(last).id;
-        self.record(id, &due.changes);
-        self.expect_entries("journal-undo", "a reader after an undo", &entries, |_| true);
+        let last = self.record_undo(&root, &due).await?;
         if let Some(Token { accessor, .. }) = &token {
             let is_named = last["Author"]["AccessorID"] == **accessor;
             self.check("journal-undo", is_named, || format!("{last} is not by {accessor}"));
         }
-        let redo =
-            Undo { id, prefix: None, is_forced: false, is_dry: false, is_only_missing: false };
-        let due = self.predict(&redo, |_| true);
-        self.expect_undo(&root, &redo, MANAGEMENT, &due).await
+        self.undo_latest(&root, Entry::parse(&last).id).await.map(drop)
     }
 
-    fn predict(&self, undo: &Undo, may_write: impl Fn(&str) -> bool) -> Prediction {
+    /// Undoes the round's latest write, which has the number `id`.
+    async fn undo_latest(&mut self, root: &str, id: u64) -> Option<Prediction> {
+        let undo =
+            Undo { id, prefix: None, is_forced: false, is_dry: false, is_only_missing: false };
+        let due = self.predict(&undo, &[], |_| true);
+        self.expect_undo(root, &undo, MANAGEMENT, &due).await?;
+        Some(due)
+    }
+
+    /// Notes what an undo has just written, and checks its entries. Returns the last of them.
+    async fn record_undo(&mut self, root: &str, due: &Prediction) -> Option<Value> {
+        let mut entries = self.read(MANAGEMENT, &format!("prefix={root}")).await?.ok()?;
+        self.record(Entry::parse(entries.last()?).id, &due.changes);
+        self.expect_entries("journal-undo", "a reader after an undo", &entries, |_| true);
+        entries.pop()
+    }
+
+    /// `cancelled` has the numbers of the later writes that were undone, and of their undos.
+    fn predict(
+        &self,
+        undo: &Undo,
+        cancelled: &[u64],
+        may_write: impl Fn(&str) -> bool,
+    ) -> Prediction {
         let mut due = Prediction::default();
-        for Entry { id, name, before, after } in &self.entries {
+        for Entry { id, name, before, .. } in &self.entries {
             if *id != undo.id || !name.starts_with(undo.prefix.as_deref().unwrap_or_default()) {
                 continue;
             }
             due.total += 1;
             let current = self.keys.get(name).copied();
-            let is_conflict = current != *after;
+            let mut later = self.entries.iter().filter(|e| e.id > *id && e.name == *name);
+            let is_conflict = later.any(|entry| !cancelled.contains(&entry.id));
             if undo.is_only_missing && (current.is_some() || is_conflict) {
                 continue;
             }
