@@ -8,7 +8,7 @@ use std::{
 
 use quorate_host::{process, simulated::require_os};
 
-use crate::text::printable;
+use crate::text::{lines, printable};
 
 /// Control characters that are printed as they are. All others are escaped, because text from other
 /// members could use them to change what a terminal shows.
@@ -25,6 +25,11 @@ pub(crate) fn write_out(text: &str) -> io::Result<()> {
 /// Prints to standard output. A closed pipe (`| head`) is not an error.
 pub(crate) fn print(text: &str) -> ExitCode {
     printed(write_out(text))
+}
+
+/// Prints a message with users' text, such as a name, so that it stays on one line.
+pub(crate) fn print_line(text: &str) -> ExitCode {
+    print(&lines([text]))
 }
 
 fn printed(result: io::Result<()>) -> ExitCode {
@@ -44,16 +49,15 @@ pub(crate) fn print_data(data: &[u8]) -> ExitCode {
     printed(io::stdout().write_all(data).and_then(|()| io::stdout().flush()))
 }
 
-/// Prints to standard error without escaping. A failed write is ignored, because there is nowhere
-/// left to report it.
+/// Prints to standard error. A failed write is ignored, because there is nowhere left to report it.
 pub(crate) fn note(text: &str) {
-    let _ = process::write_stderr(text);
+    let _ = process::write_stderr(&printable(text, &LAYOUT));
 }
 
 /// Prints to standard error and returns exit code 1.
 pub(crate) fn fail(text: &str) -> ExitCode {
     // Write the text and its line end in one call, so that no log line gets between them.
-    note(&format!("{}\n", printable(text.trim_end(), &LAYOUT)));
+    note(&format!("{}\n", text.trim_end()));
     ExitCode::FAILURE
 }
 

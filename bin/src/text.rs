@@ -91,7 +91,8 @@ pub(crate) fn json_line(value: &impl serde::Serialize) -> String {
     printable_json(&(serde_json::to_string(value).unwrap_or_default() + "\n"))
 }
 
-fn printable_json(json: &str) -> String {
+/// Gives the hidden characters in a JSON text the escapes of JSON.
+pub(crate) fn printable_json(json: &str) -> String {
     let mut out = String::new();
     for c in json.chars() {
         // A raw newline is part of the layout, because those inside JSON strings are already

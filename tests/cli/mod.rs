@@ -3,6 +3,7 @@
 mod demo;
 mod encodings;
 mod errors;
+mod line_breaks;
 mod service_commands;
 mod usage;
 mod warnings;

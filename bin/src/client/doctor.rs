@@ -41,7 +41,7 @@ use crate::{
         validate::{Warning, validate},
     },
     output::{self, RunState},
-    text::printable,
+    text::{pretty_json, printable},
 };
 
 /// Exit code if `doctor` has only recommendations, and has found nothing that is broken.
@@ -111,7 +111,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     };
     let findings = &examined.diagnosis.findings;
     let text = match format {
-        "json" => format!("{:#}\n", serde_json::json!(examined)),
+        "json" => pretty_json(&serde_json::json!(examined)),
         _ => summary(&examined),
     };
     let printed = Ok(output::print(&text));

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use store::{mesh::ENTRY_LISTS, text::hcl};
 
 use super::{
-    error::{CommandResult, Context as _, refuse},
+    error::{CommandResult, Context as _, refuse, refuse_line},
     http::Client,
     impact,
 };
@@ -50,9 +50,9 @@ pub(super) async fn command(what: ConfigCommand, p: &Parsed, client: &Client) ->
             let answer = client.delete(&p.with_query(&path, &[("cas", index)])).await;
             match answer.context(format!("Error deleting config entry {kind}/{name}"))? {
                 done if done.starts_with(b"false") => {
-                    refuse(format!("Config entry not deleted: {kind}/{name}"))
+                    refuse_line(&format!("Config entry not deleted: {kind}/{name}"))
                 }
-                _ => Ok(output::print(&format!("Config entry deleted: {kind}/{name}\n"))),
+                _ => Ok(output::print_line(&format!("Config entry deleted: {kind}/{name}"))),
             }
         }
         _ => {
@@ -85,9 +85,9 @@ async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> CommandResul
     let answer = client.put(&path, Value::Object(entry).to_string()).await;
     match answer.context(format!("Error writing config entry {shown}"))? {
         done if done.starts_with(b"true") => {
-            Ok(output::print(&format!("Config entry written: {shown}\n")))
+            Ok(output::print_line(&format!("Config entry written: {shown}")))
         }
-        _ => refuse(format!("Config entry not updated: {shown}")),
+        _ => refuse_line(&format!("Config entry not updated: {shown}")),
     }
 }
 

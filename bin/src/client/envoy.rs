@@ -20,7 +20,11 @@ use super::{
     options::{ENVOY_TOKEN_VARIABLE, variable},
     request::READ_TIMEOUT,
 };
-use crate::{cli::parse::Parsed, output, text::escape};
+use crate::{
+    cli::parse::Parsed,
+    output,
+    text::{escape, pretty_json},
+};
 
 /// What the agent knows about a proxy.
 #[derive(Debug, Default)]
@@ -44,7 +48,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         bootstrap::file(p, &proxy, &xds, client.token())
     });
     match file.context("Error")? {
-        file if p.is_on("bootstrap") => Ok(output::print(&format!("{file:#}\n"))),
+        file if p.is_on("bootstrap") => Ok(output::print(&pretty_json(&file))),
         file => refuse(start(p, file, client.token())),
     }
 }

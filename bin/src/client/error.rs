@@ -3,7 +3,7 @@
 use std::{error::Error, io, process::ExitCode};
 
 use super::http::HttpError;
-use crate::cli::parse::Parsed;
+use crate::{cli::parse::Parsed, text::printable};
 
 /// The result of a command, or of one of its steps.
 pub(crate) type CommandResult<T = ExitCode> = Result<T, CommandError>;
@@ -21,7 +21,8 @@ pub(crate) enum CommandError {
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("{step}: {cause}")]
+    /// A step has failed. Its description often has a name that a user has chosen.
+    #[error("{}: {cause}", printable(step, &[]))]
     Step { step: String, cause: Cause },
 }
 
@@ -40,6 +41,11 @@ impl From<&str> for CommandError {
 /// Fails with this message.
 pub(super) fn refuse<T>(why: impl Into<String>) -> CommandResult<T> {
     Err(CommandError::Refused(why.into()))
+}
+
+/// Fails with a message that has users' text, such as a name, so that it stays on one line.
+pub(super) fn refuse_line<T>(why: &str) -> CommandResult<T> {
+    refuse(printable(why, &[]))
 }
 
 impl Parsed {

@@ -10,12 +10,16 @@ use serde_json::{Value, json};
 use store::text::fields::{take_field, unsigned};
 
 use super::{
-    error::{CommandResult, Context as _, refuse},
+    error::{CommandResult, Context as _, refuse, refuse_line},
     http::{Client, HttpError},
     keys::Keys,
     kv::{data_up_to, decode},
 };
-use crate::{cli::parse::Parsed, output};
+use crate::{
+    cli::parse::Parsed,
+    output,
+    text::{lines, printable},
+};
 
 /// Number of keys in a transaction. Agents of version 0.2.0 accept no more.
 const MAX_KEYS: usize = 64;
@@ -62,9 +66,7 @@ pub(super) async fn write_all(
     while !rest.is_empty() {
         let (next, later) = rest.split_at(fitting(rest));
         let (done, failure) = write(keys, next).await;
-        output::print(&String::from_iter(
-            next[..done].iter().map(|e| format!("{label}: {}\n", e.key)),
-        ));
+        output::print(&lines(next[..done].iter().map(|e| format!("{label}: {}", e.key))));
         if let Some(why) = failure {
             let written = all.len() - rest.len() + done;
             return refuse(format!(
@@ -132,7 +134,7 @@ fn add_items(mut value: Value, items: &mut Vec<Value>) {
 
 /// Parses one entry of an export. `place` is its position for error messages, counted from 1.
 fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
-    let wrong = |what: &str| refuse(format!("Cannot unmarshal data: entry {place}: {what}"));
+    let wrong = |what: &str| refuse_line(&format!("Cannot unmarshal data: entry {place}: {what}"));
     let Value::Object(mut fields) = item else { return wrong("it is not an object") };
     let Some(Value::String(key)) = take_field(&mut fields, "key") else {
         return wrong("'key' must be a string");
@@ -157,8 +159,9 @@ fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
         None => Vec::new(),
         Some(Value::String(text)) => decode(text.as_bytes()).map_err(|e| {
             format!(
-                "Error base 64 decoding value for key {key}: {e} (entry {place}; values must be in \
+                "Error base 64 decoding value for key {}: {e} (entry {place}; values must be in \
                  Base64: write {} for this text)",
+                printable(&key, &[]),
                 shortened(&STANDARD.encode(&text))
             )
         })?,
@@ -209,7 +212,7 @@ async fn write(keys: Keys<'_>, all: &[Import]) -> (usize, Option<String>) {
 }
 
 fn failure(e: &Import, why: &impl Display) -> String {
-    format!("Error! Failed writing data for key {}: {why}", e.key)
+    format!("Error! Failed writing data for key {}: {why}", printable(&e.key, &[]))
 }
 
 /// Why a transaction was refused.

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     cli::{parse::Parsed, table::IntentionCommand},
     output,
-    text::{escape, table},
+    text::{escape, lines, table},
 };
 
 const PATH: &str = "/v1/connect/intentions";
@@ -144,7 +144,7 @@ async fn create(p: &Parsed, client: &Client) -> CommandResult {
             client.put(&path(p, &old.id), body).await.context(step)?;
         } else {
             client.post(&p.with_query(PATH, &[]), body).await.context(step)?;
-            output::print(&format!("Created: {}\n", rule.line()));
+            output::print_line(&format!("Created: {}", rule.line()));
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -249,5 +249,5 @@ async fn matching(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.get_raw::<BTreeMap<String, Option<Vec<Intention>>>>(&path).await;
     let mut found = answer.context("Error matching the connection")?;
     let rules = found.remove(name).flatten().unwrap_or_default();
-    Ok(output::print(&rules.iter().map(|rule| rule.line() + "\n").collect::<String>()))
+    Ok(output::print(&lines(rules.iter().map(Intention::line))))
 }

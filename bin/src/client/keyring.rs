@@ -6,7 +6,7 @@ use hyper::Method;
 use net_tokio::http::responses::{Change, Pool};
 
 use super::{
-    error::{CommandResult, Context as _, refuse},
+    error::{CommandResult, Context as _, refuse, refuse_line},
     http::{Client, HttpError},
     impact,
     request::CHANGE_TIMEOUT,
@@ -83,7 +83,7 @@ async fn show(client: &Client, is_local: bool, is_primary: bool) -> CommandResul
     let code = Ok(output::print(&text(&pools, is_primary)));
     let failures = pools.iter().flat_map(|pool| &pool.messages);
     let failures: Vec<_> = failures.map(|(name, why)| format!("{name}: {why}")).collect();
-    if failures.is_empty() { code } else { Err(failures.join("; ")).context("Error") }
+    if failures.is_empty() { code } else { refuse_line(&format!("Error: {}", failures.join("; "))) }
 }
 
 fn text(pools: &[Pool], is_primary: bool) -> String {

@@ -1,6 +1,6 @@
 //! `kv delete`, `kv export`, `kv get` and `kv put`: the key/value store.
 
-use std::io;
+use std::{borrow::Cow, io};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited};
@@ -8,7 +8,7 @@ use serde::Serialize as _;
 use serde_json::{Serializer, Value, json, ser::PrettyFormatter};
 
 use super::{
-    error::{CommandResult, Context as _, refuse},
+    error::{CommandResult, Context as _, refuse, refuse_line},
     hidden::{Listed, warn_if_hidden},
     http::Client,
     impact,
@@ -16,7 +16,7 @@ use super::{
     request::CHANGE_TIMEOUT,
     user_file,
 };
-use crate::{cli::parse::Parsed, output};
+use crate::{cli::parse::Parsed, output, text::printable};
 
 pub(super) const NO_KEY: &str = "Error! Missing KEY argument";
 pub(super) const QUERY_FAILED: &str = "Error querying Consul agent";
@@ -80,6 +80,13 @@ fn cas_index(p: &Parsed, index: Option<u64>) -> CommandResult<Option<u64>> {
     }
 }
 
+/// The name of a key as `kv get` prints it. Scripts pass these names on to other commands, so only
+/// a name that would not stay on its line is escaped.
+fn on_one_line(key: &str) -> Cow<'_, str> {
+    let ends_line = |c| matches!(c, '\n'..='\r' | '\u{85}' | '\u{2028}' | '\u{2029}');
+    if key.contains(ends_line) { printable(key, &[]) } else { key.into() }
+}
+
 /// Prints a value, or lists keys.
 pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     let keys = Keys { client, flags: p };
@@ -90,7 +97,8 @@ pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     }
     if is_list {
         let names = keys.names(key, p.one("separator").unwrap_or("/")).await;
-        let lines = names.context(QUERY_FAILED)?.into_iter().map(|name| name + "\n");
+        let names = names.context(QUERY_FAILED)?.into_iter();
+        let lines = names.map(|name| format!("{}\n", on_one_line(&name)));
         warn_if_hidden(p, client, Listed::Keys(key)).await;
         return Ok(output::print_data(String::from_iter(lines).as_bytes()));
     }
@@ -100,7 +108,7 @@ pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     if is_tree {
         warn_if_hidden(p, client, Listed::Keys(key)).await;
     } else if found.is_empty() {
-        return refuse(format!("Error! No key exists at: {key}"));
+        return refuse_line(&format!("Error! No key exists at: {key}"));
     }
     Ok(output::print_data(&format(&found, is_tree, p)))
 }
@@ -113,7 +121,7 @@ pub(super) fn format(entries: &[Entry], is_tree: bool, p: &Parsed) -> Vec<u8> {
             let space = if i == 0 { "" } else { "\n" };
             out.extend(format!("{space}{}", details(e)).into_bytes());
         } else if is_tree {
-            out.extend(format!("{}:", e.key).into_bytes());
+            out.extend(format!("{}:", on_one_line(&e.key)).into_bytes());
         }
         match is_base64 {
             true => out.extend(STANDARD.encode(&e.value).into_bytes()),
@@ -129,7 +137,7 @@ fn details(e: &Entry) -> String {
     let all = [
         ("CreateIndex", e.create_index.to_string()),
         ("Flags", e.flags.to_string()),
-        ("Key", e.key.clone()),
+        ("Key", on_one_line(&e.key).into_owned()),
         ("LockIndex", e.lock_index.to_string()),
         ("ModifyIndex", e.modify_index.to_string()),
         ("Session", e.session.clone().unwrap_or_else(|| "-".to_owned())),
@@ -182,7 +190,9 @@ impl<'a> Write<'a> {
         } else if key.starts_with('/') {
             // Refuse a leading slash, as Consul's Go client does. `kv get` and `kv delete` normally
             // strip that slash, so the key would be confused with the one without it.
-            return refuse(format!("{failed}: Invalid key. Key must not begin with a '/': {key}"));
+            return refuse_line(&format!(
+                "{failed}: Invalid key. Key must not begin with a '/': {key}"
+            ));
         }
         if cas {
             failed = format!("Error! Did not write to {key}");
@@ -216,8 +226,8 @@ pub(super) async fn put(p: &Parsed, client: &Client) -> CommandResult {
     }
     let parameters: Vec<_> = write.parameters.iter().map(|(n, v)| (*n, v.as_deref())).collect();
     match keys.put(write.key, &parameters, write.value).await.context(&write.failed)? {
-        true => Ok(output::print(&format!("Success! {}: {}\n", write.done, write.key))),
-        false => refuse(write.refused),
+        true => Ok(output::print_line(&format!("Success! {}: {}", write.done, write.key))),
+        false => refuse_line(&write.refused),
     }
 }
 
@@ -244,7 +254,7 @@ pub(super) async fn delete(p: &Parsed, client: &Client) -> CommandResult {
         return Err("CAS failed").context(step);
     }
     let what = if is_tree { "keys with prefix" } else { "key" };
-    Ok(output::print(&format!("Success! Deleted {what}: {key}\n")))
+    Ok(output::print_line(&format!("Success! Deleted {what}: {key}")))
 }
 
 /// Prints all keys that begin with a prefix as JSON.

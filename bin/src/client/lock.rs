@@ -106,7 +106,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let options = Options::new(p)?;
     let say = |text: &str| {
         if p.is_on("verbose") {
-            output::print(&format!("{text}\n"));
+            output::print_line(text);
         }
     };
     let mut signals = Signals::new().context("Error: cannot wait for signals")?;

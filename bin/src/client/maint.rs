@@ -55,9 +55,9 @@ async fn set(client: &Client, enable: bool, service: Option<&str>, reason: &str)
     if !enable {
         note_remaining(client, service).await;
     }
-    Ok(output::print(&match service {
-        Some(id) => format!("Service maintenance is now {done} for \"{id}\"\n"),
-        None => format!("Node maintenance is now {done}\n"),
+    Ok(output::print_line(&match service {
+        Some(id) => format!("Service maintenance is now {done} for \"{id}\""),
+        None => format!("Node maintenance is now {done}"),
     }))
 }
 

@@ -217,6 +217,7 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
     let said = client.put(&path, "").await;
     let said = said.context("Error force leaving")?;
     let text = String::from_utf8_lossy(&said);
+    let text = printable(text.trim_end(), &[]);
     match refusal::Refusal::of_force_leave(&said) {
         // Only warn about a live member: scripts run `force-leave` before they reuse a name, and
         // must not fail.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use quorate_host::clock::now_ms;
 
 use super::{
-    error::{CommandError, CommandResult, Context as _, refuse},
+    error::{CommandError, CommandResult, Context as _, refuse, refuse_line},
     http::{Client, HttpError},
     import::{Import, write_all},
     keys::{Entry, Keys, on_if},
@@ -196,7 +196,7 @@ async fn from_snapshots(
             ));
         }
         if !is_chosen && !is_tree && wanted.is_set_back(&all) {
-            return refuse(format!(
+            return refuse_line(&format!(
                 "Error! '{}' is already back at an earlier value; to change it again, see -list, \
                  or add -snapshot={}",
                 wanted.name,
@@ -216,7 +216,7 @@ async fn from_snapshots(
     if missing.is_rest {
         return refuse("Error! No snapshot has the keys whose old values the journal lacks");
     }
-    refuse(wanted.not_found(&all))
+    refuse_line(&wanted.not_found(&all))
 }
 
 /// A table with the newest snapshot of each version of a key. It shows sizes instead of values,

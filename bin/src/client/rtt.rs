@@ -62,7 +62,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if text.is_err() && !is_wan {
         warn_if_hidden(p, client, Listed::Catalog).await;
     }
-    let missing = |name| format!("Could not find a coordinate for node \"{name}\"");
+    let missing = |name| format!("Could not find a coordinate for node {name:?}");
     Ok(output::print(&text.map_err(missing)?))
 }
 

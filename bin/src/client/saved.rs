@@ -12,7 +12,7 @@ use quorate_host::fs;
 use store::state::State;
 
 use super::{
-    error::{CommandResult, Context as _, refuse},
+    error::{CommandResult, Context as _, refuse, refuse_line},
     history,
     http::Client,
     keys::{Entry, Keys, cannot_open},
@@ -217,7 +217,7 @@ pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     let found: Vec<_> = saved.read(&key, is_tree)?.into_iter().map(|(entry, _)| entry).collect();
     saved.announce();
     if found.is_empty() && !is_tree {
-        return refuse(format!("Error! No key exists at: {key}"));
+        return refuse_line(&format!("Error! No key exists at: {key}"));
     }
     Ok(output::print_data(&kv::format(&found, is_tree, p)))
 }

@@ -18,7 +18,7 @@ use crate::{
     cli::{confirm, parse::Parsed},
     config::settings::Settings,
     output,
-    text::escape,
+    text::{escape, printable},
 };
 
 pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
@@ -46,7 +46,7 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
         }
         let answer = client.put(&path, body.to_string()).await;
         answer.context(format!("Error registering service \"{name}\""))?;
-        output::print(&format!("Registered service: {name}\n"));
+        output::print_line(&format!("Registered service: {name}"));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -88,7 +88,7 @@ pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
     for id in ids {
         let path = p.with_query(&format!("/v1/agent/service/deregister/{}", escape(&id)), &[]);
         client.put(&path, "").await.context(format!("Error deregistering service \"{id}\""))?;
-        output::print(&format!("Deregistered service: {id}\n"));
+        output::print_line(&format!("Deregistered service: {id}"));
         if let Some(known) = known.as_ref().filter(|known| !known.contains_key(&id)) {
             output::fail(&unknown(&id, known));
         }
@@ -100,7 +100,9 @@ pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
 /// such an ID, on which scripts rely.
 fn unknown(id: &str, known: &BTreeMap<String, Service>) -> String {
     let advice = match known.values().find(|instance| instance.service.eq_ignore_ascii_case(id)) {
-        Some(instance) => format!("For its instance of that service, use -id={}.", instance.id),
+        Some(instance) => {
+            format!("For its instance of that service, use -id={}.", printable(&instance.id, &[]))
+        }
         None => "Run this command on the host of the instance.".into(),
     };
     format!(

@@ -36,7 +36,7 @@ use serde_json::Value;
 use self::{dns_name::DnsName, target::Target};
 use super::{
     doctor,
-    error::{CommandResult, Context as _, refuse},
+    error::{CommandResult, Context as _, refuse, refuse_line},
     firewall, history,
     http::{Client, HttpError},
     journal::suspects::{self, Subject},
@@ -305,7 +305,7 @@ async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
         ([], true) => "All nodes and instances are healthy.\n".to_owned(),
         ([Problem { kind, reasons, .. }], true) if *kind == Kind::Hidden => {
             let seen = reasons.first().map_or("", |reason| &reason.text);
-            format!("No known problems, but {seen}.\n")
+            text::lines([format!("No known problems, but {seen}.")])
         }
         _ => shown + &faults,
     })
@@ -328,7 +328,7 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     if checks.is_empty() {
         let hidden = all.iter().find(|problem| problem.kind == Kind::Hidden);
         if let Some(seen) = hidden.and_then(|problem| problem.reasons.first()) {
-            return refuse(format!("No service '{name}' found, but {}.", seen.text));
+            return refuse_line(&format!("No service '{name}' found, but {}.", seen.text));
         }
         let is_meant = |p: &&Problem| p.kind == Kind::Gone && p.service.eq_ignore_ascii_case(name);
         return match all.iter().find(is_meant) {
@@ -353,6 +353,7 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
         .map(|problem| summary(problem, cx.now))
         .chain([faults])
         .collect();
+    let name = printable(name, &[]);
     Ok(match advice {
         _ if !shown.is_empty() => shown,
         _ if is_partial => format!("node {name} has no known problems\n"),
@@ -377,8 +378,8 @@ async fn without_trace(client: &Client, name: &str) -> CommandResult<String> {
     }
     let known = services.keys().chain(members.iter().map(|m| &m.name));
     let near = text::closest(name, known.map(String::as_str));
-    let near = near.map(|near| format!(" Did you mean '{}'?", printable(near, &[])));
-    refuse(format!(
+    let near = near.map(|near| format!(" Did you mean '{near}'?"));
+    refuse_line(&format!(
         "No agent has a service '{name}'.{} 'quorate catalog services' lists all services, and \
          'quorate history {name}' shows what was before.",
         near.unwrap_or_default()
@@ -396,7 +397,7 @@ fn summary(p: &Problem, now: Duration) -> String {
     let Problem { service, service_id, node, instances, .. } = p;
     if p.kind == Kind::Hidden {
         let seen = p.reasons.first().map_or("", |reason| &reason.text);
-        return format!("There may be more problems: {seen}.\n");
+        return text::lines([format!("There may be more problems: {seen}.")]);
     }
     let about = match (service.as_str(), service_id.as_str(), node.as_str()) {
         ("", _, "") if p.kind == Kind::Agent => "this agent".to_owned(),

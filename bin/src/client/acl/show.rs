@@ -6,22 +6,31 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
 use super::Object;
-use crate::{cli::table::access::AclKind, client::kv::indented, text::printable};
+use crate::{
+    cli::table::access::AclKind,
+    client::kv::indented,
+    text::{printable, printable_json},
+};
 
 /// JSON, indented by four spaces.
 pub(super) fn json(value: &Value) -> String {
-    indented(value, "    ")
+    printable_json(&indented(value, "    "))
 }
 
+/// These fields are documents, which are printed below their title with their line breaks.
+const DOCUMENTS: [&str; 3] = ["Rules", "Schema", "Template"];
+
 fn text(object: &Object, name: &str) -> String {
-    match object.get(name) {
+    let text = match object.get(name) {
         None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => printable(text, &['\n', '\t']).into_owned(),
+        Some(Value::String(text)) => text.clone(),
         Some(Value::Array(all)) => {
             all.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
         }
         Some(other) => other.to_string(),
-    }
+    };
+    let layout: &[char] = if DOCUMENTS.contains(&name) { &['\n', '\t'] } else { &[] };
+    printable(&text, layout).into_owned()
 }
 
 /// These fields are left out if they have no value.

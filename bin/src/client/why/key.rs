@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::{
     cli::parse::Parsed,
     client::{
-        error::{CommandResult, Context as _, refuse},
+        error::{CommandResult, Context as _, refuse_line},
         http::Client,
         keys::{Entry, Keys},
         request::READ_TIMEOUT,
@@ -28,7 +28,7 @@ pub(super) async fn explain(p: &Parsed, client: &Client, name: &str) -> CommandR
         };
         return Ok(text::lines([line]));
     }
-    refuse(format!(
+    refuse_line(&format!(
         "No agent has a service '{name}' that this token may read, and there is no such key. \
          'quorate kv get -keys' lists keys, and 'quorate kv put' writes one."
     ))
