@@ -20,7 +20,7 @@ use super::{
 use crate::{
     cli::{
         parse::Parsed,
-        table::{Action, Ask},
+        table::{Action, Ask, access::Acl},
     },
     config::layout,
     output,
@@ -63,8 +63,11 @@ pub(crate) fn client(
     let is_socket = matches!(endpoint, Endpoint::Unix(_));
     let mut token = option("token", "HTTP_TOKEN");
     if let Some(path) = filled("token-file", "TOKEN_FILE") {
-        let text = layout::read_text(path.as_ref());
-        let text = text.map_err(|cause| OptionsError::TokenFile { path, cause })?;
+        let text = match layout::read_text(path.as_ref()) {
+            // `login` needs no token, and this is often the file that it is about to write.
+            Err(_) if matches!(p.spec.action, Action::Ask(Ask::Acl(Acl::Login))) => String::new(),
+            read => read.map_err(|cause| OptionsError::TokenFile { path, cause })?,
+        };
         token = Some(text).filter(|text| !text.is_empty()).or(token);
     }
     // If the user names a token file, even an empty one, never fall back to the ACL token that
@@ -214,6 +217,14 @@ mod tests {
         let text = made("", &[("CONSUL_NAMESPACE", "team"), ("CONSUL_PARTITION", "eu")]).unwrap();
         assert!(text.contains("(\"x-consul-namespace\", \"team\")"), "{text}");
         assert!(text.contains("(\"x-consul-partition\", \"eu\")"), "{text}");
+    }
+
+    #[test]
+    fn login_does_without_its_token_file() {
+        let parsed = parse(find("login").unwrap(), &[]).unwrap();
+        let env = |name: &str| (name == "CONSUL_HTTP_TOKEN_FILE").then(|| "/none/token".to_owned());
+        let text = format!("{:?}", client(&parsed, env).unwrap());
+        assert!(!text.contains("x-consul-token"), "{text}");
     }
 
     #[test]
