@@ -5,6 +5,8 @@
 //! the request again with a [`Proof`]. Binding rules say what the new ACL token may do.
 
 mod config;
+mod lenient;
+mod marks;
 #[doc(hidden)]
 pub mod oidc;
 
@@ -73,6 +75,7 @@ pub struct Proof {
 }
 
 /// The claims about the owner of a bearer token, in groups, such as `{"value": {"name": "web"}}`.
+/// A claim that its issuer marks as unverified has no value here, only its name in `unverified`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity(pub(crate) Value);
 
@@ -193,6 +196,17 @@ impl Identity {
     /// The person who has logged in. All fields are empty for the login of a program.
     pub(crate) fn person(&self) -> Person {
         Person::deserialize(&self.0["person"]).unwrap_or_default()
+    }
+
+    /// The variables, such as `value.email`, whose claims the issuer marks as unverified.
+    pub(crate) fn unverified(&self) -> impl Iterator<Item = &str> {
+        self.0["unverified"].as_array().into_iter().flatten().filter_map(Value::as_str)
+    }
+
+    /// Whether `text` has a variable such as `${value.email}` whose claim is unverified.
+    pub(crate) fn is_unverified_in(&self, text: &str) -> bool {
+        let mut variables = text.split("${").skip(1).filter_map(|rest| rest.split_once('}'));
+        variables.any(|(name, _)| self.unverified().any(|other| other == name.trim()))
     }
 
     /// The value of the variable `name`, or an empty text if this identity lacks it. `None` if the

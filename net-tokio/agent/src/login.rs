@@ -1,11 +1,13 @@
 //! Verifies logins at the leader: the bearer tokens of programs, and the OIDC logins of people.
 //!
 //! - `oidc` has the steps of a person's login, and `pending` its state between them.
+//! - `credentials` says how the leader authenticates to an OIDC provider.
 //! - `providers` caches the keys of identity providers.
 //! - `error` says why a login fails.
 //! - `jwt` checks signatures.
 //! - `fetch` sends the requests to other systems.
 
+mod credentials;
 mod error;
 mod fetch;
 mod jwt;
@@ -27,6 +29,7 @@ use store::{
     manage::{Manage, Managed},
 };
 
+use credentials::Usage;
 use error::{LoginError, OidcError};
 use fetch::{Body, JsonRequest, fetch};
 use jwt::Signed;
@@ -74,12 +77,18 @@ impl Logins {
     /// Carries out a step of an OIDC login. The store has checked the auth method and the body.
     async fn step(&self, method: &Method, step: Step, body: &[u8]) -> Result<Progress, OidcError> {
         let given = Parameters::parse(body).map_err(|_| OidcError::Internal)?;
-        let Ok(Config::Jwt(jwt)) = method.parse_config() else { return Err(OidcError::Internal) };
+        let Ok(Config::Jwt(mut jwt)) = method.parse_config() else {
+            return Err(OidcError::Internal);
+        };
+        let usage = Usage::of(step, jwt.client.as_ref().ok_or(OidcError::Internal)?);
+        if usage == Usage::DeviceClient {
+            jwt.use_device_client();
+        }
         let client = jwt.client.as_ref().ok_or(OidcError::Internal)?;
         let Self { providers, states } = self;
         let published = providers.get(&jwt.keys, JWKS_TTL).await?;
         let discovery = &published.discovery;
-        let flow = Flow { providers, states, method, jwt: &jwt, client, discovery };
+        let flow = Flow { providers, states, method, jwt: &jwt, client, usage, discovery };
         flow.run(step, given).await
     }
 

@@ -40,7 +40,8 @@ const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
 /// The names of the secret fields in the `Config` of an auth method or CA. They are in lower case
 /// without underscores, and keys are compared in that form, because a stored `Config` spells its
 /// keys as the client did.
-const SECRET_SETTINGS: [&str; 3] = ["serviceaccountjwt", "oidcclientsecret", "privatekey"];
+const SECRET_SETTINGS: [&str; 4] =
+    ["serviceaccountjwt", "oidcclientsecret", "oidcdeviceclientsecret", "privatekey"];
 const HIDDEN: &str = "<hidden>";
 
 /// Whether a client gets the whole response, or the response with its secrets hidden.

@@ -62,7 +62,9 @@ const redeem = async ({ method, nonce, state, page }, answer) => {
   const code = answer.get('code');
   if (!code) {
     const why = answer.get('error_description') ?? answer.get('error') ?? 'it has sent no code';
-    return `The provider has refused the login: ${why}`;
+    const isScope = answer.get('error') === 'invalid_scope';
+    const advice = isScope ? '; check OIDCScopes of the auth method' : '';
+    return `The provider has refused the login: ${why}${advice}`;
   }
   const datacenter = new URL(page).searchParams.get('dc');
   const query = datacenter ? `?dc=${encodeURIComponent(datacenter)}` : '';

@@ -8,7 +8,7 @@ use crate::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{Identity, Person, oidc};
+use super::{Identity, Person, lenient, marks, oidc};
 
 /// The assumed lifetime of a JWT without `exp`, or without `nbf` and `iat`, in seconds, as in
 /// Consul.
@@ -110,16 +110,16 @@ fn jwt(object: Map<String, Value>, client: Option<oidc::Client>) -> Result<Jwt, 
     reader::each(object, |name, field| {
         let text = |field: Field<'_>| String::from_field(field).map(|text| text.trim().to_owned());
         match name {
-            "jwtsupportedalgs" => jwt.algorithms = field.texts()?,
-            "boundaudiences" => jwt.audiences = field.texts()?,
+            "jwtsupportedalgs" => jwt.algorithms = lenient::texts(field)?,
+            "boundaudiences" => jwt.audiences = lenient::texts(field)?,
             "boundissuer" => jwt.issuer = text(field)?,
-            "claimmappings" => jwt.values = field.pairs()?,
-            "listclaimmappings" => jwt.lists = field.pairs()?,
+            "claimmappings" => jwt.values = lenient::pairs(field)?,
+            "listclaimmappings" => jwt.lists = lenient::pairs(field)?,
             "oidcdiscoveryurl" => jwt.keys.provider = text(field)?,
             "oidcdiscoverycacert" => oidc_ca = text(field)?,
             "jwksurl" => jwt.keys.set = text(field)?,
             "jwkscacert" => jwks_ca = text(field)?,
-            "jwtvalidationpubkeys" => jwt.keys.given = field.texts()?,
+            "jwtvalidationpubkeys" => jwt.keys.given = lenient::texts(field)?,
             "expirationleeway" => jwt.leeway_end = seconds(field)?,
             "notbeforeleeway" => jwt.leeway_start = seconds(field)?,
             "clockskewleeway" => jwt.skew = seconds(field)?,
@@ -241,21 +241,33 @@ impl Jwt {
     #[doc(hidden)]
     pub fn identity(&self, claims: &Value, now: i64) -> Result<Identity, ClaimError> {
         self.check_time(claims, now)?;
-        let issuer = if self.keys.provider.is_empty() { &self.issuer } else { &self.keys.provider };
-        let issued_by = claims.get("iss").and_then(Value::as_str).unwrap_or_default();
+        let (issuer, issued_by) = if self.keys.provider.is_empty() {
+            (&self.issuer, claims["iss"].as_str().unwrap_or_default())
+        } else {
+            (&self.keys.provider, oidc::issuer(claims))
+        };
         if !issuer.is_empty() && issuer.trim_end_matches('/') != issued_by.trim_end_matches('/') {
             return Err(ClaimError::Invalid("invalid issuer claim (iss)"));
         }
         self.check_audience(claims)?;
+        let mut unverified = Vec::new();
+        let mut verified_claim = |name: &str, variable: String| {
+            let value = claim(claims, name)?;
+            if marks::is_unverified(claims, name) {
+                unverified.push(variable);
+                return None;
+            }
+            Some(value)
+        };
         let mut values = Map::new();
         for (name, to) in &self.values {
-            if let Some(value) = claim(claims, name) {
+            if let Some(value) = verified_claim(name, format!("value.{to}")) {
                 values.insert(to.clone(), text(name, value)?.into());
             }
         }
         let mut lists = Map::new();
         for (name, to) in &self.lists {
-            let all = match claim(claims, name) {
+            let all = match verified_claim(name, format!("list.{to}")) {
                 Some(Value::Array(all)) => all.as_slice(),
                 Some(one) => std::slice::from_ref(one),
                 None => continue,
@@ -263,7 +275,22 @@ impl Jwt {
             let all: Result<Vec<_>, _> = all.iter().map(|one| text(name, one)).collect();
             lists.insert(to.clone(), json!(all?));
         }
-        Ok(Identity(json!({ "value": values, "list": lists })))
+        let mut identity = json!({ "value": values, "list": lists });
+        if !unverified.is_empty() {
+            identity["unverified"] = unverified.into();
+        }
+        Ok(Identity(identity))
+    }
+
+    /// Makes the client `OIDCDeviceClientID` take the place of the client `OIDCClientID`.
+    #[doc(hidden)]
+    pub fn use_device_client(&mut self) {
+        let Some(client) = &mut self.client else { return };
+        if self.audiences.contains(&client.id) {
+            self.audiences.push(client.device_id.clone());
+        }
+        client.id.clone_from(&client.device_id);
+        client.secret.clone_from(&client.device_secret);
     }
 
     /// Validates the claims of an OIDC ID token whose signature the caller has verified.
@@ -283,6 +310,15 @@ impl Jwt {
     #[doc(hidden)]
     pub fn has_mapped_claims(&self, claims: &Value) -> bool {
         self.values.iter().chain(&self.lists).all(|(name, _)| claim(claims, name).is_some())
+    }
+
+    /// The marks, such as `email_verified`, that `claims` lacks for the claims that binding rules
+    /// can use.
+    #[doc(hidden)]
+    pub fn missing_marks(&self, claims: &Value) -> Vec<&'static str> {
+        let mapped = self.values.iter().chain(&self.lists);
+        let wanted = mapped.filter_map(|(name, _)| marks::standard(name));
+        wanted.filter(|mark| claims[*mark].is_null()).collect()
     }
 
     /// Whether the provider says that it has left out a claim that binding rules can use (OpenID
@@ -433,6 +469,46 @@ mod tests {
             claims["iss"] = url.into();
             assert_eq!(jwt.identity(&claims, NOW).is_ok(), is_valid, "{claims}");
         }
+    }
+
+    #[test]
+    fn google_may_name_itself_without_a_scheme() {
+        for (url, issuer, is_valid) in [
+            ("https://accounts.google.com", "accounts.google.com", true),
+            ("https://accounts.google.com", "https://accounts.google.com", true),
+            ("https://example.com", "example.com", false),
+        ] {
+            let jwt = method(json!({ "JWTValidationPubKeys": [], "OIDCDiscoveryURL": url }));
+            let claims = json!({ "iss": issuer, "exp": NOW });
+            assert_eq!(jwt.unwrap().identity(&claims, NOW).is_ok(), is_valid, "{issuer}");
+        }
+    }
+
+    #[test]
+    fn settings_have_the_forms_that_consul_accepts() {
+        let jwt = json!({
+            "JWTValidationPubKeys": ["key"], "JWTSupportedAlgs": ["RS256"], "BoundAudiences": ["7"],
+            "ClaimMappings": { "a": "b", "c": "d" }, "ListClaimMappings": { "e": "f" },
+        });
+        let lenient_jwt = json!({
+            "JWTValidationPubKeys": "key", "JWTSupportedAlgs": "RS256", "BoundAudiences": 7,
+            "ClaimMappings": [{ "a": "b" }, { "c": "d" }], "ListClaimMappings": [{ "e": "f" }],
+        });
+        let oidc = json!({
+            "OIDCDiscoveryURL": "https://a", "OIDCClientID": "a", "OIDCScopes": ["email"],
+            "OIDCACRValues": ["mfa"], "AllowedRedirectURIs": ["https://b/"], "OIDCDeviceFlow": true,
+        });
+        let lenient_oidc = json!({
+            "OIDCDiscoveryURL": "https://a", "OIDCClientID": "a", "OIDCScopes": "email",
+            "OIDCACRValues": "mfa", "AllowedRedirectURIs": "https://b/", "OIDCDeviceFlow": "true",
+        });
+        for (kind, strict, lenient) in [("jwt", jwt, lenient_jwt), ("oidc", oidc, lenient_oidc)] {
+            let [strict, lenient] = [strict, lenient].map(|c| Config::parse(kind, &c).unwrap());
+            assert_eq!(strict, lenient);
+        }
+        assert_eq!(method(json!({ "BoundAudiences": "" })).unwrap().audiences, [""]);
+        let e = method(json!({ "BoundAudiences": true })).unwrap_err().to_string();
+        assert_eq!(e, "BoundAudiences must be a list, not a boolean");
     }
 
     #[test]

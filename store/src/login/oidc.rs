@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use super::{lenient, marks};
 use crate::{
     debug::shows,
-    text::reader::{self, BodyError, Field, from_object},
+    text::reader::{self, BodyError, Field, FromField as _, from_object},
 };
 
 /// Maximum length of the claim `sub` (OpenID Connect Core, section 2), and of a person's name.
@@ -28,27 +29,34 @@ pub struct Client {
     pub has_device_flow: bool,
     /// `VerboseOIDCLogging`: whether the leader logs the claims of each login.
     pub logs_claims: bool,
+    /// `OIDCDeviceClientID`. It is empty if the device flow uses the same client as browsers.
+    pub(super) device_id: String,
+    /// `OIDCDeviceClientSecret`. It is empty for a public client.
+    pub(super) device_secret: String,
     redirect_uris: Vec<String>,
     pkce: Option<bool>,
 }
 
-// `Debug` omits the secret.
+// `Debug` omits the secrets.
 shows!(Client { id });
 
 impl Client {
     /// Reads a field of an auth method's `Config`. Returns whether the field is acceptable.
     pub(super) fn read(&mut self, name: &str, field: Field<'_>) -> Result<bool, BodyError> {
         match name {
-            "oidcclientid" => field.read_into(&mut self.id),
-            "oidcclientsecret" => field.read_into(&mut self.secret),
-            "oidcclientusepkce" => field.read_into(&mut self.pkce),
-            "oidcscopes" => field.read_into(&mut self.scopes),
-            "oidcacrvalues" => field.read_into(&mut self.acr_values),
-            "oidcdeviceflow" => field.read_into(&mut self.has_device_flow),
-            "allowedredirecturis" => field.read_into(&mut self.redirect_uris),
-            "verboseoidclogging" => field.read_into(&mut self.logs_claims),
-            _ => Ok(reader::is_empty(&field.value)),
+            "oidcclientid" => self.id = String::from_field(field)?,
+            "oidcclientsecret" => self.secret = String::from_field(field)?,
+            "oidcclientusepkce" => self.pkce = lenient::flag(field)?,
+            "oidcscopes" => self.scopes = lenient::texts(field)?,
+            "oidcacrvalues" => self.acr_values = lenient::texts(field)?,
+            "oidcdeviceflow" => self.has_device_flow = lenient::flag(field)? == Some(true),
+            "oidcdeviceclientid" => self.device_id = String::from_field(field)?,
+            "oidcdeviceclientsecret" => self.device_secret = String::from_field(field)?,
+            "allowedredirecturis" => self.redirect_uris = lenient::texts(field)?,
+            "verboseoidclogging" => self.logs_claims = lenient::flag(field)? == Some(true),
+            _ => return Ok(reader::is_empty(&field.value)),
         }
+        Ok(true)
     }
 
     /// Fails if nobody could log in safely with these settings at `provider`.
@@ -62,6 +70,12 @@ impl Client {
                 return Err(format!("'{name}' must be set for type \"oidc\"").into());
             }
         }
+        if self.has_device_client() && !self.has_device_flow {
+            return Err("'OIDCDeviceFlow' must be true if 'OIDCDeviceClientID' is set".into());
+        }
+        if !self.has_device_client() && !self.device_secret.is_empty() {
+            return Err("'OIDCDeviceClientSecret' needs 'OIDCDeviceClientID'".into());
+        }
         if !is_https(provider) && !is_loopback(provider) {
             return Err("'OIDCDiscoveryURL' must begin with https:// for type \"oidc\"".into());
         }
@@ -74,6 +88,11 @@ impl Client {
             return Err(format!("{uri:?} in 'AllowedRedirectURIs' {rule}").into());
         }
         Ok(())
+    }
+
+    /// Whether the device flow has a client of its own.
+    pub fn has_device_client(&self) -> bool {
+        !self.device_id.is_empty()
     }
 
     /// Whether logins use PKCE (RFC 7636).
@@ -97,7 +116,7 @@ impl Client {
         expected: Expected<'_>,
         trusted: &[String],
     ) -> Result<(), &'static str> {
-        if claims["iss"] != expected.issuer {
+        if issuer(claims) != expected.issuer {
             return Err("invalid issuer claim (iss)");
         }
         if short_text(claims, "sub").is_none() || !claims["iat"].is_number() {
@@ -142,14 +161,30 @@ fn short_text<'a>(claims: &'a Value, name: &str) -> Option<&'a str> {
     claims[name].as_str().filter(|text| (1..=MAX_SUBJECT_BYTES).contains(&text.len()))
 }
 
+/// The issuer of an ID token. Google may leave the scheme out of its own name.
+pub(super) fn issuer(claims: &Value) -> &str {
+    match claims["iss"].as_str().unwrap_or_default() {
+        "accounts.google.com" => "https://accounts.google.com",
+        issuer => issuer,
+    }
+}
+
 /// The name by which colleagues know the subject of these claims.
 pub(super) fn person(claims: &Value) -> &str {
-    // Anybody can enter a colleague's address. Some providers send this flag as a text.
-    let verified = &claims["email_verified"];
-    let is_unverified = *verified == false || *verified == "false";
-    let email = if is_unverified { None } else { short_text(claims, "email") };
-    let name = email.or_else(|| short_text(claims, "preferred_username"));
-    name.or_else(|| short_text(claims, "sub")).unwrap_or_default()
+    // Anybody can enter a colleague's address.
+    let names = ["email", "preferred_username", "sub"].into_iter();
+    let mut trusted = names.filter(|name| !marks::is_unverified(claims, name));
+    trusted.find_map(|name| short_text(claims, name)).unwrap_or_default()
+}
+
+/// Adds the claims of a UserInfo response to those of an ID token. The ID token's claims win,
+/// except that either source can mark a claim as unverified.
+pub fn merge_user_info(claims: &mut Value, info: &Value) {
+    for (name, value) in info.as_object().into_iter().flatten() {
+        if claims[name].is_null() || marks::is_denial(name, value) {
+            claims[name] = value.clone();
+        }
+    }
 }
 
 /// Whether a URL has the scheme `https`.

@@ -123,7 +123,7 @@ impl Binding {
     }
 
     /// The type and name of what this rule grants to a login. `None` if the selector does not
-    /// match.
+    /// match, or if the rule depends on an unverified claim.
     pub(super) fn bind(
         &self,
         method: &Method,
@@ -132,9 +132,13 @@ impl Binding {
         if !self.selector.is_empty() {
             let (filter, _) =
                 Filter::parse_within(&self.selector, method.fields(), Budget::STORED)?;
-            if !filter.matches(&identity.0) {
+            if verdict(&filter, identity) != Some(true) {
                 return Ok(None);
             }
+        }
+        let variable = self.variables.as_ref().map_or("", |variables| variables.name.as_str());
+        if identity.is_unverified_in(&self.name) || identity.is_unverified_in(variable) {
+            return Ok(None);
         }
         let bind_type = BindType::parse(&self.kind).ok_or(BindingError::UnknownType)?;
         let name = method.fill(&self.name, identity)?;
@@ -145,6 +149,38 @@ impl Binding {
             return Err(BindingError::InvalidName { kind: self.kind.clone(), name });
         }
         Ok(Some((bind_type, name)))
+    }
+}
+
+/// Whether a selector matches a login. `None` if that depends on an unverified claim.
+///
+/// Treating such a claim as absent would not be enough, because an absent claim passes `!=`. A
+/// person could then escape a rule's exclusion by entering an address without confirming it.
+fn verdict(filter: &Filter, identity: &Identity) -> Option<bool> {
+    // One part with the `decisive` verdict decides the whole, whatever the other parts are.
+    let combine = |parts: &[Filter], decisive: bool| {
+        let verdicts: Vec<_> = parts.iter().map(|part| verdict(part, identity)).collect();
+        if verdicts.contains(&Some(decisive)) {
+            return Some(decisive);
+        }
+        verdicts.iter().all(Option::is_some).then_some(!decisive)
+    };
+    match filter {
+        Filter::Or(parts) => combine(parts, true),
+        Filter::And(parts) => combine(parts, false),
+        Filter::Not(inner) => verdict(inner, identity).map(|matches| !matches),
+        Filter::Match { path, test, .. } => {
+            let is_read = |variable: &str| match (path.as_slice(), test) {
+                ([group], Test::Contains(name)) | ([group, name], _) => {
+                    variable.split_once('.') == Some((group.as_str(), name.as_str()))
+                }
+                _ => variable.split('.').next() == path.first().map(String::as_str),
+            };
+            if identity.unverified().any(is_read) {
+                return None;
+            }
+            Some(filter.matches(&identity.0))
+        }
     }
 }
 

@@ -73,12 +73,28 @@ fn bound_grants(
     }
     let why = match missing.as_slice() {
         [] => format!(
-            "no binding rule of the auth method {:?} gives something to the owner of this token",
-            method.name
+            "no binding rule of the auth method {:?} gives something to the owner of this token{}",
+            method.name,
+            advice(method, identity)
         ),
         _ => format!("the binding rules give what does not exist: {}", missing.join(", ")),
     };
     Err(Managed::denied(format!("Permission denied: {why}")))
+}
+
+/// The likeliest reason why no binding rule matches a login, as the end of an error message.
+fn advice(method: &Method, identity: &Identity) -> String {
+    let unverified: Vec<_> = identity.unverified().collect();
+    if !unverified.is_empty() {
+        let names = unverified.join(" and ");
+        return format!("; the provider marks {names} as unverified, so verify it there");
+    }
+    if method.kind != "oidc" {
+        return String::new();
+    }
+    "; if the provider sends too few claims, add to OIDCScopes; VerboseOIDCLogging shows the \
+     claims in the leader's log"
+        .to_owned()
 }
 
 /// Exchanges a bearer token of another system, such as a JWT, for a new ACL token.

@@ -20,26 +20,28 @@ use crate::{
     text::{duration::go_duration, reader},
 };
 
-/// Stands for `OIDCClientSecret` in all responses. The leader hides that secret itself, because an
-/// agent of version 0.6 would pass it on to read-only clients.
+/// Stands for a client secret in all responses. The leader hides these secrets itself, because an
+/// older agent would pass them on to read-only clients.
 const HIDDEN: &str = "<hidden>";
+const CLIENT_SECRETS: [&str; 2] = ["OIDCClientSecret", "OIDCDeviceClientSecret"];
 
-/// The values of `OIDCClientSecret` that are not empty. A key keeps the spelling of its author.
-fn client_secrets(config: &mut Value) -> impl Iterator<Item = &mut Value> {
+/// The values of the setting `wanted` that are not empty. A key keeps the spelling of its author.
+fn values_of<'a>(config: &'a mut Value, wanted: &str) -> Vec<&'a mut Value> {
+    let wanted = reader::plain_name(wanted);
     let settings = config.as_object_mut().into_iter().flatten();
-    settings.filter_map(|(name, value)| {
-        let is_secret = reader::plain_name(name) == "oidcclientsecret" && !reader::is_empty(value);
-        is_secret.then_some(value)
-    })
+    let named = settings.filter(|(name, _)| reader::plain_name(name) == wanted);
+    named.map(|(_, value)| value).filter(|value| !reader::is_empty(value)).collect()
 }
 
-/// Puts the stored client secret into an auth method that a client has read and sent back.
-fn keep_client_secret(new: &mut Method, known: Option<&Entry>) -> Result<(), Managed> {
+/// Puts the stored client secrets into an auth method that a client has read and sent back.
+fn keep_client_secrets(new: &mut Method, known: Option<&Entry>) -> Result<(), Managed> {
     let mut old = known.map(content::<Method>).unwrap_or_default();
-    let stored = client_secrets(&mut old.config).last().cloned();
-    for secret in client_secrets(&mut new.config).filter(|secret| **secret == HIDDEN) {
-        let why = "Invalid Auth Method: 'OIDCClientSecret' is hidden; send the real secret";
-        *secret = stored.clone().ok_or_else(|| Managed::failed(why))?;
+    for name in CLIENT_SECRETS {
+        let stored = values_of(&mut old.config, name).pop().cloned();
+        for secret in values_of(&mut new.config, name).into_iter().filter(|s| **s == HIDDEN) {
+            let why = format!("Invalid Auth Method: '{name}' is hidden; send the real secret");
+            *secret = stored.clone().ok_or_else(|| Managed::failed(why))?;
+        }
     }
     Ok(())
 }
@@ -56,7 +58,11 @@ pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
     }
     if with_config {
         json["Config"] = m.config;
-        client_secrets(&mut json["Config"]).for_each(|secret| *secret = HIDDEN.into());
+        for name in CLIENT_SECRETS {
+            for secret in values_of(&mut json["Config"], name) {
+                *secret = HIDDEN.into();
+            }
+        }
     }
     indexed(json, entry)
 }
@@ -150,7 +156,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             return Err(Managed::failed("the Type field of an Auth Method is immutable"));
         }
     }
-    keep_client_secret(&mut m, known)?;
+    keep_client_secrets(&mut m, known)?;
     if let Some(problem) = problem(&m, lifetime) {
         return Err(Managed::failed(problem));
     }

@@ -8,6 +8,7 @@ mod hosts;
 mod invitations;
 mod journal;
 mod limits;
+mod logins;
 mod operations;
 mod pairs;
 mod primary;

@@ -128,8 +128,14 @@ impl Requests<'_> {
         let code = parameter(&redirect, "code");
         if code.is_empty() {
             let why = ["error", "error_description"].map(|name| parameter(&redirect, name));
+            let advice = if why[0] == "invalid_scope" {
+                "; check OIDCScopes of the auth method"
+            } else {
+                ""
+            };
             let why = why.join(" ");
-            return refuse(format!("the provider has refused: {}", printable(why.trim(), &[])));
+            let why = printable(why.trim(), &[]);
+            return refuse(format!("the provider has refused: {why}{advice}"));
         }
         second["State"] = state.into();
         second["Code"] = code.into();

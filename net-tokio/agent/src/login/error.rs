@@ -96,8 +96,10 @@ pub(crate) enum OidcError {
          as only those that are assigned to this application"
     )]
     WithheldClaim,
-    #[error("the OIDC provider has refused the login: {0}")]
-    Refused(FetchError),
+    #[error("the OIDC provider has refused the login: {cause}{advice}")]
+    Refused { cause: FetchError, advice: &'static str },
+    #[error("the OIDC provider has sent no device_authorization_endpoint; remove OIDCDeviceFlow")]
+    NoDeviceFlow,
     #[error("the provider's ID token is refused: {0}")]
     IdToken(#[from] LoginError),
     #[error("the leader's request to the OIDC provider has failed: {0}")]
@@ -123,10 +125,10 @@ impl OidcError {
             | Self::OtherIssuer
             | Self::OtherSubject
             | Self::WithheldClaim
-            | Self::Refused(_)
+            | Self::Refused { .. }
             | Self::IdToken(_) => 403,
             Self::Unreachable(_) | Self::Discovery(_) => 502,
-            Self::Missing(_) | Self::UnsafeUrl(_) | Self::Internal => 500,
+            Self::Missing(_) | Self::NoDeviceFlow | Self::UnsafeUrl(_) | Self::Internal => 500,
         }
     }
 }

@@ -10,7 +10,9 @@ use quorate_base::{
     transport::Duplex,
 };
 use quorate_catalog::url::masked;
-use quorate_certificates::tls::{self, client_builder, provider, trusted_by_host, words};
+use quorate_certificates::tls::{
+    self, client_builder, has_unknown_ca, is_self_signed, provider, trusted_by_host, words,
+};
 use quorate_host::thread::spawn_blocking;
 use serde_json::Value;
 use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore, pki_types::CertificateDer};
@@ -36,6 +38,16 @@ impl FetchError {
     pub(super) fn oauth_code(&self) -> Option<&str> {
         let FetchFailure::Status { code, .. } = &self.cause else { return None };
         code.as_deref()
+    }
+
+    /// Whether the server has not accepted the ID or the secret of an OAuth client.
+    pub(super) fn is_about_credentials(&self) -> bool {
+        let FetchFailure::Status { status, .. } = &self.cause else { return false };
+        match self.oauth_code() {
+            // Some versions of Dex send these with the status 401.
+            Some("authorization_pending" | "slow_down") => false,
+            code => code == Some("invalid_client") || *status == StatusCode::UNAUTHORIZED,
+        }
     }
 }
 
@@ -142,7 +154,8 @@ async fn content(response: Response<Incoming>, limit: Limit) -> Result<Value, Fe
     let body = limit.wait("no end of the answer", body).await.map_err(SendError::from)?;
     let body = body.map_err(FetchFailure::Incomplete)?.to_bytes();
     if !status.is_success() {
-        let text = String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
+        let text = String::from_utf8_lossy(&body[..body.len().min(200)]);
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
         let code = if status.is_client_error() { answer["error"].as_str() } else { None };
         return Err(FetchFailure::Status { status, text, code: code.map(str::to_owned) });
@@ -164,11 +177,24 @@ impl Secure for Trust<'_> {
         let config = trusting(self.0).await.map_err(HandshakeError::Config)?;
         let started = Secured::start(config, stream, host, protocols);
         let started = limit.wait("no answer to the TLS handshake", started).await?;
-        started.map_err(|e| HandshakeError::Failed(words(&e)))
+        started.map_err(|e| HandshakeError::Failed(tls_problem(&e)))
     }
 
     fn words(&self, e: &Error) -> String {
-        words(&io::Error::other(e.clone()))
+        tls_problem(&io::Error::other(e.clone()))
+    }
+}
+
+/// Describes a TLS error. The agent's `ca_file` has no effect on these requests, so an unknown CA
+/// needs other advice than between agents.
+fn tls_problem(e: &io::Error) -> String {
+    match e.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(Error::InvalidCertificate(why)) if has_unknown_ca(why) || is_self_signed(why) => {
+            "its certificate is not from a trusted CA; put that CA into the auth method's \
+             OIDCDiscoveryCACert, JWKSCACert or CACert"
+                .into()
+        }
+        _ => words(e),
     }
 }
 

@@ -6,22 +6,20 @@
 
 use std::collections::BTreeMap;
 
-use base64::{
-    Engine as _,
-    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
-};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quorate_base::text::escape;
 use quorate_host::clock::now_ms;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use store::login::{
     Identity, Jwt, Method,
-    oidc::{Client, Expected, Parameters, Step, is_https, is_loopback},
+    oidc::{Client, Expected, Parameters, Step, is_https, is_loopback, merge_user_info},
 };
 
 use super::{
+    credentials::Usage,
     error::{LoginError, OidcError},
-    fetch::{Body, JsonRequest, fetch},
+    fetch::{Body, FetchError, JsonRequest, fetch},
     pending::{Grant, LOGIN_TIMEOUT, Pending, States, random},
     providers::Providers,
 };
@@ -48,6 +46,7 @@ pub(super) struct Flow<'a> {
     pub(super) method: &'a Method,
     pub(super) jwt: &'a Jwt,
     pub(super) client: &'a Client,
+    pub(super) usage: Usage,
     pub(super) discovery: &'a Value,
 }
 
@@ -56,6 +55,9 @@ pub(super) fn check_provider(client: &Client, discovery: &Value) -> Result<(), O
     endpoint(discovery, AUTHORIZATION)?;
     endpoint(discovery, TOKEN)?;
     if client.has_device_flow {
+        if discovery[DEVICE_AUTHORIZATION].is_null() {
+            return Err(OidcError::NoDeviceFlow);
+        }
         endpoint(discovery, DEVICE_AUTHORIZATION)?;
     }
     Ok(())
@@ -85,6 +87,16 @@ fn text<'a>(answer: &'a Value, name: &'static str) -> Result<&'a str, OidcError>
 fn form(pairs: &[(&str, &str)]) -> String {
     let filled = pairs.iter().filter(|(_, value)| !value.is_empty());
     filled.map(|(name, value)| format!("{name}={}", escape(value))).collect::<Vec<_>>().join("&")
+}
+
+fn new_verifier() -> Result<String, OidcError> {
+    Ok(URL_SAFE_NO_PAD.encode(random::<32>()?))
+}
+
+/// The encoded PKCE challenge for a verifier (RFC 7636), to append to a query or a form.
+fn challenge(verifier: &str) -> String {
+    let digest = URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()));
+    format!("&code_challenge={digest}&code_challenge_method=S256")
 }
 
 impl Flow<'_> {
@@ -117,7 +129,6 @@ impl Flow<'_> {
     fn auth_url(&self, given: Parameters) -> Result<Value, OidcError> {
         let url = endpoint(self.discovery, AUTHORIZATION)?;
         let nonce = URL_SAFE_NO_PAD.encode(random::<16>()?);
-        let verifier = URL_SAFE_NO_PAD.encode(random::<32>()?);
         let mut query = form(&[
             ("response_type", "code"),
             ("client_id", self.client.id.as_str()),
@@ -126,9 +137,10 @@ impl Flow<'_> {
             ("acr_values", self.client.acr_values.join(" ").as_str()),
             ("nonce", nonce.as_str()),
         ]);
+        let mut verifier = String::new();
         if self.client.uses_pkce() {
-            let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()));
-            query += &format!("&code_challenge={challenge}&code_challenge_method=S256");
+            verifier = new_verifier()?;
+            query += &challenge(&verifier);
         }
         let binding = self.binding(&given);
         let grant = Grant::Code { redirect_uri: given.redirect_uri, nonce, verifier };
@@ -150,9 +162,10 @@ impl Flow<'_> {
             ("grant_type", "authorization_code"),
             ("code", given.code.as_str()),
             ("redirect_uri", redirect_uri.as_str()),
-            ("code_verifier", if self.client.uses_pkce() { verifier.as_str() } else { "" }),
+            ("code_verifier", verifier.as_str()),
         ];
-        let tokens = self.post(TOKEN, &pairs).await?;
+        let url = endpoint(self.discovery, TOKEN)?;
+        let tokens = self.post(url, &form(&pairs)).await.map_err(|e| self.failure(e))?;
         self.identify(&tokens, Some(nonce.as_str()), meta).await
     }
 
@@ -172,13 +185,25 @@ impl Flow<'_> {
         let scope = self.scope();
         let classes = self.client.acr_values.join(" ");
         let pairs = [("scope", scope.as_str()), ("acr_values", classes.as_str())];
-        let answer = self.post(DEVICE_AUTHORIZATION, &pairs).await?;
+        let fields = form(&pairs);
+        let url = endpoint(self.discovery, DEVICE_AUTHORIZATION)?;
+        let mut answer = self.post(url, &fields).await;
+        // RFC 8628 has no PKCE, and a provider that ignores the challenge may refuse the verifier.
+        // PKCE adds no safety here, because the device code never leaves the leader unencrypted.
+        // So it is only for providers that refuse a request without it, as Keycloak can.
+        let mut verifier = String::new();
+        let is_incomplete = |e: &FetchError| e.oauth_code() == Some("invalid_request");
+        if self.client.uses_pkce() && answer.as_ref().is_err_and(is_incomplete) {
+            verifier = new_verifier()?;
+            answer = self.post(url, &format!("{fields}{}", challenge(&verifier))).await;
+        }
+        let answer = answer.map_err(|e| self.failure(e))?;
         // Google has kept the name from a draft of the RFC.
         let is_draft = answer["verification_url"].is_string();
         let field = if is_draft { "verification_url" } else { "verification_uri" };
         let url = safe_url(issuer(self.discovery), &answer, field)?;
         let binding = self.binding(&given);
-        let grant = Grant::Device { code: text(&answer, "device_code")?.to_owned() };
+        let grant = Grant::Device { code: text(&answer, "device_code")?.to_owned(), verifier };
         let state = self.states.seal(&Pending { grant, meta: given.meta }, &binding)?;
         let lifetime = answer["expires_in"].as_u64().unwrap_or(u64::MAX);
         Ok(json!({
@@ -193,40 +218,56 @@ impl Flow<'_> {
     async fn device_token(&self, given: &Parameters) -> Result<Identity, OidcError> {
         let opened = self.states.open(&given.state, &self.binding(given));
         let (id, Pending { grant, meta }) = opened.ok_or(OidcError::State)?;
-        let Grant::Device { code } = grant else { return Err(OidcError::State) };
+        let Grant::Device { code, verifier } = grant else { return Err(OidcError::State) };
         self.states.admit().await?;
-        let pairs = [("grant_type", DEVICE_GRANT), ("device_code", code.as_str())];
-        let tokens = self.post(TOKEN, &pairs).await?;
+        let pairs = [
+            ("grant_type", DEVICE_GRANT),
+            ("device_code", code.as_str()),
+            ("code_verifier", verifier.as_str()),
+        ];
+        let answer = self.post(endpoint(self.discovery, TOKEN)?, &form(&pairs)).await;
+        let tokens = answer.map_err(|e| match e.oauth_code() {
+            Some("authorization_pending") => OidcError::Unconfirmed,
+            Some("slow_down") => OidcError::TooFast,
+            _ => self.failure(e),
+        })?;
         self.states.consume(id)?;
         self.identify(&tokens, None, meta).await
     }
 
-    /// Sends a form with the client's credentials to an endpoint of the provider.
-    async fn post(&self, name: &'static str, pairs: &[(&str, &str)]) -> Result<Value, OidcError> {
-        let Client { id, secret, .. } = self.client;
-        let ways = self.discovery["token_endpoint_auth_methods_supported"].as_array();
-        let has_basic = ways.is_none_or(|ways| ways.contains(&json!("client_secret_basic")));
-        let mut fields = format!("{}&client_id={}", form(pairs), escape(id));
-        let mut authorization = String::new();
-        if !secret.is_empty() && has_basic {
-            // Both parts are encoded as in a form first (RFC 6749, section 2.3.1).
-            let parts = [id, secret].map(|part| escape(part).replace(':', "%3A"));
-            authorization = format!("Basic {}", STANDARD.encode(parts.join(":")));
-        } else if !secret.is_empty() {
-            fields += &format!("&client_secret={}", escape(secret));
+    /// Sends encoded form fields and the client's credentials to an endpoint of the provider.
+    async fn post(&self, url: &str, fields: &str) -> Result<Value, FetchError> {
+        let mut answer = Ok(Value::Null);
+        for placement in self.usage.placements(self.client, self.discovery) {
+            let credentials = form(&placement.fields(self.client));
+            let body = format!("{fields}&{credentials}");
+            let request = JsonRequest {
+                url,
+                cas: &self.jwt.keys.authorities,
+                authorization: &placement.authorization(self.client),
+                body: Some(Body::Form(body.trim_end_matches('&'))),
+            };
+            answer = fetch(request).await;
+            if !answer.as_ref().is_err_and(FetchError::is_about_credentials) {
+                break;
+            }
         }
-        let request = JsonRequest {
-            url: endpoint(self.discovery, name)?,
-            cas: &self.jwt.keys.authorities,
-            authorization: &authorization,
-            body: Some(Body::Form(&fields)),
+        answer
+    }
+
+    /// The error for a failed [`Flow::post`], with the setting that may help.
+    fn failure(&self, cause: FetchError) -> OidcError {
+        let advice = match cause.oauth_code() {
+            None => return OidcError::Unreachable(cause),
+            Some("invalid_scope") => "; check OIDCScopes of the auth method",
+            Some("unauthorized_client" | "unsupported_grant_type") => self.usage.advice(),
+            _ if cause.is_about_credentials() => self.usage.advice(),
+            Some("invalid_request") if !self.client.uses_pkce() => {
+                "; if it requires PKCE, remove OIDCClientUsePKCE from the auth method"
+            }
+            Some(_) => "",
         };
-        fetch(request).await.map_err(|e| match e.oauth_code() {
-            Some("authorization_pending") => OidcError::Unconfirmed,
-            Some("slow_down") => OidcError::TooFast,
-            Some(_) => OidcError::Refused(e),
-            None => OidcError::Unreachable(e),
-        })
+        OidcError::Refused { cause, advice }
     }
 
     /// Verifies the answer of the token endpoint, and returns who has logged in.
@@ -240,12 +281,18 @@ impl Flow<'_> {
         let now = i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX);
         let expected = Expected { issuer: issuer(self.discovery), nonce };
         self.jwt.check_id_token(&claims, expected, now).map_err(LoginError::RefusedClaims)?;
+        // Okta's ID tokens have the address, but only its UserInfo says whether it is verified.
+        let marks = self.jwt.missing_marks(&claims);
         let lacks_mapped = !self.jwt.has_mapped_claims(&claims);
-        if self.discovery[USER_INFO].is_string() && (lacks_mapped || claims["email"].is_null()) {
+        let lacks_name = claims["email"].is_null() || claims["email_verified"].is_null();
+        if self.discovery[USER_INFO].is_string()
+            && (lacks_mapped || lacks_name || !marks.is_empty())
+        {
             let added = self.add_user_info(tokens, &mut claims).await;
             // A login can do without a readable name. But without its groups, it could match a
-            // binding rule that excludes one of them.
-            if lacks_mapped {
+            // binding rule that excludes one of them, and without a mark, a rule for an address
+            // that it does not own.
+            if lacks_mapped || marks.iter().any(|mark| self.may_send(mark)) {
                 added?;
             }
         }
@@ -258,6 +305,12 @@ impl Flow<'_> {
             return Err(OidcError::WithheldClaim);
         }
         Ok(self.jwt.person(&claims, meta, now).map_err(LoginError::RefusedClaims)?)
+    }
+
+    /// Whether the provider may have a claim. Entra ID, for example, has no `email_verified`.
+    fn may_send(&self, claim: &str) -> bool {
+        let listed = self.discovery["claims_supported"].as_array();
+        listed.is_none_or(|listed| listed.contains(&json!(claim)))
     }
 
     /// Adds the claims that only the UserInfo endpoint has (OpenID Connect Core, section 5.3).
@@ -273,11 +326,7 @@ impl Flow<'_> {
         if info["sub"] != claims["sub"] {
             return Err(OidcError::OtherSubject);
         }
-        for (name, value) in info.as_object().into_iter().flatten() {
-            if claims[name].is_null() {
-                claims[name] = value.clone();
-            }
-        }
+        merge_user_info(claims, &info);
         Ok(())
     }
 }

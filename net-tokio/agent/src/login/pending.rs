@@ -34,10 +34,11 @@ pub(super) struct Pending {
     pub(super) meta: BTreeMap<String, String>,
 }
 
+/// `verifier` is the PKCE verifier, or empty for a login without PKCE.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Grant {
     Code { redirect_uri: String, nonce: String, verifier: String },
-    Device { code: String },
+    Device { code: String, verifier: String },
 }
 
 /// Identifies a state. IDs are ordered by their expiry.

@@ -1,6 +1,7 @@
 //! Tests the verification of bearer tokens, and the discovery of their keys.
 
 mod people;
+mod vendors;
 
 use std::{
     collections::BTreeMap,
@@ -101,6 +102,10 @@ async fn serve_with(answer: impl Fn(&str) -> Option<Value> + Send + 'static) -> 
                 // A JSON string stands for a redirect to that URL.
                 Some(Value::String(place)) => {
                     (format!("302 Found\r\nlocation: {place}"), String::new())
+                }
+                // An OAuth error has its status in an extra field.
+                Some(answer) if answer["error"].is_string() => {
+                    (format!("{} Refused", answer["status"]), answer.to_string())
                 }
                 Some(answer) => ("200 OK".to_owned(), answer.to_string()),
                 None => ("404 Not Found".to_owned(), String::new()),

@@ -11,11 +11,11 @@ struct Rig {
     answers: Arc<Mutex<BTreeMap<String, Value>>>,
 }
 
-fn parameter<'a>(url: &'a str, name: &str) -> &'a str {
+pub(super) fn parameter<'a>(url: &'a str, name: &str) -> &'a str {
     url.split(['?', '&']).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).unwrap()
 }
 
-fn merged(mut object: Value, changes: &Value) -> Value {
+pub(super) fn merged(mut object: Value, changes: &Value) -> Value {
     object.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     object
 }
@@ -34,6 +34,12 @@ impl Rig {
         rig.publish("/keys", json!({ "keys": [rig.signer.public()] }));
         rig.describe(&json!({}));
         rig
+    }
+
+    fn configure(&mut self, setting: &str, value: Value) {
+        let mut method = json!(self.method);
+        method["config"][setting] = value;
+        self.method = serde_json::from_value(method).unwrap();
     }
 
     fn publish(&self, path: &str, answer: Value) {
@@ -119,6 +125,29 @@ async fn each_claim_of_an_id_token_is_checked() {
 }
 
 #[tokio::test]
+async fn user_info_can_mark_a_claim_as_unverified() {
+    const COUNTS: &str = r#""mail": String("ann@a")"#;
+    const UNVERIFIED: &str = r#""unverified": Array [String("value.mail")]"#;
+    let mut rig = Rig::new().await;
+    rig.configure("ClaimMappings", json!({ "email": "mail" }));
+    rig.ends(&rig.begin(&json!({})).await, "/me: 404").await;
+    for (in_token, mark, wanted) in [
+        (json!({}), json!(true), COUNTS),
+        (json!({}), json!(null), COUNTS),
+        (json!({}), json!("false"), UNVERIFIED),
+        (json!({ "email_verified": false, "groups": null }), json!(true), UNVERIFIED),
+        (json!({ "email_verified": true, "email": null }), json!(false), UNVERIFIED),
+    ] {
+        rig.publish("/me", json!({ "sub": "u1", "email": "ann@a", "email_verified": mark }));
+        rig.ends(&rig.begin(&in_token).await, wanted).await;
+    }
+    // A provider without marks needs no working UserInfo endpoint.
+    rig.describe(&json!({ "claims_supported": ["email"], "userinfo_endpoint": "nowhere" }));
+    rig.logins = Logins::default();
+    rig.ends(&rig.begin(&json!({})).await, COUNTS).await;
+}
+
+#[tokio::test]
 async fn a_state_works_once_for_its_caller_and_provider() {
     const AGAIN: &str = "log in again";
     let mut rig = Rig::new().await;
@@ -156,9 +185,7 @@ async fn claims_are_logged_only_on_request() {
     let log = quorate_fixtures::Log::capture();
     let mut rig = Rig::new().await;
     for is_verbose in [false, true] {
-        let mut method = json!(rig.method);
-        method["config"]["VerboseOIDCLogging"] = is_verbose.into();
-        rig.method = serde_json::from_value(method).unwrap();
+        rig.configure("VerboseOIDCLogging", json!(is_verbose));
         rig.ends(&rig.begin(&json!({})).await, "ann@a").await;
         assert_eq!(log.count("ann@a"), usize::from(is_verbose));
     }
@@ -166,7 +193,7 @@ async fn claims_are_logged_only_on_request() {
 
 #[tokio::test]
 async fn a_provider_needs_safe_endpoints() {
-    let rig = Rig::new().await;
+    let mut rig = Rig::new().await;
     for (changes, wanted) in [
         (json!({ "authorization_endpoint": "javascript:a" }), "does not begin with https://"),
         (json!({ "token_endpoint": "http://localhost.invalid/" }), "does not begin with https://"),
@@ -176,6 +203,10 @@ async fn a_provider_needs_safe_endpoints() {
         let e = ask(&rig.logins, &rig.method, None).await.unwrap_err();
         assert!(e.contains(wanted), "{e}");
     }
+    rig.describe(&json!({}));
+    rig.configure("OIDCDeviceFlow", json!(true));
+    let e = ask(&rig.logins, &rig.method, None).await.unwrap_err();
+    assert!(e.ends_with("remove OIDCDeviceFlow"), "{e}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -79,6 +79,8 @@ impl Issuer {
             ("kind", json!("nothing")),
             ("kind", json!("role")),
             ("name", json!("no identity")),
+            ("name_verified", json!(false)),
+            ("kind_verified", json!("false")),
             ("unsigned", json!(true)),
         ]);
         let mut claims = right.clone();
