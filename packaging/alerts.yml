@@ -77,14 +77,17 @@ groups:
           description: Start the missing servers. 'quorate doctor' names them.
       - alert: QuorateNoFailureTolerance
         # One or two healthy servers have none either.
-        expr: consul_autopilot_failure_tolerance{job="quorate"} == 0 and consul_autopilot_healthy == 0
+        expr: >-
+          consul_autopilot_failure_tolerance{job="quorate"} == 0 and consul_autopilot_healthy == 0
+          unless consul_server_isLeader == 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: One more failed server in {{ $labels.datacenter }} loses the quorum.
           description: Start or replace the failed server. Run 'quorate operator raft list-peers'.
       - alert: QuorateServerUnhealthy
-        expr: consul_autopilot_healthy{job="quorate"} == 0
+        # Followers repeat the leader's value.
+        expr: consul_autopilot_healthy{job="quorate"} == 0 unless consul_server_isLeader == 0
         for: 5m
         labels: {severity: warning}
         annotations:

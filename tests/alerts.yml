@@ -78,6 +78,12 @@ tests:
         values: 0+0x20
       - series: 'consul_autopilot_failure_tolerance{job="quorate", datacenter="dc1", instance="s1"}'
         values: 1+0x9 0+0x10
+      - series: 'consul_server_isLeader{job="quorate", datacenter="dc1", instance="s2"}'
+        values: 0+0x20
+      - series: 'consul_autopilot_healthy{job="quorate", datacenter="dc1", instance="s2"}'
+        values: 0+0x20
+      - series: 'consul_autopilot_failure_tolerance{job="quorate", datacenter="dc1", instance="s2"}'
+        values: 1+0x9 0+0x10
     promql_expr_test:
       - expr: *firing
         eval_time: 4m

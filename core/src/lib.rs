@@ -68,6 +68,8 @@ pub use keyring::{KeyFailure, KeySharing, KeyringId, KeyringReport};
 pub use membership::{Knowledge, Local, LocalState, Member, Node, Standing};
 pub use merge::{LARGEST_REFUTED_STEP, LARGEST_STEP, Order, compare, is_plausible};
 pub use record::{BUILD_TAG, Claim, Evidence, Pairs, PairsError, Record, Role, State, Statement};
+#[doc(hidden)]
+pub use stats::{Activity, Measurement};
 pub use stats::{Counter, Stats};
 pub use stream::{StreamAction, StreamError, StreamEvent, StreamId, Transmit};
 pub use time::Instant;

@@ -1,5 +1,11 @@
 //! Counters. One table names each of them for code, metrics and docs.
 
+use alloc::vec::Vec;
+use core::time::Duration;
+
+/// Maximum number of measurements that wait for the driver. Further ones are dropped.
+const MAX_MEASUREMENTS: usize = 64;
+
 macro_rules! counters {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)+) => {
         /// A counter. Its name is the name of the metric without the prefix.
@@ -126,6 +132,46 @@ counters! {
     DropCluster = "drop_cluster",
 }
 
+/// What Consul's metrics of Serf and memberlist count, and no [`Counter`] does.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Activity {
+    /// Members that were new, or came back.
+    pub joins: u64,
+    /// Members that came back soon after they had failed.
+    pub flaps: u64,
+    /// Changes of a live member's name, address, role, tags or metadata.
+    pub updates: u64,
+    /// Live members that failed.
+    pub failures: u64,
+    /// Members that left.
+    pub leaves: u64,
+    /// Accepted claims that a member is alive.
+    pub alive_claims: u64,
+    /// Accepted claims that a member is suspected.
+    pub suspect_claims: u64,
+    /// Streams that other members opened.
+    pub streams_accepted: u64,
+    /// Exchanges of member lists that this node began.
+    pub exchanges_opened: u64,
+    /// Datagrams that gossip rounds sent.
+    pub gossip_datagrams: u64,
+    /// Number of user events that wait to be gossiped now.
+    pub queued_events: usize,
+}
+
+/// One value for a metric with quantiles, which the driver keeps.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Measurement {
+    /// The duration of a probe, with or without an answer.
+    Probe(Duration),
+    /// The duration of an exchange of member lists that this node began.
+    Exchange(Duration),
+    /// The distance by which a round trip has moved this node's coordinate.
+    CoordinateStep(Duration),
+}
+
 /// All counters of a node since its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats {
@@ -135,12 +181,23 @@ pub struct Stats {
     pub queued_claims: usize,
     /// Number of live members that can be reached only through others or over streams.
     pub degraded: usize,
+    /// The counts for metrics with Consul's names.
+    #[doc(hidden)]
+    pub activity: Activity,
     counts: [u64; Counter::ALL.len()],
+    pub(crate) measurements: Vec<Measurement>,
 }
 
 impl Default for Stats {
     fn default() -> Self {
-        Self { counts: [0; Counter::ALL.len()], awareness: 0, queued_claims: 0, degraded: 0 }
+        Self {
+            awareness: 0,
+            queued_claims: 0,
+            degraded: 0,
+            activity: Activity::default(),
+            counts: [0; Counter::ALL.len()],
+            measurements: Vec::new(),
+        }
     }
 }
 
@@ -162,5 +219,11 @@ impl Stats {
 
     pub(crate) const fn count(&mut self, c: Counter) {
         self.add(c, 1);
+    }
+
+    pub(crate) fn measure(&mut self, measurement: Measurement) {
+        if self.measurements.len() < MAX_MEASUREMENTS {
+            self.measurements.push(measurement);
+        }
     }
 }

@@ -42,7 +42,7 @@ use quorate_agent::{
     doctor::{Doctor, DoctorConfig, report_left},
     enrollment::{self, HostKeys},
     handle::{AgentHandle, HandleConfig},
-    metrics::{snapshot::Sources, statsd},
+    metrics::{intervals, snapshot::Sources, statsd},
     pool::{
         discover::{mdns, rendezvous},
         driver::stopping,
@@ -264,6 +264,7 @@ impl Agent {
         responders.extend(dns.as_ref().map(|dns| dns.server.responder()));
         metrics.dns = dns.as_ref().map(|dns| dns.server.counters());
         hooks.add(dns, RunningDns::shutdown);
+        tasks.push(Task::start(intervals::keep(handle.clone(), metrics.clone())));
         if config.telemetry.is_on() {
             let report = statsd::report(handle.clone(), metrics.clone(), config.telemetry);
             tasks.push(Task::start(report));

@@ -478,7 +478,7 @@ fn tokens_decide_who_reports_and_who_sees_connections() {
     }
     assert!(!text.contains("\"secret\"") && !text.contains("two.node"), "{text}");
     let (_, all) = get(&agent, &with("agent/metrics?", MANAGEMENT));
-    let is_meant = |c: &&Value| c["Name"] == "quorate.proxy_sent_bytes" && c["Count"] == 1;
+    let is_meant = |c: &&Value| c["Name"] == "quorate.proxy_sent_bytes" && c["Total"]["Count"] == 1;
     let found = all["Counters"].as_array().unwrap().iter().find(is_meant).unwrap();
     let labels = json!({ "source": "two.node", "destination": "web", "side": "source" });
     assert_eq!(found["Labels"], labels);

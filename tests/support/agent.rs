@@ -313,12 +313,12 @@ impl Agent {
     pub(crate) fn metric(&self, name: &str) -> u64 {
         let metrics = self.get("/v1/agent/metrics").json();
         let full = format!("quorate.{name}");
-        let of = |list: &str, field: &str| {
+        let of = |list: &str, pointer: &str| {
             let found = metrics[list].as_array()?.iter().find(|m| m["Name"] == full.as_str())?;
-            found[field].as_u64()
+            found.pointer(pointer)?.as_u64()
         };
-        of("Counters", "Count")
-            .or_else(|| of("Gauges", "Value"))
+        of("Counters", "/Total/Count")
+            .or_else(|| of("Gauges", "/Value"))
             .unwrap_or_else(|| panic!("no metric {full}: {metrics}"))
     }
 

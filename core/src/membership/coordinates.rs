@@ -14,7 +14,7 @@ use crate::{
         Coordinate, DIMENSIONS, MAX_ERROR_PPM, MAX_NS, MIN_HEIGHT_NS, Place, length, part_of,
     },
     identity::NodeId,
-    stats::Counter,
+    stats::{Counter, Measurement},
 };
 
 /// Limits how far one measured round trip moves the coordinate and its error estimate (Vivaldi's
@@ -100,7 +100,10 @@ impl Coordinates {
         self.peer(id, place).place = place;
         if let Some(ns) = ns {
             cx.count(Counter::RoundTrips);
+            let before = self.own;
             self.measure(&mut cx.rng, id, &other, ns);
+            let step = Duration::from_nanos(before.distance_ns(&self.own).unsigned_abs());
+            cx.stats.measure(Measurement::CoordinateStep(step));
         }
     }
 

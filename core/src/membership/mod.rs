@@ -586,6 +586,7 @@ impl Node {
         self.cx.sender = None;
         self.cx.seal = None;
         self.cx.stats.queued_claims = self.spread.queued_claims();
+        self.cx.stats.activity.queued_events = self.spread.queued_events();
     }
 
     // ---- starting and leaving ----

@@ -10,7 +10,7 @@ use crate::{
     event::Event,
     identity::NodeId,
     record::State,
-    stats::Counter,
+    stats::{Counter, Measurement},
     stream::{StreamAction, Transmit},
     time::Instant,
     wire::{self, Brief, Message, Packed},
@@ -27,6 +27,7 @@ impl Node {
                 Outgoing::Refusal { .. } => Some(self.admission.refusal_stamp()),
                 _ => self.admission.stamp(&self.cx, &self.members, next.receiver()),
             };
+            let is_gossip = matches!(next, Outgoing::Gossip { .. });
             self.write(next, buf);
             if buf.len() == empty {
                 continue;
@@ -40,6 +41,7 @@ impl Node {
             self.cx.envelope.finish(buf);
             self.cx.count(Counter::DatagramsOut);
             self.cx.stats.add(Counter::DatagramBytesOut, buf.len() as u64);
+            self.cx.stats.activity.gossip_datagrams += u64::from(is_gossip);
             return Some(Transmit { to, len: buf.len() });
         }
         None
@@ -159,6 +161,12 @@ impl Node {
     /// The next event, in order.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.cx.next_event()
+    }
+
+    /// The next value for the metrics, in any order. A driver need not take them.
+    #[doc(hidden)]
+    pub fn poll_measurement(&mut self) -> Option<Measurement> {
+        self.cx.stats.measurements.pop()
     }
 
     /// When to call [`Node::handle_timeout`].

@@ -68,6 +68,7 @@ impl Context {
             return;
         }
         self.count(Counter::Streams);
+        self.stats.activity.streams_accepted += 1;
         self.streams.insert(id, Stream::new(from, Owner::Unknown));
         self.timers.set(Timer::Stream(id), self.now + self.config.tuning.stream_timeout);
     }

@@ -52,6 +52,7 @@ use crate::{
     catalog::published::Published,
     federation::replication::Replication,
     leader::{LeaderClient, jitter},
+    samples::Samples,
 };
 use deletions::Deletions;
 use traffic::Traffic;
@@ -131,6 +132,8 @@ pub struct AclResolver {
     unsaved: Notify,
     /// Maps each user-chosen secret to its accessor ID and the time when the leader resolved it.
     chosen: Mutex<BTreeMap<String, (String, Instant)>>,
+    /// The durations of [`Self::who`] while ACLs are on.
+    pub(crate) resolutions: Samples,
 }
 
 store::shows!(AclResolver {});
@@ -181,6 +184,7 @@ impl AclResolver {
             traffic: Mutex::default(),
             used: Mutex::default(),
             chosen: Mutex::default(),
+            resolutions: Samples::default(),
         }
     }
 
@@ -338,6 +342,9 @@ impl AclResolver {
                     sleep(ACL_POLL_INTERVAL).await
                 }
                 who => {
+                    if who.as_ref().map_or(true, Who::is_controlled) {
+                        self.resolutions.add_time(start.elapsed());
+                    }
                     self.note_use(&caller, &who);
                     return who;
                 }

@@ -39,6 +39,7 @@ use crate::{
         node::{Coordinates, NodeHandle, Request, RequestError},
     },
     rpc::keys::Keys,
+    samples::{Interval, RequestSamples, Timer},
     server_links::ServerLinks,
     servers::{Store, StoreConfig},
     services::{CheckTls, Local, LocalParts},
@@ -56,6 +57,9 @@ pub struct AgentHandle {
     access: Arc<AclResolver>,
     distances: Arc<Distances>,
     proxies: Arc<Proxies>,
+    pub(crate) request_samples: Arc<RequestSamples>,
+    /// The last finished interval of the metrics in JSON.
+    pub(crate) metrics_interval: Arc<Mutex<Option<Arc<Interval>>>>,
 }
 
 /// State shared by the configuration streams of all mesh proxies on this agent.
@@ -156,9 +160,17 @@ impl AgentHandle {
         let config = StoreConfig { access, data_dir, keys, server, datacenters };
         let store = Arc::new(Store::new(&node.info, published, config));
         let access = Arc::clone(&store.access);
-        let distances = Arc::default();
-        let proxies = Arc::default();
-        (Self { node, local, store, access, distances, proxies }, parts, requests)
+        let handle = Self {
+            node,
+            local,
+            store,
+            access,
+            distances: Arc::default(),
+            proxies: Arc::default(),
+            request_samples: Arc::default(),
+            metrics_interval: Arc::default(),
+        };
+        (handle, parts, requests)
     }
 
     /// The handle of this agent's gossip node.
@@ -255,6 +267,18 @@ impl AgentHandle {
 
     pub(crate) fn proxies(&self) -> &Proxies {
         &self.proxies
+    }
+
+    /// Measures a registration of a node, a service or a check, until the result is dropped.
+    #[doc(hidden)]
+    pub fn time_registration(&self) -> Timer<'_> {
+        self.request_samples.registrations.timer()
+    }
+
+    /// Like [`Self::time_registration`], for a deregistration.
+    #[doc(hidden)]
+    pub fn time_deregistration(&self) -> Timer<'_> {
+        self.request_samples.deregistrations.timer()
     }
 
     /// The network coordinates, cached for up to a second.

@@ -13,10 +13,10 @@ mod reconnect;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicU64};
 
 use arc_swap::ArcSwap;
-use quorate_base::task::BoxFuture;
+use quorate_base::{counters::count, task::BoxFuture};
 use quorate_catalog::view::View;
 use quorate_core::NodeId;
 use quorate_host::random;
@@ -57,6 +57,17 @@ pub(crate) struct LeaderClient {
     management: Arc<Management>,
     /// The IDs by which the leader recognizes a retried write.
     write_ids: Arc<WriteIds>,
+    pub(crate) stats: RpcCounters,
+}
+
+/// This agent's requests to servers. A request counts once, however often it is retried.
+#[derive(Debug, Default)]
+pub(crate) struct RpcCounters {
+    pub(crate) requests: AtomicU64,
+    /// Requests that were refused because of a rate limit or a full backlog.
+    pub(crate) exceeded: AtomicU64,
+    /// Requests that ended with any other error.
+    pub(crate) failed: AtomicU64,
 }
 
 impl LeaderClient {
@@ -68,6 +79,7 @@ impl LeaderClient {
             management,
             // The default is never used: an agent without a source of randomness does not start.
             write_ids: Arc::new(WriteIds::new(random::u64().unwrap_or_default())),
+            stats: RpcCounters::default(),
         }
     }
 
@@ -162,6 +174,7 @@ impl LeaderClient {
         request: Request,
         time: Duration,
     ) -> BoxFuture<'a, Result<Response, StoreError>> {
+        count(&self.stats.requests);
         Box::pin(self.retry(caller, request, time))
     }
 
@@ -215,6 +228,7 @@ impl LeaderClient {
     /// Converts a failed request into a `StoreError` that names the cause. `obstacle` is the reason
     /// why no leader can be elected, if one is known.
     fn explain(&self, error: RetryError, obstacle: Option<String>) -> StoreError {
+        count(&self.stats.failed);
         let RetryError::NoLeader { unreachable } = error else { return StoreError::Unknown };
         let why = obstacle.unwrap_or_else(|| self.servers.why_not(unreachable));
         if unreachable.is_some() {
@@ -225,6 +239,13 @@ impl LeaderClient {
 
     /// Turns a response that reports a failure into a [`StoreError`].
     fn judge(&self, leader: Option<NodeId>, response: Response) -> Result<Response, StoreError> {
+        match response {
+            Response::Busy => count(&self.stats.exceeded),
+            Response::Denied(_) | Response::Disk(_) | Response::Upgrade(_) => {
+                count(&self.stats.failed);
+            }
+            _ => {}
+        }
         let view = self.view.load();
         match response {
             Response::Busy => Err(StoreError::Busy),

@@ -34,6 +34,7 @@
 //! - [`pool`] is the gossip with other agents.
 //! - [`rpc`] has the other connections between agents.
 //! - [`catalog`] publishes what the agent knows of the cluster.
+//! - `samples` has the values that other modules record for the metrics.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]
 
@@ -67,6 +68,7 @@ pub mod pool;
 pub mod proxy_config;
 mod raft;
 pub mod rpc;
+mod samples;
 mod server_links;
 mod server_port;
 pub mod servers;

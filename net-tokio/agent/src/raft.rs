@@ -4,6 +4,7 @@
 //!
 //! - `disk` writes in the background, many changes at a time.
 //! - `jobs` applies large entries on another thread.
+//! - `meters` times what the server cannot time itself, because it has no clock.
 //! - `outbox` sends the server's packets, and keeps its heartbeats going during long steps.
 //! - `sessions` decides whether a session's node and health checks invalidate it.
 //! - `leader_transfer` asks an old or unseen leader to step down.
@@ -11,6 +12,7 @@
 mod disk;
 mod jobs;
 mod leader_transfer;
+mod meters;
 mod outbox;
 pub(crate) mod sessions;
 #[cfg(test)]
@@ -54,11 +56,13 @@ use crate::{
     local_server::{LocalRequest, LocalServer, QUEUE_CAPACITY, RemoteRequest, ReplicaCopy},
     pool::node::{NodeHandle, RequestError},
     rpc::peers::Peers,
+    samples::Samples,
     server_links::ServerLinks,
 };
 use disk::{Found, Writer};
 use jobs::{Jobs, STEP_RECORDS};
 use leader_transfer::{older_leader, relieve, unseen_leader};
+use meters::{InstallMeter, LogAge, measure_saturation};
 use outbox::Outbox;
 use sessions::judge;
 
@@ -198,7 +202,8 @@ pub(crate) fn start(parts: RaftParts) -> Result<(RaftServer, mpsc::Sender<Packet
                 let driver = Driver::new(node, leader, datacenters, image, control, reset, writer);
                 let standby = local.standby.clone();
                 let _watch = outbox::watch(&standby, Arc::clone(&driver.outbox));
-                standby.driver(driver.run(packets, requests, remote, stopped)).await;
+                let run = driver.run(packets, requests, remote, stopped);
+                standby.driver(measure_saturation(local.stats.saturation.clone(), run)).await;
             }
             Err(e) => drop(opened_tx.send(Err(e))),
         }
@@ -212,6 +217,8 @@ struct Client {
     since: Instant,
     /// Whether the request is an ACL bootstrap.
     is_acl_bootstrap: bool,
+    /// The metric for the duration of this kind of request.
+    samples: Option<Samples>,
 }
 
 struct Driver {
@@ -235,6 +242,8 @@ struct Driver {
     /// The earliest tick at which a leader that gossip lists as failed is asked again to step down.
     relieves_from: u64,
     overload_log: LogLimit,
+    log_age: LogAge,
+    install_meter: InstallMeter,
     ticks: u64,
     started: Instant,
 }
@@ -270,6 +279,8 @@ impl Driver {
             disk_fault: None,
             relieves_from: 0,
             overload_log: LogLimit::default(),
+            log_age: LogAge::default(),
+            install_meter: InstallMeter::default(),
             ticks: 0,
             started: Instant::now(),
             node,
@@ -380,7 +391,9 @@ impl Driver {
         self.ticks += 1;
         self.outbox.locked().renew(self.server.replica());
         let view = self.look();
-        self.local.stats.look(self.server.replica());
+        let progress = self.server.replica().and_then(Replica::progress);
+        let log_age = progress.and_then(|log| self.log_age.of(log.snapshot.index, log.last.index));
+        self.local.stats.look(self.server.replica(), view.verdict(), log_age);
         self.report_overload();
         let is_full = self.servers.history.notices.has_event(NoticeKind::LimitReached);
         // The server remembers each session's initial node ID and check states (its anchor), to
@@ -510,7 +523,8 @@ impl Driver {
             let cluster = replica.identity().log_id.cluster;
             let last_index = replica.last().index;
             let (reply, response) = oneshot::channel();
-            let client = Client { reply, since: Instant::now(), is_acl_bootstrap: false };
+            let client =
+                Client { reply, since: Instant::now(), is_acl_bootstrap: false, samples: None };
             self.server.request_backup(client);
             task::spawn(async move {
                 if let Ok(Response::Answer(_, Answer::Copy(state))) = response.await {
@@ -570,11 +584,9 @@ impl Driver {
             self.server.set_reset(self.reset.as_deref().and_then(take_reset));
         }
         self.server.set_request_limits(self.local.request_limits());
-        self.server.request_from(
-            sender,
-            call,
-            Client { reply, since: Instant::now(), is_acl_bootstrap },
-        );
+        let samples = self.local.stats.samples_for(&call.request).cloned();
+        let client = Client { reply, since: Instant::now(), is_acl_bootstrap, samples };
+        self.server.request_from(sender, call, client);
     }
 
     /// Carries out all pending outputs of the server.
@@ -594,6 +606,8 @@ impl Driver {
             }
         }
         self.jobs.start(&mut self.server);
+        let incoming = self.server.replica().and_then(Replica::incoming_snapshot);
+        self.install_meter.follow(incoming, &self.local.stats);
     }
 
     fn reply(&self, client: Client, mut response: Response) {
@@ -609,8 +623,13 @@ impl Driver {
         }
         if matches!(response, Response::Written(..)) {
             let stats = &self.local.stats;
-            stats.commits.add(client.since.elapsed());
+            stats.commits.add_time(client.since.elapsed());
             count(&stats.writes);
+        }
+        if let Some(samples) = &client.samples
+            && matches!(response, Response::Written(..) | Response::Managed(..))
+        {
+            samples.add_time(client.since.elapsed());
         }
         // Sending fails if the client has gone.
         drop(client.reply.send(response));

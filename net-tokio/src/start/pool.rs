@@ -277,7 +277,7 @@ impl Pool {
         let mut tasks = Vec::from_iter(self.choose_addrs.map(follow));
         let (stop, stopping) = oneshot::channel();
         let report = Arc::new(report);
-        let driver = Driver::new(self.driver);
+        let driver = Driver::new(self.driver).with_metrics_of(&self.joiner.node);
         let report_exit = Arc::clone(&report);
         // The driver runs in a task of its own, so that a second task can report its panic.
         let node = tokio::spawn(driver.run(stopping));

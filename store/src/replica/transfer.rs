@@ -239,6 +239,15 @@ impl Replica {
         }
     }
 
+    /// The leader's snapshot that this server is receiving or installing, and whether all of its
+    /// parts have arrived.
+    #[doc(hidden)]
+    pub fn incoming_snapshot(&self) -> Option<(Position, bool)> {
+        let incoming = self.incoming.as_ref()?;
+        let is_pending = !incoming.is_complete || incoming.undecoded.is_some();
+        (is_pending || self.is_installing()).then_some((incoming.at, incoming.is_complete))
+    }
+
     /// Collects and acknowledges a part of a snapshot. After the last part, the snapshot is
     /// installed.
     pub(super) fn on_part(&mut self, from: &Identity, message: &RaftMessage, part: SnapshotPart) {

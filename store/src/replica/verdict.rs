@@ -149,11 +149,16 @@ impl Replica {
     /// If this server leads: whether all servers are healthy voters, and how many may fail before
     /// nothing can be written any more.
     pub fn fitness(&self) -> Option<(bool, usize)> {
-        let verdict = self.verdict()?;
+        Some(self.fitness_by(&self.verdict()?))
+    }
+
+    /// Like [`Self::fitness`], by the verdict of any leader.
+    #[doc(hidden)]
+    pub fn fitness_by(&self, verdict: &Verdict) -> (bool, usize) {
         let voters = self.state.servers().voting_nodes();
         let healthy = voters.iter().filter(|node| verdict.fault(**node).is_none()).count();
         let all_vote = self.state.servers().iter().all(|(_, server)| server.is_voter);
-        Some((all_vote && verdict.0.is_empty(), failure_tolerance(healthy, voters.len())))
+        (all_vote && verdict.0.is_empty(), failure_tolerance(healthy, voters.len()))
     }
 
     /// What is wrong with this server's own disk. The server knows that without a leader.

@@ -172,6 +172,15 @@ impl Command {
         }
     }
 
+    /// Whether this command has more KV operations than one request to `/v1/kv` sends, which is a
+    /// write with its TTL and its fencing token.
+    #[doc(hidden)]
+    pub fn is_transaction(&self) -> bool {
+        let Self::Keys(ops) = self else { return false };
+        let is_addition = |op: &&Op| matches!(op.verb, Verb::Expire { .. } | Verb::CheckLock(_));
+        without_write_id(ops).iter().filter(|op| !is_addition(op)).count() > 1
+    }
+
     fn format(&self) -> Format {
         match self {
             Self::Restore { offset, .. } => {

@@ -21,7 +21,7 @@ use crate::{
         timers::Timer,
     },
     record::{Evidence, State, Statement},
-    stats::Counter,
+    stats::{Counter, Measurement},
     stream::{StreamError, StreamId},
     time::Instant,
     wire::{Ack, Cookie, Message, Nack, NackReason, NotMe, ProbeRequest},
@@ -403,6 +403,9 @@ impl Probes {
         }
         if let Some(id) = p.stream {
             cx.abort(id);
+        }
+        if matches!(p.reason(), Some(Reason::Regular | Reason::Doubt)) {
+            cx.stats.measure(Measurement::Probe(cx.now.since(p.started)));
         }
         Some(p)
     }

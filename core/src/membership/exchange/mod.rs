@@ -33,7 +33,7 @@ use crate::{
     event::Event,
     identity::NodeId,
     record::{Claim, Record, Statement},
-    stats::Counter,
+    stats::{Counter, Measurement},
     stream::StreamId,
     time::Instant,
     wire::{ClaimList, Hello, Message, Packed, Purpose, Reject, Welcome},
@@ -58,12 +58,14 @@ struct Session {
     spread: bool,
     /// Number of live members that the other side has sent, for the result of the join.
     learned: usize,
+    /// When this node has opened the stream. `None` if the other side has.
+    opened_at: Option<Instant>,
 }
 
 impl Session {
     /// Creates the state of an exchange that does not belong to a join command of this node.
     const fn of(kind: Kind) -> Self {
-        Self { kind, join: None, spread: true, learned: 0 }
+        Self { kind, join: None, spread: true, learned: 0, opened_at: None }
     }
 
     /// Extends the deadlines after a part of a long member list, so that the next part gets a full
@@ -162,7 +164,7 @@ impl Exchange {
         self.storm.has_list &= !alone;
         let full = alone || cx.config.tuning.digest_quiet.is_zero();
         let kind = if full { Kind::Full } else { Kind::Differences(Box::default()) };
-        self.open(cx, to, Session { kind, join, spread: !alone, learned: 0 });
+        self.open(cx, to, Session { join, spread: !alone, ..Session::of(kind) });
     }
 
     /// Begins an exchange with an agent that has sent an unexpected datagram.
@@ -190,7 +192,8 @@ impl Exchange {
             self.joins.finish(cx, s.join?, Err(JoinError::Unavailable));
             return None;
         };
-        self.sessions.insert(id, s);
+        cx.stats.activity.exchanges_opened += 1;
+        self.sessions.insert(id, Session { opened_at: Some(cx.now), ..s });
         Some(id)
     }
 
@@ -371,6 +374,9 @@ impl Exchange {
         let addr = stream.remote;
         let complete = result.is_ok();
         let Some(s) = self.sessions.remove(&id) else { return complete };
+        if let Some(opened_at) = s.opened_at {
+            cx.stats.measure(Measurement::Exchange(cx.now.since(opened_at)));
+        }
         cx.head_start.take_if(|start| start.server == addr);
         if let Kind::ReferredTo(to) = s.kind {
             self.open(cx, to, Session { kind: Kind::Referred, ..s });

@@ -5,6 +5,7 @@
 //! higher version, even after it was removed from the list (invariant S2).
 
 use alloc::sync::Arc;
+use core::time::Duration;
 
 use super::Members;
 use crate::{
@@ -14,9 +15,12 @@ use crate::{
     merge::{Order, compare, is_plausible, is_refutable, stays_removed},
     record::{Evidence, Record, State, Statement},
     signed::member::carry_leave,
-    stats::Counter,
+    stats::{Activity, Counter},
     wire::{Message, Packed},
 };
+
+/// A failed member that comes back within this time counts as a flap in the metrics, as in Serf.
+const FLAP_TIME: Duration = Duration::from_secs(60);
 
 /// What a claim changed about a member other than this node.
 #[derive(Clone, Debug)]
@@ -210,8 +214,10 @@ impl Members {
         claim: &Arc<Packed>,
         origin: Origin,
     ) -> MemberChange {
+        let time_in_state = self.get(claim.id()).map(|m| cx.now.since(m.since));
         let before = self.put(claim, cx.now);
         let change = MemberChange { before, after: Arc::clone(claim), origin };
+        count(&mut cx.stats.activity, &change, time_in_state.unwrap_or_default());
         report(cx, &change);
         change
     }
@@ -255,6 +261,26 @@ impl Members {
         let Some(oldest) = self.gone().next() else { return false };
         cx.act(Action::Remove(oldest.claim.id()));
         true
+    }
+}
+
+/// Counts a change for the metrics. `time_in_state` is how long the member had its former state.
+fn count(stats: &mut Activity, c: &MemberChange, time_in_state: Duration) {
+    let has_changed = |before: &Arc<Packed>| differs(&before.record, &c.after.record);
+    if c.is_live() && !c.was_live() {
+        stats.joins += 1;
+        if c.state_before() == Some(State::Failed) && time_in_state < FLAP_TIME {
+            stats.flaps += 1;
+        }
+    } else if c.is_live() && c.before.as_ref().is_some_and(has_changed) {
+        stats.updates += 1;
+    }
+    match c.after.state() {
+        State::Alive => stats.alive_claims += 1,
+        State::Suspect => stats.suspect_claims += 1,
+        State::Failed if c.was_live() => stats.failures += 1,
+        State::Left if c.state_before().is_some_and(|s| s != State::Left) => stats.leaves += 1,
+        State::Failed | State::Left => {}
     }
 }
 

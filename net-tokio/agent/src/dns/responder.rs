@@ -39,7 +39,7 @@ use store::{
     access::{Caller, NOBODY, Who},
     prepared::{NotPrepared, Prepared},
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use super::{
@@ -50,6 +50,7 @@ use super::{
 use crate::{
     handle::AgentHandle,
     pool::near::{AGENT, CLIENT},
+    samples::{Aggregate, Timer, milliseconds},
 };
 
 /// The option that explains an error (RFC 8914).
@@ -120,6 +121,18 @@ pub(super) struct ResponderState<'a> {
     /// The permissions of the DNS token. `None` if the token is unknown.
     who: Option<Who>,
     next_context: Cell<Context>,
+    /// The durations of [`Self::write_reply`] in this batch, and the last of them. They reach the
+    /// metrics together, so that the DNS threads do not contend for a lock at each query.
+    times: Cell<(Aggregate, f64)>,
+}
+
+impl Drop for ResponderState<'_> {
+    fn drop(&mut self) {
+        let (batch, last) = self.times.get();
+        if batch.count > 0 {
+            self.responder.handle.request_samples.domain_queries.add_batch(batch, last);
+        }
+    }
 }
 
 impl ResponderState<'_> {
@@ -132,12 +145,17 @@ impl ResponderState<'_> {
         protocol: Protocol,
         out: &mut Vec<u8>,
     ) -> Option<()> {
+        let began = Instant::now();
         let query = wire::Query::parse(packet)?;
         let limit = |protocol| limit_bytes(protocol, from.ip(), query.edns_bytes);
         let cx = Context { max_bytes: limit(protocol), ..self.next_context.get() };
         self.next_context.set(Context { seed: cx.seed.wrapping_add(1), ..cx });
         let source = (&self.configured.zone, &*self.view, self.who.as_ref()?);
-        query.reply(source, cx, limit(Protocol::Udp), out)
+        query.reply(source, cx, limit(Protocol::Udp), out)?;
+        let time = milliseconds(began.elapsed());
+        let (batch, _) = self.times.get();
+        self.times.set((batch.and(Aggregate::of(time)), time));
+        Some(())
     }
 }
 
@@ -148,7 +166,19 @@ impl Responder {
         let who = access.somebody(&access.dns_caller());
         let next_context = Cell::new(self.context(&view, 0, None));
         let configured = self.configured.load_full();
-        ResponderState { responder: self, configured, view, who, next_context }
+        let times = Cell::default();
+        ResponderState { responder: self, configured, view, who, next_context, times }
+    }
+
+    /// Measures a query for the metrics, unless it is about another domain.
+    fn timer(&self, request: &Request) -> Option<Timer<'_>> {
+        let samples = &self.handle.request_samples;
+        let name = request.queries.queries().first()?.original().name();
+        match self.configured.load().zone.parse(name) {
+            ParsedName::Inside(..) => Some(samples.domain_queries.timer()),
+            ParsedName::Reverse(_) => Some(samples.reverse_queries.timer()),
+            ParsedName::Outside => None,
+        }
     }
 
     /// The DNS servers for other domains.
@@ -445,6 +475,7 @@ impl Responder {
     /// The encoded reply to a query, or no bytes if encoding fails. `other` is set if another
     /// datacenter has forwarded the query.
     pub(super) async fn respond(&self, request: &Request, other: Option<&Other>) -> Vec<u8> {
+        let _timer = if other.is_none() { self.timer(request) } else { None };
         let edns_bytes = request.edns.as_ref().map(Edns::max_payload);
         let limit = |protocol| limit_bytes(protocol, request.src().ip(), edns_bytes);
         let size = limit(Protocol::Udp);

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use quorate_base::counters::count;
 use quorate_core::NodeId;
 use store::{
     access::Caller,
@@ -123,6 +124,7 @@ impl LeaderClient {
             let (request, time) = reading.request(query.clone());
             let call = Call { caller: caller.clone(), ..request.into() };
             let server = self.servers.any_server()?;
+            count(&self.stats.requests);
             let read = tokio::select! {
                 biased;
                 read = self.read_at(server, call, time) => read?,

@@ -2,7 +2,6 @@
 //! same as there.
 
 use std::{
-    collections::VecDeque,
     path::PathBuf,
     sync::{
         Mutex, OnceLock,
@@ -13,76 +12,13 @@ use std::{
 
 use quorate_host::{fs, sync::Lock as _};
 use store::{
-    replica::{Progress, Replica, Role, TICK},
-    server::Overload,
+    replica::{Progress, Replica, Role, TICK, Verdict},
+    server::{Overload, Request},
+    state::Command,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
-/// Age at which a timing sample no longer counts for a summary's quantiles.
-const SAMPLE_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of recent timing samples from which a summary's quantiles are computed.
-const MAX_SAMPLES: usize = 1024;
-
-/// Collects the durations of an operation for a summary metric.
-#[derive(Debug, Default)]
-pub(crate) struct Times(Mutex<Summary>);
-
-/// Statistics of an operation's durations since the agent started, in milliseconds.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Summary {
-    pub(crate) count: u64,
-    pub(crate) sum: f64,
-    squares: f64,
-    pub(crate) min: f64,
-    pub(crate) max: f64,
-    latest: VecDeque<(Instant, f64)>,
-}
-
-impl Times {
-    pub(crate) fn add(&self, time: Duration) {
-        let ms = time.as_secs_f64() * 1000.0;
-        let mut s = self.0.locked();
-        (s.min, s.max) = if s.count == 0 { (ms, ms) } else { (s.min.min(ms), s.max.max(ms)) };
-        s.count += 1;
-        s.sum += ms;
-        s.squares += ms * ms;
-        if s.latest.len() == MAX_SAMPLES {
-            s.latest.pop_front();
-        }
-        s.latest.push_back((Instant::now(), ms));
-    }
-}
-
-impl Summary {
-    pub(crate) fn mean(&self) -> f64 {
-        self.sum / (self.count as f64).max(1.0)
-    }
-
-    pub(crate) fn deviation(&self) -> f64 {
-        let mean = self.mean();
-        (self.squares / (self.count as f64).max(1.0) - mean * mean).max(0.0).sqrt()
-    }
-
-    /// The quantile `part` (0 to 1) of the recent values, or NaN if there are none.
-    pub(crate) fn quantile(&self, part: f64) -> f64 {
-        let recent = self.latest.iter().filter(|(at, _)| at.elapsed() < SAMPLE_TTL);
-        let mut values: Vec<f64> = recent.map(|(_, ms)| *ms).collect();
-        values.sort_by(f64::total_cmp);
-        let last = values.len().saturating_sub(1);
-        values.get((part * last as f64).round() as usize).copied().unwrap_or(f64::NAN)
-    }
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum Value {
-    Gauge(u64),
-    Counter(u64),
-    /// Times in milliseconds.
-    Summary(Box<Summary>),
-}
-
-/// A metric's name, help text and value.
-pub(crate) type Metric = (&'static str, &'static str, Value);
+use crate::samples::{Metric, Samples, Value};
 
 /// The counters and timings of the local Raft server, for the metrics.
 #[derive(Debug, Default)]
@@ -91,10 +27,20 @@ pub struct StoreStats {
     pub(crate) file: OnceLock<PathBuf>,
     /// Writes to the log by this server as leader.
     pub(crate) writes: AtomicU64,
-    pub(crate) commits: Times,
-    pub(crate) disk_writes: Times,
+    pub(crate) commits: Samples,
+    pub(crate) disk_writes: Samples,
+    /// The durations of the disk writes that have log entries, and their numbers of entries.
+    pub(crate) log_writes: Samples,
+    pub(crate) log_batches: Samples,
+    pub(crate) saturation: Samples,
+    pub(crate) snapshot_installs: Samples,
+    /// The time for loading the database, or else for installing the leader's last snapshot.
+    pub(crate) last_restore: Mutex<Option<Duration>>,
+    key_writes: Samples,
+    transactions: Samples,
+    acl_writes: Samples,
     pub(crate) overload: Mutex<Overload>,
-    contacts: Times,
+    contacts: Samples,
     /// How often this server became a follower, a candidate and the leader.
     roles: [AtomicU64; 3],
     now: Mutex<ServerGauges>,
@@ -124,14 +70,24 @@ struct ServerGauges {
 
 impl StoreStats {
     /// Updates the gauges from the local Raft replica. `replica` is `None` while Raft is not
-    /// running.
-    pub(crate) fn look(&self, replica: Option<&Replica>) {
+    /// running. `gossiped` is the leader's verdict on the servers, and `log_age` the age of the
+    /// oldest log entry.
+    pub(crate) fn look(
+        &self,
+        replica: Option<&Replica>,
+        gossiped: Option<&Verdict>,
+        log_age: Option<Duration>,
+    ) {
         let mut now = self.now.locked();
         let role = replica.and_then(Replica::role);
         if let Some(new) = role
             && role != now.role
         {
             self.roles[new as usize].fetch_add(1, Ordering::Relaxed);
+            // Most elections begin and end between two ticks.
+            if new == Role::Leader && now.role != Some(Role::Candidate) {
+                self.roles[Role::Candidate as usize].fetch_add(1, Ordering::Relaxed);
+            }
         }
         now.role = role;
         let is_ready = replica.is_some_and(Replica::is_ready);
@@ -152,7 +108,16 @@ impl StoreStats {
         let applied = replica.state().index();
         gauge("consul.raft.applied_index", "last entry that was applied", applied);
         gauge("consul.raft.last_index", "last entry of the log", replica.last().index);
-        if let Some((is_healthy, tolerance)) = replica.fitness() {
+        if leads && let Some(age) = log_age {
+            let help = "ms since the oldest entry of this leader's log was written";
+            gauge("consul.raft.leader.oldestLogAge", help, age.as_millis() as u64);
+        }
+        let mut fitness = replica.fitness();
+        // During a live migration, only the leader knows the health of Consul's servers.
+        if !leads && is_ready && !replica.state().is_migrating() {
+            fitness = gossiped.map(|verdict| replica.fitness_by(verdict));
+        }
+        if let Some((is_healthy, tolerance)) = fitness {
             let consul = *self.consul.locked();
             let (is_consul_healthy, limit) = consul.unwrap_or((true, u64::MAX));
             let healthy = "whether all servers are alive and have the latest data";
@@ -165,7 +130,23 @@ impl StoreStats {
             }
         }
         for ticks in replica.silences() {
-            self.contacts.add(TICK * u32::try_from(ticks).unwrap_or(u32::MAX));
+            self.contacts.add_time(TICK * u32::try_from(ticks).unwrap_or(u32::MAX));
+        }
+    }
+
+    /// The metric for the duration of this kind of request, if there is one.
+    pub(crate) fn samples_for(&self, request: &Request) -> Option<&Samples> {
+        match request {
+            Request::Write(command) if command.is_transaction() => Some(&self.transactions),
+            Request::Write(Command::Keys(_)) => Some(&self.key_writes),
+            // Users change ACLs with these methods. `seen` has the reports of agents.
+            Request::Manage(manage)
+                if matches!(manage.method.as_str(), "PUT" | "DELETE")
+                    && manage.path.strip_prefix("/v1/acl/").is_some_and(|rest| rest != "seen") =>
+            {
+                Some(&self.acl_writes)
+            }
+            _ => None,
         }
     }
 
@@ -193,15 +174,31 @@ impl StoreStats {
         *self.snapshots.locked()
     }
 
-    pub(crate) fn metrics(&self) -> Vec<Metric> {
-        let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
-        let times = |t: &Times| Value::Summary(Box::new(t.0.locked().clone()));
+    pub(crate) fn gauges(&self) -> Vec<Metric> {
         let mut all = self.now.locked().gauges.clone();
+        let mut add = |name, help, value| all.push((name, help, Value::Gauge(value)));
         let file = self.file.get().and_then(|file| fs::metadata(file).ok());
-        let bytes = Value::Gauge(file.map_or(0, |file| file.len));
-        let [follower, candidate, leader] = &self.roles;
-        let mut add = |name, help, value| all.push((name, help, value));
+        let bytes = file.map_or(0, |file| file.len);
         add("quorate.store_file_bytes", "size of the store's file", bytes);
+        let help = "size of the writes that wait for room in this leader's log";
+        add("quorate.store_backlog_bytes", help, self.overload.locked().waiting_bytes as u64);
+        if let Some(time) = *self.last_restore.locked() {
+            let help = "ms to load the state from the disk, or from the leader's last snapshot";
+            add("consul.raft.fsm.lastRestoreDuration", help, time.as_millis() as u64);
+        }
+        if let Some(snapshots) = self.snapshots() {
+            let help = "Unix time of the last scheduled snapshot that was saved and copied";
+            add("quorate.snapshot_last_success", help, snapshots.last_success);
+        }
+        all
+    }
+
+    pub(crate) fn counters_and_summaries(&self) -> Vec<Metric> {
+        let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
+        let times = |samples: &Samples| Value::Summary(samples.clone());
+        let [follower, candidate, leader] = &self.roles;
+        let mut all = Vec::new();
+        let mut add = |name, help, value| all.push((name, help, value));
         add("consul.raft.apply", "writes to the log by this server as leader", count(&self.writes));
         add("consul.raft.state.follower", "how often it became a follower", count(follower));
         add("consul.raft.state.candidate", "how often it called an election", count(candidate));
@@ -212,34 +209,23 @@ impl StoreStats {
         add("consul.raft.leader.dispatchLog", help, times(&self.disk_writes));
         let help = "ms since this leader last heard from each follower";
         add("consul.raft.leader.lastContact", help, times(&self.contacts));
-        let overload = *self.overload.locked();
-        let help = "size of the writes that wait for room in this leader's log";
-        add("quorate.store_backlog_bytes", help, Value::Gauge(overload.waiting_bytes as u64));
+        let help = "ms to write a batch of log entries to this server's disk";
+        add("consul.raft.boltdb.storeLogs", help, times(&self.log_writes));
+        add("consul.raft.boltdb.logsPerBatch", "log entries in a batch", times(&self.log_batches));
+        let help = "part of the time in which Raft's task is busy, from 0 to 1";
+        add("consul.raft.thread.main.saturation", help, times(&self.saturation));
+        let help = "ms to receive and install a snapshot of the leader";
+        add("consul.raft.rpc.installSnapshot", help, times(&self.snapshot_installs));
+        add("consul.kvs.apply", "ms for a write of one key", times(&self.key_writes));
+        add("consul.txn.apply", "ms for a write of several operations", times(&self.transactions));
+        add("consul.acl.apply", "ms for a change of the ACLs", times(&self.acl_writes));
+        let above_limits = self.overload.locked().above_limits;
         let help = "requests above limits.request_limits";
-        add("consul.rpc.rate_limit.exceeded", help, Value::Counter(overload.above_limits));
-        if let Some(SnapshotStats { last_success, failures }) = *self.snapshots.locked() {
-            let help = "Unix time of the last scheduled snapshot that was saved and copied";
-            add("quorate.snapshot_last_success", help, Value::Gauge(last_success));
+        add("consul.rpc.rate_limit.exceeded", help, Value::Counter(above_limits));
+        if let Some(snapshots) = self.snapshots() {
             let help = "failed attempts to save or copy a scheduled snapshot";
-            add("quorate.snapshot_failures", help, Value::Counter(failures));
+            add("quorate.snapshot_failures", help, Value::Counter(snapshots.failures));
         }
         all
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_summarised() {
-        let times = Times::default();
-        assert!(times.0.locked().quantile(0.5).is_nan());
-        (1..=2000).for_each(|ms| times.add(Duration::from_millis(ms)));
-        let s = times.0.locked().clone();
-        assert_eq!((s.count, s.min, s.max), (2000, 1.0, 2000.0));
-        assert!((s.mean() - 1000.5).abs() < 0.01 && (s.deviation() - 577.35).abs() < 0.01);
-        // Quantiles cover only the latest 1024 values.
-        assert!((s.quantile(0.5) - 1489.0).abs() < 1.0 && s.quantile(1.0) == s.max);
     }
 }

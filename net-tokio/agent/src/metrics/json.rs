@@ -5,11 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_base::clock::date_and_time;
 use serde::Serialize;
 
-use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, labels};
-use crate::local_server::stats::{Summary, Value};
+use super::snapshot::{PREFIX, Snapshot};
+use crate::samples::{Aggregate, Value};
 
 impl Snapshot {
     /// All metrics. `now` is the time since 1970, `uptime` the time since the agent started.
+    ///
+    /// As in Consul, counters and samples cover the last finished interval, or the first one while
+    /// it lasts. Their field `Total` covers the time since the agent started.
     pub fn to_json(&self, now: Duration, uptime: Duration) -> MetricsJson {
         let name = |n: &str| format!("{PREFIX}.{n}");
         let gauge = |name, value| GaugeJson { name, value, labels: Labels::new() };
@@ -18,27 +21,46 @@ impl Snapshot {
             labels: Labels::from([("status", status.as_str().to_owned())]),
             ..gauge(name("members"), *n as u64)
         }));
-        let uptime_s = uptime.as_secs_f64().max(1.0);
-        let counters =
-            self.counters.iter().map(|(n, count)| SampleJson::counter(name(n), *count, uptime_s));
-        let mut counters = Vec::from_iter(counters);
+        let interval = self.interval.as_deref();
+        let length = interval.map_or(uptime, |interval| interval.length);
+        let counters = self.totals().map(|counter| {
+            let growth = match interval {
+                Some(interval) => interval.growth.get(&counter.key()).copied().unwrap_or(0),
+                None => counter.total,
+            };
+            SeriesJson {
+                name: counter.name,
+                interval: AggregateJson::of_counter(growth, length),
+                labels: owned(counter.labels),
+                total: AggregateJson::of_counter(counter.total, uptime),
+            }
+        });
         let mut samples = Vec::new();
         for (name, _, value) in &self.named {
+            let labels = owned(self.label_of(name));
             let name = (*name).to_owned();
             match value {
-                Value::Gauge(value) => gauges.push(gauge(name, *value)),
-                Value::Counter(n) => counters.push(SampleJson::counter(name, *n, uptime_s)),
-                Value::Summary(s) => samples.push(SampleJson::times(name, s, uptime_s)),
+                Value::Gauge(value) => gauges.push(GaugeJson { name, value: *value, labels }),
+                Value::Counter(_) => {}
+                Value::Summary(all) => {
+                    let total = all.total();
+                    let recent = if interval.is_some() { all.last_interval() } else { total };
+                    samples.push(SeriesJson {
+                        name,
+                        interval: AggregateJson::of_samples(recent, length),
+                        labels,
+                        total: AggregateJson::of_samples(total, uptime),
+                    });
+                }
             }
         }
-        for (counter, _, value) in OF_PAIRS {
-            counters.extend(self.pairs.iter().map(|pair| SampleJson {
-                labels: labels(pair).map(|(label, text)| (label, text.to_owned())).into(),
-                ..SampleJson::counter(name(counter), value(pair), uptime_s)
-            }));
-        }
-        MetricsJson { timestamp: utc_text(now), gauges, points: [], counters, samples }
+        let timestamp = utc_text(interval.map_or(now.saturating_sub(uptime), |last| last.began));
+        MetricsJson { timestamp, gauges, points: [], counters: counters.collect(), samples }
     }
+}
+
+fn owned<'a>(labels: impl IntoIterator<Item = (&'static str, &'a str)>) -> Labels {
+    labels.into_iter().map(|(label, text)| (label, text.to_owned())).collect()
 }
 
 /// Formats the time since 1970 as `2020-11-23 22:05:09 +0000 UTC`.
@@ -57,11 +79,21 @@ struct GaugeJson {
     labels: Labels,
 }
 
-/// A series of samples since the agent started, in Consul's format.
+/// A counter, or a series of samples.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct SampleJson<T> {
+struct SeriesJson<T> {
     name: String,
+    #[serde(flatten)]
+    interval: AggregateJson<T>,
+    labels: Labels,
+    total: AggregateJson<T>,
+}
+
+/// The samples of some period, in Consul's format.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct AggregateJson<T> {
     count: u64,
     /// The sum per second.
     rate: f64,
@@ -70,27 +102,26 @@ struct SampleJson<T> {
     max: T,
     mean: T,
     stddev: T,
-    labels: Labels,
 }
 
-impl SampleJson<u64> {
+fn per_second(sum: f64, period: Duration) -> f64 {
+    sum / period.as_secs_f64().max(1.0)
+}
+
+impl AggregateJson<u64> {
     /// Converts a counter to Consul's format, in which each increment is a sample with the value 1.
-    fn counter(name: String, count: u64, uptime_s: f64) -> Self {
+    fn of_counter(count: u64, period: Duration) -> Self {
         let one = u64::from(count > 0);
-        let rate = count as f64 / uptime_s;
-        let labels = Labels::new();
-        Self { name, count, rate, sum: count, min: one, max: one, mean: one, stddev: 0, labels }
+        let rate = per_second(count as f64, period);
+        Self { count, rate, sum: count, min: one, max: one, mean: one, stddev: 0 }
     }
 }
 
-impl SampleJson<f64> {
-    /// Converts a summary of durations in milliseconds.
-    fn times(name: String, s: &Summary, uptime_s: f64) -> Self {
-        let Summary { count, sum, min, max, .. } = *s;
-        let rate = sum / uptime_s;
-        let mean = s.mean();
-        let stddev = s.deviation();
-        Self { name, count, rate, sum, min, max, mean, stddev, labels: Labels::new() }
+impl AggregateJson<f64> {
+    fn of_samples(samples: Aggregate, period: Duration) -> Self {
+        let Aggregate { count, sum, min, max, .. } = samples;
+        let rate = per_second(sum, period);
+        Self { count, rate, sum, min, max, mean: samples.mean(), stddev: samples.deviation() }
     }
 }
 
@@ -100,8 +131,8 @@ pub struct MetricsJson {
     timestamp: String,
     gauges: Vec<GaugeJson>,
     points: [u8; 0],
-    counters: Vec<SampleJson<u64>>,
-    samples: Vec<SampleJson<f64>>,
+    counters: Vec<SeriesJson<u64>>,
+    samples: Vec<SeriesJson<f64>>,
 }
 
 #[cfg(test)]

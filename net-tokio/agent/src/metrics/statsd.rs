@@ -1,6 +1,6 @@
 //! Sends the metrics to programs such as statsd and Datadog's agent, over UDP.
 
-use std::{collections::HashMap, io, time::Duration};
+use std::{collections::HashMap, io};
 
 use quorate_catalog::url::host_and_port;
 use quorate_host::{
@@ -10,11 +10,13 @@ use quorate_host::{
 use quorate_proxy::plan::Count;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, Sources, labels};
-use crate::{handle::AgentHandle, local_server::stats::Value};
+use super::{
+    consul::label_of,
+    intervals::INTERVAL,
+    snapshot::{OF_PAIRS, PREFIX, Snapshot, Sources, labels},
+};
+use crate::{handle::AgentHandle, samples::Value};
 
-/// Time between two reports, as in Consul.
-const INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of a packet, as in Consul.
 const PACKET_BYTES: usize = 1400;
 /// The default port of statsd and DogStatsD.
@@ -60,9 +62,9 @@ pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
         let now = Snapshot::new(&handle, &stats, &sources);
         let values = changed(now.all(), &mut before);
         let host = if config.without_host { None } else { Some(host.as_str()) };
-        let mut plain = lines(&values, host, &[]);
+        let mut plain = lines(&values, &now.node, host, None);
         plain.extend(lines_of_pairs(&now.pairs, &pairs, None));
-        let mut tagged = lines(&values, None, &config.tags);
+        let mut tagged = lines(&values, &now.node, None, Some(&config.tags));
         tagged.extend(lines_of_pairs(&now.pairs, &pairs, Some(&config.tags)));
         pairs = now.pairs;
         statsd.send(config.statsd.as_deref(), &plain).await;
@@ -75,10 +77,7 @@ pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
 /// metric's name, as in Consul.
 fn lines_of_pairs(now: &[Count], before: &[Count], tags: Option<&[String]>) -> Vec<String> {
     let before: HashMap<_, _> = before.iter().map(|pair| (labels(pair), pair)).collect();
-    // Replace characters that are statsd syntax. Dots separate the parts of a name, so only tags
-    // keep them.
-    let is_kept = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.' && tags.is_some();
-    let plain = |text: &str| text.replace(|c| !is_kept(c), "_");
+    let plain = |text: &str| escaped(text, tags.is_some());
     let mut out = Vec::new();
     for pair in now {
         let labels = labels(pair);
@@ -103,6 +102,13 @@ fn lines_of_pairs(now: &[Count], before: &[Count], tags: Option<&[String]>) -> V
     out
 }
 
+/// Replaces the characters of a label's value that are statsd syntax. Dots separate the parts of a
+/// name, so only tags keep them.
+fn escaped(text: &str, is_tag: bool) -> String {
+    let is_kept = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.' && is_tag;
+    text.replace(|c| !is_kept(c), "_")
+}
+
 /// The metrics with their values as statsd expects them, such as `5|c`. Counters and timers report
 /// the difference since the last report, and are left out if unchanged.
 fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String, String)> {
@@ -114,7 +120,10 @@ fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String,
                 continue;
             }
             Value::Counter(n) => (*n, 0.0),
-            Value::Summary(s) => (s.count, s.sum),
+            Value::Summary(samples) => {
+                let total = samples.total();
+                (total.count, total.sum)
+            }
         };
         let old = before.insert(name.clone(), (count, sum)).unwrap_or_default();
         let new = count.saturating_sub(old.0);
@@ -131,14 +140,32 @@ fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String,
     out
 }
 
-/// Formats statsd lines. As in Consul, `host` becomes the second part of each gauge's name.
-fn lines(values: &[(String, String)], host: Option<&str>, tags: &[String]) -> Vec<String> {
-    let tags = if tags.is_empty() { String::new() } else { format!("|#{}", tags.join(",")) };
-    let line = |(name, value): &(String, String)| match (host, name.split_once('.')) {
-        (Some(host), Some((first, rest))) if value.ends_with("|g") => {
-            format!("{first}.{}.{rest}:{value}{tags}\n", host.replace([':', ' '], "_"))
+/// Formats the statsd lines of the agent `node`. As in Consul, `host` becomes the second part of
+/// each gauge's name, and a label becomes the last part, or a tag if there are `tags` (DogStatsD).
+fn lines(
+    values: &[(String, String)],
+    node: &str,
+    host: Option<&str>,
+    tags: Option<&[String]>,
+) -> Vec<String> {
+    let line = |(name, value): &(String, String)| {
+        let label = label_of(name, node);
+        let mut name = match (host, name.split_once('.')) {
+            (Some(host), Some((first, rest))) if value.ends_with("|g") => {
+                format!("{first}.{}.{rest}", host.replace([':', ' '], "_"))
+            }
+            _ => name.clone(),
+        };
+        let mut all_tags = tags.unwrap_or_default().to_vec();
+        match (label, tags) {
+            (Some((label, text)), Some(_)) => {
+                all_tags.push(format!("{label}:{}", escaped(text, true)));
+            }
+            (Some((_, text)), None) => name += &format!(".{}", escaped(text, false)),
+            (None, _) => {}
         }
-        _ => format!("{name}:{value}{tags}\n"),
+        let separator = if all_tags.is_empty() { "" } else { "|#" };
+        format!("{name}:{value}{separator}{}\n", all_tags.join(","))
     };
     values.iter().map(line).collect()
 }
@@ -187,36 +214,36 @@ async fn send(to: &str, lines: &[String]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local_server::stats::Summary;
+    use crate::samples::Samples;
 
     #[test]
     fn counters_and_times_are_those_since_the_last_report() {
-        let metrics = |count, sum| {
-            let mut times = Summary::default();
-            times.count = count;
-            times.sum = sum;
-            vec![
-                ("consul.runtime.alloc_bytes".to_owned(), Value::Gauge(5)),
-                ("quorate.http_requests".to_owned(), Value::Counter(count)),
-                ("consul.raft.commitTime".to_owned(), Value::Summary(Box::new(times))),
-            ]
-        };
+        let times = Samples::default();
         let mut before = Reported::new();
         let tags = ["env:prod".to_owned(), "b".to_owned()];
-        let mut report = |count, sum, host, tags: &[String]| {
-            lines(&changed(metrics(count, sum), &mut before), host, tags).concat()
+        let mut report = |new_times: &[f64], host, tags| {
+            new_times.iter().for_each(|time| times.add(*time));
+            let metrics = vec![
+                ("consul.runtime.alloc_bytes".to_owned(), Value::Gauge(5)),
+                ("quorate.http_requests".to_owned(), Value::Counter(times.total().count)),
+                ("consul.raft.commitTime".to_owned(), Value::Summary(times.clone())),
+                ("consul.dns.ptr_query".to_owned(), Value::Summary(times.clone())),
+            ];
+            lines(&changed(metrics, &mut before), "web.1", host, tags).concat()
         };
-        insta::assert_snapshot!(report(1, 2.5, Some("web 1"), &[]), @r"
+        insta::assert_snapshot!(report(&[2.5], Some("web 1"), None), @r"
         consul.web_1.runtime.alloc_bytes:5|g
         quorate.http_requests:1|c
         consul.raft.commitTime:2.500|ms
+        consul.dns.ptr_query.web_1:2.500|ms
         ");
-        insta::assert_snapshot!(report(5, 4.5, None, &tags), @r"
+        insta::assert_snapshot!(report(&[0.5; 4], None, Some(&tags[..])), @r"
         consul.runtime.alloc_bytes:5|g|#env:prod,b
         quorate.http_requests:4|c|#env:prod,b
         consul.raft.commitTime:0.500|ms|@0.250000|#env:prod,b
+        consul.dns.ptr_query:0.500|ms|@0.250000|#env:prod,b,node:web.1
         ");
-        insta::assert_snapshot!(report(5, 4.5, None, &[]), @"consul.runtime.alloc_bytes:5|g");
+        insta::assert_snapshot!(report(&[], None, None), @"consul.runtime.alloc_bytes:5|g");
     }
 
     #[test]

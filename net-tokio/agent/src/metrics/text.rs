@@ -12,7 +12,10 @@ use quorate_host::process::usage;
 use quorate_proxy::plan::Count;
 
 use super::snapshot::{GaugeFamily, OF_PAIRS, PREFIX, Snapshot, labels};
-use crate::local_server::stats::{Metric, Value};
+use crate::samples::Value;
+
+/// The quantiles of a summary, as in Consul.
+const QUANTILES: [f64; 3] = [0.5, 0.9, 0.99];
 
 /// A text format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,10 +61,8 @@ impl Snapshot {
     /// # Errors
     /// Fails if `prometheus_client` cannot encode a metric.
     pub fn text(self, format: Format) -> Result<String, fmt::Error> {
-        let others = named(&self.named, format)
-            + &pairs(&self.pairs)
-            + &families(&self.families)
-            + &process();
+        let others =
+            named(&self, format) + &pairs(&self.pairs) + &families(&self.families) + &process();
         let mut registry = Registry::with_prefix(PREFIX);
         registry.register_collector(Box::new(self));
         let mut text = String::new();
@@ -95,10 +96,12 @@ impl Collector for Snapshot {
 }
 
 /// Formats the metrics that already have full names, and so get no `quorate` prefix added.
-fn named(metrics: &[Metric], format: Format) -> String {
+fn named(metrics: &Snapshot, format: Format) -> String {
     let mut out = String::new();
-    for (name, help, value) in metrics {
-        let name = name.replace('.', "_");
+    for (name, help, value) in &metrics.named {
+        let own_label = metrics.label_of(name).map(label);
+        let labels = own_label.as_ref().map(|label| format!("{{{label}}}")).unwrap_or_default();
+        let name = name.replace(['.', '-'], "_");
         let kind = match value {
             Value::Gauge(_) => "gauge",
             // OpenMetrics requires counters to end with `_total`, but dashboards expect Consul's
@@ -112,12 +115,15 @@ fn named(metrics: &[Metric], format: Format) -> String {
             out += &format!("# TYPE {name} {kind}\n");
         }
         match value {
-            Value::Gauge(n) | Value::Counter(n) => out += &format!("{name} {n}\n"),
-            Value::Summary(s) => {
-                for part in [0.5, 0.9, 0.99] {
-                    out += &format!("{name}{{quantile=\"{part}\"}} {}\n", s.quantile(part));
+            Value::Gauge(n) | Value::Counter(n) => out += &format!("{name}{labels} {n}\n"),
+            Value::Summary(samples) => {
+                let first = own_label.map(|label| label + ",").unwrap_or_default();
+                for (part, value) in QUANTILES.into_iter().zip(samples.quantiles(QUANTILES)) {
+                    out += &format!("{name}{{{first}quantile=\"{part}\"}} {value}\n");
                 }
-                out += &format!("{name}_sum {}\n{name}_count {}\n", s.sum, s.count);
+                let total = samples.total();
+                out += &format!("{name}_sum{labels} {}\n", total.sum);
+                out += &format!("{name}_count{labels} {}\n", total.count);
             }
         }
     }
@@ -191,7 +197,10 @@ fn to_prometheus(text: &str) -> String {
         |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(String::from);
     let mut counters: HashSet<String> = text.lines().filter_map(counter).collect();
     // Counters with Consul's names have no `_total` suffix, so leave them unchanged.
-    counters.retain(|name| !text.contains(&format!("\n{name} ")));
+    let series = text.lines().filter_map(|line| line.split([' ', '{']).next());
+    for name in series {
+        counters.remove(name);
+    }
     let mut out = String::with_capacity(text.len() + 16 * counters.len());
     for line in text.lines().filter(|line| *line != "# EOF") {
         let mut words = line.splitn(4, ' ');
@@ -242,6 +251,8 @@ mod tests {
         assert_eq!(to_prometheus(text), want);
         let complete = "# HELP consul_a a counter.\n# TYPE consul_a counter\nconsul_a 5\n";
         assert_eq!(to_prometheus(complete), complete);
+        let with_label = complete.replace("a 5", "a{b=\"c\"} 5");
+        assert_eq!(to_prometheus(&with_label), with_label);
     }
 
     #[test]

@@ -34,7 +34,8 @@ use quorate_base::{
 };
 use quorate_core::{
     Command, CommandOutcome, Durable, Event, Instant, JoinError, JoinId, KeyringId, KeyringReport,
-    LocalState, Node, Persist, PersistToken, StreamAction, StreamEvent, StreamId, wire::KeyOp,
+    LocalState, Measurement, Node, Persist, PersistToken, StreamAction, StreamEvent, StreamId,
+    wire::KeyOp,
 };
 use quorate_host::sync::Lock as _;
 use tokio::{
@@ -44,7 +45,8 @@ use tokio::{
 
 use crate::{
     catalog::{events::EventLog, jobs::Job, published::Published},
-    pool::node::{Coordinates, Request, RequestError, Stopped},
+    pool::node::{Coordinates, NodeHandle, Request, RequestError, Stopped},
+    samples::GossipSamples,
 };
 use replies::{Replies, Reply};
 use streams::{Input, Streams};
@@ -131,6 +133,7 @@ pub struct Driver<N: Net, C> {
     requests: mpsc::Receiver<Request>,
     jobs: mpsc::Receiver<Job>,
     io: Arc<IoCounters>,
+    samples: Arc<GossipSamples>,
     replies: Replies,
     joins: Vec<(JoinId, Reply<usize>)>,
     keyrings: Vec<(KeyringId, Reply<Box<KeyringReport>>)>,
@@ -168,6 +171,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             requests: parts.requests,
             jobs: changes.jobs().receiver(),
             io: parts.io,
+            samples: Arc::default(),
             replies: Replies::default(),
             joins: Vec::new(),
             keyrings: Vec::new(),
@@ -184,6 +188,13 @@ impl<N: Net, C: Clock> Driver<N, C> {
             outgoing: Vec::new(),
             unsent: None,
         }
+    }
+
+    /// Makes the driver record its timings for the metrics of `handle`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_metrics_of(self, handle: &NodeHandle) -> Self {
+        Self { samples: Arc::clone(&handle.gossip_samples), ..self }
     }
 
     /// Runs until the node has left, or until `stop` is sent or dropped. Before it returns, it
@@ -499,7 +510,17 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 self.on_event(now, event);
             }
             if idle {
-                return;
+                return self.record_measurements();
+            }
+        }
+    }
+
+    fn record_measurements(&mut self) {
+        while let Some(measurement) = self.node.poll_measurement() {
+            match measurement {
+                Measurement::Probe(time) => self.samples.probes.add_time(time),
+                Measurement::Exchange(time) => self.samples.exchanges.add_time(time),
+                Measurement::CoordinateStep(step) => self.samples.coordinate_steps.add_time(step),
             }
         }
     }
@@ -518,9 +539,21 @@ impl<N: Net, C: Clock> Driver<N, C> {
         }
     }
 
+    /// Sends the waiting datagrams, and measures the time if a gossip round is among them. Returns
+    /// `true` if any datagram was sent.
+    fn transmit(&mut self, now: Instant) -> bool {
+        let began = self.clock.now();
+        let gossiped = self.node.stats().activity.gossip_datagrams;
+        let has_sent = self.send_datagrams(now);
+        if self.node.stats().activity.gossip_datagrams > gossiped {
+            self.samples.rounds.add_time(self.clock.now().since(began));
+        }
+        has_sent
+    }
+
     /// Sends datagrams until there are none, or until the send buffer is full. The datagram that
     /// did not fit is kept in `unsent`. Returns `true` if any datagram was sent.
-    fn transmit(&mut self, now: Instant) -> bool {
+    fn send_datagrams(&mut self, now: Instant) -> bool {
         let mut any = false;
         loop {
             let next = self.unsent.take().or_else(|| {

@@ -16,11 +16,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::catalog::{
-    changes::Changes,
-    events::{EventLog, Filters, FiredEvent},
-    history::History,
-    published::Published,
+use crate::{
+    catalog::{
+        changes::Changes,
+        events::{EventLog, Filters, FiredEvent},
+        history::History,
+        published::Published,
+    },
+    samples::GossipSamples,
 };
 
 /// Time that a force-leave waits for the member to prove that it is still alive.
@@ -277,6 +280,7 @@ pub struct NodeHandle {
     published: Published,
     requests: mpsc::Sender<Request>,
     events: Arc<EventLog>,
+    pub(crate) gossip_samples: Arc<GossipSamples>,
 }
 
 impl NodeHandle {
@@ -286,12 +290,17 @@ impl NodeHandle {
         let events = Arc::new(EventLog::new(Arc::clone(&published.changes)));
         let join_port = info.advertise.port();
         let info = Arc::new(info);
-        let allowed = Arc::default();
-        let saved_servers = Arc::default();
-        (
-            Self { info, join_port, allowed, saved_servers, published, requests: tx, events },
-            requests,
-        )
+        let handle = Self {
+            info,
+            join_port,
+            allowed: Arc::default(),
+            saved_servers: Arc::default(),
+            published,
+            requests: tx,
+            events,
+            gossip_samples: Arc::default(),
+        };
+        (handle, requests)
     }
 
     /// The current snapshot of the members and the catalog. Never waits.

@@ -9,6 +9,7 @@ use std::{
 
 use quorate_host::{
     fs::{self, File, WriteOptions},
+    sync::Lock as _,
     thread,
 };
 use store::{
@@ -65,6 +66,7 @@ impl Writer {
         let (found, image) = oneshot::channel();
         let work = async move {
             thread::before_blocking().await;
+            let began = Instant::now();
             let opened = path.as_ref().map(|path| Disk::open_in(&OsFiles, path)).transpose();
             let loaded = opened.and_then(|mut disk| {
                 let image = disk.as_mut().map(Disk::load).transpose()?.flatten();
@@ -74,6 +76,7 @@ impl Writer {
                 Ok(loaded) => loaded,
                 Err(e) => return drop(found.send(Err(e))),
             };
+            *stats.last_restore.locked() = Some(began.elapsed());
             let has_data = image.as_ref().is_some_and(|image| !image.entries.is_empty());
             // Sending fails if the agent has stopped during the load.
             if found.send(Ok(image)).is_ok() {
@@ -210,7 +213,13 @@ impl WriterState {
             }
             thread::sleep(RETRY_BACKOFF).await;
         }
-        self.stats.disk_writes.add(began.elapsed());
+        let time = began.elapsed();
+        self.stats.disk_writes.add_time(time);
+        let entries: usize = writes.iter().map(|write| write.entries.len()).sum();
+        if entries > 0 {
+            self.stats.log_writes.add_time(time);
+            self.stats.log_batches.add(entries as f64);
+        }
         if self.status.send_replace(None).is_some() {
             tracing::info!("store: writing again");
         }

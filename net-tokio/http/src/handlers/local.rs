@@ -59,6 +59,7 @@ fn logged(reply: Reply, change: String) -> Reply {
 
 /// `PUT /v1/agent/service/register`.
 pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let _timer = handle.time_registration();
     let registered = |id: &str| Some(handle.local().registry().services().get(id)?.record.clone());
     let service = definition::agent_service(call.body, registered)?;
     if let Some(denied) = denial(handle, call.who(), call.caller, &service) {
@@ -112,6 +113,7 @@ pub(super) fn denial(
 
 /// `PUT /v1/agent/service/deregister/ID`.
 pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let _timer = handle.time_deregistration();
     let local = handle.local();
     let id = call.param;
     let is_known = local.registry().services().contains_key(id);
@@ -125,6 +127,7 @@ pub(crate) async fn register_check(
     handle: &AgentHandle,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
+    let _timer = handle.time_registration();
     let check = CheckDefinition::new(definition::check(call.body)?)?;
     permit_local(handle, call.who(), call.caller, |own| own.register_check(&check))?;
     let change = format!("registered check {:?}", check.id);
@@ -137,6 +140,7 @@ pub(crate) async fn deregister_check(
     handle: &AgentHandle,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
+    let _timer = handle.time_deregistration();
     let local = handle.local();
     let id = call.param;
     let is_known = local.registry().checks().contains_key(id);

@@ -469,6 +469,7 @@ async fn write<T>(
 
 /// `PUT /v1/catalog/register`.
 pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let _timer = handle.time_registration();
     let r = read(handle, call)?;
     let decide = |view: &View, draft: &mut Draft| {
         permit_write(call, view, &r)?;
@@ -480,6 +481,7 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 
 /// `PUT /v1/catalog/deregister`.
 pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let _timer = handle.time_deregistration();
     let r = read(handle, call)?;
     let decide = |view: &View, _: &mut Draft| {
         // As in Consul, `node:write` allows removing anything on the node, except in a transaction.
