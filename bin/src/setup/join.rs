@@ -59,8 +59,8 @@ const UNUSED_INVITATION: &str =
 /// How the cluster has taken a host that was not set up.
 enum Arrival {
     New,
-    /// Another host had the name, and is revoked now.
-    Replacement,
+    /// Another host had the name, and is revoked now. Has the services of the new host, if known.
+    Replacement(Option<Vec<String>>),
     /// The cluster knew the secrets that an earlier run had left on this host.
     Known,
 }
@@ -187,7 +187,10 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
         }
         match arrival {
             Arrival::New => {}
-            Arrival::Replacement => warn_of_replacement(&node),
+            Arrival::Replacement(services) => {
+                warn_of_replacement(&node);
+                report_list(services.as_deref());
+            }
             Arrival::Known => {
                 print(&format!(
                     "An earlier run has enrolled {node}, so it keeps the tokens and permissions of \
@@ -257,6 +260,16 @@ fn warn_of_replacement(node: &str) {
          If that one is still needed, run 'quorate join' there with a new invitation, after you \
          have stopped this one.\n"
     ));
+}
+
+/// Says what a host may announce, which depends on whether the cluster has known it.
+fn report_list(services: Option<&[String]>) {
+    print(&match services {
+        None => "To see which services it may announce, run 'quorate hosts' on a server.\n".into(),
+        Some([]) => "It may announce no service.\n".into(),
+        Some([only]) if only == "*" => "It may announce every service.\n".into(),
+        Some(names) => format!("It may announce: {}.\n", printable(&names.join(", "), &[])),
+    });
 }
 
 fn report_former_name(FormerName { node, is_copy }: &FormerName) {
@@ -344,7 +357,7 @@ async fn enroll(
         host = first_request(site, &agent, invitation)?;
         answer = contact.request(&contact.info.cas, &host, None).await;
     }
-    let Admission { grant, replaces, anchor, .. } =
+    let Admission { grant, replaces, anchor, services, .. } =
         answer.map_err(EnrollError::from).inspect_err(|e| {
             if !matches!(e, EnrollError::Unfinished(..)) {
                 site.clean_up();
@@ -370,7 +383,7 @@ async fn enroll(
     stop_former_proxy(&site.config_dir).await;
     site.write(SETTINGS, &settings)?;
     let arrival = match (replaces, is_known) {
-        (true, _) => Arrival::Replacement,
+        (true, _) => Arrival::Replacement(services),
         (false, true) => Arrival::Known,
         (false, false) => Arrival::New,
     };
@@ -601,7 +614,7 @@ async fn renew(
         invitation: Some(invitation.secret()),
         ..old.clone()
     };
-    let Admission { grant, replaces, former, anchor, .. } =
+    let Admission { grant, replaces, former, anchor, services, .. } =
         contact.request(&contact.info.cas, &new, Some(installation)).await.map_err(|e| {
             match e {
                 Rejection::Other(EnrollError::Unfinished(..)) => {}
@@ -642,7 +655,8 @@ async fn renew(
     site.write(HOST_TOKEN, &format!("{}\n", new.token))?;
     site.write(SETTINGS, &template::change(&settings, &site.changes))?;
     forget();
-    print("This host has new tokens, and may announce the services of this invitation.\n");
+    print("This host has new tokens.\n");
+    report_list(services.as_deref());
     Ok((new, former.is_some()))
 }
 

@@ -27,7 +27,7 @@ use quorate_catalog::{
 use quorate_certificates::{issuer::Application, succession::Endorsement, tls::Authority};
 use quorate_core::{NodeId, PROTOCOL_VERSIONS};
 use store::{
-    access::Caller,
+    access::{Caller, Kind},
     client::REQUEST_TIMEOUT,
     manage::{
         EnrolledHost, HostRequest,
@@ -58,6 +58,8 @@ use evidence::Evidence;
 
 /// Time for a host to send its request, or to take the response.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the service names that `join` prints.
+const MAX_LIST_BYTES: usize = 4096;
 /// Interval of the scans for expired hosts. An ephemeral host expires once it was no member in two
 /// scans in a row.
 const REAP_INTERVAL: Duration = Duration::from_secs(600);
@@ -269,14 +271,28 @@ impl HostAdmission {
                 "host enrolled: {node} from={from} server={server}"
             );
         }
+        // In these cases, the invitation alone does not tell what the host may announce.
+        let may_inherit = replaces || installation.is_some() && host.invitation.is_some();
+        let services = if may_inherit { self.services_of(&host).await } else { None };
         let is_enforced = self.host.enforces_hosts();
         EnrollResponse::Granted(Admission {
+            services,
             grant: self.grant(server),
             replaces,
             former,
             issues: true,
             anchor: self.host.authority().map(|authority| Anchor { authority, is_enforced }),
         })
+    }
+
+    /// The services that a host which has just enrolled may announce.
+    async fn services_of(&self, host: &HostRequest) -> Option<Vec<String>> {
+        self.access.catch_up().await;
+        let mut services = self.access.somebody(&Caller::new(&host.token))?.writable(Kind::Service);
+        services.retain(|name| !name.ends_with("-sidecar-proxy"));
+        // The answer must fit into one message.
+        let bytes: usize = services.iter().map(String::len).sum();
+        (bytes <= MAX_LIST_BYTES).then_some(services)
     }
 
     fn grant(&self, is_server: bool) -> Grant {

@@ -38,7 +38,12 @@ const INVITE_FLAGS: &[Flag] = &[
     switch("server", "Invite servers. A server gets all secrets of the cluster."),
     one("uses", "count", "Number of hosts that may join, or unlimited. Default 1."),
     one("ttl", "duration", "Time until the invitation expires, at most 8760h. Default 1h."),
-    many("service", "name", "Service that the hosts may register. May be repeated. Default: all."),
+    many(
+        "service",
+        "name",
+        "Service that the hosts may announce, or '*'. May be repeated. Default: all for a new \
+         host; a known one keeps its list.",
+    ),
     many(
         "address",
         "address",

@@ -123,6 +123,10 @@ pub struct Admission {
     pub issues: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anchor: Option<Anchor>,
+    /// What a host may announce that has got new secrets or another host's name, as in `web` and
+    /// `db-*`. `None` if the server does not know that, or has version 0.7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub services: Option<Vec<String>>,
 }
 
 /// Whose gossip an agent believes while it has no answer of a leader, as in an empty data

@@ -58,8 +58,8 @@ pub(super) fn removal(survey: &Survey) -> &'static str {
 /// Describes a host whose ACL token or policy (`part`) is missing. The fix always mentions that the
 /// host may be off, because a live member with its name can be an older machine that it replaced.
 pub(super) fn lacks(part: &str) -> Finding {
-    let fix = "run 'quorate join' there with a new invitation (start the host if it is off); a \
-               limited host stays limited only if you invite it with -service";
+    let fix = "run 'quorate join' there with a new invitation (start the host if it is off); if \
+               'quorate hosts' has no record of it, invite it with -service to limit it";
     let cause = format!("the cluster has no {part} for this host");
     Finding::new(FindingId::HostToken, cause, format!("{fix}; {EVICT}"))
 }

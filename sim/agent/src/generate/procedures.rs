@@ -39,7 +39,7 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 41] = [
     (Vpn, 2, Need::Host, &[Restart, Join, Renumber]),
     (MoveOut, 2, Need::Client, &[BootOld]),
     (Delete, 7, Need::Host, &[Doctor, Join, Restart]),
-    (Limit, 3, Need::Host, &[Serve, Join]),
+    (Limit, 5, Need::Host, &[Serve, Join, Renew, Rename, Reinstall, TakeOver, Delete]),
     (NewManagement, 2, Need::Any, &[Doctor]),
     (Serve, 4, Need::Host, &[Restart, Serve]),
     (Overreach, 3, Need::Host, &[]),

@@ -35,7 +35,7 @@ fn terms(is_server: bool) -> InvitationTerms {
 fn random_terms(draws: &mut Draws) -> InvitationTerms {
     let is_server = draws.percent(30);
     let uses = if is_server || draws.percent(50) { Some(1) } else { None };
-    let services = choose(draws, &[&[][..], &["web"], &["Web"], &["db", "web"]]);
+    let services = choose(draws, &[&[][..], &[], &["*"], &["web"], &["Web"], &["db", "web"]]);
     let services = services.iter().copied().map(str::to_owned).collect();
     InvitationTerms { uses, services, ..terms(is_server) }
 }
@@ -138,7 +138,7 @@ impl Claim {
         let is_alive = self.is_alive == Some(true);
         let is_held = is_other && !self.is_deleted;
         let is_trusted = new.is_server && self.has_proof.is_some() && !self.is_unfit;
-        let is_limited = !new.is_server && !new.services.is_empty();
+        let is_limited = !new.is_server && services(new) != ["*"];
         let is_group = old.uses.is_none() && new.uses.is_none();
         let is_wider = services(old).iter().any(|name| !services(new).contains(name));
         let reasons = [
@@ -188,7 +188,9 @@ impl Claim {
         has_tokens(c, &old, false).and(has_tokens(c, &new, true))?;
         let host = summary(c, name)?;
         let is_kept = is_same && self.old.is_server;
-        ensure_eq!(host.services, services(&self.new), "its services");
+        let is_heir = self.new.is_server == self.old.is_server || is_same && !self.is_deleted;
+        let decisive = if is_heir && self.new.services.is_empty() { &self.old } else { &self.new };
+        ensure_eq!(host.services, services(decisive), "its services");
         let due = (is_kept.then(|| node(7)), is_kept);
         ensure_eq!((host.voter(), host.cluster.is_some()), due, "its node ID and cluster");
         let old = HostRequest { is_returning: true, ..old };

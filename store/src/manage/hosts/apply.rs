@@ -52,12 +52,12 @@ pub(super) fn apply(
         binding: inherited_binding(name, identity, evidence),
         ..new_record(cx, request, name, identity, evidence)?
     };
-    let inherited = inherited_policy(cx, name, identity);
+    let inherited = inherited_policy(cx, name, identity, evidence);
     let rules = policy::text(&evidence.host.node, &terms.services, &inherited);
     let written = write_host(cx, &host, rules, identity, evidence);
 
     let hands_over =
-        transition == Transition::Renew && identity.proven.is_some() && !host.is_server();
+        transition == Transition::Renew && evidence.has_had_token_of(name) && !host.is_server();
     let mut ended = end_record(cx, name, reason, hands_over.then_some(cx.now), &host, &written);
     if let Some(former) = identity.abandoned() {
         let reason = former.record.reason_for_renewal();
@@ -116,22 +116,40 @@ fn new_record(
 }
 
 /// The rules that the applicant inherits: all of them if it has proved the token of their host, and
-/// otherwise only the restrictions.
+/// otherwise only the restrictions and the list of services.
 fn inherited_policy(
     cx: &PlanContext<'_>,
     name: &Registration<'_>,
     identity: &Identity<'_>,
+    evidence: &Evidence,
 ) -> FormerPolicy {
     let source = identity.former_name.as_ref().unwrap_or(name);
     let node = source.node.clone();
-    let restrictions = match cx.acls.rules_of(&source.record.accessor) {
+    let id = &source.record.accessor;
+    let (restrictions, list) = match cx.acls.rules_of(id) {
         Some(rules) if identity.proven.is_some() && policy::suffice(&node, rules) => {
-            return FormerPolicy { node, rules: rules.clone(), is_whole: true };
+            let list = Some(policy::list(rules));
+            return FormerPolicy { node, rules: rules.clone(), is_whole: true, list };
         }
-        Some(rules) => policy::restrictions(&node, rules),
-        None => source.lapsed.iter().map(|(_, note)| note.restrictions.as_str()).collect(),
+        Some(rules) => {
+            // The new token lacks the further policies and roles, which may have narrowed the list.
+            let mut effective = cx.acls.attached_rules(id);
+            effective.add(rules);
+            // A server has all secrets, so a client's list would only hide its services.
+            let has_same_role = source.record.is_server() == evidence.host.management.is_some();
+            let list = has_same_role.then(|| policy::inheritable_list(&effective));
+            (policy::restrictions(&node, rules), list)
+        }
+        None => {
+            let notes = source.lapsed.iter().map(|(_, note)| note);
+            // Operators no longer see an expired host, so no other machine gets its list.
+            let mut own = notes.clone().filter(|n| evidence.reuses(n) || evidence.has_owned(n));
+            let list = own.find_map(|note| note.list.clone());
+            (notes.map(|note| note.restrictions.as_str()).collect(), list)
+        }
     };
-    FormerPolicy { node, rules: Rules::parse(&restrictions).unwrap_or_default(), is_whole: false }
+    let rules = Rules::parse(&restrictions).unwrap_or_default();
+    FormerPolicy { node, rules, is_whole: false, list }
 }
 
 /// The binding that the same machine has had. A host with new secrets keeps the grants of other
@@ -141,8 +159,9 @@ fn inherited_binding(
     identity: &Identity<'_>,
     evidence: &Evidence,
 ) -> Option<Binding> {
-    let (accessor, binding) = if let Some(token) = &identity.proven {
-        (&token.accessor, identity.abandoned().unwrap_or(name).record.binding.as_ref()?)
+    let former = identity.abandoned().unwrap_or(name);
+    let (accessor, binding) = if evidence.has_had_token_of(former) {
+        (&former.record.accessor, former.record.binding.as_ref()?)
     } else {
         let own = name.lapsed.iter().filter(|(_, note)| evidence.reuses(note));
         let bound = own.filter_map(|(accessor, note)| Some((accessor, note.binding.as_ref()?)));
@@ -218,13 +237,14 @@ fn end_lapsed(
     ends_another
 }
 
-/// Clears the restrictions in the notes on a host that enrolls again with its `secret`. Its new
-/// policy owns them from now on, so that an operator can lift them for good.
+/// Clears the restrictions and the list in the notes on a host that enrolls again with its
+/// `secret`. Its new policy owns them from now on, so that an operator can change them for good.
 fn hand_over_restrictions(name: &Registration<'_>, secret: &str) -> Vec<Op> {
     let mut ops = Vec::new();
     for (accessor, note) in &name.lapsed {
-        if !note.restrictions.is_empty() && note.revocation.hash == hash(secret) {
-            let cleared = LapsedToken { restrictions: String::new(), ..note.clone() };
+        let has_rules = !note.restrictions.is_empty() || note.list.is_some();
+        if has_rules && note.revocation.hash == hash(secret) {
+            let cleared = LapsedToken { restrictions: String::new(), list: None, ..note.clone() };
             ops.push(set(lapsed_key(&name.node, accessor), to_json(&cleared)));
         }
     }

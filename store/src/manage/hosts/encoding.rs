@@ -128,6 +128,9 @@ pub(super) struct LapsedToken {
     /// The rules with which an operator had restricted the host.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) restrictions: String,
+    /// The host's rules for services, which it keeps if it enrolls again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) list: Option<String>,
     /// The revocation to store if the host gets new secrets.
     pub(super) revocation: Revocation,
     /// The binding of an expired host. Without it, its outdated credentials would count again.

@@ -55,6 +55,11 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
+    /// Whether the applicant has proved the host token of a record, which may be deleted by now.
+    pub(super) fn has_had_token_of(&self, name: &Registration<'_>) -> bool {
+        name.proof_hash.is_some() && name.proof_hash == self.proof.as_deref().map(hash)
+    }
+
     /// Whether the applicant has proved that a lapsed token was its own.
     pub(super) fn has_owned(&self, note: &LapsedToken) -> bool {
         self.proof.as_ref() == Some(&note.proof)

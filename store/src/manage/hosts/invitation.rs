@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::policy::with_sidecars;
+use super::policy::{ALL, with_sidecars};
 use crate::manage::{
     operation::{Handled, Step},
     request::{Managed, PlanContext, Planned, answer, content, delete, done, put},
@@ -34,14 +34,15 @@ pub struct InvitationTerms {
     pub ttl_ms: u64,
     /// How many hosts can enroll with the invitation. `None`: unlimited.
     pub uses: Option<u64>,
-    /// The services that the invited hosts may register. Empty: all.
+    /// The services that the invited hosts may register, or only `*` for all. If it is empty, a
+    /// known node name keeps its services, and a new one gets all.
     pub services: Vec<String>,
 }
 
 impl InvitationTerms {
     /// Whether a host may write a service that this invitation does not allow.
     pub(super) fn is_outranked_by(&self, services: &[String]) -> bool {
-        if self.services.is_empty() || self.is_server {
+        if self.services.is_empty() || self.services == [ALL] || self.is_server {
             return false;
         }
         let is_allowed =
@@ -68,6 +69,9 @@ impl InvitationTerms {
         }
         if self.services.len() > MAX_SERVICES {
             return Err(format!("an invitation can name at most {MAX_SERVICES} services"));
+        }
+        if self.services == [ALL] {
+            return Ok(());
         }
         self.services.iter().try_for_each(|name| check_name("service", name))
     }

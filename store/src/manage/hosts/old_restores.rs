@@ -31,6 +31,7 @@ pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
                 proof: proof.clone(),
                 services: host.services(acls),
                 restrictions: restrictions.unwrap_or_default(),
+                list: acls.rules_of(id).map(policy::inheritable_list),
                 revocation: host.revocation(state, acls, id, host.reason_for_renewal()),
                 binding: None,
             };

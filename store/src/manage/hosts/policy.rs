@@ -2,6 +2,8 @@
 
 use crate::access::{Access, Kind, NamedRule, Rules};
 
+/// Stands for all services in an invitation.
+pub(super) const ALL: &str = "*";
 /// The kinds of resources that a host may write under its own node name.
 const OWN_KINDS: [Kind; 3] = [Kind::Agent, Kind::Node, Kind::Session];
 
@@ -13,6 +15,8 @@ pub(super) struct FormerPolicy {
     pub(super) rules: Rules,
     /// Whether `rules` is the whole earlier policy, and not only its [`restrictions`].
     pub(super) is_whole: bool,
+    /// The earlier [`list`] of services. `None` if there is none to keep.
+    pub(super) list: Option<String>,
 }
 
 pub(super) fn with_sidecars(services: &[String]) -> impl Iterator<Item = String> {
@@ -43,9 +47,50 @@ fn is_own(rule: &NamedRule, node: &str) -> bool {
     OWN_KINDS.contains(&rule.kind) && !rule.is_prefix && rule.name.eq_ignore_ascii_case(node)
 }
 
-/// The text of a policy. The host writes its node and the `services` of its invitation, or all if
-/// that names none. In everything else, the `former` rules count.
-pub(super) fn text(node: &str, services: &[String], former: &FormerPolicy) -> String {
+/// The text of a policy. The host writes its node, and the services that its invitation names. If
+/// that names none, a host keeps its `former` list, and a host without one writes all services.
+pub(super) fn text(node: &str, invited: &[String], former: &FormerPolicy) -> String {
+    let mut rules = with_services(node, if invited == [ALL] { &[] } else { invited }, former);
+    let kept = former.list.as_deref().filter(|_| invited.is_empty());
+    if kept.is_some() {
+        rules.retain(|rule| rule.kind != Kind::Service);
+    }
+    let mut text = String::from_iter(rules.iter().map(NamedRule::line));
+    text.extend(kept);
+    text.extend(former.rules.unnamed().map(|(what, access)| unnamed_line(what, access)));
+    text
+}
+
+/// The text of the rules for services, which decide what a host may announce.
+pub(super) fn list(rules: &Rules) -> String {
+    rules.named().filter(|rule| rule.kind == Kind::Service).map(|rule| rule.line()).collect()
+}
+
+/// The [`list`] for a host that may be another machine. It allows no change of intentions, and the
+/// host can read services, which its DNS needs.
+pub(super) fn inheritable_list(rules: &Rules) -> String {
+    let reads_all = NamedRule {
+        kind: Kind::Service,
+        is_prefix: true,
+        name: String::new(),
+        access: Access::Read,
+        intentions: None,
+    };
+    if !rules.allows_some(Kind::Service, Access::Read) {
+        return reads_all.line();
+    }
+    let services = rules.named().filter(|rule| rule.kind == Kind::Service);
+    let missing = rules.of(Kind::Service, "").is_none().then_some(reads_all);
+    services.map(without_intention_writes).chain(missing).map(|rule| rule.line()).collect()
+}
+
+fn without_intention_writes(rule: NamedRule) -> NamedRule {
+    NamedRule { intentions: rule.intentions.filter(|a| *a != Access::Write), ..rule }
+}
+
+/// The rules of a host that writes its node and `services`, or all services if that is empty. In
+/// everything else, the `former` rules count.
+fn with_services(node: &str, services: &[String], former: &FormerPolicy) -> Vec<NamedRule> {
     let mut old = Vec::from_iter(former.rules.named());
     old.iter_mut().filter(|rule| is_own(rule, &former.node)).for_each(|own| own.name = node.into());
     let mut all = Vec::new();
@@ -77,9 +122,8 @@ pub(super) fn text(node: &str, services: &[String], former: &FormerPolicy) -> St
     let has_shown =
         |rule: &NamedRule| has_hidden && (rule.kind, rule.access) == (Kind::Service, Access::Read);
     old.retain(|rule| !(services.is_empty() && has_shown(rule)));
-    let old = with_invited_writes(&old, services.is_empty());
-    let unnamed = former.rules.unnamed().map(|(what, access)| unnamed_line(what, access));
-    all.iter().chain(&old).map(NamedRule::line).chain(unnamed).collect()
+    all.extend(with_invited_writes(&old, services.is_empty()));
+    all
 }
 
 /// Drops the inherited rules that allow writing a service, because only the invitation gives that.
@@ -113,13 +157,10 @@ pub(super) fn restrictions(node: &str, rules: &Rules) -> String {
         rule.access == Access::Deny
             || rule.access == Access::Read && (is_catalog || is_own(rule, node))
     };
-    let capped = |rule: NamedRule| NamedRule {
-        intentions: rule.intentions.filter(|a| *a != Access::Write),
-        ..rule
-    };
     let denied = rules.unnamed().filter(|(_, access)| *access == Access::Deny);
     let denied = denied.map(|(what, access)| unnamed_line(what, access));
-    rules.named().map(capped).filter(restricts).map(|rule| rule.line()).chain(denied).collect()
+    let named = rules.named().map(without_intention_writes).filter(restricts);
+    named.map(|rule| rule.line()).chain(denied).collect()
 }
 
 /// Whether DNS and the proxy of a host can work with these rules.
@@ -162,7 +203,8 @@ mod tests {
             let read = |text: String| Rules::parse(&text).unwrap();
             let old = read(edits.iter().map(NamedRule::line).collect());
             let rules = if is_whole { old.clone() } else { read(restrictions("c1", &old)) };
-            let former = FormerPolicy { node: "c1".into(), rules, is_whole };
+            let list = Some(list(&old));
+            let former = FormerPolicy { node: "c1".into(), rules, is_whole, list };
             let next = |former| read(text("c1", &["web".into()], former));
             let none = FormerPolicy::default();
             let (new, fresh) = (next(&former), next(&none));
@@ -181,13 +223,33 @@ mod tests {
                 }
             }
         }
+
+        #[test]
+        fn an_invitation_without_services_changes_no_list(
+            edits in proptest::collection::vec(rule(), 0..12),
+            is_whole: bool,
+        ) {
+            let read = |text: String| Rules::parse(&text).unwrap();
+            let old = read(edits.iter().map(NamedRule::line).collect());
+            let (rules, list) = match is_whole {
+                true => (old.clone(), list(&old)),
+                false => (read(restrictions("c1", &old)), inheritable_list(&old)),
+            };
+            let former = FormerPolicy { node: "c1".into(), rules, is_whole, list: Some(list) };
+            let new = read(text("c2", &[], &former));
+            prop_assert_eq!(new.writable(Kind::Service), old.writable(Kind::Service));
+            if !is_whole {
+                prop_assert!(suffice("c2", &new));
+                prop_assert!(!new.allows_some(Kind::Intention, Access::Write));
+            }
+        }
     }
 
     #[test]
     fn an_invited_service_keeps_the_access_to_intentions_of_its_prefix() {
         let all = r#"service_prefix "" { policy = "write", intentions = "write" }"#;
         let rules = Rules::parse(all).unwrap();
-        let former = FormerPolicy { node: "c1".into(), rules, is_whole: true };
+        let former = FormerPolicy { node: "c1".into(), rules, is_whole: true, list: None };
         let new = Rules::parse(&text("c1", &["web".into()], &former)).unwrap();
         assert_eq!(new.of(Kind::Intention, "web"), Some(Access::Write));
     }
@@ -195,7 +257,8 @@ mod tests {
     #[test]
     fn an_invitation_for_all_services_ends_the_exceptions_of_hidden_ones() {
         let hidden = r#"service_prefix "" { policy = "deny" } service "db" { policy = "read" }"#;
-        let former = FormerPolicy { rules: Rules::parse(hidden).unwrap(), ..Default::default() };
-        assert_eq!(text("c1", &[], &former), text("c1", &[], &FormerPolicy::default()));
+        let rules = Rules::parse(hidden).unwrap();
+        let former = FormerPolicy { list: Some(list(&rules)), rules, ..Default::default() };
+        assert_eq!(text("c1", &[ALL.into()], &former), text("c1", &[], &FormerPolicy::default()));
     }
 }

@@ -112,6 +112,7 @@ impl EnrolledHost {
             proof: proof_of(&secret),
             services: Vec::new(),
             binding: binding.map(Binding::expired),
+            list: rules.as_ref().map(policy::inheritable_list),
             restrictions: policy::restrictions(&node, &rules.unwrap_or_default()),
             revocation: Revocation {
                 hash: hash(&secret),

@@ -1,6 +1,7 @@
 //! How hosts enroll, and what the cluster keeps about removed ones.
 
 mod credentials;
+mod lists;
 mod restores;
 mod transitions;
 
@@ -346,8 +347,7 @@ fn new_secrets_keep_the_rules_that_an_operator_has_added() {
     let body = serde_json::json!({"Name": "edited", "Rules": rules("old", limit)}).to_string();
     assert_eq!(c.ask(&root, "PUT", &format!("policy/{{{}}}", accessor(&c, 1)), &body).0, 200);
     renew(&mut c, "new", (1, 2), false);
-    let due =
-        crate::access::Rules::parse(&rules("new", r#"service_prefix "" { policy = "write" }"#));
+    let due = crate::access::Rules::parse(&rules("new", limit));
     assert_eq!(c.acls.rules_of(&accessor(&c, 2)), Some(&due.unwrap()));
 
     for (n, loss) in (2..).zip(["token", "record", "disk"]) {
@@ -473,7 +473,8 @@ fn an_expired_host_enrolls_again_with_its_secret_until_it_is_removed_or_replaced
         enroll(&mut c, "web", 1, false);
         for (n, rules) in [(2, r#"service "db" { policy = "deny" }"#), (3, "")] {
             let id = accessor(&c, 1);
-            let policy = Policy { id: id.clone(), rules: rules.into(), ..Policy::default() };
+            let all = format!(r#"service_prefix "" {{ policy = "write" }} {rules}"#);
+            let policy = Policy { id: id.clone(), rules: all, ..Policy::default() };
             c.apply(vec![set(key("policy", &id), serde_json::to_vec(&policy).unwrap())]);
             expire(&mut c, "web");
             assert!(c.acls.who(&secret(1), NOW).is_none());

@@ -41,6 +41,7 @@ fn grant(ring: &[u8]) -> EnrollResponse {
         anchor: None,
         replaces: false,
         former: None,
+        services: None,
     })
 }
 

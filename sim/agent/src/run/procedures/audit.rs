@@ -143,18 +143,19 @@ impl Audit {
             views.push(spawn_local(async move { second.check_view(machine).await }));
         }
         let server = &self.clients[model.live_voters()[0]];
-        let (secrets, voters, invitations, strays) = tokio::join!(
+        let (secrets, voters, invitations, lists, strays) = tokio::join!(
             biased;
             self.check_secrets(server),
             self.check_voters(server),
             self.check_invitations(server),
+            self.check_lists(server),
             self.check_strays(),
         );
         let mut all = vec![secrets];
         for task in own.into_iter().chain(views) {
             all.push(task.await.expect("no check panics"));
         }
-        all.into_iter().chain([invitations, strays]).collect::<Verdict>().and(voters)
+        all.into_iter().chain([invitations, lists, strays]).collect::<Verdict>().and(voters)
     }
 
     /// Checks that a sample of the revoked secrets is refused, and that hosts that are down keep
@@ -338,6 +339,30 @@ impl Audit {
             }
             None => Ok(voters),
         }
+    }
+
+    /// Checks that the list of each working host is limited exactly if the model says so.
+    async fn check_lists(&self, server: &Client) -> Verdict {
+        let listed = get(server, "GET /v1/quorate/hosts", MANAGEMENT).await;
+        let listed = listed.map_err(of_cluster("host-permissions"))?;
+        for machine in self.model.machines(|host| self.model.works(host)) {
+            let host = &self.model.hosts[&machine];
+            let Some(record) = items(&listed).find(|one| one["Node"] == *host.name) else {
+                continue;
+            };
+            let rules = BTreeSet::from_iter(items(&record["Services"]).map(text));
+            for service in ["web", "db", "api"] {
+                let is_listed = rules.iter().any(|rule| {
+                    rule.strip_suffix('*')
+                        .map_or(rule == service, |start| service.starts_with(start))
+                });
+                if is_listed != self.model.allows(host, service) {
+                    let why = format!("its list {rules:?} is wrong about {service}");
+                    return Err(self.of_host("host-permissions", machine, &why));
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn check_invitations(&self, server: &Client) -> Verdict {

@@ -109,7 +109,7 @@ impl Operator {
     fn admit(&mut self, machine: usize, mut host: HostModel) {
         host.token = self.read(machine, HOST_TOKEN).unwrap_or_default();
         host.management = self.read(machine, MANAGEMENT_TOKEN);
-        (host.status, host.is_adrift) = (Status::Enrolled, false);
+        (host.status, host.is_adrift, host.is_renamed) = (Status::Enrolled, false, false);
         host.known_servers.clear();
         self.edit_settings(machine, |text| {
             text.replace("retain = 24", &format!("retain = {RETAINED}"))
@@ -193,13 +193,14 @@ impl Operator {
 
     /// Runs `join` for a host until it succeeds. Returns false after a known failure.
     pub(super) fn join(&mut self, machine: usize, mut host: HostModel) -> Option<bool> {
+        // For a host that the cluster knows, the operator leaves `-service` out half of the time.
+        let is_plain = self.model.kept_limit(&host).is_some() && self.writes.is_multiple_of(2);
+        let terms = Terms { is_limited: host.terms.is_limited && !is_plain, ..host.terms };
         // Allow two uses, because `join -rotate` takes a second one if it is repeated after its
         // last write.
         let (invitation, flag) = match self.rotates {
-            true => {
-                (self.invite(host.terms, 2, HOUR).and(self.model.invitations.pop())?, "-rotate")
-            }
-            false => (self.invitation_for(host.terms)?, ""),
+            true => (self.invite(terms, 2, HOUR).and(self.model.invitations.pop())?, "-rotate"),
+            false => (self.invitation_for(terms)?, ""),
         };
         let began = self.world.now();
         let output = loop {
@@ -236,6 +237,7 @@ impl Operator {
         if has_moved || output.contains("Restart") {
             self.stop(machine)?;
         }
+        host.terms.is_limited = terms.is_limited || self.model.kept_limit(&host) == Some(true);
         self.admit(machine, host);
         self.register_services(machine).map(|()| true)
     }

@@ -123,6 +123,8 @@ pub(super) struct HostModel {
     pub(super) management: Option<String>,
     /// Whether `init` has set the host up, so that its settings have the initial management token.
     pub(super) is_founder: bool,
+    /// Whether the host has another name than its record, until its next `join`.
+    pub(super) is_renamed: bool,
     /// The port of the host's `web` and `api` services. It is unique, so a DNS answer identifies
     /// the host.
     pub(super) port: u16,
@@ -311,6 +313,19 @@ impl Model {
         self.expired.contains_key(&host.token)
     }
 
+    /// Whether the list is limited that `host` keeps if it joins with an invitation without
+    /// `-service`. `None` if the cluster knows neither the host nor one of its role and name.
+    pub(super) fn kept_limit(&self, host: &HostModel) -> Option<bool> {
+        let is_recorded = self.state.records.values().any(|secret| *secret == host.token);
+        let secret = match is_recorded || host.is_renamed || self.has_expired(host) {
+            true => &host.token,
+            false => self.state.records.get(&host.name)?,
+        };
+        let revoked = self.revoked.iter().find(|revoked| revoked.secret == *secret);
+        let terms = self.state.grants.get(secret).or(revoked.map(|revoked| &revoked.grant))?.terms;
+        (terms.is_server == host.terms.is_server).then_some(terms.is_limited)
+    }
+
     /// Whether the policy of a host lets it register a service.
     pub(super) fn allows(&self, host: &HostModel, service: &str) -> bool {
         let grant = self.state.grants.get(&host.token);
@@ -494,7 +509,7 @@ impl Model {
             self.voters.insert(new.into());
         }
         let hosts = self.hosts.values_mut().filter(|host| host.name == old && host.is_enrolled());
-        hosts.for_each(|host| host.name = new.into());
+        hosts.for_each(|host| (host.name, host.is_renamed) = (new.into(), true));
     }
 
     /// Makes a revoked secret valid again in the model, so that the run can continue after a known

@@ -273,7 +273,21 @@ fn an_old_credential_follows_the_policy_and_allows_nothing_while_its_host_is_exp
     returning.host.0.is_returning = true;
     assert_eq!(c.run(returning), Ok(true));
     review(&mut c);
-    assert_eq!(allowed(&c), [true, true]);
+    assert_eq!(allowed(&c), [true, false]);
+}
+
+#[test]
+fn a_host_whose_token_was_deleted_keeps_its_grants_and_its_place_in_dns() {
+    let mut c = limited_host();
+    granted(&mut c, 1, &["job-a"], &[7]);
+    let old = issue(&mut c, request("web", 1)).unwrap().credential.terms;
+    let (root, path) = (c.first(), format!("token/{{{}}}", accessor(&c, 1)));
+    assert_eq!(c.ask(&root, "DELETE", &path, "").0, 200);
+    renew(&mut c, "web", (1, 2), false);
+    assert!(verifier(&c).allows(&old, "web"));
+    assert_eq!(granted(&mut c, 2, &["job-a"], &[]), ["job-a"]);
+    enroll(&mut c, "web", 3, false);
+    assert_eq!(granted(&mut c, 3, &["job-a"], &[]), [""; 0], "that is another machine");
 }
 
 #[test]

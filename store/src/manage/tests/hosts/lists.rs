@@ -1,0 +1,90 @@
+//! The list of services that a host may announce.
+
+use super::*;
+
+fn listed(c: &mut Cluster, node: &str) -> Vec<String> {
+    c.run(ListHosts { node: Some(node.into()) }).unwrap().remove(0).services
+}
+
+/// Like [`invite`], with an invitation that names `services`.
+fn invite_for(c: &mut Cluster, node: &str, n: u8, services: &[&str]) -> EnrollHost {
+    let services = services.iter().map(ToString::to_string).collect();
+    let terms = InvitationTerms { is_server: false, ttl_ms: 1000, uses: Some(1), services };
+    let invitation = format!("services {n}");
+    c.run(CreateInvitation::new(&invitation, terms)).unwrap();
+    let mut request = invite(c, node, n, false);
+    request.host.0.invitation = Some(invitation);
+    request
+}
+
+/// The host `c1`, which has the secret 1, may announce `web`.
+fn with_web() -> Cluster {
+    let mut c = Cluster::new();
+    let request = invite_for(&mut c, "c1", 1, &["web"]);
+    c.run(request).unwrap();
+    c
+}
+
+#[test]
+fn only_an_invitation_with_services_changes_the_list_of_a_known_host() {
+    for event in ["rotate", "rename", "deleted token", "replace", "expire", "expire and join"] {
+        for (invited, due) in
+            [(&[][..], &["web"][..]), (&["*"], &["*"]), (&["a", "web"], &["a", "web"])]
+        {
+            let mut c = with_web();
+            let node = if event == "rename" { "c2" } else { "c1" };
+            let mut request = invite_for(&mut c, node, 2, invited);
+            request.former = Some(proof_of(&secret(1)));
+            match event {
+                "rename" => request.renamed = Some("c1".into()),
+                "deleted token" => {
+                    let (root, path) = (c.first(), format!("token/{{{}}}", accessor(&c, 1)));
+                    assert_eq!(c.ask(&root, "DELETE", &path, "").0, 200);
+                }
+                "replace" => request.former = None,
+                "expire" => {
+                    expire(&mut c, "c1");
+                    request.former = None;
+                    request.host.0.token = secret(1);
+                    request.host.0.is_returning = true;
+                }
+                "expire and join" => expire(&mut c, "c1"),
+                _ => {}
+            }
+            c.run(request).unwrap();
+            assert_eq!(listed(&mut c, node), due, "{event} {invited:?}");
+        }
+    }
+}
+
+#[test]
+fn another_machine_does_not_get_the_list_of_a_removed_or_expired_host() {
+    for end in [remove, expire] {
+        let mut c = with_web();
+        end(&mut c, "c1");
+        enroll(&mut c, "c1", 2, false);
+        assert_eq!(listed(&mut c, "c1"), ["*"]);
+    }
+}
+
+/// Attaches a further policy to the token of the host `c1`.
+fn attach(c: &mut Cluster, rules: &str) {
+    let id = accessor(c, 1);
+    let policy = Policy { id: "further".into(), rules: rules.into(), ..Policy::default() };
+    let entry = c.state.own().get(&key("token", &id)).unwrap();
+    let mut token: serde_json::Value = serde_json::from_slice(&entry.value).unwrap();
+    token["policies"] = serde_json::json!([id, "further"]);
+    c.apply(vec![
+        set(key("policy", "further"), serde_json::to_vec(&policy).unwrap()),
+        set(key("token", &id), token.to_string()),
+    ]);
+}
+
+#[test]
+fn a_replacement_keeps_what_a_further_policy_has_taken_from_the_list() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "c1", 1, false);
+    attach(&mut c, r#"service "db" { policy = "deny" }"#);
+    enroll(&mut c, "c1", 2, false);
+    assert_eq!(listed(&mut c, "c1"), ["*", "!db"]);
+}
