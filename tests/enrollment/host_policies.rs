@@ -1,4 +1,4 @@
-//! `hosts -limit`, the services that `hosts -enforce` names, and whether `init` enforces.
+//! The list of services that a host may announce, and its enforcement.
 
 use std::fs;
 
@@ -300,4 +300,42 @@ fn enforcement_names_a_limited_host_that_has_left() {
     drop(clients);
     let _client = c1.start();
     shows(&s1, "hosts -enforce", "All members are ready");
+}
+
+#[test]
+fn one_command_changes_a_list_and_only_an_invitation_with_services_does_so_too() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite("-service=web -service=db"));
+    c1.ok("services register -name=web");
+    c1.ok(&format!("services register -name=job-1 -token={}", token(&lab, &s1, "jobs", JOBS)));
+    eventually("both are announced", SOON, || {
+        resolves(&server, "web") && resolves(&server, "job-1")
+    });
+    s1.fails("hosts -allow=web", "one -node");
+    s1.fails("hosts -node=c1", "-allow or -remove");
+    s1.fails("hosts -node=c1 -allow=web -limit-all", "only one of");
+    s1.fails("hosts -node=typo -allow=web", "no host has this name");
+    s1.fails("hosts -node=s1 -remove=web", "a server has all secrets");
+    c1.fails("hosts -node=c1 -allow=billing", "403");
+
+    let said = s1.run("hosts -node=c1 -allow=billing -remove=web");
+    assert_eq!(said.stdout.trim(), "c1 may announce: billing, db, +job-1", "{said:?}");
+    assert_eq!(said.stderr.trim(), "Warning: web runs on c1, and leaves DNS.");
+    eventually("web leaves", SOON, || !resolves(&server, "web"));
+    eventually("billing is allowed", SOON, || {
+        c1.run("services register -name=billing").stderr.is_empty() && resolves(&server, "billing")
+    });
+    let said = s1.run("hosts -node=c1 -remove=job-1");
+    assert!(said.stderr.contains("job-1 runs on c1"), "{said:?}");
+    assert!(said.stdout.contains("change or delete the token"), "{said:?}");
+    eventually("job-1 leaves", SOON, || !resolves(&server, "job-1"));
+
+    client.kill();
+    s1.sees("c1", "failed");
+    for (flag, list) in [("", "announce: billing, db."), ("-service=*", "announce every service")] {
+        let said = c1.ok(&format!("{} -rotate", s1.invite(flag)));
+        assert!(said.contains(list), "{said}");
+    }
 }

@@ -2,6 +2,7 @@
 
 mod invitation;
 mod limit;
+mod list;
 mod policies;
 
 use std::{
@@ -34,17 +35,19 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(p: &Parsed, client: &Client) -> CommandResult {
     let nodes = p.many("limit");
-    match (p.switch("enforce"), &nodes[..], p.is_on("limit-all"), p.one("format")) {
-        (None, [], false, _) => list(p, client).await,
-        (Some(is_on), [], false, None) => policies::enforce(p, client, is_on).await,
-        (None, [], true, None) | (None, [_, ..], false, None) => {
+    let edits = ["node", "allow", "remove"].iter().any(|flag| !p.many(flag).is_empty());
+    match (edits, p.switch("enforce"), &nodes[..], p.is_on("limit-all"), p.one("format")) {
+        (false, None, [], false, _) => show(p, client).await,
+        (true, None, [], false, None) => list::edit(p, client).await,
+        (false, Some(is_on), [], false, None) => policies::enforce(p, client, is_on).await,
+        (false, None, [], true, None) | (false, None, [_, ..], false, None) => {
             limit::run(p, client, &nodes).await
         }
-        _ => p.wrong_usage("Use only one of -format, -enforce, -limit and -limit-all."),
+        _ => p.wrong_usage("Use only one of -format, -node, -enforce, -limit and -limit-all."),
     }
 }
 
-async fn list(p: &Parsed, client: &Client) -> CommandResult {
+async fn show(p: &Parsed, client: &Client) -> CommandResult {
     let format = p.one("format").unwrap_or("pretty");
     if !["pretty", "json"].contains(&format) {
         return p.wrong_usage("-format must be pretty or json.");

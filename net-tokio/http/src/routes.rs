@@ -478,6 +478,9 @@ routes! {
         shared!(enforcement::set), "turn the enforcement of host policies on or off: `Enforced`";
     GET "/v1/quorate/host-limits" Whole(Acl, Read), Shows, Stays, Dc =>
         shared!(enforcement::limits), "what limiting clients to their services would do; `?node=`";
+    PUT "/v1/quorate/host-services/{node}" Whole(Acl, Write), Changes, Stays, Dc =>
+        shared!(enforcement::edit_list),
+        "change which services a host may announce: `Allow`, `Remove`, `DryRun`";
     GET "/v1/status/leader" Public, Shows, Stays, Dc [NoNamespaces] =>
         Handler::Status(agent::leader), "the leader's address, or empty";
     GET "/v1/status/peers" Public, Shows, Stays, Dc [NoNamespaces] => Handler::Status(agent::peers),

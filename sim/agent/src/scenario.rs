@@ -116,7 +116,7 @@ steps! {
     Vpn "vpn" 1 None, "HOST: it gets a second address; a client lacks the first for 5 s";
     MoveOut "move-out" 1 Some(0..=1), "HOST N: to another cluster: `join` (0), `retry_join` (1)";
     Delete "delete" 1 Some(0..=2), "HOST N: its token (0), management token (1) or policy (2)";
-    Limit "limit" 1 Some(0..=1), "HOST N: its policy allows all services (0), or two (1)";
+    Limit "limit" 1 Some(0..=1), "HOST N: its list has all services (0), or two (1)";
     NewManagement "new-secret" 0 Some(0..=1), "N: from the settings (0), or `acl bootstrap` (1)";
     Serve "serve" 1 Some(0..=2), "HOST N: add (0) or remove (1) a service, or add a file (2)";
     Overreach "overreach" 1 None, "HOST: requests that need more than its token";

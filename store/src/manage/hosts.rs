@@ -10,6 +10,7 @@
 //! - `apply` turns an admitted enrollment into writes.
 //! - `admit` chooses the transition for an applicant, and checks its invitation.
 //! - `remove` revokes a host.
+//! - `list` adds services to the list of a host, and removes others.
 //! - `limit` narrows the policy and the grants of a host to the services that it announces.
 //! - `summary` lists the hosts.
 //! - `bind` decides on the node ID and the services in a host's credential.
@@ -49,6 +50,7 @@ pub(super) mod invitation;
 pub(super) mod issue;
 pub(super) mod key_rotation;
 pub(super) mod limit;
+pub(super) mod list;
 pub(super) mod old_restores;
 mod policy;
 pub(super) mod receipt;

@@ -58,6 +58,7 @@ pub use super::{
         },
         key_rotation::{Eviction, Rotation, RotationLease},
         limit::HostLimit,
+        list::{EditedList, ListEdit},
         receipt::{HeldGrants, Receipt},
         server_report::ServerReport,
         summary::HostSummary,
@@ -326,6 +327,10 @@ routes! {
     PreviewLimits { hosts: Vec<Announcer> as json } -> Vec<HostLimit>, Agents =
     GET "/v1/quorate/host-limits" Acl(Read), Shows, Stays, Cluster, Here =>
         |cx, _| hosts::limit::preview(cx, hosts), "";
+    /// Changes the list of services that a host may announce.
+    EditList { edit: ListEdit as json } -> EditedList, Agents =
+    PUT "/v1/quorate/host-services" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, _| hosts::list::edit(cx, &edit), "";
     /// Lists the enrolled hosts.
     ListHosts { node: Option<String> as parameter } -> Vec<HostSummary>, Agents =
     GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>

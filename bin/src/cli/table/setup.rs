@@ -24,14 +24,17 @@ const INIT_FLAGS: &[Flag] = &[
     one("restore", "file", "Continue the cluster of this snapshot, after the loss of all servers."),
     switch(
         "enforce",
-        "Hold each host to its policy, so that version 0.6 cannot join. Default true.",
+        "Hold each host to its list of services, so that version 0.6 cannot join. Default true.",
     ),
 ];
 
 const HOSTS_FLAGS: &[Flag] = &[
-    switch("enforce", "Hold each host to its policy. With =false, stop that."),
-    many("limit", "node", "Allow this client only the services that it has now. May be repeated."),
-    switch("limit-all", "Allow each live client only the services that it has now."),
+    one("node", "name", "The host whose list of services -allow and -remove change."),
+    many("allow", "service", "Add a service, or a prefix such as 'db-*'. May be repeated."),
+    many("remove", "service", "Remove a service, or a prefix such as 'db-*'. May be repeated."),
+    many("limit", "node", "Cut this client's list down to its running services. May be repeated."),
+    switch("limit-all", "Cut the list of each live client down to its running services."),
+    switch("enforce", "Hold each host to its list. With =false, stop that."),
 ];
 
 const INVITE_FLAGS: &[Flag] = &[

@@ -27,8 +27,9 @@ const EVICT: &str = "if it is gone for good, run 'quorate force-leave -evict NOD
 
 pub(super) fn withheld(service: &str) -> Finding {
     let cause = format!("{service} is not in the catalog: no token of its host may write it");
-    let fix = "allow it in the host's ACL policy, set token in its definition, or remove that; if \
-               it was registered over HTTP, run 'quorate services deregister -id=ID' there";
+    let fix = "add it to the host's list with 'quorate hosts -node=NODE -allow=NAME', set token in \
+               its definition, or remove that; if it was registered over HTTP, run 'quorate \
+               services deregister -id=ID' there";
     Finding::new(FindingId::ServiceNotAnnounced, cause, fix).about(service)
 }
 

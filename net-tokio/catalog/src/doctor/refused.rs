@@ -44,8 +44,8 @@ impl Refused {
         let refused: Self = serde_json::from_str(detail).ok()?;
         let repair = match refused.reason.as_str() {
             _ if refused.service.is_some() => {
-                "allow the service in that host's ACL policy, or register it again with a token \
-                 that may write it"
+                "add the service to that host's list with 'quorate hosts -node=NODE -allow=NAME', \
+                 or register it again with a token that may write it"
             }
             "unsigned" => "upgrade that host, or run 'quorate join' there with a new invitation",
             "quota" => "deregister services there, or raise limits.catalog_max_size on all agents",

@@ -1,4 +1,4 @@
-//! Compares what hosts announce with their policies, for `hosts -enforce` and `hosts -limit`.
+//! Compares what hosts announce with their lists, for the flags of `hosts` that change something.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use store::{
     access::{Caller, Kind},
     manage::ops::{
-        Announcer, Binary, HostLimit, HostSummary, ListExternal, ListHosts, PreviewEnforcement,
-        PreviewLimits, SetEnforcement,
+        Announcer, Binary, EditList, HostLimit, HostSummary, ListEdit, ListExternal, ListHosts,
+        PreviewEnforcement, PreviewLimits, SetEnforcement,
     },
     versions::SENDERS,
 };
@@ -266,4 +266,26 @@ pub(crate) async fn limits(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         }
     }
     Ok(call.reply(&limits))
+}
+
+/// `PUT /v1/quorate/host-services/NODE`.
+pub(crate) async fn edit_list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let mut edit = ListEdit { node: call.param.to_ascii_lowercase(), ..ListEdit::default() };
+    body::read(call.body, |name, field| {
+        match name {
+            "allow" => edit.allow = field.texts()?,
+            "remove" => edit.remove = field.texts()?,
+            "dryrun" => edit.is_dry_run = field.flag()?.unwrap_or_default(),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    check_cluster(handle)?;
+    if !edit.remove.is_empty() && call.sees_node(&edit.node) {
+        edit.announced = announcer(&handle.view(), call, &edit.node).services;
+    }
+    Ok(match handle.store().run(call.caller, EditList { edit }).await? {
+        Ok(list) => call.reply(&list),
+        Err(refusal) => refusal.into(),
+    })
 }

@@ -18,7 +18,8 @@ const KIND: &str = "invitation";
 /// Length of an ID, which is the beginning of the hash.
 const ID_LENGTH: usize = 12;
 const MAX_INVITATIONS: usize = 10_000;
-const MAX_SERVICES: usize = 64;
+/// Maximum number of services in an invitation, or in one edit of a host's list.
+pub(super) const MAX_SERVICES: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
 const DAY_MS: u64 = 86_400_000;
 /// An expired invitation is kept for this long, so that its holder gets the reason.

@@ -22,7 +22,7 @@ use crate::{
     text::reader,
 };
 
-const SIDECAR: &str = "-sidecar-proxy";
+pub(super) const SIDECAR: &str = "-sidecar-proxy";
 /// Maximum number of services to which a host can be limited.
 const MAX_LIMITED_SERVICES: usize = 4096;
 
@@ -90,7 +90,7 @@ fn narrow(own: &Rules, effective: &Rules, services: &BTreeSet<String>) -> String
 }
 
 /// The services that `rules` write, without sidecars, and those that only a grant allows.
-fn shown(rules: &Rules, binding: Option<&Binding>) -> Vec<String> {
+pub(super) fn shown(rules: &Rules, binding: Option<&Binding>) -> Vec<String> {
     let mut all = rules.writable(Kind::Service);
     all.retain(|name| !name.ends_with(SIDECAR));
     let granted = binding.into_iter().flat_map(Binding::shown_grants);
@@ -99,21 +99,42 @@ fn shown(rules: &Rules, binding: Option<&Binding>) -> Vec<String> {
     all
 }
 
-/// The record of the host `node`, its new policy, and the effect of the limit.
-fn plan(
-    cx: &PlanContext<'_>,
-    node: &str,
-    services: BTreeSet<String>,
-) -> Result<(EnrolledHost, Policy, HostLimit), Managed> {
+pub(super) fn find_host(cx: &PlanContext<'_>, node: &str) -> Result<EnrolledHost, Managed> {
     let record = cx.state.own().get(&record_key(&names::canonical(node)));
-    let host =
-        record.map(EnrolledHost::of).ok_or_else(|| Managed::wrong("no host has this name"))?;
+    record.map(EnrolledHost::of).ok_or_else(|| Managed::wrong("no host has this name"))
+}
+
+/// Fails if a shorter list would not hold `host`.
+pub(super) fn check_can_be_limited(
+    cx: &PlanContext<'_>,
+    host: &EnrolledHost,
+) -> Result<(), Managed> {
     if host.is_server() {
         return Err(Managed::wrong("a server has all secrets of the cluster"));
     }
     if cx.acls.allows_by_default() {
         return Err(Managed::wrong("acl.default_policy allows every service; set it to deny"));
     }
+    Ok(())
+}
+
+/// The policy of `host`, and its rules.
+pub(super) fn own_policy<'a>(
+    cx: &PlanContext<'a>,
+    host: &EnrolledHost,
+) -> Result<(Policy, &'a Rules), Managed> {
+    let found = cx.record("policy", &host.accessor).zip(cx.acls.rules_of(&host.accessor));
+    found.ok_or_else(|| Managed::wrong("its policy is deleted; run 'quorate join' there"))
+}
+
+/// The record of the host `node`, its new policy, and the effect of the limit.
+fn plan(
+    cx: &PlanContext<'_>,
+    node: &str,
+    services: BTreeSet<String>,
+) -> Result<(EnrolledHost, Policy, HostLimit), Managed> {
+    let host = find_host(cx, node)?;
+    check_can_be_limited(cx, &host)?;
     if services.len() > MAX_LIMITED_SERVICES {
         return Err(Managed::wrong(format!("it has more than {MAX_LIMITED_SERVICES} services")));
     }
@@ -121,10 +142,7 @@ fn plan(
         check_length("a service name", name, MAX_NAME_BYTES).map_err(Managed::wrong)?;
     }
     let id = &host.accessor;
-    let Some((mut policy, own)) = cx.record::<Policy>("policy", id).zip(cx.acls.rules_of(id))
-    else {
-        return Err(Managed::wrong("its policy is deleted; run 'quorate join' there"));
-    };
+    let (mut policy, own) = own_policy(cx, &host)?;
     let with_attached = |own: &Rules| {
         let mut all = cx.acls.attached_rules(id);
         all.add(own);

@@ -117,10 +117,41 @@ impl Operator {
         self.world.wait(REACTION_TIME)
     }
 
-    /// Edits the ACL policy of a host, so that it may register only `ALLOWED_SERVICES` if
-    /// `is_limited`, and any service otherwise.
+    /// Changes the list of a host to `ALLOWED_SERVICES` if `is_limited`, and to all services
+    /// otherwise. For a server and for some clients, the operator edits the ACL policy by hand.
     pub(super) fn limit(&mut self, machine: usize, is_limited: bool) -> Option<()> {
         let Some(host) = self.working_host(machine) else { return Some(()) };
+        if host.terms.is_server || self.writes.is_multiple_of(4) {
+            self.edit_policy(&host, is_limited)?;
+        } else {
+            self.edit_list(&host, is_limited)?;
+        }
+        self.model.state.grants.get_mut(&host.token)?.terms.is_limited = is_limited;
+        self.world.wait(REACTION_TIME)
+    }
+
+    /// Runs `hosts -allow`, and checks that it warns exactly of the service that leaves DNS.
+    fn edit_list(&mut self, host: &HostModel, is_limited: bool) -> Option<()> {
+        let flags = match is_limited {
+            true => format!("-remove=* -allow={}", ALLOWED_SERVICES.join(" -allow=")),
+            false => "-allow=*".into(),
+        };
+        let loses_api =
+            is_limited && host.services.contains("api") && self.model.allows(host, "api");
+        // A repeated command finds the service gone already.
+        let may_be_repeated = self.interruption.is_some();
+        let said = self.administer(&format!("hosts -node={} {flags}", host.name))?;
+        let warned = Vec::from_iter(said.lines().filter(|line| line.contains("leaves DNS")));
+        let is_right = match warned[..] {
+            [] => !loses_api || may_be_repeated,
+            [warning] => loses_api && warning.contains("api runs on"),
+            _ => false,
+        };
+        let why = || format!("{}: 'hosts {flags}' says: {said}", host.name);
+        self.check("procedure", is_right, why).map(drop)
+    }
+
+    fn edit_policy(&mut self, host: &HostModel, is_limited: bool) -> Option<()> {
         let id = self.read_token(&host.token)?["Policies"][0]["ID"].as_str()?.to_owned();
         let policy = self.query(&format!("acl policy read -id={id} -token={MANAGEMENT}"))?;
         let others = policy["Rules"].as_str()?.lines().filter(|line| !line.starts_with("service"));
@@ -141,9 +172,7 @@ impl Operator {
         self.expect_refusal(server, &line, forgotten)?;
         self.interruption = interruption;
         self.write(server, "/etc/rules", rules);
-        self.insist(server, &line)?;
-        self.model.state.grants.get_mut(&host.token)?.terms.is_limited = is_limited;
-        self.world.wait(REACTION_TIME)
+        self.insist(server, &line).map(drop)
     }
 
     /// The initial management token has leaked. The operator deletes it, and sets another one.

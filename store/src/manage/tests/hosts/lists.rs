@@ -1,6 +1,7 @@
 //! The list of services that a host may announce.
 
 use super::*;
+use crate::manage::ops::{EditList, EditedList, ListEdit};
 
 fn listed(c: &mut Cluster, node: &str) -> Vec<String> {
     c.run(ListHosts { node: Some(node.into()) }).unwrap().remove(0).services
@@ -87,4 +88,53 @@ fn a_replacement_keeps_what_a_further_policy_has_taken_from_the_list() {
     attach(&mut c, r#"service "db" { policy = "deny" }"#);
     enroll(&mut c, "c1", 2, false);
     assert_eq!(listed(&mut c, "c1"), ["*", "!db"]);
+}
+
+/// Edits the list of the host `c1`, which announces `web` and `db`.
+fn edit(c: &mut Cluster, allow: &[&str], remove: &[&str]) -> Result<EditedList, String> {
+    let [allow, remove] = [allow, remove].map(|all| all.iter().map(ToString::to_string).collect());
+    let announced = ["web", "db"].map(String::from).into();
+    let edit = ListEdit { node: "C1".into(), allow, remove, announced, is_dry_run: true };
+    let index = c.index;
+    let preview = c.run(EditList { edit: edit.clone() });
+    assert_eq!(c.index, index, "a dry run writes nothing");
+    assert_eq!(c.run(EditList { edit: ListEdit { is_dry_run: false, ..edit } }), preview);
+    preview.map_err(|refusal| refusal.to_string())
+}
+
+#[test]
+fn an_edit_names_the_new_list_and_the_services_that_leave_dns() {
+    let mut c = with_web();
+    for (allow, remove, list, leaving) in [
+        (&["Billing"][..], &["web", "db"][..], &["billing"][..], &["web"][..]),
+        (&["*"], &[], &["*", "billing"], &[]),
+        (&[], &["db", "job-*"], &["*", "!job-*", "billing", "!db"], &["db"]),
+        (&["db", "job-*"], &["*"], &["job-*", "db"], &["web"]),
+        (&[], &["*"], &[], &["db"]),
+    ] {
+        let edited = edit(&mut c, allow, remove).unwrap();
+        assert_eq!(edited.services, list);
+        assert_eq!(edited.leaving, leaving);
+        assert_eq!(listed(&mut c, "c1"), list);
+    }
+}
+
+#[test]
+fn an_edit_that_would_not_take_effect_is_refused() {
+    let mut c = with_web();
+    attach(&mut c, r#"service "db" { policy = "write" } service "pay" { policy = "deny" }"#);
+    for (allow, remove, why) in [
+        (&["pay"][..], &[][..], "host token denies pay"),
+        (&[], &["db"], "host token allows db"),
+        (&[], &["*"], "host token allows db"),
+        (&["*"], &["web"], "both allowed and removed"),
+        (&["a,b"], &[], "letters, digits"),
+        (&[], &[""], "letters, digits"),
+        (&[], &[], "1 to 64 services"),
+        (&["a"; 65], &[], "1 to 64 services"),
+    ] {
+        let refusal = edit(&mut c, allow, remove).unwrap_err();
+        assert!(refusal.contains(why), "{refusal}");
+    }
+    assert_eq!(listed(&mut c, "c1"), ["db", "web"]);
 }
