@@ -36,7 +36,7 @@ mod tests;
 mod tls;
 mod wan;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use quorate_agent::{
     doctor::{Doctor, DoctorConfig, report_left},
@@ -143,7 +143,7 @@ impl Agent {
     /// # Errors
     /// Fails if the configuration, a port or the data directory is unusable.
     pub async fn begin(config: AgentConfig) -> Result<Self, StartError> {
-        Self::begin_with(config, BTreeSet::new()).await
+        Self::begin_with(config, enrollment::ServiceTokens::new()).await
     }
 
     /// Like [`Agent::begin`], with the ACL tokens from the configured service definitions. The
@@ -152,14 +152,14 @@ impl Agent {
     #[inline(never)]
     pub fn begin_with(
         config: AgentConfig,
-        tokens: BTreeSet<String>,
+        tokens: enrollment::ServiceTokens,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_parts(config, tokens))
     }
 
     async fn start_parts(
         mut config: AgentConfig,
-        tokens: BTreeSet<String>,
+        tokens: enrollment::ServiceTokens,
     ) -> Result<Self, StartError> {
         // Load the node's identity and keys from the data directory.
         let dir = config.data_dir.clone();
@@ -414,7 +414,7 @@ async fn start_services(
     handle: &AgentHandle,
     parts: LocalParts,
     config: &AgentConfig,
-    tokens: BTreeSet<String>,
+    tokens: enrollment::ServiceTokens,
     has_run: bool,
     tasks: &mut Vec<Task>,
 ) -> Result<LocalTasks, LocalError> {

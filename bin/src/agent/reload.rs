@@ -142,7 +142,7 @@ impl Reloader {
             }
             info!("node_meta updated");
         }
-        net_tokio::enrollment::set_service_tokens(handle, new.service_tokens());
+        net_tokio::enrollment::replace_service_tokens(handle, new.service_tokens()).await;
         reconfiguration.apply(&self.plan.agent, &next.agent);
         self.watches.set(handle, &new.watches);
         handle.store().keys().set_configured(new.agent.keys.as_ref());

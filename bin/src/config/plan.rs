@@ -21,7 +21,7 @@ mod server;
 mod tls;
 mod values;
 
-use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf};
 
 use net_tokio::catalog::locality::Locality;
 use net_tokio::{
@@ -72,7 +72,7 @@ pub(crate) struct Plan {
     pub(crate) request_limits: RequestLimits,
     /// The ACL tokens in service definitions. They are used only on a host that was enrolled with
     /// `quorate init` or an invitation.
-    pub(crate) service_tokens: Vec<Secret>,
+    pub(crate) service_tokens: Vec<(Secret, String)>,
     /// The enrollment invitation, given directly or as the path of a file. It is read only at
     /// startup.
     invitation: (Option<Secret>, Option<PathBuf>),
@@ -181,8 +181,12 @@ impl Plan {
         })
     }
 
-    pub(crate) fn service_tokens(&self) -> BTreeSet<String> {
-        self.service_tokens.iter().map(|secret| secret.0.clone()).collect()
+    pub(crate) fn service_tokens(&self) -> net_tokio::enrollment::ServiceTokens {
+        let mut all = net_tokio::enrollment::ServiceTokens::new();
+        for (Secret(secret), service) in &self.service_tokens {
+            all.entry(secret.clone()).or_default().insert(service.clone());
+        }
+        all
     }
 
     /// Whether both configurations make an agent behave in the same way.

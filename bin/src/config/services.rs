@@ -102,7 +102,6 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
         for (idle, name, value) in service.idle {
             settings.ignore(idle, name, &value);
         }
-        settings.service_tokens.extend(service.tokens);
         let fields = service.fields;
         let place = source.place(at);
         let mut usable = fields.clone();
@@ -115,6 +114,11 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
         let wrong = |what| ConfigError::Definition { place: place.clone(), what };
         let definition = ServiceDefinition::new(usable).map_err(wrong)?;
         let definition = definition.with_localities(&service.localities);
+        for token in service.tokens {
+            let all = [&definition].into_iter().chain(definition.sidecar.as_deref());
+            let names = all.map(|one| one.record.name.to_ascii_lowercase());
+            settings.service_tokens.extend(names.map(|name| (token.clone(), name)));
+        }
         let id = definition.id.clone();
         let number = settings.services.len();
         if let Some((first, index)) = settings.defined.services.get(&id) {

@@ -129,8 +129,8 @@ pub(crate) struct Settings {
     pub(crate) services: Vec<ServiceDefinition>,
     /// The services as the files give them, without defaults, for `services register`.
     pub(crate) given_services: Vec<(ServiceFields, Localities)>,
-    /// The ACL tokens in the service definitions.
-    pub(crate) service_tokens: Vec<Secret>,
+    /// The ACL tokens in the service definitions, each with the name of its service in lower case.
+    pub(crate) service_tokens: Vec<(Secret, String)>,
     /// The checks that are defined outside of any service block.
     pub(crate) checks: Vec<CheckDefinition>,
     /// Where services and checks are defined.

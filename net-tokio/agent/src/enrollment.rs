@@ -56,7 +56,7 @@ use crate::{
     rpc::enroll::Candidate,
 };
 pub use crate::{
-    own_host::Standing,
+    own_host::{ServiceTokens, Standing},
     rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
 };
 pub use client::{Contact, EnrollError, Rejection};
@@ -71,7 +71,7 @@ pub use grants::request_grants;
 #[doc(hidden)]
 pub use saved_servers::remember_servers;
 #[doc(hidden)]
-pub use services::{ServiceGuard, set_service_tokens};
+pub use services::{ServiceGuard, replace_service_tokens, set_service_tokens};
 pub use token::{Invitation, MistypedInvitation};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

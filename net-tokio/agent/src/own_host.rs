@@ -6,7 +6,7 @@
 pub(crate) mod signing;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Mutex, OnceLock},
 };
@@ -24,6 +24,11 @@ use signing::Signing;
 
 /// Maximum number of servers that an agent asks, besides the configured ones.
 pub(crate) const MAX_SERVERS: usize = 16;
+
+/// The secrets of the ACL tokens in service definitions, each with the names of its services in
+/// lower case.
+#[doc(hidden)]
+pub type ServiceTokens = BTreeMap<String, BTreeSet<String>>;
 
 /// What the leader has last said about the token of this host.
 #[doc(hidden)]
@@ -58,7 +63,7 @@ pub(crate) struct OwnHost {
     pub(crate) servers: watch::Sender<Vec<SocketAddr>>,
     pub(crate) standing: watch::Sender<Standing>,
     /// The ACL tokens in this host's service definitions.
-    pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
+    pub(crate) service_tokens: watch::Sender<ServiceTokens>,
     pub(crate) signing: Signing,
     /// After `init -restore`: the agent CA, in PEM, with which the lost Raft log has begun.
     pub(crate) first_ca: OnceLock<String>,

@@ -66,9 +66,10 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
     }
     let all = [service].into_iter().chain(service.sidecar.as_deref());
     let names = Vec::from_iter(all.flat_map(|one| one.record.needed_names(&one.id)));
+    let is_by_default_token = caller.secret() == handle.access().caller(&Caller::Anybody).secret();
     for name in &names {
         let mut claims = host.signing.claims.locked();
-        let new = Claim::new(Some(caller.secret().to_owned()));
+        let new = Claim { is_by_default_token, ..Claim::new(Some(caller.secret().to_owned())) };
         // Some programs repeat their registration every few seconds, which needs no leader.
         let is_news = match claims.get(name) {
             Some(old) => {
@@ -106,21 +107,40 @@ pub(super) fn restore(handle: &AgentHandle, credentials: &GossipCredentials) {
     let mut claims = handle.own_host().signing.claims.locked();
     for name in credentials.claimed() {
         let token = credentials.pending.get(name).cloned();
-        claims.insert(name.clone(), Claim::new(token));
+        let is_by_default_token = credentials.by_default_token.contains(name);
+        claims.insert(name.clone(), Claim { is_by_default_token, ..Claim::new(token) });
     }
 }
 
-/// The default token and those in service definitions, as far as the ACLs have them.
-fn configured_tokens(handle: &AgentHandle) -> Vec<(String, Who)> {
+/// The default token, or one in a service definition.
+struct ConfiguredToken {
+    secret: String,
+    who: Who,
+    /// The services whose definitions have this token.
+    services: BTreeSet<String>,
+    is_default: bool,
+}
+
+/// The configured tokens, as far as the ACLs have them.
+fn configured_tokens(handle: &AgentHandle) -> Vec<ConfiguredToken> {
     let host = &handle.own_host();
-    let mut secrets = host.service_tokens.borrow().clone();
-    secrets.insert(handle.access().caller(&Caller::Anybody).secret().to_owned());
-    secrets.retain(|secret| Some(secret) != host.token.get());
-    let resolve = |secret: String| {
-        let who = handle.access().somebody(&Caller::new(&secret))?;
-        Some((secret, who.unobserved()))
+    let default = handle.access().caller(&Caller::Anybody);
+    let mut tokens = host.service_tokens.borrow().clone();
+    tokens.entry(default.secret().to_owned()).or_default();
+    tokens.retain(|secret, _| Some(secret) != host.token.get());
+    let resolve = |(secret, services): (String, _)| {
+        let who = handle.access().somebody(&Caller::new(&secret))?.unobserved();
+        Some(ConfiguredToken { is_default: secret == default.secret(), secret, who, services })
     };
-    secrets.into_iter().filter_map(resolve).collect()
+    tokens.into_iter().filter_map(resolve).collect()
+}
+
+fn with_default_token(claims: &BTreeMap<String, Claim>) -> BTreeSet<String> {
+    claims
+        .iter()
+        .filter(|(_, claim)| claim.is_by_default_token)
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 /// Updates the claims for the `announced` services, and chooses those that fit into a request.
@@ -131,20 +151,23 @@ pub(super) fn review(handle: &AgentHandle, announced: &Announced) -> Wishes {
         return wishes;
     }
     let configured = configured_tokens(handle);
-    let default = handle.access().caller(&Caller::Anybody);
     let signing = &handle.own_host().signing;
     let mut claims = signing.claims.locked();
     let credentials = signing.credentials.borrow();
     // A service from the HTTP API stays with the token of its request. That token is unknown if an
     // older version has registered the service, so the default token stands in until enforcement.
     let is_enforced = credentials.verifier.as_ref().is_some_and(|verifier| verifier.is_enforced);
+    let by_default_token = with_default_token(&claims);
     let grantor = |name: &str| {
-        let takes_default = !is_enforced && !credentials.has_grant(name);
-        let found = configured.iter().find(|(secret, who)| {
-            (defined.contains(name) || takes_default && secret == default.secret())
-                && who.may(Kind::Service, name, Access::Write)
+        let takes_default =
+            by_default_token.contains(name) || !is_enforced && !credentials.has_grant(name);
+        let able = configured.iter().filter(|token| {
+            (defined.contains(name) || takes_default && token.is_default)
+                && token.who.may(Kind::Service, name, Access::Write)
         });
-        found.map(|(secret, _)| secret)
+        // A grant ends with the permission of its token, so take the token that operators count on.
+        let best = able.min_by_key(|token| (!token.services.contains(name), !token.is_default));
+        best.map(|token| &token.secret)
     };
     let used = Instant::now();
     for name in announced {
@@ -222,7 +245,12 @@ pub(super) fn keep_pending(handle: &AgentHandle) {
             waiting.partition(|(name, _)| credentials.covers(name));
         let room = if is_enforced { MAX_GRANTS.saturating_sub(granted.len()) } else { 0 };
         let kept = refused.into_iter().chain(allowed.into_iter().take(room)).take(MAX_GRANTS);
-        let pending = kept.map(|(name, token)| (name.clone(), token.clone())).collect();
-        std::mem::replace(&mut credentials.pending, pending) != credentials.pending
+        let pending = BTreeMap::from_iter(kept.map(|(name, token)| (name.clone(), token.clone())));
+        let by_default_token = with_default_token(&claims);
+        let has_changed =
+            pending != credentials.pending || by_default_token != credentials.by_default_token;
+        credentials.pending = pending;
+        credentials.by_default_token = by_default_token;
+        has_changed
     });
 }

@@ -198,13 +198,18 @@ impl Applicant {
         let mut schedule = Schedule::new();
         // `None` as long as a request is due without any difference.
         let mut answered = None;
+        // The tokens in the last request that was answered.
+        let mut shown = BTreeMap::new();
         let mut reported = None;
         let mut refused = BTreeSet::new();
         loop {
             let wishes = grants::review(&handle, &announced);
             let difference = Difference::new(&handle, &wishes);
             let is_urgent = signing.is_urgent.swap(false, Ordering::Relaxed);
-            if is_urgent || !wishes.offers.is_empty() {
+            // A grant must move to a new token at once, before an operator narrows the former one.
+            let has_new_token =
+                wishes.tokens.iter().any(|(name, new)| shown.get(name) != Some(new));
+            if is_urgent || has_new_token || !wishes.offers.is_empty() {
                 answered = None;
             } else if answered.is_some() && difference == Difference::default() {
                 answered = Some(Difference::default());
@@ -216,6 +221,7 @@ impl Applicant {
                     Ok(()) => {
                         refused = grants::settle(&handle, &wishes, &refused);
                         answered = Some(difference);
+                        shown.clone_from(&wishes.tokens);
                         schedule = Schedule::new();
                         reported = None;
                     }

@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use super::{EnrollmentConfig, POLL_INTERVAL};
-use crate::handle::AgentHandle;
+use crate::{handle::AgentHandle, own_host::ServiceTokens};
 
 const FILE: &str = "allowed-services";
 const VERSION: u32 = 3;
@@ -36,6 +36,8 @@ const VERSION: u32 = 3;
 const HOST: u64 = 0;
 /// Shortest time between two decisions.
 const MIN_DECISION_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a reload waits for the permissions of new tokens.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of services in the report for `doctor`.
 const MAX_NOTICES: usize = 16;
 
@@ -64,8 +66,27 @@ store::shows!(ServiceGuard { dir });
 
 /// Sets the tokens in the service definitions of this agent.
 #[doc(hidden)]
-pub fn set_service_tokens(handle: &AgentHandle, tokens: BTreeSet<String>) {
+pub fn set_service_tokens(handle: &AgentHandle, tokens: ServiceTokens) {
     handle.own_host().service_tokens.send_replace(tokens);
+    handle.own_host().signing.wake.notify_one();
+}
+
+/// Like [`set_service_tokens`], for a running agent. An unknown token allows nothing, so the former
+/// tokens count for a moment longer while the agent asks the leader for the new ones.
+pub async fn replace_service_tokens(handle: &AgentHandle, tokens: ServiceTokens) {
+    let host = handle.own_host();
+    let former = host.service_tokens.borrow().clone();
+    let new = tokens.keys().filter(|secret| !former.contains_key(*secret));
+    let callers = Vec::from_iter(new.map(|secret| Caller::new(secret)));
+    let resolve = async move {
+        for caller in callers {
+            let _ = handle.access().who(&caller).await;
+        }
+    };
+    if host.token.get().is_some() {
+        let _ = timeout(RESOLVE_TIMEOUT, resolve).await;
+    }
+    set_service_tokens(handle, tokens);
 }
 
 impl ServiceGuard {
@@ -138,11 +159,11 @@ impl ServiceGuard {
         local.registry().refused_names()
     }
 
-    fn decide(&mut self, names: &BTreeSet<String>, secrets: &BTreeSet<String>) -> Allowed {
+    fn decide(&mut self, names: &BTreeSet<String>, secrets: &ServiceTokens) -> Allowed {
         let gate = self.handle.access();
         let old = self.allowed.take();
         let default = gate.caller(&Caller::Anybody);
-        let others = secrets.iter().map(String::as_str).chain([default.secret()]);
+        let others = secrets.keys().map(String::as_str).chain([default.secret()]);
         let tokens = others.map(|secret| (host_tag(secret), secret)).chain([(HOST, &*self.token)]);
         let allowed_by = |(tag, secret): (u64, &str)| {
             let who = gate.somebody(&Caller::new(secret)).map(Who::unobserved);
@@ -203,7 +224,7 @@ async fn save(dir: Option<PathBuf>, mut decided: watch::Receiver<(Allowed, Bound
 async fn resolve_chosen(handle: &AgentHandle) {
     loop {
         let secrets = handle.own_host().service_tokens.borrow().clone();
-        for secret in secrets.iter().filter(|secret| !is_uuid(secret)) {
+        for secret in secrets.keys().filter(|secret| !is_uuid(secret)) {
             let _ = timeout(POLL_INTERVAL, handle.access().who(&Caller::new(secret))).await;
         }
         sleep(2 * POLL_INTERVAL).await;

@@ -11,7 +11,7 @@ use quorate_core::{
     signed::{SecretKey, Verifier},
 };
 use quorate_host::clock;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use store::{access::revocations::host_tag, manage::ops::Issued};
 use tokio::{
     sync::{Notify, watch},
@@ -29,9 +29,19 @@ pub(crate) struct GossipCredentials {
     pub(crate) verifier: Option<Verifier>,
     /// The tokens of the services that still need a grant, while no server issues one.
     pub(crate) pending: BTreeMap<String, String>,
+    /// The services that were registered over HTTP with the agent's default token. Their grants
+    /// follow that setting. Version 0.7 has not saved this field.
+    #[serde(deserialize_with = "or_empty")]
+    pub(crate) by_default_token: BTreeSet<String>,
     /// Whether the authority is only that in the files of `init` or `join`, which may be outdated.
     #[serde(skip)]
     pub(crate) is_presumed: bool,
+}
+
+/// Reads a last field, which is missing in the file of an earlier version.
+#[expect(clippy::unnecessary_wraps, reason = "serde needs this signature")]
+fn or_empty<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeSet<String>, D::Error> {
+    Ok(BTreeSet::deserialize(from).unwrap_or_default())
 }
 
 impl GossipCredentials {
@@ -104,13 +114,16 @@ pub(crate) struct Claim {
     pub(crate) token: Option<String>,
     /// Recognizes that token afterwards.
     pub(crate) tag: Option<u64>,
+    /// Whether the token of the registration was the agent's default token.
+    pub(crate) is_by_default_token: bool,
     /// When this host last had such a service.
     pub(crate) used: Instant,
 }
 
 impl Claim {
     pub(crate) fn new(token: Option<String>) -> Self {
-        Self { tag: token.as_deref().map(host_tag), token, used: Instant::now() }
+        let tag = token.as_deref().map(host_tag);
+        Self { token, tag, is_by_default_token: false, used: Instant::now() }
     }
 }
 
@@ -137,4 +150,19 @@ pub(crate) struct Signing {
     /// Wakes the task that asks.
     pub(crate) wake: Notify,
     pub(crate) refused: Mutex<Refused>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_without_the_last_field_are_read() {
+        let old = GossipCredentials { seed: [7; 32], ..GossipCredentials::default() };
+        let new = GossipCredentials { by_default_token: ["job".into()].into(), ..old.clone() };
+        let [mut short, long] = [&old, &new].map(|one| postcard::to_allocvec(one).unwrap());
+        assert_eq!(short.pop(), Some(0));
+        assert!(postcard::from_bytes::<GossipCredentials>(&short).unwrap() == old);
+        assert!(postcard::from_bytes::<GossipCredentials>(&long).unwrap() == new);
+    }
 }

@@ -34,7 +34,7 @@ async fn only_an_upgraded_host_announces_services_before_it_knows_its_token() {
         let (agent, guard, _tasks) = guarded(&names, has_run).await;
         assert_eq!(announced(&agent).await, at_first);
         // This token has never allowed anything.
-        set_service_tokens(&agent.handle, [OTHER_SECRET.into()].into());
+        set_service_tokens(&agent.handle, [(OTHER_SECRET.into(), [].into())].into());
         let _guard = guard.start();
         assert_eq!(announced(&agent).await, at_first);
         agent.know(&[switch(true), token("host", SECRET), policy("host", "web")]);
@@ -49,7 +49,7 @@ async fn a_burst_of_changes_is_decided_together() {
     agent.know(&[switch(true), token("web", OTHER_SECRET), policy("web", "web")]);
     let _guard = guard.start();
     for has_token in [false, true].repeat(50) {
-        let tokens = has_token.then(|| OTHER_SECRET.to_owned());
+        let tokens = has_token.then(|| (OTHER_SECRET.to_owned(), [].into()));
         set_service_tokens(&agent.handle, tokens.into_iter().collect());
         pass(1).await;
     }

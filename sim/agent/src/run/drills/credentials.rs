@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quorate_host::simulated::Signal;
 use serde_json::{Value, json};
 
 use super::{Checked, World, access::create_token, enrolled::limit};
@@ -51,6 +52,54 @@ fn crash_after_registration(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
+/// Takes all permissions from a token, and checks that `service` does not leave DNS for a moment.
+fn retire(w: &mut World, accessor: &str, service: &str, port: u16) -> Checked {
+    w.put(0, &format!("acl/token/{accessor}"), json!({"Policies": []}))?;
+    for _ in 0..80 {
+        w.resolves(0, &format!("{service}.service"), &[port])?;
+        w.pass(50)?;
+    }
+    Ok(())
+}
+
+/// A service of a limited host stays in DNS while its token is replaced: the one in its definition,
+/// although another service keeps the former one, and the default token of its registration.
+fn replace_tokens(w: &mut World, host: usize) -> Checked {
+    let mut tokens = Vec::new();
+    for _ in 0..3 {
+        tokens.push(create_token(w, 0, r#"service_prefix "job-" { policy = "write" }"#)?);
+        w.pass(10)?;
+    }
+    let settings = |token: &str, other: &str| {
+        json!({"services": [
+            {"name": "job-file", "port": 5, "token": token},
+            {"name": "job-other", "port": 6, "token": other},
+        ]})
+    };
+    w.reconfigure(host, settings(&tokens[0][1], &tokens[0][1]))?;
+    w.within(30_000, |w| w.resolves(0, "job-file.service", &[5]))?;
+    for pair in tokens.windows(2) {
+        let ([accessor, former], [_, new]) = (&pair[0], &pair[1]);
+        w.set_settings(host, &settings(new, former));
+        w.signal(host, Signal::Hangup, 0);
+        w.pass(3000)?;
+        retire(w, accessor, "job-file", 5)?;
+    }
+
+    let [accessor, former] = &tokens[2];
+    let with_default = |token: &str| json!({"acl": {"tokens": {"default": token}}});
+    w.reconfigure(host, with_default(former))?;
+    let path = format!("agent/service/register?token={former}");
+    w.within(30_000, |w| w.put(host, &path, json!({"Name": "job-api", "Port": 7})).map(drop))?;
+    w.within(30_000, |w| w.resolves(0, "job-api.service", &[7]))?;
+    let [_, new] = create_token(w, 0, r#"service_prefix "job-" { policy = "write" }"#)?;
+    w.reconfigure(host, with_default(&new))?;
+    w.pass(10_000)?;
+    retire(w, accessor, "job-api", 7)?;
+    w.deregister(host, "job-api")?;
+    w.reconfigure(host, json!({}))
+}
+
 /// An agent without saved keys and without a server refuses a service that has no grant.
 fn start_without_servers(w: &mut World, blank: usize, limited: usize) -> Checked {
     register_unseen(w, limited, "late", 4)?;
@@ -93,5 +142,6 @@ pub(super) fn lose(w: &mut World, _: usize) -> Checked {
     start_without_servers(w, blank, limited)?;
     start_with_wrong_anchor(w, blank)?;
     ["early", "late"].into_iter().try_for_each(|id| w.deregister(limited, id))?;
+    replace_tokens(w, limited)?;
     limit(w, limited, false)
 }
