@@ -1,12 +1,16 @@
 //! The list of services that a host may announce, and its enforcement.
 
-use std::fs;
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+};
 
 use hickory_proto::rr::RecordType;
 
 use crate::{
     enrollment::{
-        hosts::{SOON, token},
+        hosts::{SOON, secret, token},
         joining::{Host, rotate_agent_ca},
     },
     support::{Agent, eventually, lab, require, until},
@@ -338,4 +342,30 @@ fn one_command_changes_a_list_and_only_an_invitation_with_services_does_so_too()
         let said = c1.ok(&format!("{} -rotate", s1.invite(flag)));
         assert!(said.contains(list), "{said}");
     }
+}
+
+#[test]
+fn the_proxy_serves_a_service_with_its_own_token_while_that_token_exists() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let client = c1.set_up(&s1.invite("-service=web"));
+    let jobs = token(&lab, &s1, "jobs", JOBS);
+    c1.ok(&format!("services register -name=job-1 -port=80 -token={jobs}"));
+    // The first line of the stream has the proxy's whole configuration, or its problem.
+    let setup = || {
+        let mut stream = TcpStream::connect(client.http()).unwrap();
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        let path = format!("/v1/quorate/proxy/setup?service=job-1&token={}", secret(&c1, "host"));
+        stream
+            .write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())
+            .unwrap();
+        let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+        lines.find(|line| line.starts_with('{') || line.contains("denied")).unwrap()
+    };
+    eventually("it gets a certificate", SOON, || setup().contains("PRIVATE KEY"));
+    let own = s1.ok(&format!("acl token read -self -token={jobs}"));
+    s1.ok(&format!("acl token delete -id={}", own.split_whitespace().nth(1).unwrap()));
+    eventually("the grant is not enough", SOON, || setup().contains("Permission denied"));
+    assert!(resolves(&server, "job-1"));
 }

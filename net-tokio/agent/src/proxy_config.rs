@@ -12,8 +12,8 @@
 //!
 //! A proxy gets nothing until everything is known, and keeps the last state while something is
 //! missing. A restart of the agent or an outage of the servers therefore ends no connection, but a
-//! refused token does. Only the proxy's own token counts for permissions, and not the token that
-//! registered a service.
+//! refused token does. Only the proxy's own token counts for permissions. If that is the token of
+//! an enrolled host, so do the valid tokens that have added services to the host's list.
 
 mod endpoints;
 mod error;

@@ -61,7 +61,8 @@ pub struct AclState {
     revoked: Revocations,
     enforcement: Option<enforcement::Settings>,
     serial_floor: Option<u64>,
-    /// The bindings of hosts, by the keys of their records. Agents have only the amended ones.
+    /// The bindings of hosts, by the keys of their records. Agents have only those that are
+    /// amended or have grants.
     bindings: BTreeMap<String, BoundHost>,
     /// Counts the changes of `revoked`, `enforcement`, `serial_floor` and `bindings`.
     trust_version: u64,

@@ -140,10 +140,12 @@ pub(crate) fn is_holder(key: &str) -> bool {
     key.starts_with(HOSTS) || key.starts_with(LAPSED_TOKENS)
 }
 
-/// What agents get of such a record: its binding if that is amended, and otherwise nothing.
+/// What agents get of such a record: its binding if that is amended or has grants, and otherwise
+/// nothing. The host's own agent needs the tokens behind its grants for its proxy.
 pub(crate) fn for_agents(record: &[u8]) -> Vec<u8> {
     // Most hosts have only their first credential, and their records need not be parsed.
-    if !str::from_utf8(record).is_ok_and(|json| json.contains(r#""is_amended":true"#)) {
+    let json = str::from_utf8(record).unwrap_or_default();
+    if !json.contains(r#""is_amended":true"#) && !json.contains(r#""grants":{"#) {
         return Vec::new();
     }
     from_json::<BoundHost>(record).map(|host| to_json(&host)).unwrap_or_default()

@@ -248,7 +248,8 @@ pub struct Certificate {
     pub pem: String,
 }
 
-/// Signs a leaf certificate for `service`. The caller needs write access to that service.
+/// Signs a leaf certificate for `service`. The caller needs write access to that service, or is a
+/// host for which another token has that access.
 pub(super) fn sign(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -263,7 +264,14 @@ pub(super) fn sign(
             "the request for a certificate is wrong: the name has {what}; rename the service"
         )));
     }
-    cx.who.check_identity(&service)?;
+    if let Err(denied) = cx.who.check_identity(&service) {
+        // Only the host's own agent gets the certificate, so that an eviction revokes it.
+        let host = cx.acls.host(cx.sender).filter(|host| host.accessor() == cx.who.accessor());
+        let granted = host.map(|host| cx.acls.granted_identities(&host, cx.now));
+        if !granted.is_some_and(|all| all.contains(&crate::names::key(&service))) {
+            return Err(denied.into());
+        }
+    }
     if service.is_empty() {
         return signed(cx, request, None);
     }

@@ -23,6 +23,9 @@ use crate::{
 const MAX_CHANGES: usize = 8192;
 /// Converting the JSON of a record for agents costs as much as this many visits of a KV key.
 const VISITS_PER_RECORD: usize = 8;
+/// Rises whenever leaders send more of the records, so that agents fetch all of them again. Older
+/// leaders did not send revocations, the keys of scrapers, or the grants of all hosts.
+const CONTENT_VERSION: u64 = 8;
 
 /// The key prefixes of the records that agents replicate.
 pub(super) const PREFIXES: [&str; 4] =
@@ -70,9 +73,7 @@ impl AclChangeLog {
         // restored into the new log.
         let origin = origin(state);
         let name = if origin == 0 && log_id.recovery.0 == 0 { floor(state.own()) } else { origin };
-        // Hash the protocol version too, so that agents reload all ACL records if they got them
-        // from an older leader, which did not send revocations or the keys of scrapers.
-        let hasher = SipHasher13::new_with_keys(crate::versions::SENDERS.into(), name);
+        let hasher = SipHasher13::new_with_keys(CONTENT_VERSION, name);
         let hash = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
         // Set the highest bit once the log has its random `origin`, so that the ACL version which
         // agents see rises when that number is first written.

@@ -14,7 +14,7 @@ use quorate_catalog::{
     record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
     topics::Topic,
 };
-use quorate_host::sync::Lock as _;
+use quorate_host::{clock::now_ms, sync::Lock as _};
 use quorate_proxy::plan::{FullSetup, Instance, PATIENCE_MS, Service, Setup, Sidecar};
 use serde_json::Value;
 use store::{
@@ -253,8 +253,12 @@ impl SetupWatch {
         // remaining services without a cached certificate get the same error without a request.
         let mut trouble: Option<StoreError> = None;
         let mut gives_addresses = self.handle.server_links().trouble().is_none();
+        let granted = resolver.with_book(|acls| acls.granted_identities(who, now_ms()));
         for (name, service) in &mut setup.services {
-            let allowed = who.check_identity(&service.name).map_err(|e| e.to_string());
+            let allowed = match granted.contains(name) {
+                true => Ok(()),
+                false => who.check_identity(&service.name).map_err(|e| e.to_string()),
+            };
             let allowed = allowed.and_then(|()| host.permit_leaves(who, &self.caller));
             let leaf = match (allowed.and_then(|()| fits_certificate(name)), &trouble) {
                 (Err(why), _) => Err(StoreError::Denied(why)),

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use hyper::StatusCode;
 use quorate_agent::handle::AgentHandle;
 use quorate_catalog::topics::Topic;
-use quorate_host::clock::since_epoch;
+use quorate_host::clock::{now_ms, since_epoch};
 use quorate_proxy::{
     incidents::{Incident, IncidentKind, MAX_INCIDENTS},
     plan::Count,
 };
 use store::{
-    access::{AclState, Kind},
+    access::{AclState, Kind, Who},
     intentions::{ALL, Intention},
     pairs::{self, Pair},
 };
@@ -26,19 +26,24 @@ use crate::{
     responses::{Connections, Dependent, LeftOut, Peer, SuggestedIntention, Suggestion},
 };
 
+/// Tells whether a proxy with the permissions `who` may act as a service or host.
+fn identities<'a>(handle: &AgentHandle, who: &'a Who) -> impl Fn(&str) -> bool + use<'a> {
+    let granted = handle.access().with_book(|acls| acls.granted_identities(who, now_ms()));
+    move |name: &str| granted.contains(&store::names::key(name)) || who.check_identity(name).is_ok()
+}
+
 /// `POST /v1/quorate/proxy/counts`: a proxy reports its connection counts. A count is accepted only
 /// if the token may act as the service at the proxy's end. Other counts are dropped without an
 /// error, because the proxy may have lost one of its services a moment ago.
 pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut counts: Vec<Count> = serde_json::from_slice(call.body)
         .map_err(|e| ApiError::Parameter(format!("the body must be a list of counts: {e}")))?;
+    let may_act_as = identities(handle, call.who());
     counts.retain_mut(|count| {
         count.source.make_ascii_lowercase();
         count.destination.make_ascii_lowercase();
         let own = if count.is_incoming { &count.destination } else { &count.source };
-        pairs::is_name(&count.source)
-            && pairs::is_name(&count.destination)
-            && call.who().check_identity(own).is_ok()
+        pairs::is_name(&count.source) && pairs::is_name(&count.destination) && may_act_as(own)
     });
     handle.access().count(counts);
     Ok(Reply::empty(StatusCode::OK))
@@ -51,6 +56,7 @@ pub(crate) async fn incidents(handle: &AgentHandle, call: &Call<'_>) -> Result<R
         .map_err(|e| ApiError::Parameter(format!("the body must be a list of incidents: {e}")))?;
     all.truncate(MAX_INCIDENTS);
     let host = format!("{}.node", handle.info.name);
+    let may_act_as = identities(handle, call.who());
     all.retain(|Incident { kind, own, other, .. }| {
         let is_of_host = matches!(kind, IncidentKind::Unidentified | IncidentKind::VirtualIps)
             || store::names::host_of(own).is_some();
@@ -58,7 +64,7 @@ pub(crate) async fn incidents(handle: &AgentHandle, call: &Call<'_>) -> Result<R
         pairs::is_name(own)
             && pairs::is_name(other)
             && own.eq_ignore_ascii_case(identity)
-            && call.who().check_identity(identity).is_ok()
+            && may_act_as(identity)
     });
     handle.access().add_incidents(all);
     Ok(Reply::empty(StatusCode::OK))

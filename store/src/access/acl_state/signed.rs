@@ -7,7 +7,7 @@ use quorate_core::{
     signed::{PublicKey, ServiceRules, Verifier},
 };
 
-use super::AclState;
+use super::{AclState, Who};
 use crate::{
     access::{
         bindings::{BoundHost, Holder, service_rules},
@@ -52,6 +52,26 @@ impl AclState {
     /// The enrolled hosts that have a credential, with their names. Only servers know all of them.
     pub(crate) fn bound_hosts(&self) -> impl Iterator<Item = (&str, &BoundHost)> {
         self.bindings.iter().filter_map(|(key, host)| Some((key.strip_prefix(HOSTS)?, host)))
+    }
+
+    /// The services, in lower case, as which the token of a `host` may act in the mesh because of
+    /// its grants. A grant outlasts its token, so it counts here only while that token is valid and
+    /// allows it. A host that has once run a job could otherwise pose as that service forever.
+    #[doc(hidden)]
+    pub fn granted_identities(&self, host: &Who, now_ms: u64) -> BTreeSet<String> {
+        if !host.is_host() {
+            return BTreeSet::new();
+        }
+        let own = self.bound_hosts().filter(|(_, bound)| bound.accessor == host.accessor());
+        let grants = own.flat_map(|(_, BoundHost { binding, .. })| {
+            let has_grant = |(name, _): &(&String, &String)| binding.grants.contains_key(*name);
+            binding.grants.iter().chain(binding.earlier.iter().filter(has_grant))
+        });
+        let is_backed = |(service, accessor): &(&String, &String)| {
+            let grantor = self.owner(accessor, now_ms).map(Who::unobserved);
+            grantor.is_some_and(|who| who.check_identity(service).is_ok())
+        };
+        grants.filter(is_backed).map(|(service, _)| service.clone()).collect()
     }
 
     /// The enrolled or expired hosts that may have a valid credential for a wanted node ID.

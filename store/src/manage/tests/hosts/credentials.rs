@@ -541,3 +541,33 @@ fn grants_complete_a_large_policy_up_to_their_limit() {
     let issued = issue(&mut c, request("web", 1)).unwrap();
     assert!(json!(ops::Binary(issued)).to_string().len() < usize::from(u16::MAX));
 }
+
+/// Whether the leader would sign for the agent with the secret `sender`, and the token `caller`.
+fn signs(c: &Cluster, [sender, caller]: [u8; 2], service: &str) -> bool {
+    let sender = &Sender::new(false, Some(HostProof::new(&secret(sender))), String::new());
+    let who = c.acls.who(&secret(caller), NOW).unwrap();
+    let sign = ops::SignLeaf { service: service.into(), key: vec![1], host: None };
+    let request = ops::Operation::encode(sign, [0; 32]);
+    matches!(plan(&PlanContext { sender, ..c.plan_context(&who, "") }, &request), Plan::Ask(_))
+}
+
+#[test]
+fn a_grant_gives_its_host_a_certificate_only_while_its_token_allows_that() {
+    let ends: [fn(&mut Cluster); 2] = [
+        |c| c.apply(vec![delete(key("token", "job"))]),
+        |c| allow(c, "jobs", r#"service "other""#),
+    ];
+    for end in ends {
+        let mut c = limited_host();
+        enroll(&mut c, "db", 2, false);
+        let other = accessor(&c, 2);
+        allow(&mut c, &other, r#"service "db""#);
+        assert_eq!(granted(&mut c, 1, &["job-a", "job-b.node"], &[7]).len(), 2);
+        assert!(signs(&c, [1, 1], "Job-A"));
+        assert!(!signs(&c, [1, 1], "job-c"), "it has no grant");
+        assert!(!signs(&c, [1, 1], "job-b.node"), "that is the identity of a host");
+        assert!([[2, 1], [1, 2], [2, 2]].iter().all(|pair| !signs(&c, *pair, "job-a")));
+        end(&mut c);
+        assert!(!signs(&c, [1, 1], "job-a"));
+    }
+}
