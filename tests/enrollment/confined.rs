@@ -1,6 +1,6 @@
 //! What a client can do under enforcement, for a caller with the right token.
 
-use std::fs;
+use std::{fs, thread};
 
 use hickory_proto::rr::RecordType;
 
@@ -181,4 +181,37 @@ fn grants_of_deregistered_services_make_room_for_new_ones() {
         c1.ok(&format!("services register -id=job -name={name} -token={jobs}"));
         eventually("the server accepts it", SOON, || s1.ok("catalog services").contains(&name));
     }
+}
+
+#[test]
+fn a_service_beyond_the_limit_of_grants_is_refused_with_that_limit() {
+    let Some(lab) = lab!() else { return };
+    let ([s1, c1, _], [_server, first, _second]) = cluster(&lab);
+    let jobs = token(&lab, &s1, "jobs", r#"service_prefix "job-" { policy = "write" }"#);
+    c1.await_saved_token(&jobs);
+    let (agent, path) = (first.http(), format!("/v1/agent/service/register?token={jobs}"));
+    let register = |n: usize| {
+        let body = format!(r#"{{"ID": "{n}", "Name": "job-{n:0500}"}}"#);
+        http::request_with(agent, "PUT", &path, body.as_bytes()).unwrap()
+    };
+    // A host has room for the grants of 24 such names, also if they are registered at once.
+    let replies = thread::scope(|scope| {
+        let all = Vec::from_iter((0..26).map(|n| scope.spawn(move || register(n))));
+        Vec::from_iter(all.into_iter().map(|request| request.join().unwrap()))
+    });
+    let (accepted, refused): (Vec<_>, Vec<_>) = (0..26).partition(|n| replies[*n].status == 200);
+    assert_eq!(refused.len(), 2, "{replies:?}");
+    assert!(replies[refused[0]].body.contains("limit of 256 grants or 12 KiB"), "{replies:?}");
+    eventually("all others are listed", SOON, || {
+        s1.ok("catalog services").matches("job-").count() == 24
+    });
+    assert_eq!(register(accepted[0]).status, 200, "a repetition needs no room");
+    c1.ok("services register -name=shop");
+
+    let definition = format!(r#"service {{ name = "job-{:0500}", token = "{jobs}" }}"#, 99);
+    fs::write(c1.file("file.hcl"), definition).unwrap();
+    c1.ok("reload");
+    first.line("has reached its limit of 256 grants", SOON);
+    s1.ok("hosts -node=c1 -allow=job-*");
+    eventually("the advice helps", SOON, || register(refused[0]).status == 200);
 }

@@ -67,7 +67,7 @@ pub use flaws::{Flaw, find_flaws};
 #[doc(hidden)]
 pub use founding::{ENFORCE_HOSTS, FIRST_CA, enforce_from_start};
 #[doc(hidden)]
-pub use grants::request_grants;
+pub use grants::{GrantRoom, request_grants, reserve_grants};
 #[doc(hidden)]
 pub use saved_servers::remember_servers;
 #[doc(hidden)]

@@ -31,6 +31,8 @@ pub struct Room(usize);
 
 impl Room {
     const FOR_RULES: Self = Self(Credential::MAX_RULE_BYTES);
+    /// The size of [`Self::FOR_GRANTS`].
+    pub const GRANTED_BYTES: usize = MAX_GRANTED_BYTES;
     /// The room for the grants of one host.
     pub const FOR_GRANTS: Self = Self(MAX_GRANTED_BYTES);
 

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -56,6 +57,60 @@ pub(super) struct Wishes {
     pub(super) tokens: BTreeMap<String, String>,
 }
 
+/// The names for which a service and its sidecar need a permission.
+fn needed_names(service: &ServiceDefinition) -> Vec<String> {
+    let all = [service].into_iter().chain(service.sidecar.as_deref());
+    all.flat_map(|one| one.record.needed_names(&one.id)).collect()
+}
+
+fn no_room(handle: &AgentHandle, service: &str) -> String {
+    let node = &handle.info.name;
+    format!(
+        "{node} has reached its limit of {MAX_GRANTS} grants or {} KiB of their names, so no token \
+         can add {service} to its list; deregister other services, or run 'quorate hosts \
+         -node={node} -allow=PREFIX*' on a server",
+        Room::GRANTED_BYTES >> 10
+    )
+}
+
+/// Keeps the room for the grants of a registration until it is dropped.
+#[derive(Debug)]
+pub struct GrantRoom {
+    _names: Arc<Vec<String>>,
+}
+
+/// Takes room for the grants that `service` needs. Hold the result until it is registered.
+///
+/// # Errors
+/// Fails if other agents would refuse the service, because this host can get no further grant.
+pub fn reserve_grants(
+    handle: &AgentHandle,
+    service: &ServiceDefinition,
+) -> Result<GrantRoom, String> {
+    let names = Arc::new(needed_names(service));
+    let signing = &handle.own_host().signing;
+    let is_covered = names.iter().all(|name| signing.credentials.borrow().covers(name));
+    if is_covered || !handle.is_confined() {
+        return Ok(GrantRoom { _names: names });
+    }
+    let mut registering = signing.registering.locked();
+    registering.retain(|other| other.strong_count() > 0);
+    // Read these first, because a registration that ends meanwhile is in the registry by then.
+    let others = Vec::from_iter(registering.iter().filter_map(Weak::upgrade));
+    let mut needed = handle.local().registry().announced_names();
+    needed.extend(others.iter().flat_map(|other| other.iter().cloned()));
+    let is_new = names.iter().any(|name| !needed.contains(name));
+    needed.extend(names.iter().cloned());
+    needed.retain(|name| !signing.credentials.borrow().covers(name));
+    let mut room = Room::FOR_GRANTS;
+    let fits = needed.len() <= MAX_GRANTS && needed.iter().all(|name| room.take(name));
+    if is_new && !fits {
+        return Err(no_room(handle, &service.record.name));
+    }
+    registering.push(Arc::downgrade(&names));
+    Ok(GrantRoom { _names: names })
+}
+
 /// Offers the token of a registration to the leader. If other agents would refuse the service,
 /// waits briefly for its grant. Also waits until the grant or the token is saved, because a crash
 /// must not leave the service with neither. The caller's permissions must have been checked.
@@ -64,8 +119,7 @@ pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &Ser
     if handle.info.role.is_server() || host.token.get().is_none_or(|own| own == caller.secret()) {
         return;
     }
-    let all = [service].into_iter().chain(service.sidecar.as_deref());
-    let names = Vec::from_iter(all.flat_map(|one| one.record.needed_names(&one.id)));
+    let names = needed_names(service);
     let is_by_default_token = caller.secret() == handle.access().caller(&Caller::Anybody).secret();
     for name in &names {
         let mut claims = host.signing.claims.locked();
@@ -202,6 +256,27 @@ pub(super) fn review(handle: &AgentHandle, announced: &Announced) -> Wishes {
         wishes.tokens.extend(token.map(|token| (name.clone(), token.clone())));
     }
     wishes
+}
+
+/// Returns the announced services that get no grant for lack of room, and warns of those that are
+/// not `known`. They come from files and containers, which nobody can refuse like a request.
+pub(super) fn report_excess(
+    handle: &AgentHandle,
+    announced: &Announced,
+    wishes: &Wishes,
+    known: &BTreeSet<String>,
+) -> BTreeSet<String> {
+    if !handle.is_confined() {
+        return BTreeSet::new();
+    }
+    let credentials = handle.own_host().signing.credentials.borrow();
+    let left_out = announced.all.difference(&wishes.services);
+    let excess = BTreeSet::from_iter(left_out.filter(|name| !credentials.allows(name)).cloned());
+    for name in excess.difference(known) {
+        let why = no_room(handle, name);
+        tracing::warn!(service = %name, "other agents refuse the service {name}: {why}");
+    }
+    excess
 }
 
 /// Forgets the tokens that the leader has seen. Returns the services that other agents refuse, and

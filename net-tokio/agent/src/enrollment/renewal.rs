@@ -202,8 +202,10 @@ impl Applicant {
         let mut shown = BTreeMap::new();
         let mut reported = None;
         let mut refused = BTreeSet::new();
+        let mut excess = BTreeSet::new();
         loop {
             let wishes = grants::review(&handle, &announced);
+            excess = grants::report_excess(&handle, &announced, &wishes, &excess);
             let difference = Difference::new(&handle, &wishes);
             let is_urgent = signing.is_urgent.swap(false, Ordering::Relaxed);
             // A grant must move to a new token at once, before an operator narrows the former one.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, atomic::AtomicBool},
+    sync::{Mutex, Weak, atomic::AtomicBool},
 };
 
 use quorate_core::{
@@ -145,6 +145,8 @@ pub(crate) struct Signing {
     /// saved.
     pub(crate) saved: watch::Sender<Option<BTreeSet<String>>>,
     pub(crate) claims: Mutex<BTreeMap<String, Claim>>,
+    /// The service names of the registrations that are under way.
+    pub(crate) registering: Mutex<Vec<Weak<Vec<String>>>>,
     /// Whether to ask for the credential even if gossip shows no leader.
     pub(crate) is_urgent: AtomicBool,
     /// Wakes the task that asks.

@@ -8,7 +8,7 @@ use std::{
 
 use hyper::{HeaderMap, StatusCode, body::Bytes, header::HeaderName};
 use quorate_agent::{
-    enrollment::request_grants,
+    enrollment::{request_grants, reserve_grants},
     handle::AgentHandle,
     proxy_config::merge_central_config,
     services::{
@@ -81,6 +81,7 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let is_set =
         |name| call.query.has(name) && !matches!(call.query.get(name), Some("false" | "0"));
     let change = format!("registered service {:?}", service.id);
+    let _room = reserve_grants(handle, &service).map_err(ApiError::Parameter)?;
     request_grants(handle, call.caller, &service).await;
     if is_set("hold") {
         return Ok(logged(hold(handle.local().hold(service).await?), change));
