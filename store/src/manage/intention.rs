@@ -328,6 +328,29 @@ pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
     remove_source(cx, rule)
 }
 
+/// Whether an undo that brings `old` back into its config entry could replace a newer `Meta` of
+/// that entry by the copy in `old`. `is_undone` says whether the undo restores the intention with
+/// an ID, too.
+pub(super) fn has_outdated_meta(
+    cx: &PlanContext<'_>,
+    old: &Stored,
+    is_undone: impl Fn(&str) -> bool,
+) -> bool {
+    let copy = if old.rule.position > 0 { &old.rule.meta } else { &old.entry_meta };
+    if copy.is_empty() {
+        return false;
+    }
+    let mut others = cx.acls.intentions().to(&old.rule.destination);
+    others.any(|other| {
+        if is_undone(&other.id) {
+            return false;
+        }
+        // An intention from the single-intention API need not have a copy.
+        let current = entry_meta(cx, other);
+        current != *copy && (other.position > 0 || !current.is_empty())
+    })
+}
+
 /// The operations that undo a change: they write the intention `old` under its former ID, or delete
 /// the intention. [`leave_entries`] has to follow.
 pub(super) fn restore(

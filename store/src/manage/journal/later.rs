@@ -77,6 +77,11 @@ impl<'a> Later<'a> {
         Self { state, id, searches }
     }
 
+    /// Whether the write has changed this object.
+    pub(super) fn follows(&self, kind: Kind, id: &str) -> bool {
+        self.searches.contains_key(&(kind, id))
+    }
+
     /// The fate of the object of `change`, which is one of those that were passed to `new`.
     pub(super) fn fate(&self, change: &Change) -> Fate {
         match self.searches.get(&object(change)) {

@@ -125,6 +125,16 @@ fn is_hidden_now(cx: &PlanContext<'_>, change: &Change) -> bool {
     current(cx, change).is_some_and(|now| now.is_hidden)
 }
 
+/// Whether the undo of an intention's change would overwrite the `Meta` of its config entry. A
+/// change of that `Meta` has entries only for the intentions that were sources at the time.
+fn overwrites_meta(cx: &PlanContext<'_>, later: &Later<'_>, change: &Change) -> bool {
+    if change.kind != Kind::Intention {
+        return false;
+    }
+    let Ok(Some(old)) = old(change) else { return false };
+    intention::has_outdated_meta(cx, &old, |id| later.follows(Kind::Intention, id))
+}
+
 fn status(cx: &PlanContext<'_>, later: &Later<'_>, change: &Change) -> Status {
     let now = current(cx, change).map(|now| now.side);
     let old = &change.before;
@@ -141,7 +151,7 @@ fn status(cx: &PlanContext<'_>, later: &Later<'_>, change: &Change) -> Status {
         Status::Expired
     } else if !show::has_old_value(change) {
         Status::Unknown
-    } else if fate == Fate::Intact {
+    } else if fate == Fate::Intact && !overwrites_meta(cx, later, change) {
         Status::Ready
     } else {
         Status::Conflict

@@ -381,6 +381,18 @@ impl Model {
         assert!(!shown.contains(HIDDEN), "{shown}");
     }
 
+    /// Whether the intentions that an undo of `past` leaves alone have another `Meta` for their
+    /// config entry than the `old` one would bring back.
+    fn has_other_meta(&self, past: &Past, old: &Value) -> bool {
+        let team =
+            |rule: &Value| rule["meta"].get("team").or(rule["entry_meta"].get("team")).cloned();
+        let mut others = self.now.contents.iter().filter(|(o, _)| !past.objects.contains(*o));
+        others.any(|(_, other)| {
+            let differs = team(old).zip(team(other)).is_some_and(|(a, b)| a != b);
+            differs && other["destination"] == old["destination"]
+        })
+    }
+
     /// Checks the status of an object. An undo writes it unasked only if it has no later change.
     fn check_status(&self, past: &Past, object: &Object, status: Status) {
         let now = self.now.contents.get(object);
@@ -397,7 +409,7 @@ impl Model {
             &[Status::Locked]
         } else if now == old {
             &[Status::Done]
-        } else if !is_intact {
+        } else if !is_intact || old.is_some_and(|old| self.has_other_meta(past, old)) {
             &[Status::Conflict]
         } else if may_be_unsure {
             &[Status::Ready, Status::Conflict]
@@ -513,4 +525,18 @@ proptest! {
         let linked = ["policy", "role", "token"].map(create);
         Model::new().play(&[&linked[..], &deeds].concat());
     }
+}
+
+#[test]
+fn a_source_does_not_bring_back_the_old_meta_of_its_config_entry() {
+    let mut model = Model::new();
+    // The entry has two sources, loses one, and is written with the other and a new `Meta`.
+    let deeds = [Deed::WriteSources(1), Deed::Delete("intention", 1), Deed::WriteSources(4)];
+    for deed in &deeds {
+        model.write(deed);
+        model.observe(None);
+    }
+    let steps = model.preview(&model.root, model.writes[1].id).unwrap().steps;
+    let found = Vec::from_iter(steps.iter().map(|step| (step.name.as_str(), step.status)));
+    assert_eq!(found, [("api => shop", Status::Conflict)]);
 }
