@@ -5,9 +5,11 @@
 //! That ID proves nothing: a server is known by its certificate, and a host by its token.
 //!
 //! - `requests` answers each kind of request, and decides who may send it.
+//! - `blocking` cancels and limits the blocking queries of a connection.
 //! - `passed` answers the HTTP and DNS requests that other agents forward.
 //! - `peer` says who is at the other end of a connection.
 
+mod blocking;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz_tests;
 mod passed;
@@ -25,7 +27,7 @@ use std::{
 
 use quorate_base::{
     limit::{ConnectionLimit, LogLimit, local_user},
-    task,
+    task::{self, BoxFuture},
 };
 use quorate_catalog::view::Member;
 use quorate_certificates::tls::PeerCertificate;
@@ -58,10 +60,11 @@ use crate::{
         enroll::FIRST_BYTE,
         keys::{Keys, ServerTls},
         link::{self, Connection, PoolCredentials, Purpose, Reader, Writer, invalid},
-        message::{Received, Request, decode_message, encode_response},
+        message::{Received, Request, Response, decode_message, encode_response},
     },
     server_links::ServerLinks,
 };
+use blocking::BlockingQueries;
 use passed::answer_stream;
 use peer::{Certified, Peer};
 use requests::respond;
@@ -371,6 +374,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
         wr.send_all(waiting.recv().await, &mut waiting, encode).await
     });
     let is_client = peer.certified == Certified::Client;
+    let queries = BlockingQueries::default();
     let result = loop {
         let is_limited = (is_client || !is_near) && port.host.enforces_hosts();
         let limit = if is_limited { link::MAX_CLIENT_BYTES } else { link::MAX_BYTES };
@@ -407,16 +411,27 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
                 }
                 let port = Arc::clone(port);
                 let answers = answers.clone();
+                let query = queries.add(number, &request);
                 task::spawn(async move {
+                    let respond = |request| -> BoxFuture<'_, Response> {
+                        Box::pin(respond(&port, from, sender.clone(), request, is_near))
+                    };
+                    let response = async {
+                        match query {
+                            Some(mut query) => query.answer(request, respond).await,
+                            None => Some(respond(request).await),
+                        }
+                    };
                     // Cancel the request when its connection closes.
                     tokio::select! {
-                        response = respond(&port, from, sender, request, is_near) => {
+                        response = response => if let Some(response) = response {
                             let _ = answers.send((number, response)).await;
-                        }
+                        },
                         () = answers.closed() => {}
                     }
                 });
             }
+            Received::Cancel(number) => queries.cancel(number),
             Received::UnknownRequest(number) => {
                 let upgrade = server::Response::Upgrade(vec![port.node.view().local_id]);
                 if answers.send((number, upgrade.into())).await.is_err() {
@@ -435,7 +450,7 @@ fn is_allowed_over_wan(message: &Received) -> bool {
     match message {
         Received::Request(_, Request::Sign(wanted)) => wanted.is_for_authorities(),
         Received::Request(_, Request::Pass(..)) => true,
-        Received::UnknownRequest(_) | Received::Unknown => true,
+        Received::Cancel(_) | Received::UnknownRequest(_) | Received::Unknown => true,
         Received::Request(..) | Received::Packet(_) | Received::Host(_) => false,
     }
 }

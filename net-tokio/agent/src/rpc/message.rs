@@ -26,6 +26,7 @@ use store::{
 const PACKET: u32 = 0;
 const REQUEST: u32 = 1;
 const HOST: u32 = 2;
+const CANCEL: u32 = 3;
 
 /// The wire tags of requests that the agent handles itself instead of passing them to the store.
 /// The next free tag is 67, because unused lower tags are reserved for new store requests.
@@ -42,7 +43,8 @@ const PASSED: u32 = 13;
 const NO_PATH: u32 = 14;
 const REMEMBERED: u32 = 15;
 
-/// The first protocol version with the `Sign`, `Pass` and `History` requests.
+/// The first protocol version with the `Sign`, `Pass` and `History` requests. It is also the first
+/// that skips an unknown message, instead of closing the connection.
 pub(crate) const SINCE: u8 = 3;
 
 /// Maximum number of headers in a forwarded request. Agents send two.
@@ -202,6 +204,45 @@ impl Request {
             Self::Sign(_) | Self::Pass(..) | Self::History(_) => SINCE,
         }
     }
+
+    /// Whether this may be a blocking query. Such a request changes nothing, so it can be cancelled
+    /// or repeated.
+    pub(crate) fn may_block(&self) -> bool {
+        match self {
+            Self::Store(call) | Self::Forward(_, call) | Self::Relayed(_, call) => {
+                matches!(call.request, server::Request::Query { after: Some(_), .. })
+            }
+            Self::Pass(_, passed) => {
+                matches!(passed.asked, Asked::Http { .. }) && passed.asked.can_repeat()
+            }
+            Self::Sign(_) | Self::History(_) | Self::ForwardHistory(..) => false,
+        }
+    }
+
+    /// For a request that [may block](Self::may_block): the request that gets the current answer.
+    pub(crate) fn without_wait(&self) -> Option<Self> {
+        if !self.may_block() {
+            return None;
+        }
+        let mut request = self.clone();
+        match &mut request {
+            Self::Store(call) | Self::Forward(_, call) | Self::Relayed(_, call) => {
+                if let server::Request::Query { after, .. } = &mut call.request {
+                    *after = None;
+                }
+            }
+            Self::Pass(_, passed) => {
+                if let Asked::Http { target, .. } = &mut passed.asked
+                    && (target.contains("index=") || target.contains("wait="))
+                {
+                    // The first value of a parameter counts, and 0 would mean the default.
+                    *target = target.replacen('?', "?wait=1ms&", 1);
+                }
+            }
+            Self::Sign(_) | Self::History(_) | Self::ForwardHistory(..) => {}
+        }
+        Some(request)
+    }
 }
 
 impl From<Call> for Request {
@@ -226,6 +267,8 @@ pub(crate) enum Received {
     Request(u64, Request),
     /// The agent has shown its host token, which counts for all later requests on the connection.
     Host(HostProof),
+    /// The caller of the blocking query with this number has gone. The query gets no response.
+    Cancel(u64),
     /// A request of a kind that only newer versions know. Holds its number, for the response.
     UnknownRequest(u64),
     /// A message of a newer version that is not a request, and so needs no answer.
@@ -250,6 +293,11 @@ pub(crate) fn encode_packet(packet: &Packet) -> Vec<u8> {
 /// Encodes the message with which an enrolled agent begins a connection.
 pub(crate) fn encode_host(token: &str) -> Vec<u8> {
     encode(&(HOST, token))
+}
+
+/// Encodes the message that cancels a blocking query. Servers up to version 0.7 skip it.
+pub(crate) fn encode_cancel(number: u64) -> Vec<u8> {
+    encode(&(CANCEL, number))
 }
 
 /// Encodes a request with its sequence `number`, which the response will repeat.
@@ -292,6 +340,7 @@ pub(crate) fn decode_message(bytes: &[u8]) -> Received {
         Some((HOST, rest)) => {
             decode::<String>(rest).map(|(token, _)| Received::Host(HostProof::new(&token)))
         }
+        Some((CANCEL, rest)) => decode(rest).map(|(number, _)| Received::Cancel(number)),
         _ => None,
     };
     received.unwrap_or(Received::Unknown)

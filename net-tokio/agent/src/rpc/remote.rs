@@ -25,7 +25,7 @@ use tokio::{
 use crate::rpc::{
     keys::Keys,
     link::{self, Connection, Purpose, Reader, Writer},
-    message::{Request, Response, decode_response, encode_host, encode_request},
+    message::{Request, Response, SINCE, decode_response, encode_host, encode_request},
     requests::{Submitted, run},
 };
 
@@ -273,7 +273,7 @@ impl Links {
                     Ok(()) = closed => {}
                 }
             };
-            task::spawn(run(rd, wr, rx, outdated));
+            task::spawn(run(rd, wr, rx, self.knows(server, SINCE), outdated));
             Link { requests, opened: Instant::now(), close }
         });
         true

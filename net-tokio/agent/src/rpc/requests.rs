@@ -2,6 +2,9 @@
 //!
 //! Writes pass a [`Backlog`], so the connection holds only a window of them. Reads and session
 //! renewals then wait for no more than that window, and excess writes never use the network.
+//!
+//! A blocking query whose caller has gone is cancelled, because the server would otherwise keep it
+//! for up to ten minutes.
 
 use std::{collections::BTreeMap, io, sync::Mutex, time::Duration};
 
@@ -9,16 +12,18 @@ use quorate_host::sync::Lock as _;
 use store::server::{self, Backlog, Call, Turn};
 use tokio::{
     sync::{Notify, mpsc, oneshot},
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
 use crate::rpc::{
     link::{Reader, Writer},
-    message::{Request, Response, decode_response, encode_request},
+    message::{Request, Response, decode_response, encode_cancel, encode_request},
 };
 
 /// Time between checks for writes that have waited too long, and for callers that have given up.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between searches for blocking queries whose callers have gone.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request, and where its response goes.
 pub(super) type Submitted = (Request, oneshot::Sender<Response>);
@@ -28,6 +33,7 @@ struct Sent {
     reply: oneshot::Sender<Response>,
     /// The room that a write takes in the backlog's window.
     weight: Option<usize>,
+    may_block: bool,
 }
 
 /// The requests of a connection that have no response yet.
@@ -37,6 +43,8 @@ struct Open {
     backlog: Backlog<Submitted>,
     last_number: u64,
     sent: BTreeMap<u64, Sent>,
+    /// When to look for abandoned queries next. `None` while no blocking query is open.
+    cancel_at: Option<Instant>,
 }
 
 const fn call_of(request: &Request) -> Option<&Call> {
@@ -82,17 +90,34 @@ impl Open {
             self.backlog.begin(weight);
         }
         self.last_number += 1;
-        self.sent.insert(self.last_number, Sent { reply, weight });
+        let may_block = request.may_block();
+        if may_block {
+            self.cancel_at.get_or_insert_with(|| Instant::now() + CANCEL_INTERVAL);
+        }
+        self.sent.insert(self.last_number, Sent { reply, weight, may_block });
         encode_request(self.last_number, &request)
     }
 
     fn finish(&mut self, number: u64, response: Response) {
-        let Some(Sent { reply, weight }) = self.sent.remove(&number) else { return };
+        let Some(Sent { reply, weight, .. }) = self.sent.remove(&number) else { return };
         if let Some(weight) = weight {
             self.backlog.finish(self.began.elapsed(), weight);
         }
         // Sending fails if the client has stopped waiting.
         let _ = reply.send(response);
+    }
+
+    /// Forgets the blocking queries whose callers have gone, and returns their numbers.
+    fn take_abandoned(&mut self) -> Vec<u64> {
+        let now = Instant::now();
+        if self.cancel_at.is_none_or(|at| now < at) {
+            return Vec::new();
+        }
+        let is_abandoned = |_: &u64, sent: &mut Sent| sent.may_block && sent.reply.is_closed();
+        let abandoned = self.sent.extract_if(.., is_abandoned).map(|(number, _)| number).collect();
+        let has_queries = self.sent.values().any(|sent| sent.may_block);
+        self.cancel_at = has_queries.then_some(now + CANCEL_INTERVAL);
+        abandoned
     }
 
     const fn has_backlog(&self) -> bool {
@@ -105,11 +130,13 @@ impl Open {
 }
 
 /// Sends requests and receives answers, until the connection breaks or nobody needs it.
+/// `may_cancel` says whether the server tolerates the message that cancels a query.
 /// `outdated` completes when the connection must close without waiting for pending responses.
 pub(super) async fn run(
     mut rd: Reader,
     wr: Writer,
     requests: mpsc::Receiver<Submitted>,
+    may_cancel: bool,
     outdated: impl Future<Output = ()>,
 ) {
     let open = Mutex::new(Open {
@@ -118,6 +145,7 @@ pub(super) async fn run(
         backlog: Backlog::default(),
         last_number: 0,
         sent: BTreeMap::new(),
+        cancel_at: None,
     });
     let room = Notify::new();
     let receive = async {
@@ -134,7 +162,7 @@ pub(super) async fn run(
     // Returning drops `open`, which tells all pending requests that the connection is gone.
     tokio::select! {
         () = receive => {}
-        _ = send(wr, requests, &open, &room) => {}
+        _ = send(wr, requests, may_cancel, &open, &room) => {}
         () = outdated => {}
     }
 }
@@ -143,6 +171,7 @@ pub(super) async fn run(
 async fn send(
     mut wr: Writer,
     mut requests: mpsc::Receiver<Submitted>,
+    may_cancel: bool,
     open: &Mutex<Open>,
     room: &Notify,
 ) -> io::Result<()> {
@@ -151,6 +180,7 @@ async fn send(
     let mut is_replaced = false;
     while !is_replaced || open.locked().is_needed() {
         let polls = is_replaced || open.locked().has_backlog();
+        let cancel_at = open.locked().cancel_at;
         let mut new = None;
         tokio::select! {
             biased;
@@ -160,6 +190,13 @@ async fn send(
             }
             () = room.notified(), if polls => {}
             () = sleep(POLL_INTERVAL), if polls => {}
+            () = sleep_until(cancel_at.unwrap_or_else(Instant::now)), if cancel_at.is_some() => {}
+        }
+        let abandoned = open.locked().take_abandoned();
+        if may_cancel {
+            for number in abandoned {
+                wr.send(encode_cancel(number)).await?;
+            }
         }
         // Take all new requests before the next waiting write, so that each caller gets its turn.
         let queued = (0..requests.len()).map_while(|_| requests.try_recv().ok());

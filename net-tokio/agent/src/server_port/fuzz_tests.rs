@@ -29,8 +29,8 @@ use crate::rpc::{
     fuzz_tests::{PIPE_BYTES, block_on},
     link::{self, Connection, PoolCredentials, Purpose, Reader, Writer},
     message::{
-        Received, Request, decode_message, decode_response, encode_packet, encode_request,
-        encode_response,
+        Received, Request, decode_message, decode_response, encode_cancel, encode_packet,
+        encode_request, encode_response,
     },
 };
 
@@ -147,6 +147,7 @@ fn request(data: &[u8]) -> bool {
     let again = match &received {
         Received::Packet(packet) => encode_packet(packet),
         Received::Request(number, request) => encode_request(*number, request),
+        Received::Cancel(number) => encode_cancel(*number),
         Received::Host(_) | Received::UnknownRequest(_) | Received::Unknown => return false,
     };
     assert_eq!(decode_message(&again), received);

@@ -1,5 +1,6 @@
 //! What a server does not believe if a client says it.
 
+mod blocking;
 mod limit;
 
 use std::time::Duration;

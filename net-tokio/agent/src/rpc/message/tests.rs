@@ -284,6 +284,7 @@ fn a_forwarded_request_keeps_its_encoding_and_its_caller() {
 #[test]
 fn the_host_of_a_connection_and_of_a_relayed_request_keep_their_encoding() {
     assert_eq!(encode_host("ab"), b"\x02\x02ab");
+    assert_eq!(decode_message(b"\x03\x07"), Received::Cancel(7));
     assert_eq!(decode_message(b"\x02\x02ab"), Received::Host(HostProof::new("ab")));
     let relayed = |sender| Request::Relayed(sender, server::Request::LogEnd.into());
     assert_eq!(encode_request(7, &relayed(Sender::CLIENT)), [1, 7, 66, 0, 0, 0, 0, 6]);
