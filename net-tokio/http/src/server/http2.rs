@@ -47,6 +47,9 @@ use crate::{
 /// Maximum number of open requests on one connection, as in Consul. Clients open another connection
 /// for more.
 const MAX_STREAMS: u32 = 250;
+/// How many requests a client may cancel before the server has begun them, as when they time out
+/// while the agent is paused. More close the connection, because they take memory until then.
+const MAX_CANCELLED_STREAMS: usize = 4 * MAX_STREAMS as usize;
 /// hyper gets a reply in parts of this size, because it would buffer a larger one as a whole.
 const PART_BYTES: usize = 64 << 10;
 /// The flow-control window of one request. It is a quarter of the connection's window, so that one
@@ -82,6 +85,7 @@ pub(super) async fn serve(
     let mut connection = pin!(
         http2::Builder::new(TokioExecutor::new())
             .max_concurrent_streams(MAX_STREAMS)
+            .max_pending_accept_reset_streams(MAX_CANCELLED_STREAMS)
             .max_header_list_size(u32::try_from(head_bytes).unwrap_or(u32::MAX))
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .max_send_buf_size(PART_BYTES)
@@ -328,6 +332,30 @@ mod tests {
         assert_eq!(rig.get("/").await.await.unwrap().status(), 200);
         rig.stop.send(true).unwrap();
         assert_eq!(waiting.await.unwrap().status(), 500);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_are_cancelled_during_a_pause_end_no_other_request() {
+        let (handle, _parts) =
+            AgentHandle::new(tests::info(), tests::view(20), AccessConfig::default());
+        let (_stop, stopped) = watch::channel(false);
+        let api = Arc::new(Api::new(handle, HttpConfig::default(), stopped));
+        let (own, other) = duplex(1 << 20);
+        let (mut client, connection) = Builder::new().handshake::<_, Bytes>(own).await.unwrap();
+        tokio::spawn(connection);
+        let mut get = || {
+            let request = Request::get("https://a/").body(()).unwrap();
+            client.send_request(request, true).unwrap()
+        };
+        let (kept, _) = get();
+        for _ in 0..2 * MAX_STREAMS {
+            let (_reply, mut request) = get();
+            sleep(Duration::from_millis(1)).await;
+            request.send_reset(Reason::CANCEL);
+            sleep(Duration::from_millis(1)).await;
+        }
+        tokio::spawn(serve(Box::new(other), [192, 0, 2, 1].into(), None, api));
+        assert_eq!(kept.await.unwrap().status(), 200);
     }
 
     #[tokio::test(start_paused = true)]
