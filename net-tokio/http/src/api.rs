@@ -112,7 +112,7 @@ impl Api {
         let cache = Arc::default();
         let memory = RequestMemory::new();
         let started = Instant::now();
-        let readers = Readers::new();
+        let readers = Arc::new(Readers::new());
         let http2_requests = ConnectionLimit::new(config.max_connections).per_address(usize::MAX);
         let state =
             ServerState { handle, config, started, readers, undoing: Default::default(), stop };

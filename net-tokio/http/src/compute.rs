@@ -47,7 +47,7 @@ const MAX_QUEUED_PARTS: usize = 2;
 /// The pieces in which a streamed body is passed on, so that even a slow client's progress shows.
 const PIECE_BYTES: usize = 128 << 10;
 /// How long a request waits for a thread while all are busy streaming other large responses.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 const TOO_MANY: &str =
     "too many large responses are being sent; try again later, or ask for a part of the catalog";
 /// A stream is cut off if its client reads nothing for this time.
@@ -110,14 +110,9 @@ fn run<'a>(
             };
             let turn = match lane {
                 Lane::Stream => timeout(QUEUE_TIMEOUT, for_stream).await,
-                Lane::Item | Lane::Catalog => {
-                    Ok(server.readers.turn(lane).await.map(|turn| (turn, None)))
-                }
+                _ => Ok(server.readers.turn(lane).await.map(|turn| (turn, None))),
             };
-            let Ok(turn) = turn else {
-                let status = StatusCode::TOO_MANY_REQUESTS;
-                return Ok(Reply { status, ..Reply::text(Content::Text, TOO_MANY) });
-            };
+            let Ok(turn) = turn else { return Ok(too_many()) };
             let (turn, working) = turn?;
             let _in_progress = LargeResponse::begin();
             let (parts, body) = thread::channel(MAX_QUEUED_PARTS);
@@ -141,6 +136,11 @@ fn run<'a>(
         }
         Err(ApiError::Stopped)
     })
+}
+
+/// The reply to a request that has waited [`QUEUE_TIMEOUT`] for its turn.
+pub(crate) fn too_many() -> Reply {
+    Reply { status: StatusCode::TOO_MANY_REQUESTS, ..Reply::text(Content::Text, TOO_MANY) }
 }
 
 fn attempt(work: &Work, handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>) -> Outcome {
@@ -232,8 +232,8 @@ impl Job {
     /// large to buffer and the client still waits, runs the handler again to stream the body.
     fn run(&self, lane: Lane, view: &Arc<View>, client: Client, done: oneshot::Sender<Head>) {
         let budget = match lane {
-            Lane::Item | Lane::Catalog => Budget::short(client.clone()),
             Lane::Stream => Budget::long(client.clone(), self.needs_all_elements(view)),
+            _ => Budget::short(client.clone()),
         };
         let head = match self.attempt(view, &budget) {
             outcome if budget.has_sufficed() => Head::Whole(outcome),

@@ -72,7 +72,9 @@ pub(super) struct ClientIo<'a, T> {
 fn escaped(request: &[u8]) -> Option<Vec<u8>> {
     let end = request.iter().position(|&b| b == b'\r')?;
     let (line, rest) = request.split_at(end);
-    if !line.ends_with(b" HTTP/1.1") || !line.iter().any(|byte| NEEDS_ESCAPE.contains(byte)) {
+    // nginx passes requests on with HTTP/1.0.
+    let is_request = line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0");
+    if !is_request || !line.iter().any(|byte| NEEDS_ESCAPE.contains(byte)) {
         return None;
     }
     Some([&escape_target(line), rest].concat())

@@ -32,6 +32,10 @@ const STREAM_THREADS: usize = 32;
 const WORKING_STREAMS: usize = 4;
 /// How many of the `STREAM_THREADS` one client may use.
 const STREAMS_PER_CLIENT: usize = WORKING_STREAMS - 1;
+/// Number of large lists of the journal in memory, and also of large entries of its streams.
+const JOURNAL_TURNS: usize = 16;
+/// How many of the `JOURNAL_TURNS` one client may use.
+const JOURNAL_TURNS_PER_CLIENT: usize = 8;
 
 tokio::task_local! {
     /// The remote and local address of the TCP connection that this task serves, which identify the
@@ -43,7 +47,7 @@ tokio::task_local! {
 /// awaits one of its permits.
 type Shares = BTreeMap<(Lane, Option<Holder>), Weak<Semaphore>>;
 
-/// A class of work. Each has its own threads and queue, so that it cannot starve the others.
+/// A class of work. Each has its own turns and queue, so that it cannot starve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     /// A response about one service or node that is quick to compute. A client can request
@@ -53,12 +57,16 @@ pub(crate) enum Lane {
     Catalog,
     /// A response that is slow to compute or streamed, so that its thread may wait for the client.
     Stream,
+    /// Keeping a large list of journal entries in memory until it is sent. It needs no thread.
+    JournalList,
+    /// Keeping one large entry in memory for a stream of the journal. It needs no thread.
+    JournalEntry,
 }
 
 /// Limits the threads and the memory for large responses, and shares them among clients.
 #[derive(Debug)]
 pub(crate) struct Readers {
-    lanes: [Arc<Semaphore>; 3],
+    lanes: [Arc<Semaphore>; 5],
     shares: Mutex<Shares>,
     working: Arc<Semaphore>,
     pub(crate) memory: BodyMemory,
@@ -67,7 +75,8 @@ pub(crate) struct Readers {
 impl Readers {
     pub(crate) fn new() -> Self {
         let shared = |permits| Arc::new(Semaphore::new(permits));
-        let lanes = [SHORT_THREADS, SHORT_THREADS, STREAM_THREADS].map(shared);
+        let lanes = [SHORT_THREADS, SHORT_THREADS, STREAM_THREADS, JOURNAL_TURNS, JOURNAL_TURNS]
+            .map(shared);
         let working = shared(WORKING_STREAMS);
         Self {
             lanes,
@@ -86,8 +95,12 @@ impl Readers {
             return share;
         }
         shares.retain(|_, share| share.strong_count() > 0);
-        let threads = if lane == Lane::Stream { STREAMS_PER_CLIENT } else { SHORT_THREADS };
-        let share = Arc::new(Semaphore::new(threads));
+        let turns = match lane {
+            Lane::Item | Lane::Catalog => SHORT_THREADS,
+            Lane::Stream => STREAMS_PER_CLIENT,
+            Lane::JournalList | Lane::JournalEntry => JOURNAL_TURNS_PER_CLIENT,
+        };
+        let share = Arc::new(Semaphore::new(turns));
         shares.insert(key, Arc::downgrade(&share));
         share
     }
@@ -98,6 +111,13 @@ impl Readers {
         let share = self.share(lane).acquire_owned().await.map_err(ApiError::internal)?;
         let permit = Arc::clone(&self.lanes[lane as usize]).acquire_owned().await;
         permit.map(|permit| Turn([permit, share])).map_err(ApiError::internal)
+    }
+
+    /// Like [`Self::turn`], but returns `None` instead of waiting.
+    pub(crate) fn free_turn(&self, lane: Lane) -> Option<Turn> {
+        let share = self.share(lane).try_acquire_owned().ok()?;
+        let permit = Arc::clone(&self.lanes[lane as usize]).try_acquire_owned().ok()?;
+        Some(Turn([permit, share]))
     }
 
     /// Waits until a thread of [`Lane::Stream`] may compute.
@@ -135,7 +155,7 @@ impl Working {
     }
 }
 
-/// The permission to start one thread.
+/// The permission for one piece of work in a lane, usually to start a thread.
 #[derive(Debug)]
 pub(crate) struct Turn([OwnedSemaphorePermit; 2]);
 

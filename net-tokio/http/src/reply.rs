@@ -140,11 +140,13 @@ impl Reply {
         Self::empty(StatusCode::MOVED_PERMANENTLY).with_header("location", to)
     }
 
-    /// A reply that streams text from `parts`, and ends when their sender is dropped.
+    /// A reply that streams text from `parts`, and ends when their sender is dropped. Its header
+    /// tells nginx to pass each part on at once, instead of waiting until a buffer is full.
     pub(crate) fn stream(parts: mpsc::Receiver<Bytes>) -> Self {
         let parts = Arc::new(Mutex::new(Some(parts)));
         let stream = Some(Stream { parts, is_file: false });
         Self { stream, ..Self::text(Content::Text, "") }
+            .with_header("x-accel-buffering", "no".to_owned())
     }
 
     /// A reply that streams a gzip archive from `parts`. An empty part marks the end.

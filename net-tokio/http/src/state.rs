@@ -20,7 +20,7 @@ pub(crate) struct ServerState {
     pub(crate) handle: AgentHandle,
     pub(crate) config: HttpConfig,
     pub(crate) started: Instant,
-    pub(crate) readers: Readers,
+    pub(crate) readers: Arc<Readers>,
     /// Held during an undo, which has all old values of its write in memory.
     pub(crate) undoing: Arc<Mutex<()>>,
     /// Becomes true when the server stops.

@@ -3,6 +3,7 @@
 use std::{
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use hyper::body::{Body, Bytes, Frame};
@@ -10,6 +11,10 @@ use quorate_base::task::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use crate::{io::LargeResponse, state::until_stopped};
+
+/// Time between the signs of life on a stream that has nothing to say. Reverse proxies close a
+/// silent connection, HAProxy usually after 50 s and nginx after 60 s.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A response body that is streamed from a channel. It ends early if the server stops.
 pub(super) struct StreamBody {

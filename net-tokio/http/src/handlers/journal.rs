@@ -1,24 +1,23 @@
 //! `/v1/quorate/journal`: who has changed what, as a list, a blocking query or a stream.
 
+mod stream;
+
 use std::{sync::Arc, time::Duration};
 
-use hyper::body::Bytes;
 use quorate_agent::handle::AgentHandle;
-use quorate_base::task;
-use serde::Serialize;
-use serde_json::json;
 use store::{
     access::Caller,
     journal::{Cursor, Entry, Keys, Page, Selection},
     manage::ops::{Operation, ReadJournal, Refusal},
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     call::Call,
-    compute::compute,
+    compute::{QUEUE_TIMEOUT, compute, too_many},
     error::ApiError,
-    reply::{Content, Reply},
+    readers::{Lane, Readers, SMALL_BYTES, Turn},
+    reply::Reply,
     state::ServerState,
 };
 
@@ -26,8 +25,6 @@ const DEFAULT_ENTRIES: usize = 1000;
 const MAX_ENTRIES: usize = 10_000;
 /// A response gets no further page once its names and values have this size.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
-/// A stream without entries sends its cursor this often, which also shows that it is alive.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
 
 const GAP: &str = "the journal lacks changes after this cursor, because they were too many or too \
                    old, or a snapshot was restored; get a new Cursor with limit=0, list the keys \
@@ -101,6 +98,7 @@ fn cursor(call: &Call<'_>, name: &str) -> Result<Option<Cursor>, ApiError> {
 /// One client's way through the journal.
 struct Reader {
     handle: AgentHandle,
+    readers: Arc<Readers>,
     caller: Caller,
     selection: Selection,
     /// Whether the client wants what is left after a gap, instead of an error.
@@ -108,7 +106,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(handle: &AgentHandle, call: &Call<'_>) -> Result<Self, ApiError> {
+    fn new(server: &ServerState, call: &Call<'_>) -> Result<Self, ApiError> {
         let query = call.query;
         // A stream cannot be forwarded to another datacenter.
         let exclusive = [
@@ -141,7 +139,13 @@ impl Reader {
             ..Selection::default()
         };
         let accepts_gaps = is_on(call, "accept-gaps")?;
-        Ok(Self { handle: handle.clone(), caller: call.caller.clone(), selection, accepts_gaps })
+        Ok(Self {
+            handle: server.handle.clone(),
+            readers: Arc::clone(&server.readers),
+            caller: call.caller.clone(),
+            selection,
+            accepts_gaps,
+        })
     }
 
     /// Asks the leader for the next page. The leader checks the token each time.
@@ -160,12 +164,34 @@ impl Reader {
     }
 
     /// Joins pages until they have `limit` entries. Without any entry, waits for one.
-    async fn collect(mut self, limit: usize, wait: Duration) -> Result<Page, Failure> {
+    ///
+    /// A large list needs a turn. If none is free, this returns `None`, and puts the reader back
+    /// before the list.
+    async fn collect(
+        &mut self,
+        limit: usize,
+        wait: Duration,
+        mut turn: Option<Turn>,
+    ) -> Result<Option<List>, Failure> {
+        let mut start = self.selection.clone();
         let is_forward = self.selection.after.is_some();
         let deadline = Instant::now() + wait;
         let mut all = self.next(Some(limit), wait).await?;
         let mut bytes = size(&all.entries);
-        while all.entries.len() < limit && bytes < MAX_RESPONSE_BYTES {
+        loop {
+            if bytes > SMALL_BYTES && turn.is_none() {
+                turn = self.readers.free_turn(Lane::JournalList);
+                if turn.is_none() {
+                    self.selection = start;
+                    return Ok(None);
+                }
+            }
+            if all.entries.len() >= limit || bytes >= MAX_RESPONSE_BYTES {
+                break;
+            }
+            if is_forward && all.entries.is_empty() && !all.gap {
+                start.after = self.selection.after;
+            }
             let wait = match all.entries.is_empty() && !all.gap {
                 true => deadline.saturating_duration_since(Instant::now()),
                 false => Duration::ZERO,
@@ -186,83 +212,50 @@ impl Reader {
         if !is_forward {
             all.entries.reverse();
         }
-        Ok(all)
-    }
-
-    /// Sends `page` and all later pages as JSON lines, until the client has gone or an error
-    /// occurs. The error is then the last line.
-    async fn stream(mut self, mut page: Page, lines: &mpsc::Sender<Bytes>) {
-        let mut progress_due = Instant::now();
-        let mut is_in_gap = false;
-        loop {
-            let mut out = Vec::new();
-            if page.gap && !is_in_gap {
-                add_line(&mut out, &json!({ "Gap": true }));
-            }
-            is_in_gap = page.gap && page.more;
-            page.entries.iter().for_each(|entry| add_line(&mut out, entry));
-            if page.entries.is_empty() && Instant::now() >= progress_due {
-                add_line(&mut out, &json!({ "Cursor": page.cursor }));
-            }
-            if !out.is_empty() {
-                progress_due = Instant::now() + PROGRESS_INTERVAL;
-                if lines.send(out.into()).await.is_err() {
-                    return;
-                }
-            }
-            page = match self.next(None, Duration::MAX).await {
-                Ok(page) => page,
-                Err(e) => {
-                    let mut out = Vec::new();
-                    add_line(&mut out, &json!({ "Error": e.to_string(), "Status": e.status() }));
-                    // Sending fails only if the client has gone.
-                    let _ = lines.send(out.into()).await;
-                    return;
-                }
-            };
-        }
+        Ok(Some(List { page: all, _turn: turn }))
     }
 }
 
+/// The entries for a response that is no stream.
+struct List {
+    page: Page,
+    _turn: Option<Turn>,
+}
+
+impl List {
+    fn reply(&self, call: &Call<'_>) -> Reply {
+        call.reply(&self.page)
+    }
+}
+
+/// About how many bytes the entries take, in memory or as JSON.
 fn size(entries: &[Entry]) -> usize {
     let versions = entries.iter().flat_map(|entry| entry.before.iter().chain(&entry.after));
     let values = versions.filter_map(|version| version.value.as_ref());
     values.chain(entries.iter().map(|entry| &entry.text)).map(String::len).sum()
 }
 
-fn add_line(out: &mut Vec<u8>, value: &impl Serialize) {
-    // These types have no map with other keys than strings, so encoding them cannot fail.
-    let _ = serde_json::to_writer(&mut *out, value);
-    out.push(b'\n');
-}
-
 /// `GET /v1/quorate/journal`.
 pub(crate) async fn read(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let reader = Reader::new(server, call)?;
+    let mut reader = Reader::new(server, call)?;
     if is_on(call, "follow")? {
-        return follow(reader).await.or_else(Failure::into_reply);
+        return stream::follow(reader).await.or_else(Failure::into_reply);
     }
     let limit = call.query.count("limit", MAX_ENTRIES)?.unwrap_or(DEFAULT_ENTRIES);
-    let wait = if call.query.has("wait") { call.query.wait()? } else { Duration::ZERO };
-    let page = match reader.collect(limit, wait).await {
-        Ok(page) => page,
-        Err(e) => return e.into_reply(),
-    };
-    compute(server, call, Arc::new(move |_, _, call| Ok(call.reply(&page)))).await
-}
-
-/// Begins a stream. The first page is read before, so that a gap or a wrong token gets a status.
-async fn follow(mut reader: Reader) -> Result<Reply, Failure> {
-    let limit = if reader.selection.after.is_some() { None } else { Some(0) };
-    let first = reader.next(limit, Duration::ZERO).await?;
-    reader.selection.after = Some(first.cursor);
-    let (lines, body) = mpsc::channel(1);
-    task::spawn(async move {
-        tokio::select! {
-            biased;
-            () = lines.closed() => {}
-            () = reader.stream(first, &lines) => {}
+    let mut wait = if call.query.has("wait") { call.query.wait()? } else { Duration::ZERO };
+    let mut turn = None;
+    let list = loop {
+        match reader.collect(limit, wait, turn).await {
+            Ok(Some(list)) => break list,
+            Ok(None) => {}
+            Err(e) => return e.into_reply(),
         }
-    });
-    Ok(Reply { content: Content::Other("application/x-ndjson"), ..Reply::stream(body) })
+        let Ok(granted) = timeout(QUEUE_TIMEOUT, server.readers.turn(Lane::JournalList)).await
+        else {
+            return Ok(too_many());
+        };
+        turn = Some(granted?);
+        wait = Duration::ZERO;
+    };
+    compute(server, call, Arc::new(move |_, _, call| Ok(list.reply(call)))).await
 }

@@ -28,7 +28,10 @@ use store::{
     access::{Access, Caller, Kind, Who},
     text::filter::parse_bool,
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
 
 use crate::{
     call::Call,
@@ -41,6 +44,7 @@ use crate::{
     },
     ownership::{is_from_nomad, permit_local},
     reply::{Content, LazyList, LazyMap, Reply},
+    stream_body::HEARTBEAT_INTERVAL,
 };
 
 /// The header with the URLs of the gRPC ports, which `agent/service/ID` sends for a proxy.
@@ -212,15 +216,24 @@ fn known(handle: &AgentHandle, is_known: bool, what: impl Fn() -> String) -> Res
 }
 
 /// The reply to `?hold`, which stays open until the service is removed or replaced. If the client
-/// disconnects, the service is deregistered.
+/// disconnects, the service is deregistered. Spaces follow the JSON, so that no reverse proxy
+/// closes the connection as idle.
 fn hold(held: Held) -> Reply {
     let (parts, body) = mpsc::channel(1);
     // Sending cannot fail, because the new channel has room for one part.
     let _ = parts.try_send(Bytes::from_static(b"true\n"));
     task::spawn(async move {
+        let heartbeats = async {
+            loop {
+                sleep(HEARTBEAT_INTERVAL).await;
+                // If the channel is full, the client has not even read the last heartbeat.
+                let _ = parts.try_send(Bytes::from_static(b" "));
+            }
+        };
         tokio::select! {
             () = parts.closed() => {}
             () = held.replaced() => {}
+            () = heartbeats => {}
         }
     });
     Reply::stream(body)
