@@ -20,7 +20,7 @@ const SOON: Duration = Duration::from_secs(60);
 const JOURNAL: &str = "/v1/quorate/journal";
 const APP: &str = r#"key_prefix "app/" { policy = "write" }"#;
 
-fn start(lab: &Lab) -> Agent {
+pub(super) fn start(lab: &Lab) -> Agent {
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
     let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
     let agent = lab.agent("n11", "127.0.0.11").server().arg(acl).start();

@@ -26,12 +26,14 @@ use crate::{
     client::{
         certificate::{WRITE_RETRY_INTERVAL, renew},
         http::{Client, HttpError},
-        watch::{FILTERED_ADVICE, States, WAIT, feed, seen_events::SeenEvents, start},
+        watch::{FILTERED_ADVICE, States, feed, seen_events::SeenEvents, start},
     },
     config::settings::{CertificateFiles, Handler, Watch},
     program::{self, Child},
 };
 
+/// The wait time of a watch's blocking queries.
+const WAIT: Duration = Duration::from_secs(300);
 /// A watch handler that runs for longer than this causes a warning in the log.
 const SLOW_HANDLER_AFTER: Duration = Duration::from_secs(60);
 /// A watch handler that has run for this long is terminated as soon as a newer result waits for it.

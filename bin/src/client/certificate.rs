@@ -29,6 +29,7 @@ use super::{
     http::{Client, HttpError},
     options,
     request::READ_TIMEOUT,
+    retry,
     watch::{States, WAIT},
 };
 use crate::{
@@ -257,9 +258,9 @@ async fn follow(
             output::fail(&format!("Error: no certificate for {}: {e}", files.service));
             let is_new = |new: &Client| !is_first && !["", client.token()].contains(&new.token());
             next = options::client(p, variable).ok().filter(is_new);
-            // Do not retry the first request: a service that waits for its certificate at startup
-            // must learn that there is none.
-            !is_first && next.is_none()
+            // A service that waits for its certificate at startup must learn that there is none.
+            let goes_on = !is_first || e.is_interruption() && !p.is_on("once");
+            goes_on && next.is_none()
         };
         let Some((_, state)) = states.changed(failed).await else {
             return next.map_or(ControlFlow::Break(ExitCode::FAILURE), ControlFlow::Continue);
@@ -315,7 +316,8 @@ pub(crate) async fn renew(
     state: &[u8],
 ) -> CommandResult<()> {
     let leaf: Leaf = serde_json::from_slice(state)?;
-    let roots = client.send(Method::GET, "/v1/connect/ca/roots", READ_TIMEOUT).await;
+    let roots = || client.send(Method::GET, "/v1/connect/ca/roots", READ_TIMEOUT);
+    let roots = retry::briefly("Error: no authorities", roots).await;
     let roots = service_cas(&roots.context("no authorities")?)?;
     let files = Arc::clone(files);
     let write = move || files.write(&leaf, &roots);

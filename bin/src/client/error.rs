@@ -38,6 +38,17 @@ impl From<&str> for CommandError {
     }
 }
 
+impl CommandError {
+    /// Whether a request has failed [for now](HttpError::is_temporary).
+    pub(super) fn is_temporary(&self) -> bool {
+        match self {
+            Self::Http(e) => e.is_temporary(),
+            Self::Step { cause, .. } => cause.downcast_ref().is_some_and(HttpError::is_temporary),
+            Self::Refused(_) | Self::Json(_) | Self::Io(_) => false,
+        }
+    }
+}
+
 /// Fails with this message.
 pub(super) fn refuse<T>(why: impl Into<String>) -> CommandResult<T> {
     Err(CommandError::Refused(why.into()))

@@ -73,6 +73,27 @@ pub(super) async fn warn_if_hidden(p: &Parsed, client: &Client, listed: Listed<'
     is_denied
 }
 
+/// Warns a reader of the whole journal whose token misses keys or access control. The journal does
+/// not mark what it hides, so a collector would otherwise store an incomplete record unnoticed.
+pub(super) async fn warn_about_journal(p: &Parsed, client: &Client) {
+    if ["key", "prefix", "kind", "id"].iter().any(|filter| p.one(filter).is_some()) {
+        return;
+    }
+    let path = p.with_query("/v1/quorate/permissions", &[]);
+    let wanted =
+        json!([{"Resource": "key", "Access": "read"}, {"Resource": "acl", "Access": "read"}]);
+    let answer =
+        client.exchange(Method::POST, &path, wanted.to_string().into(), READ_TIMEOUT).await;
+    let granted = answer.ok().and_then(|(_, body)| serde_json::from_slice::<[bool; 2]>(&body).ok());
+    let hidden = match granted {
+        Some([false, false]) => "all keys, nor ACLs",
+        Some([false, true]) => "all keys",
+        Some([true, false]) => "ACLs",
+        Some([true, true]) | None => return,
+    };
+    warn("may hide", &format!("this token may not read the changes of {hidden}"));
+}
+
 async fn warn_about_catalog(p: &Parsed, client: &Client) -> bool {
     let path = p.with_query("/v1/quorate/problems", &[]);
     let all: Vec<Value> = client.get(&path).await.unwrap_or_default();

@@ -18,9 +18,8 @@ use crate::{output, program::Signals, text::table};
 use history::History;
 use screen::Screen;
 
-/// The `wait` parameter of the blocking query, and the timeout after which the agent counts as
-/// hung.
-const WAIT: (&str, Duration) = ("&wait=10s", Duration::from_secs(15));
+/// The wait time of the blocking query. It is short, so that a hung agent is noticed soon.
+const WAIT: Duration = Duration::from_secs(10);
 /// Shortest time between two requests. Changes in the meantime appear together.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two requests if the agent does not answer, or does not block until a change.
@@ -68,8 +67,8 @@ struct Live {
 }
 
 /// Follows `path` with blocking queries until Ctrl-C, and shows the table that `read` builds from
-/// each response. `path` must contain a `?`. If the first request fails, the command ends with a
-/// message that begins with `failure`. Later failures are shown and retried.
+/// each response. `path` must contain a `?`. If the first request fails for good, the command ends
+/// with a message that begins with `failure`. Later failures are shown and retried.
 pub(super) async fn run<E: ToString>(
     client: &Client,
     path: &str,
@@ -80,12 +79,18 @@ pub(super) async fn run<E: ToString>(
     let is_terminal = screen.is_some();
     let output = screen.map_or(Output::Plain(None), |s| Output::Terminal(s, History::default()));
     let live = RefCell::new(Live { output, answered: None, problem: None });
-    let path = format!("{path}{}", WAIT.0);
-    let mut states = States::new(client, &path, WAIT.1);
+    let mut states = States::new(client, path, WAIT);
     let shown = async {
         loop {
             let (index, answer) = match states.next().await {
                 Ok((index, body)) => (index, read(&body).map_err(|e| e.to_string())),
+                Err(e) if e.is_interruption() && live.borrow().answered.is_none() => {
+                    if live.borrow_mut().problem.replace(e.to_string()).is_none() {
+                        output::fail(&format!("{failure}, trying again: {e}"));
+                    }
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
                 Err(HttpError::Transport { cause, .. }) if live.borrow().answered.is_some() => {
                     (0, Err(cause.to_string()))
                 }

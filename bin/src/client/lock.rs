@@ -32,6 +32,7 @@ use slot::{Settings, Slot};
 
 /// Exit code for `-child-exit-code` if the program fails.
 const EXIT_CHILD: u8 = 2;
+const INTERRUPTED: &str = "Shutdown triggered or timeout during lock acquisition";
 
 /// Whether a KV key with these flags belongs to a lock or a semaphore, even if nobody holds it.
 pub(super) const fn is_lock(flags: u64) -> bool {
@@ -111,7 +112,10 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     };
     let mut signals = Signals::new().context("Error: cannot wait for signals")?;
     say(&options.settings.to_string());
-    let answer = Slot::new(Keys { client, flags: p }, options.settings).await;
+    let answer = tokio::select! {
+        answer = Slot::new(Keys { client, flags: p }, options.settings) => answer,
+        _ = signals.next() => return refuse(INTERRUPTED),
+    };
     let slot = answer.context("Lock acquisition failed")?;
     let mut expired = pin!(slot.keep_session());
     say("Attempting lock acquisition");
@@ -145,7 +149,7 @@ async fn acquire(
     };
     match acquired.context("Lock acquisition failed")? {
         true => Ok(()),
-        false => refuse("Shutdown triggered or timeout during lock acquisition"),
+        false => refuse(INTERRUPTED),
     }
 }
 

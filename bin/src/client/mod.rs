@@ -18,7 +18,7 @@
 //! - `hidden` says that ACLs have filtered a result.
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share, and `error` says why a command fails.
-//! - `refusal` decodes the agent's errors.
+//! - `refusal` decodes the agent's errors, and `retry` says which failures are temporary.
 //! - `http` sends the requests.
 //! - `addr` parses addresses of agents, and `user_file` opens the files that a user names.
 
@@ -58,6 +58,7 @@ pub(crate) mod options;
 mod raft;
 mod refusal;
 mod request;
+pub(crate) mod retry;
 mod revert;
 mod rtt;
 mod saved;

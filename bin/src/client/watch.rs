@@ -31,14 +31,20 @@ use crate::{
 };
 use seen_events::SeenEvents;
 
-/// Timeout of a blocking query. The agent answers after 5 minutes, even without a change.
-pub(crate) const WAIT: Duration = Duration::from_secs(330);
+/// The wait time of a command's blocking queries. A reverse proxy gives up on a silent agent,
+/// HAProxy usually after 50 s and nginx after 60 s.
+pub(super) const WAIT: Duration = Duration::from_secs(30);
 /// The pause after a failed request grows by this step with each consecutive failure.
 const RETRY_STEP: Duration = Duration::from_secs(1);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// The advice in the warning that ACLs have filtered a watch's result.
 pub(crate) const FILTERED_ADVICE: &str = "give the watch a token that may read all of it";
+
+/// The timeout of a blocking query. The agent may add jitter to `wait`, and needs time to answer.
+pub(super) fn timeout_for(wait: Duration) -> Duration {
+    wait + wait / 2
+}
 
 /// Without a handler program, prints the watched data once. With one, runs it after each change.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
@@ -57,6 +63,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     // As in Consul, fail if the agent is unreachable at the start. Later outages are retried.
     if let Err(e @ HttpError::Transport { .. }) =
         client.send(Method::GET, "/v1/agent/self", READ_TIMEOUT).await
+        && !e.is_interruption()
     {
         return refuse(format!("Error querying Consul agent: {e}"));
     }
@@ -132,7 +139,7 @@ pub(crate) struct States<'a> {
     /// `path`, without the leading slash of a KV key unless a key with that slash exists. Set after
     /// the first answer, so that the watch stays on the same key.
     located: Option<String>,
-    limit: Duration,
+    wait: Duration,
     index: u64,
     /// The `index=` or `hash=` parameter for the next blocking query.
     known: String,
@@ -144,14 +151,14 @@ pub(crate) struct States<'a> {
 }
 
 impl<'a> States<'a> {
-    /// Follows a path, which must contain a `?`. `limit` is the timeout of each query.
-    pub(crate) fn new(client: &'a Client, path: &'a str, limit: Duration) -> Self {
+    /// Follows a path, which must contain a `?`. `wait` is the wait time of each query.
+    pub(crate) fn new(client: &'a Client, path: &'a str, wait: Duration) -> Self {
         let known = "index=0".to_owned();
         Self {
             client,
             path,
             located: None,
-            limit,
+            wait,
             index: 0,
             known,
             last: None,
@@ -172,8 +179,11 @@ impl<'a> States<'a> {
             Some(base) => base,
             None => Box::pin(located(self.client, self.path)).await?,
         };
-        let path = format!("{base}&{}", self.known);
-        let (headers, state) = self.client.read_if_any(&path, self.limit).await?;
+        let mut path = format!("{base}&{}", self.known);
+        if self.located.is_some() {
+            path += &format!("&wait={}s", self.wait.as_secs());
+        }
+        let (headers, state) = self.client.read_if_any(&path, timeout_for(self.wait)).await?;
         self.located = Some(base);
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let index = header("x-consul-index").and_then(|text| text.parse().ok()).unwrap_or(0);

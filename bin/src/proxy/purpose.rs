@@ -16,7 +16,7 @@ use crate::{
         parse::Parsed,
         table::{UNTIL_STDIN_ENDS, VIRTUAL_STATUS_FILE},
     },
-    client::http::Client,
+    client::{http::Client, retry},
     text::escape,
 };
 
@@ -173,8 +173,15 @@ impl Purpose {
                         "Proxy": { "DestinationServiceName": sidecar.service },
                     });
                     let path = "/v1/agent/service/register";
-                    let body = service.to_string().into();
-                    client.exchange(Method::PUT, path, body, REQUEST_TIMEOUT).await?;
+                    let register = || {
+                        client.exchange(
+                            Method::PUT,
+                            path,
+                            service.to_string().into(),
+                            REQUEST_TIMEOUT,
+                        )
+                    };
+                    retry::briefly("Error registering the proxy", register).await?;
                 }
                 format!("service={}", escape(&sidecar.service))
             }
@@ -194,7 +201,8 @@ impl Purpose {
 
 /// The proxy that is registered for a service with this ID.
 async fn sidecar(client: &Client, service: &str) -> Result<String, PrepareError> {
-    let body = client.send(Method::GET, "/v1/agent/services", REQUEST_TIMEOUT).await;
+    let list = || client.send(Method::GET, "/v1/agent/services", REQUEST_TIMEOUT);
+    let body = retry::briefly("Error finding the sidecar", list).await;
     let all: Value = serde_json::from_slice(&body?).map_err(PrepareError::Json)?;
     let all = all.as_object().into_iter().flatten();
     let is_its = |service_of: &Value| {

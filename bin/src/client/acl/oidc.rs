@@ -17,6 +17,7 @@ use crate::{
     client::{
         error::{CommandResult, refuse},
         http::HttpError,
+        retry,
     },
     output,
     text::printable,
@@ -140,7 +141,8 @@ impl Requests<'_> {
         second["State"] = state.into();
         second["Code"] = code.into();
         second["Iss"] = parameter(&redirect, "iss").into();
-        Ok(self.patient_step("callback", &second).await?)
+        let callback = || self.patient_step("callback", &second);
+        Ok(retry::briefly("Error finishing the login", callback).await?)
     }
 
     /// The device flow. `first` is the body of its first request, and `poll` that of the others.
@@ -159,7 +161,7 @@ impl Requests<'_> {
             match self.oidc_step("device-token", &poll).await {
                 Err(HttpError::Status { code: 202, .. }) => {}
                 Err(HttpError::Status { code: 429, .. }) => interval += SLOW_DOWN,
-                Err(e @ (HttpError::Status { code: 502, .. } | HttpError::Transport { .. })) => {
+                Err(e) if e.is_temporary() => {
                     output::note(&format!("Trying again: {e}\n"));
                     interval += SLOW_DOWN;
                 }

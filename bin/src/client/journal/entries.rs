@@ -1,18 +1,19 @@
 //! Reads entries of the journal, and prints them as text or as JSON lines.
 
-use std::{process::ExitCode, time::Duration};
+use std::process::ExitCode;
 
 use jiff::{Timestamp, tz::TimeZone};
 use store::journal::{Entry, Page};
-use tokio::time::sleep;
 
 use super::diff;
 use crate::{
     cli::parse::Parsed,
     client::{
         error::{CommandResult, Context as _, refuse},
+        hidden::warn_about_journal,
         http::{Client, HttpError},
         request::{CHANGE_TIMEOUT, Parameters},
+        retry::while_failing,
     },
     output,
     text::{self, printable},
@@ -22,7 +23,6 @@ pub(super) const PATH: &str = "/v1/quorate/journal";
 pub(in crate::client) const READ_FAILED: &str = "Error reading the journal";
 /// The line that tells a program that changes may be missing.
 pub(in crate::client) const JSON_GAP: &str = "{\"Gap\":true}\n";
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Of one write's entries, a list shows this many.
 const SHOWN_PER_WRITE: usize = 5;
 
@@ -124,28 +124,23 @@ pub(in crate::client) async fn follow(
     let mut cursor = match p.given("after") {
         Some(cursor) => cursor.to_owned(),
         None => {
-            let latest = read(p, client, &[("limit", Some("0"))]).await;
+            let latest = || read(p, client, &[("limit", Some("0"))]);
+            let latest = while_failing(HttpError::is_interruption, READ_FAILED, latest).await;
             latest.context(READ_FAILED)?.cursor.to_string()
         }
     };
-    let mut is_failing = false;
+    warn_about_journal(p, client).await;
     loop {
         let position = [
             ("after", Some(cursor.as_str())),
             ("wait", is_endless.then_some("10s")),
             ("accept-gaps", p.is_on("force").then_some("true")),
         ];
-        let page = match read(p, client, &[filters, &position].concat()).await {
+        let parameters = [filters, &position].concat();
+        let may_pass = |e: &HttpError| is_endless && e.is_temporary();
+        let page = match while_failing(may_pass, READ_FAILED, || read(p, client, &parameters)).await
+        {
             Ok(page) => page,
-            Err(e @ (HttpError::Transport { .. } | HttpError::Status { code: 429 | 500, .. }))
-                if is_endless =>
-            {
-                if !std::mem::replace(&mut is_failing, true) {
-                    output::note(&format!("{READ_FAILED}, retrying: {e}\n"));
-                }
-                sleep(RETRY_PAUSE).await;
-                continue;
-            }
             Err(HttpError::Status { code: 410, .. }) => {
                 return refuse(format!(
                     "Error: the journal lacks changes after {cursor}, because they were too many \
@@ -155,7 +150,6 @@ pub(in crate::client) async fn follow(
             }
             Err(e) => return Err(e).context(READ_FAILED),
         };
-        is_failing = false;
         let mut out = String::from(match style {
             _ if !page.gap => "",
             Style::Json => JSON_GAP,

@@ -16,6 +16,7 @@ use crate::client::{
     error::{CommandResult, Context as _, refuse},
     http::HttpError,
     keys::Entry,
+    retry,
 };
 
 /// The KV flags with which Consul's client marks the keys of a semaphore.
@@ -57,8 +58,9 @@ impl Slot<'_> {
 
     /// Creates the key `PREFIX/SESSION`, which marks this process as a contender for a slot.
     pub(super) async fn enter(&self) -> CommandResult<()> {
-        let answer = self.acquire_key(&self.own_key()).await;
+        let key = self.own_key();
         let step = "failed to make contender entry";
+        let answer = retry::briefly(step, || self.acquire_key(&key)).await;
         if answer.context(step)? { Ok(()) } else { refuse(step) }
     }
 
@@ -96,6 +98,10 @@ impl Slot<'_> {
         if list.limit != limit {
             let theirs = list.limit;
             return refuse(format!("semaphore limit conflict (lock: {theirs}, local: {limit})"));
+        }
+        // An earlier attempt may have succeeded, although its answer was lost.
+        if self.has_slot(entries) {
+            return Ok(Attempt::Held);
         }
         self.drop_ended(&mut list, entries).await.context("failed to update lock")?;
         if list.holders.len() >= limit as usize {

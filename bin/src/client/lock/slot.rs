@@ -15,8 +15,10 @@ use crate::{
         error::{CommandResult, Context as _, refuse},
         http::HttpError,
         keys::{Entry, Keys, ON},
-        watch::WAIT,
+        retry,
+        watch::{WAIT, timeout_for},
     },
+    output,
     text::escape,
 };
 
@@ -67,7 +69,7 @@ pub(super) enum Attempt {
     Held,
     /// Other processes hold the lock. Wait until its keys change.
     Busy,
-    /// Another process has changed the keys first. Read them again.
+    /// Another process has changed the keys first, or the outcome is unknown. Read them again.
     Raced,
     /// The lock is free, but its lock delay has not passed.
     Delayed,
@@ -87,8 +89,10 @@ impl<'a> Slot<'a> {
         let ttl = format!("{}s", SESSION_TTL.as_secs());
         let body = json!({"Name": settings.name, "TTL": ttl, "Behavior": behavior});
         let path = keys.flags.with_query("/v1/session/create", &[]);
-        let created = keys.client.create(&path, body.to_string()).await;
-        Ok(Self { keys, settings, session: created.context("failed to create session")? })
+        let step = "failed to create session";
+        // If only an answer is lost, its session expires unused.
+        let created = retry::briefly(step, || keys.client.create(&path, body.to_string())).await;
+        Ok(Self { keys, settings, session: created.context(step)? })
     }
 
     async fn change_session(&self, what: &str, limit: Duration) -> Result<(), HttpError> {
@@ -139,24 +143,22 @@ impl<'a> Slot<'a> {
     /// Reads the keys of the lock. An index above 0 waits until they have changed.
     pub(super) async fn read(&self, index: u64) -> Result<(u64, Vec<Entry>), HttpError> {
         let index = (index > 0).then(|| index.to_string());
+        let wait = index.is_some().then(|| format!("{}s", WAIT.as_secs()));
+        let wait = ("wait", wait.as_deref());
         let index = ("index", index.as_deref());
         if self.is_semaphore() {
             let tree = format!("{}/", self.settings.prefix);
-            self.keys.read(&tree, &[("recurse", ON), index], WAIT).await
+            self.keys.read(&tree, &[("recurse", ON), index, wait], timeout_for(WAIT)).await
         } else {
-            self.keys.read(&self.lock_key(), &[index], WAIT).await
+            self.keys.read(&self.lock_key(), &[index, wait], timeout_for(WAIT)).await
         }
     }
 
     /// How many consecutive failed reads are tolerated, if the last one has this error.
     fn retries(&self, error: &HttpError) -> u32 {
-        let is_outage = matches!(
-            error,
-            HttpError::Transport { .. } | HttpError::Status { code: 429 | 500.., .. }
-        );
         match self.settings.retries {
             Some(given) => given,
-            None if !is_outage => REFUSAL_RETRIES,
+            None if !error.is_temporary() => REFUSAL_RETRIES,
             None if self.is_semaphore() => SEMAPHORE_RETRIES,
             // `keep_session` gives up within the TTL. Even if the session ends earlier, the lock
             // delay keeps others from the lock for that long.
@@ -206,8 +208,16 @@ impl<'a> Slot<'a> {
                 entries = self.changed(&mut index) => entries.context("failed to read lock")?,
             };
             let attempt = match self.is_semaphore() {
-                true => self.take_slot(&entries).await?,
-                false => self.take_lock(entries.first()).await?,
+                true => self.take_slot(&entries).await,
+                false => self.take_lock(entries.first()).await,
+            };
+            let attempt = match attempt {
+                Err(e) if e.is_temporary() => {
+                    output::note(&format!("{e}; retrying\n"));
+                    sleep(RETRY_INTERVAL).await;
+                    Attempt::Raced
+                }
+                attempt => attempt?,
             };
             match attempt {
                 Attempt::Held => return Ok(true),
@@ -261,10 +271,13 @@ impl<'a> Slot<'a> {
     }
 
     pub(super) async fn release(&self) -> Result<(), HttpError> {
-        match self.is_semaphore() {
-            true => self.leave().await,
-            false => self.put_lock("release").await.map(drop),
-        }
+        let release = || async {
+            match self.is_semaphore() {
+                true => self.leave().await,
+                false => self.put_lock("release").await.map(drop),
+            }
+        };
+        retry::briefly("failed to release lock", release).await
     }
 
     /// Deletes the lock's key if nobody holds the lock. Returns whether the key is gone.
@@ -273,7 +286,7 @@ impl<'a> Slot<'a> {
     /// Fails if the agent does not answer, or the keys are not those of this kind of lock.
     pub(super) async fn clean_up(&self) -> CommandResult<bool> {
         let step = "failed to remove lock";
-        let (_, entries) = self.read(0).await.context(step)?;
+        let (_, entries) = retry::briefly(step, || self.read(0)).await.context(step)?;
         let lock_key = self.lock_key();
         let Some(lock) = entries.iter().find(|e| e.key == lock_key) else { return Ok(true) };
         let is_free = match self.is_semaphore() {
@@ -284,6 +297,7 @@ impl<'a> Slot<'a> {
             return Ok(false);
         }
         let index = lock.modify_index.to_string();
-        self.keys.delete(&lock_key, &[("cas", Some(&index))]).await.context(step)
+        let cas = [("cas", Some(&*index))];
+        retry::briefly(step, || self.keys.delete(&lock_key, &cas)).await.context(step)
     }
 }

@@ -3,7 +3,7 @@
 
 use super::show;
 use crate::{
-    access::{Access, Denied, Kind as Resource, Who},
+    access::{Access, Denied, Kind as Resource, Who, Whole},
     intentions::ALL,
     journal::{Action, Author, Cursor, Keys, Page, Place, Selection, Version},
     manage::request::{Managed, Plan, PlanContext, Planned},
@@ -106,8 +106,8 @@ impl Selection {
         }
     }
 
-    /// Fails if a watcher may read none of its keys. Otherwise its cursor would move past their
-    /// changes, and it would not notice that once it has its permissions back.
+    /// Fails if a watcher may read none of the selected objects. Otherwise its cursor would move
+    /// past their changes, and it would not notice that once it has its permissions back.
     pub(crate) fn check_watcher(&self, who: &Who) -> Result<(), Denied> {
         match &self.keys {
             _ if self.after.is_none() => Ok(()),
@@ -117,8 +117,21 @@ impl Selection {
             Some(Keys::One(name) | Keys::Prefix(name)) => {
                 who.check(Resource::Key, name, Access::Read)
             }
-            None => Ok(()),
+            None => self.check_kinds(&who.clone().unobserved()),
         }
+    }
+
+    /// Fails unless `who` may read some object of a selected kind.
+    fn check_kinds(&self, who: &Who) -> Result<(), Denied> {
+        let mut kinds = KINDS.iter();
+        if let Some(selected) = &self.kind {
+            let found = kinds.find(|(_, name, ..)| name == selected);
+            return found.map_or(Ok(()), |(kind, ..)| check_kind(who, *kind));
+        }
+        // Everybody may read `proxy-defaults`, so config entries prove nothing about a token.
+        let sees_more =
+            kinds.any(|(kind, ..)| *kind != Kind::Config && check_kind(who, *kind).is_ok());
+        if sees_more { Ok(()) } else { check_kind(who, Kind::Policy) }
     }
 
     /// Whether something may have happened that concerns a waiting reader. This runs for each
@@ -132,6 +145,36 @@ impl Selection {
         let concerns = |w: &Write| self.keys.as_ref().is_none_or(|keys| keys.overlap(w.prefix()));
         !journal.is_complete_after(self.lane(), place)
             || journal.writes(self.lane(), place, Direction::Forward).any(concerns)
+    }
+}
+
+/// Fails if `who` can read no object of this kind, whatever its name.
+fn check_kind(who: &Who, kind: Kind) -> Result<(), Denied> {
+    let some = |resource| match who.may_some(resource, "", Access::Read) {
+        true => Ok(()),
+        false => who.check(resource, "", Access::Read),
+    };
+    match kind {
+        Kind::Config => Ok(()),
+        Kind::Key | Kind::Ttl => some(Resource::Key),
+        Kind::Intention => some(Resource::Intention),
+        Kind::Session => some(Resource::Session),
+        Kind::Query | Kind::External if who.may_whole(Whole::Acl, Access::Write) => Ok(()),
+        Kind::Query => some(Resource::Query),
+        Kind::External => some(Resource::Node),
+        Kind::Purge | Kind::VirtualIp => who.check_whole(Whole::Acl, Access::Write),
+        Kind::Ca | Kind::Rotation | Kind::Restore | Kind::Settings | Kind::Server => {
+            who.check_whole(Whole::Operator, Access::Read)
+        }
+        Kind::Token
+        | Kind::Login
+        | Kind::Policy
+        | Kind::Role
+        | Kind::AuthMethod
+        | Kind::BindingRule
+        | Kind::Host
+        | Kind::Invitation
+        | Kind::Other => who.check_whole(Whole::Acl, Access::Read),
     }
 }
 
