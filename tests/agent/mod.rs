@@ -7,6 +7,7 @@ mod hostile_input;
 mod http_server;
 mod log_destinations;
 mod reload;
+mod reverse_proxies;
 mod settings;
 mod signals;
 mod watches;
