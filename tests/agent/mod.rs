@@ -6,6 +6,7 @@ pub(crate) mod data_dir;
 mod hostile_input;
 mod http_server;
 mod log_destinations;
+mod packaging;
 mod reload;
 mod reverse_proxies;
 mod settings;
