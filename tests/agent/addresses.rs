@@ -230,6 +230,27 @@ fn the_address_of_the_host_changes_while_the_agent_runs() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn the_proxy_and_its_check_follow_the_address_of_the_host() {
+    let Some(lab) = lab!(private) else { return };
+    interface("eth0", "10.1.0.7/16", "up");
+    let data = format!("-data-dir={}", lab.path("a").display());
+    let words = ["agent", "-node=a", "-server", "-bootstrap-expect=1", &data];
+    let _agent = started(&words, "127.0.0.1:8500");
+    let proxy = Process::start(binary::path(), &["connect", "proxy", "-virtual=false"]);
+    proxy.line("listening on 10.1.0.7:20999", 3 * SOON);
+    ip("addr del 10.1.0.7/16 dev eth0");
+    ip("addr add 10.1.0.8/16 dev eth0");
+    proxy.line("listening on 10.1.0.8:20999", 3 * SOON);
+    let get = |path| http::request("127.0.0.1:8500".parse().unwrap(), "GET", path).unwrap();
+    until("the check passes", 3 * SOON, || match get("/v1/agent/checks").body {
+        checks if checks.contains("10.1.0.8:20999: Success") => Ok(()),
+        checks => Err(checks),
+    });
+    assert_eq!(get("/v1/agent/self").json()["DebugConfig"]["AdvertiseAddrLAN"], "10.1.0.8");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn docker_does_not_change_the_address() {
     let Some(lab) = lab!(private) else { return };
     let data = format!("-data-dir={}", lab.path("a").display());

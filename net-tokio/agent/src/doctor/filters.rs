@@ -30,7 +30,7 @@ const REJECTIONS: [ErrorKind; 3] =
 /// connection, because some servers lock out a client that connects and sends nothing.
 pub(super) async fn find(handle: &AgentHandle) -> Vec<Observation> {
     // Agents on loopback addresses share a host, and often have services only as examples.
-    if handle.info.advertise.ip().is_loopback() {
+    if handle.own_ip().is_loopback() {
         return Vec::new();
     }
     let mut probes = JoinSet::new();
@@ -42,7 +42,7 @@ pub(super) async fn find(handle: &AgentHandle) -> Vec<Observation> {
 
 /// Each possible observation, with the addresses that must fail for it.
 fn suspects(handle: &AgentHandle) -> Vec<(Observation, Vec<SocketAddr>)> {
-    let advertised = handle.info.advertise.ip().to_string();
+    let advertised = handle.own_ip().to_string();
     let (mut incidents, _) = handle.access().incidents();
     incidents.retain(|one| one.kind == IncidentKind::Inbound);
     let registry = handle.local().registry();

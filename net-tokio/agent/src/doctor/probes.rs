@@ -172,7 +172,7 @@ struct Expected {
 /// Nomad can be in other network namespaces.
 fn expected(handle: &AgentHandle) -> Vec<Expected> {
     let view = handle.view();
-    let advertised = handle.info.advertise.ip().to_string();
+    let advertised = handle.own_ip().to_string();
     let is_in_service = view.node_health(view.local_id) != CheckStatus::Critical;
     handle.access().with_book(|acls| {
         let usual_way = mesh::usual_way(&view, acls);

@@ -30,7 +30,7 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 pub(super) async fn examine(handle: &AgentHandle) -> Vec<Observation> {
     let info = &handle.info;
     // An agent on a loopback address does not serve the programs of its host.
-    if require_os().is_err() || info.dns_addrs.is_empty() || info.advertise.ip().is_loopback() {
+    if require_os().is_err() || info.dns_addrs.is_empty() || handle.own_ip().is_loopback() {
         return Vec::new();
     }
     let mut found = timeout(OPEN_TIMEOUT, Box::pin(compare(handle))).await.unwrap_or_default();

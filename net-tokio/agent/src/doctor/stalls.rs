@@ -34,7 +34,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
 
 pub(super) async fn find(handle: &AgentHandle) -> Vec<Observation> {
-    let own = handle.info.advertise.ip();
+    let own = handle.own_ip();
     // Agents on loopback addresses share a host, and often have services only as examples.
     if own.is_loopback() {
         return Vec::new();
@@ -70,7 +70,7 @@ pub(super) async fn find(handle: &AgentHandle) -> Vec<Observation> {
 /// no connection to it.
 async fn is_proxy_silent(handle: &AgentHandle) -> Option<bool> {
     let port = handle.local().registry().services().get(HOST_PROXY)?.record.port;
-    let addr = SocketAddr::new(handle.info.advertise.ip(), port);
+    let addr = SocketAddr::new(handle.own_ip(), port);
     // Behind NAT, the probe would leave the host.
     local_interface(addr.ip())?;
     let mut stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await.ok()?.ok()?;

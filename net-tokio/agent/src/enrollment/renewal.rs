@@ -144,8 +144,7 @@ impl Applicant {
         };
         if handle.info.role.is_server()
             && has_leader(&handle.view())
-            && let Ok(issued) =
-                handle.admission().issue(request.clone(), handle.info.advertise.ip()).await
+            && let Ok(issued) = handle.admission().issue(request.clone(), handle.own_ip()).await
         {
             self.adopt(handle, issued);
             return Ok(());

@@ -1,7 +1,13 @@
 //! The handle through which other tasks use the gossip node. Reads come from the published view,
 //! and commands are sent to the driver.
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use ipnet::IpNet;
 use quorate_catalog::view::{AgentInfo, Member, Status, View};
@@ -306,6 +312,11 @@ impl NodeHandle {
     /// The current snapshot of the members and the catalog. Never waits.
     pub fn view(&self) -> Arc<View> {
         self.published.view.load_full()
+    }
+
+    /// The IP address that this agent advertises now. [`AgentInfo`] has the one of its start.
+    pub(crate) fn own_ip(&self) -> IpAddr {
+        self.view().local().map_or(self.info.advertise, |own| own.record.addr).ip()
     }
 
     /// The history of changes that this agent has seen in the cluster.

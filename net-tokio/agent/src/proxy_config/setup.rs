@@ -103,7 +103,7 @@ fn setup_watch(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> SetupWa
         index: 0,
         record: None,
         as_proxy: None,
-        has_begun: false,
+        begun_at: None,
         told: None,
         _notice: None,
         _left_out: Vec::new(),
@@ -123,8 +123,8 @@ struct SetupWatch {
     /// The last registration that described a proxy. A deregistered sidecar keeps using it, with
     /// current intentions, because its service may need a while to shut down.
     as_proxy: Option<ServiceRecord>,
-    /// Whether `begin` has recorded this proxy as running.
-    has_begun: bool,
+    /// The address of this host when `begin` last recorded this proxy as running.
+    begun_at: Option<String>,
     /// The last output that was reported to [`COMPLETE`], the health check that lists the services
     /// which the host's proxy cannot serve.
     told: Option<String>,
@@ -170,9 +170,13 @@ impl WatchedState for SetupWatch {
             return Err(ProxyConfigError::Certificate(why.clone()));
         }
         setup.sidecars.retain(|_, sidecar| setup.services.contains_key(&sidecar.service));
-        if !self.has_begun {
-            self.begin().await?;
-            self.has_begun = true;
+        // The check of the host's proxy has the host's address, so a new address needs a new
+        // registration. That also resets the check which `tell` updates.
+        let has_moved = self.begun_at.as_ref() != Some(&setup.address);
+        if self.begun_at.is_none() || has_moved && matches!(self.wanted, Wanted::Host(_)) {
+            self.begin(&setup.address).await?;
+            self.begun_at = Some(setup.address.clone());
+            self.told = None;
         }
         if !setup.host.is_empty() {
             self.tell(&setup, &optional).await;
@@ -211,7 +215,7 @@ impl SetupWatch {
         let registry = self.handle.local().registry();
         let mut setup = Setup {
             datacenter: info.label.as_str().to_owned(),
-            address: info.advertise.ip().to_string(),
+            address: self.handle.own_ip().to_string(),
             ..Setup::default()
         };
         let mut optional = BTreeSet::new();
@@ -311,7 +315,7 @@ impl SetupWatch {
 
     /// Records that this proxy runs. A sidecar's ID is marked as served, so that the host-wide
     /// proxy skips that sidecar. The host-wide proxy is registered in the catalog.
-    async fn begin(&self) -> Result<(), ProxyConfigError> {
+    async fn begin(&self, address: &str) -> Result<(), ProxyConfigError> {
         match &self.wanted {
             Wanted::Service(_) => Ok(()),
             Wanted::Sidecar(id) => {
@@ -319,7 +323,7 @@ impl SetupWatch {
                 self.handle.proxies().claims.send_modify(count);
                 Ok(())
             }
-            Wanted::Host(port) => register(&self.handle, *port).await,
+            Wanted::Host(port) => register(&self.handle, address, *port).await,
         }
     }
 }
@@ -331,7 +335,7 @@ impl Drop for SetupWatch {
             streams.open -= 1;
             streams.last_closed = Some(Instant::now());
         }
-        if !self.has_begun {
+        if self.begun_at.is_none() {
             return;
         }
         let Wanted::Sidecar(id) = &self.wanted else { return };
@@ -454,10 +458,10 @@ fn add_host(
 
 /// Registers this host's proxy in the catalog. The registration outlives restarts of the proxy, or
 /// other hosts could conclude that this host has no proxy, and send plain text.
-async fn register(handle: &AgentHandle, port: u16) -> Result<(), ProxyConfigError> {
+async fn register(handle: &AgentHandle, address: &str, port: u16) -> Result<(), ProxyConfigError> {
     let check = CheckFields {
         name: Some("The proxy of this host listens".into()),
-        tcp: Some(quorate_proxy::plan::join(&handle.info.advertise.ip().to_string(), port)),
+        tcp: Some(quorate_proxy::plan::join(address, port)),
         interval: Some(Duration::from_secs(10)),
         status: Some("passing".into()),
         deregister_critical_service_after: Some(GIVEN_UP),

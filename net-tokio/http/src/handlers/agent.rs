@@ -83,7 +83,8 @@ const BUILD_DATE: &str = "1970-01-01T00:00:01Z";
 
 /// The part of Consul's `DebugConfig` that clients need. `consul debug` fails without
 /// `EnableDebug`, for example, and Nomad reads these fields to learn what the agent can do.
-fn debug_config(info: &AgentInfo) -> Value {
+fn debug_config(view: &View, info: &AgentInfo) -> Value {
+    let advertised = view.local().map_or(info.advertise, |own| own.record.addr);
     let tcp = |addr: &SocketAddr| format!("tcp://{addr}");
     let dns = info.dns_addrs.iter().flat_map(|addr| [tcp(addr), format!("udp://{addr}")]);
     let sockets = info.http_sockets.iter().map(|path| format!("unix://{}", path.display()));
@@ -94,7 +95,7 @@ fn debug_config(info: &AgentInfo) -> Value {
     let listeners = info.http_addrs.iter().chain(&info.https_addrs).chain(&info.dns_addrs);
     let client_addrs: BTreeSet<_> = listeners.map(|addr| addr.ip().to_string()).collect();
     json!({
-        "AdvertiseAddrLAN": info.advertise.ip().to_string(),
+        "AdvertiseAddrLAN": advertised.ip().to_string(),
         "BootstrapExpect": expect,
         "ClientAddrs": client_addrs,
         "ConnectEnabled": true,
@@ -108,7 +109,7 @@ fn debug_config(info: &AgentInfo) -> Value {
         "HTTPAddrs": Vec::from_iter(info.http_addrs.iter().map(tcp).chain(sockets)),
         "HTTPSAddrs": Vec::from_iter(info.https_addrs.iter().map(tcp)),
         "HTTPSPort": port(&info.https_addrs),
-        "SerfAdvertiseAddrLAN": tcp(&info.advertise),
+        "SerfAdvertiseAddrLAN": tcp(&advertised),
         "SerfPortLAN": info.advertise.port(),
         "ServerMode": info.role.is_server(),
         "ServerPort": server_port,
@@ -180,7 +181,7 @@ pub(crate) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, 
             "Version": version_text(info),
             "BuildDate": BUILD_DATE,
         },
-        "DebugConfig": debug_config(info),
+        "DebugConfig": debug_config(view, info),
         "Coord": CoordinateJson::from(&own),
         "Member": view.local().map(|m| MemberJson::new(view, m)),
         "Stats": sections,
