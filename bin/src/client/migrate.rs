@@ -6,11 +6,13 @@
 //! - `packages` keeps package managers from removing quorate or Consul too early.
 //! - `order` checks the order in which systemd starts units.
 //! - `units` writes systemd units, and `environment` copies the environment variables of Consul.
+//! - `credentials` deals with the secrets that systemd hands to Consul.
 //! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
 //! - `interrupt` reports the state of the migration if a signal ends a command.
 
 mod changes;
 mod consul;
+mod credentials;
 mod environment;
 mod interrupt;
 mod order;

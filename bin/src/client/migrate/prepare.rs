@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use super::{
     changes::{HIDDEN, HostEdit, NOTHING_TO_DO, apply},
     consul::{self, BY_HAND, Consul},
+    credentials,
     environment::{self, Variables},
     order, packages,
     record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS, SETTINGS_DIR},
@@ -116,7 +117,8 @@ fn locate(consul: &Consul, agent: &AgentConfig) -> CommandResult<Record> {
     let tls = (!is_plain).then(|| files.collect());
     let flags = consul::parse_flags(&consul.flags)?;
     let paths = flags.interleaved(&["config-file", "config-dir"]);
-    let config_paths = paths.into_iter().map(|(_, path)| path.to_owned()).collect();
+    let config_paths =
+        paths.into_iter().map(|(_, path)| credentials::redirected(path, &unit)).collect();
     Ok(Record { unit, user, is_server, addr, host, tls, config_paths, is_complete: false })
 }
 
@@ -263,6 +265,12 @@ fn check_start(agent: &AgentConfig, is_active: bool) -> CommandResult<()> {
     Ok(())
 }
 
+/// Whether a path is in `/run`, as a `RuntimeDirectory` is, and systemd does not fill it.
+fn is_volatile(path: &str) -> bool {
+    let path = Path::new(path.strip_prefix("/var").unwrap_or(path));
+    path.starts_with("/run") && !path.starts_with("/run/credentials")
+}
+
 fn warn(text: &str) {
     let _ = output::fail(&format!("Warning: {text}"));
 }
@@ -278,7 +286,10 @@ async fn variables(consul: &Consul, text: &str) -> CommandResult<Variables> {
         warn(&format!("quorate does not get the variable {name}, which systemd cannot set"));
     }
     let has_wrapper = units::has_wrapper(unit, &consul.program).await?;
-    let added = environment::added(running, &given, has_wrapper);
+    let mut added = environment::added(running, &given, has_wrapper);
+    for value in added.values_mut() {
+        *value = credentials::redirected(value, unit);
+    }
     for name in added.keys().filter(|name| given.contains_key(*name)) {
         warn(&format!(
             "Consul runs with another {name} than {unit} sets, and quorate keeps Consul's value; \
@@ -292,7 +303,7 @@ async fn variables(consul: &Consul, text: &str) -> CommandResult<Variables> {
 /// The files of quorate's systemd service. Warns about each setting of Consul's unit that is lost.
 async fn service(
     consul: &Consul,
-    flags: Vec<String>,
+    flags: &[String],
     has_privileged_port: bool,
 ) -> CommandResult<[HostEdit; 2]> {
     let text = redirect::run("systemctl", &["cat", &consul.unit]).await?;
@@ -300,6 +311,7 @@ async fn service(
     order::check(&consul.unit, &earlier).await?;
     let variables = variables(consul, &text).await?;
     let own_dir = format!("-config-dir={SETTINGS_DIR}");
+    let flags = flags.iter().map(|flag| credentials::redirected(flag, &consul.unit)).collect();
     let service = Service {
         consul: (&consul.unit, &text),
         earlier,
@@ -327,7 +339,14 @@ async fn files(
     is_active: bool,
 ) -> CommandResult<(Record, Vec<HostEdit>)> {
     let (s, Plan { agent, .. }) = read(&consul.flags, &[])?;
+    credentials::check_files(&s.paths, &consul.unit)?;
     let record = locate(consul, &agent)?;
+    for path in record.config_paths.iter().filter(|path| is_volatile(path)) {
+        warn(&format!(
+            "{path} is gone after a reboot, and Consul's unit will not create it for quorate; \
+             order quorate after what does, with 'systemctl edit quorate'"
+        ));
+    }
     let api = record.client(p, record.addr)?;
     let lasting = lasting_settings(&s, &agent, &api).await?;
     let mut migration = format!(
@@ -347,7 +366,7 @@ async fn files(
     check_start(&plan.agent, is_active)?;
     plan.warnings.iter().for_each(|warning| warn(warning));
     let has_privileged_port = client_addrs(&agent).any(|addr| addr.port() < 1024);
-    let service = service(consul, flags, has_privileged_port).await?;
+    let service = service(consul, &flags, has_privileged_port).await?;
     let path = MIGRATION_SETTINGS.into();
     let user = consul.user;
     let mut changes = vec![record.write()?, HostEdit::Write(SETTINGS.into(), lasting)];
