@@ -1,13 +1,13 @@
 //! `join` on a host that is set up makes it what the flags and the invitation say.
 
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, process::Command};
 
 use crate::{
     enrollment::{
-        hosts::{is_revoked, secret},
+        hosts::{SOON, has_voters, is_revoked, secret},
         joining::Host,
     },
-    support::lab,
+    support::{eventually, lab},
 };
 
 /// The directories that `-reset` has made of `name` in `dir`.
@@ -138,4 +138,129 @@ fn a_reset_that_cannot_succeed_moves_no_file_and_uses_no_invitation() {
     }
     fs::remove_file(c1.file("own.hcl")).unwrap();
     assert!(c1.ok(&format!("{open} -reset {} -node=c2", c1.flags())).contains("Enrolled c2"));
+}
+
+/// Removes files of a host, and checks that its agent does not start without them.
+fn lose(host: &Host<'_>, names: &[&str]) {
+    for path in names.iter().map(|name| host.file(name)) {
+        fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)).unwrap();
+    }
+    // The package has such a file.
+    fs::write(host.file("own.hcl"), format!("data_dir = {:?}", host.dir.join("data"))).unwrap();
+    let start = format!("agent -bind=127.0.0.30 -config-dir={}", host.file("").display());
+    host.fails(&start, "repeat 'quorate join'");
+}
+
+fn await_credential(host: &Host<'_>) {
+    let dir = host.dir.join("data");
+    eventually("it is saved", SOON, || net_tokio::enrollment::saved_name(&dir).is_some());
+}
+
+#[test]
+fn a_client_that_has_lost_its_settings_keeps_its_name_services_and_limit() {
+    let Some(lab) = lab!() else { return };
+    let [s1, other, c1] = [("s1", 11), ("x", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _servers = [s1.set_up("init"), other.set_up("init")];
+    let mut agent = c1.set_up(&s1.invite("-service=db"));
+    c1.ok("services register -name=db");
+    await_credential(&c1);
+    let token = secret(&c1, "host");
+    let join = format!("{} -bind=127.0.0.13", s1.invite(""));
+    for lost in [&["cluster.hcl"][..], &["cluster.hcl", "cluster-servers.hcl", "cluster/ca.pem"]] {
+        agent.kill();
+        lose(&c1, lost);
+        c1.fails(&format!("{join} -node=c2"), "enrolled as c1");
+        c1.fails(&s1.invite("-server"), "another role");
+        c1.fails(&other.invite(""), "'quorate join -reset'");
+        assert!(c1.ok(&join).contains("The cluster knows this host as c1"));
+        agent = c1.start();
+        assert_eq!(secret(&c1, "host"), token);
+        c1.ok("services register -name=db -id=second");
+        assert!(agent.get(&format!("/v1/agent/services?token={token}")).json()["db"].is_object());
+        c1.fails("services register -name=web", "403");
+    }
+}
+
+#[test]
+fn hosts_that_have_lost_all_their_settings_keep_their_data() {
+    let Some(lab) = lab!() else { return };
+    let hosts = [("s1", 11), ("s2", 12), ("s3", 13), ("c1", 14)];
+    let [s1, s2, s3, c1] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
+    let founder = s1.set_up("init");
+    let _second = s2.set_up(&s1.invite("-server"));
+    let third = s3.set_up(&s1.invite("-server"));
+    let client = c1.set_up(&s1.invite(""));
+    let all = ["cluster.hcl", "cluster-servers.hcl", "cluster"];
+    let mut running = Vec::new();
+    for (host, mut agent, (name, ip), role, lost) in [
+        (&s1, founder, hosts[0], "-server", &all[..1]),
+        (&s3, third, hosts[2], "-server", &all[..]),
+        (&c1, client, hosts[3], "", &all[..]),
+    ] {
+        eventually("all vote", SOON, || has_voters(&s2, 3));
+        host.ok(&format!("services register -name=of-{name}"));
+        await_credential(host);
+        let old = secret(host, "host");
+        agent.kill();
+        s2.sees(name, "failed");
+        lose(host, lost);
+        let mut join = format!("{} -bind=127.0.0.{ip}", s2.invite(role));
+        if lost.contains(&"cluster") {
+            host.fails(&join, "add -rotate");
+            join += " -rotate";
+        }
+        host.ok(&join);
+        running.push(host.start());
+        s2.sees(name, "alive");
+        host.ok("acl token read -self");
+        eventually("its service is back", SOON, || {
+            s2.run("catalog services").stdout.contains(&format!("of-{name}"))
+        });
+        if lost.contains(&"cluster") {
+            is_revoked(&s2, &old);
+        }
+    }
+    eventually("all vote", SOON, || has_voters(&s2, 3));
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn reset_keeps_the_files_of_a_data_directory_that_is_a_volume() {
+    let Some(lab) = lab!(private) else { return };
+    let [s1, other, c1] = [("s1", 11), ("x", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _servers = [s1.set_up("init"), other.set_up("init")];
+    let data = c1.dir.join("data");
+    fs::create_dir_all(&data).unwrap();
+    let mount = Command::new("mount").arg("--bind").args([&data, &data]).status();
+    assert!(mount.unwrap().success());
+    c1.set_up(&s1.invite("")).kill();
+    let old = fs::read(data.join("node-id")).unwrap();
+
+    let _agent = c1.set_up(&format!("{} -reset", other.invite("")));
+    other.sees("c1", "alive");
+    assert_eq!(fs::read(&former(data.clone(), "node-id")[0]).unwrap(), old);
+    assert_ne!(fs::read(data.join("node-id")).unwrap(), old);
+    assert!(Command::new("umount").arg("--lazy").arg(&data).status().unwrap().success());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn the_only_server_gets_lost_settings_back_from_its_running_agent() {
+    let Some(lab) = lab!(private) else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let mut agent = s1.set_up("init");
+    s1.ok("kv put a 1");
+    await_credential(&s1);
+    // Commands know only the packages' data directory.
+    let script = r#"mount -t tmpfs none /var/lib; mkdir /var/lib/quorate
+        mount --bind "$0" /var/lib/quorate"#;
+    let mounted = Command::new("sh").args(["-ec", script]).arg(s1.dir.join("data")).status();
+    assert!(mounted.unwrap().success());
+    lose(&s1, &["cluster.hcl"]);
+
+    assert!(s1.ok(&format!("{} -bind=127.0.0.11", s1.invite("-server"))).contains("Restart"));
+    agent.kill();
+    let _agent = s1.start();
+    s1.ok("kv put b 2");
+    assert_eq!(s1.ok("kv get a"), "1");
 }

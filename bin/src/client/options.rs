@@ -132,7 +132,7 @@ fn token_of_host(
         Action::Proxy => &[layout::HOST_TOKEN],
         _ => &[layout::MANAGEMENT_TOKEN, layout::HOST_TOKEN],
     };
-    let dir = dirs.into_iter().find(|dir| quorate_host::fs::exists(dir.join(layout::SETTINGS)))?;
+    let dir = layout::with_tokens(&dirs)?;
     let read = |file: &&str| {
         let path = dir.join(file);
         let warn = |e: &io::Error| {

@@ -170,6 +170,12 @@ pub(crate) enum ConfigError {
          files, or remove {old} if its data is outdated", new.display()
     )]
     DataLeftBehind { new: PathBuf, old: &'static str },
+    #[error(
+        "data_dir {} belongs to the enrolled host {name}, but this configuration lacks its \
+         cluster.hcl; if that file is lost, repeat 'quorate join' with a new invitation, or see \
+         docs/recovery.md if no other server is left", dir.display()
+    )]
+    SettingsLost { dir: PathBuf, name: quorate_core::Name },
     /// The running agent cannot take the new settings.
     #[error(transparent)]
     Reload(net_tokio::start::ReconfigureError),

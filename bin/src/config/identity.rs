@@ -2,16 +2,20 @@
 
 use std::{io::ErrorKind, path::Path};
 
-use net_tokio::certificates::{
-    names::is_reserved,
-    tls::{ISSUED, names_in},
+use net_tokio::{
+    certificates::{
+        names::is_reserved,
+        tls::{ISSUED, names_in},
+    },
+    enrollment::saved_name,
+    start::AgentConfig,
 };
 use quorate_core::NodeId;
 use quorate_host::fs;
 
 use super::{
     error::ConfigError,
-    layout::{DATA_DIR, FOUNDER, HOST_TOKEN, NEW_HOST_TOKEN, SETTINGS, read_own},
+    layout::{DATA_DIR, FOUNDER, HOST_TOKEN, NEW_HOST_TOKEN, SETTINGS, in_data_dir, read_own},
     plan::Plan,
 };
 
@@ -22,11 +26,26 @@ fn is_missing(path: &Path) -> bool {
     fs::metadata(path).is_err_and(|e| e.kind() == ErrorKind::NotFound)
 }
 
-/// Fails if `node_id` or `data_dir` would turn a server into a new one. A new server has no vote at
-/// first, so an ordinary rolling restart with such a change ends the quorum.
+/// Fails if an enrolled host has lost its settings, so that its agent would run without ACLs and
+/// TLS. A host with its own settings for ACLs or a gossip key was set up anew by hand.
+fn check_settings_exist(agent: &AgentConfig, dir: &Path) -> Result<(), ConfigError> {
+    let is_set_up = agent.enrollment.is_on() || fs::exists(in_data_dir(dir).join(SETTINGS));
+    if is_set_up || agent.access.switch.is_some() || agent.keys.is_some() {
+        return Ok(());
+    }
+    match saved_name(dir) {
+        Some(name) => Err(ConfigError::SettingsLost { dir: dir.to_owned(), name }),
+        None => Ok(()),
+    }
+}
+
+/// Fails if the host has lost its settings, or if `node_id` or `data_dir` would turn a server into
+/// a new one. A new server has no vote at first, so an ordinary rolling restart with such a change
+/// ends the quorum.
 pub(crate) fn check(plan: &Plan) -> Result<(), ConfigError> {
     let agent = &plan.agent;
     let Some(dir) = &agent.data_dir else { return Ok(()) };
+    check_settings_exist(agent, dir)?;
     if !agent.enrollment.is_on() || !agent.role.is_server() {
         return Ok(());
     }

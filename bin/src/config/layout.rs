@@ -8,10 +8,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use net_tokio::base::{
-    input::{MAX_INPUT_BYTES, read_limited},
-    persist::{PersistError, replace_file},
-    text::decode,
+use net_tokio::{
+    base::{
+        input::{MAX_INPUT_BYTES, read_limited},
+        persist::{PersistError, replace_file},
+        text::decode,
+    },
+    enrollment::saved_name,
 };
 use quorate_host::{
     fs::{self, File},
@@ -80,6 +83,14 @@ pub(crate) fn in_data_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("enrollment")
 }
 
+/// Whether an agent runs in a data directory, and so holds its lock.
+pub(crate) fn has_agent(data_dir: &Path) -> io::Result<bool> {
+    match fs::open_guarded(&data_dir.join("lock")) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+        lock => Ok(!lock?.try_lock()?),
+    }
+}
+
 /// The default data directory of the container image, if this process runs in it.
 pub(crate) fn image_data_dir() -> Option<PathBuf> {
     let given = |name| process::variable(name).filter(|value| !value.is_empty());
@@ -91,6 +102,13 @@ pub(crate) fn image_data_dir() -> Option<PathBuf> {
 pub(crate) fn usual_dirs() -> Vec<PathBuf> {
     let data = image_data_dir().into_iter().chain([DATA_DIR.into()]);
     [CONFIG_DIR.into()].into_iter().chain(data.map(|dir| in_data_dir(&dir))).collect()
+}
+
+/// The one of `dirs` that has this host's tokens. Without settings, tokens may be left over from an
+/// interrupted `join`. They count only if an enrolled agent has run here, which may still run.
+pub(crate) fn with_tokens(dirs: &[PathBuf]) -> Option<&PathBuf> {
+    let enrolled = dirs.iter().find(|dir| fs::exists(dir.join(SETTINGS)));
+    enrolled.or_else(|| saved_name(Path::new(DATA_DIR)).and(dirs.first()))
 }
 
 /// The directory with this host's configuration, unless its agent is started with another one.

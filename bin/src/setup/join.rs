@@ -29,7 +29,7 @@ use tokio::time::sleep;
 
 use super::{
     error::{Result, SetupError},
-    machine, reset,
+    lost_settings, machine, reset,
     service::{Rewritten, Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
@@ -159,8 +159,12 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     let role = if invitation.is_server { "server" } else { "client" };
     let mut has_changed = false;
     let state = site.state();
-    if site.is_enrolled() {
-        let rotates = p.is_on("rotate");
+    let rotates = p.is_on("rotate");
+    let lacks_settings = lost_settings::applies(&site);
+    if lacks_settings {
+        lost_settings::recall(&mut site, invitation.is_server, rotates)?;
+    }
+    if site.is_enrolled() || lacks_settings {
         has_changed = repair(&mut site, invitation, rotates).await.map_err(|e| match e {
             SetupError::Enroll(EnrollError::Refused(why)) if rotates && state.awaits_restart() => {
                 SetupError::Interrupted(why)
@@ -169,7 +173,13 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
         })?;
         machine::record(&site)?;
         print(&format!("This host is a {role} of the cluster.\n"));
-        if rotates {
+        if lacks_settings {
+            let path = site.dir.join(SETTINGS);
+            print(&format!(
+                "Wrote {} anew. Repeat any changes of your own in it.\n",
+                path.display()
+            ));
+        } else if rotates {
             print("If a token has leaked, run 'quorate keyring -rotate' on a server, too.\n");
         }
     } else {
@@ -180,11 +190,7 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
         let (node, arrival) = enroll(&mut site, invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
-        if let Some(ip) = fixed {
-            print(&format!(
-                "  Address:   {ip} (if it changes, stop the agent, and join with -advertise)\n"
-            ));
-        }
+        report_fixed_address(fixed);
         match arrival {
             Arrival::New => {}
             Arrival::Replacement(services) => {
@@ -203,7 +209,7 @@ async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     let pending = site.dir.join(RESTART_PENDING);
     let has_new_secrets = fs::exists(&pending);
     let setup = (&*site.config_dir, site.is_in_data_dir);
-    let change = if has_changed && p.is_on("rotate") && site.changes.is_empty() {
+    let change = if has_changed && rotates && !lacks_settings && site.changes.is_empty() {
         Rewritten::Tokens
     } else if has_changed || has_new_secrets {
         Rewritten::Settings
@@ -252,6 +258,14 @@ fn foreign_address(site: &Site) -> Result<Option<String>> {
             site.dir.display()
         )
     }))
+}
+
+fn report_fixed_address(fixed: Option<IpAddr>) {
+    if let Some(ip) = fixed {
+        print(&format!(
+            "  Address:   {ip} (if it changes, stop the agent, and join with -advertise)\n"
+        ));
+    }
 }
 
 fn warn_of_replacement(node: &str) {
@@ -372,14 +386,7 @@ async fn enroll(
     site.write(CA, &contact.info.cas)?;
     site.write_anchor(anchor)?;
     site.write(SERVERS, &template::servers(&addresses(invitation, &grant)))?;
-    let settings = template::settings(&HostSettings {
-        plain: &site.plain,
-        gossip_key: grant.keys.first().map_or("", String::as_str),
-        ca_file: &site.dir.join(CA),
-        host_token: &host.token,
-        ca: grant.ca.as_deref(),
-        management: None,
-    });
+    let settings = new_settings(site, &host.token, &grant);
     stop_former_proxy(&site.config_dir).await;
     site.write(SETTINGS, &settings)?;
     let arrival = match (replaces, is_known) {
@@ -388,6 +395,18 @@ async fn enroll(
         (false, false) => Arrival::New,
     };
     Ok((host.node, arrival))
+}
+
+/// The text of the settings for a host that has none.
+fn new_settings(site: &Site, host_token: &str, grant: &Grant) -> String {
+    template::settings(&HostSettings {
+        plain: &site.plain,
+        gossip_key: grant.keys.first().map_or("", String::as_str),
+        ca_file: &site.dir.join(CA),
+        host_token,
+        ca: grant.ca.as_deref(),
+        management: None,
+    })
 }
 
 /// The gossip and server addresses for the configuration. Host names in an invitation outlast the
@@ -461,9 +480,21 @@ fn rejected(site: &Site, rejection: Rejection) -> SetupError {
     }
 }
 
-/// Makes a host that is set up agree with its cluster. The invitation is used only for new secrets:
-/// if the cluster does not confirm the old ones, or with `rotates`. Returns whether the
-/// agent needs a restart.
+/// The token that a host has had so far. For a lost one, a token that no cluster knows.
+fn former_token(site: &Site) -> Result<String> {
+    if let Some(token) = &site.settings.agent.enrollment.host_token {
+        return Ok(token.clone());
+    }
+    let path = site.dir.join(HOST_TOKEN);
+    match layout::read_own(&path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(random_id()?.to_string()),
+        read => read.map_err(file_error(&path)),
+    }
+}
+
+/// Makes a host that is set up agree with its cluster, and writes its settings anew if they are
+/// lost. The invitation is used only for new secrets: if the cluster does not confirm the old ones,
+/// or with `rotates`. Returns whether the agent needs a restart.
 async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Result<bool> {
     if site.settings.server != invitation.is_server {
         return Err(site.in_use("this host has another role than the invitation"));
@@ -479,17 +510,21 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     if rotates && !contact.revokes() {
         return Err(SetupError::OldServers);
     }
+    if !site.is_enrolled() {
+        report_fixed_address(choose_address(site, invitation, &contact)?);
+        plan_new_host(site, &contact)?;
+    }
     site.prepare()?;
     let agent = plan_with_address(site, &contact)?;
     let old = HostRequest {
         node: agent.name.to_string(),
-        token: agent.enrollment.host_token.clone().unwrap_or_default(),
+        token: former_token(site)?,
         management: invitation.is_server.then(|| site.secret(MANAGEMENT_TOKEN)).transpose()?,
         invitation: None,
         is_returning: true,
     };
     let installation = installation(site, &agent, &old.token);
-    let state = site.state();
+    let state = LocalState::read(&site.dir, site.data_dir(), Some(&old.token));
     // Until its restart, the agent may have its former name.
     let node_id = if state.awaits_restart() { None } else { installation.node_id };
     let known = Installation { node_id, ..installation.clone() };
@@ -514,8 +549,12 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
                 }
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 write_changes(site)?;
-                // An agent may still run whose data directory is gone.
                 let has_moved = follow_servers(site, invitation, &contact, &grant)?;
+                if !site.is_enrolled() {
+                    site.write(SETTINGS, &new_settings(site, &old.token, &grant))?;
+                    return Ok(true);
+                }
+                // An agent may still run whose data directory is gone.
                 return Ok(has_moved || installation.node_id.is_none());
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
@@ -598,9 +637,12 @@ async fn renew(
 ) -> Result<(HostRequest, bool)> {
     let [path, pending, second] =
         [SETTINGS, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN].map(|name| site.dir.join(name));
-    let settings = layout::read_own(&path).map_err(file_error(&path))? + "\n";
+    let settings = match site.is_enrolled() {
+        true => Some(layout::read_own(&path).map_err(file_error(&path))? + "\n"),
+        false => None,
+    };
     let quoted = |secret: &String| format!("{secret:?}");
-    if !settings.contains(&quoted(&old.token)) {
+    if settings.as_ref().is_some_and(|settings| !settings.contains(&quoted(&old.token))) {
         let why = format!("move enrollment.host_token back into {}", path.display());
         return Err(SetupError::Invalid(format!("this host needs new secrets; {why}")));
     }
@@ -642,7 +684,10 @@ async fn renew(
     follow_servers(site, invitation, contact, &grant)?;
     site.write_anchor(anchor)?;
     site.write(RESTART_PENDING, "")?;
-    let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));
+    let mut settings = match settings {
+        Some(settings) => settings.replace(&quoted(&old.token), &quoted(&new.token)),
+        None => new_settings(site, &new.token, &grant),
+    };
     if site.is_in_data_dir
         && let Some(line) = settings.lines().find(|line| line.starts_with("node_name = "))
     {

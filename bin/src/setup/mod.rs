@@ -6,6 +6,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `init` creates a cluster, and `join` redeems an invitation.
+//! - `lost_settings` recognizes a host whose settings are gone.
 //! - `reset` moves the files of a former host away.
 //! - `machine` notices that the files are copies from another machine.
 //! - `service` starts the agent and the proxy.
@@ -16,6 +17,7 @@
 mod error;
 mod init;
 mod join;
+mod lost_settings;
 mod machine;
 mod reset;
 mod service;

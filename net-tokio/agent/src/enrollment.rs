@@ -61,7 +61,7 @@ pub use crate::{
 };
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]
-pub use credential::HostKeys;
+pub use credential::{HostKeys, saved_name};
 #[doc(hidden)]
 pub use flaws::{Flaw, find_flaws};
 #[doc(hidden)]

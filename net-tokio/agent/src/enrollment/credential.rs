@@ -12,7 +12,7 @@ use quorate_base::{
 };
 use quorate_catalog::{topics::Topic, view::AgentInfo};
 use quorate_core::{
-    Instant, Node,
+    Instant, Name, Node,
     signed::{Credential, SecretKey, Terms, Verifier},
 };
 use quorate_host::thread::spawn_blocking;
@@ -109,6 +109,15 @@ async fn load(dir: Option<&PathBuf>) -> Option<GossipCredentials> {
         tracing::warn!(error = %e, "saved gossip credential not used: {e} (asking a server)");
         None
     })
+}
+
+/// The node name under which an enrolled agent has last run in the data directory `dir`.
+pub fn saved_name(dir: &Path) -> Option<Name> {
+    let path = dir.join(FILE);
+    // Root calls this, too, and the agent's user may have put a link or a FIFO there.
+    quorate_host::fs::open_guarded(&path).ok()?;
+    let saved: GossipCredentials = read_sealed(&path, VERSION).ok()??;
+    Some(saved.issued?.credential.terms.name)
 }
 
 /// Reads a file that `init` or `join` may have written.
