@@ -6,7 +6,13 @@ mod path;
 mod reports;
 mod setup;
 
-use std::{fs, io::Read as _, net::TcpStream, time::Duration};
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::{TcpListener, TcpStream, UdpSocket},
+    thread,
+    time::Duration,
+};
 
 use serde_json::Value;
 
@@ -267,4 +273,46 @@ fn federation_and_nat_are_fine_until_udp_is_blocked() {
     run("nft", &["add chain ip t c { type filter hook input priority 0; }"]);
     run("nft", &["add rule ip t c udp dport 8302 drop"]);
     prints(&one, &["doctor"], "port-blocked on n11: UDP to port 8302 of 127.0.0.12");
+}
+
+#[test]
+fn another_program_on_the_http_port_is_not_taken_for_an_agent() {
+    let Some(_lab) = lab!() else { return };
+    for (addr, answer, want) in [
+        ("127.0.0.11:8500", "HTTP/1.0 404 \r\n\r\n", "another program than an agent"),
+        ("127.0.0.12:8500", "HTTP/1.0 200 \r\n\r\n<html>", "another program than an agent"),
+        ("127.0.0.13:8500", "SSH-2.0-OpenSSH\r\n", "the answer is not HTTP"),
+    ] {
+        let listener = TcpListener::bind(addr).unwrap();
+        thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+                let _ = stream.write_all(answer.as_bytes());
+            }
+        });
+        let said = quorate(&["doctor", &format!("-http-addr={addr}")]).stdout;
+        assert!(said.contains(want) && said.contains(addr) && !said.contains("Consul"), "{said}");
+    }
+}
+
+#[test]
+fn without_an_agent_it_names_a_port_that_is_taken() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("one", "127.0.0.11").server();
+    let settings = serde_json::json!({
+        "server": true, "bind_addr": "127.0.0.11", "client_addr": "127.0.0.11",
+        "data_dir": spec.data(),
+    });
+    let dir = format!("-config-dir={}", lab.write("a.json", &settings.to_string()).display());
+    let doctor = || quorate(&["doctor", "-http-addr=127.0.0.11:9", &dir]).stdout;
+    for (port, key) in [(8300, "ports.server"), (8301, "ports.serf_lan")] {
+        let _taken = TcpListener::bind(("127.0.0.11", port)).unwrap();
+        let said = doctor();
+        assert!(said.contains(&format!("at 127.0.0.11:{port}")) && said.contains(key), "{said}");
+    }
+    let taken = UdpSocket::bind("127.0.0.11:8600").unwrap();
+    assert!(doctor().contains("change ports.dns"));
+    drop(taken);
+    let _agent = spec.start();
+    assert!(!doctor().contains("another program"));
 }

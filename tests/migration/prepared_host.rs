@@ -42,12 +42,16 @@ fn prepare(lab: &Lab) {
     }
 }
 
-/// Starts a fake agent at `addr` that answers every HTTP request with `status` and `body`.
+/// Starts a fake agent at `addr` that answers every HTTP request with `status` and `body`,
+/// except that it has no leader.
 fn answer(addr: &str, status: u16, body: &'static str) {
     let listener = TcpListener::bind(addr).unwrap();
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let request = String::from_iter(lines.take_while(|line| !line.is_empty()));
+            let asks_for_leader = request.contains("/v1/status/leader");
+            let (status, body) = if asks_for_leader { (200, "\"\"") } else { (status, body) };
             let head = format!("connection: close\r\ncontent-length: {}", body.len());
             let _ = write!(stream, "HTTP/1.1 {status} \r\n{head}\r\n\r\n{body}");
         }

@@ -15,7 +15,8 @@ use net_tokio::{
     },
     doctor::{has_listener, routing},
 };
-use quorate_host::{fs, process::variable, simulated::require_os};
+use quorate_core::Role;
+use quorate_host::{fs, net::listening_sockets, process::variable, simulated::require_os};
 use regex::Regex;
 use serde::de::IgnoredAny;
 use tokio::{process::Command, time::timeout};
@@ -34,10 +35,12 @@ use crate::{
         addr::Host,
         error::ConfigError,
         layout::{
-            CA, CONFIG_DIR, DATA_DIR, HOST_TOKEN, migrated_paths, own_dir, pending_restore,
-            read_own,
+            CA, CONFIG_DIR, DATA_DIR, HOST_TOKEN, has_agent, migrated_paths, own_dir,
+            pending_restore, read_own,
         },
         local_state::LocalState,
+        plan::{Mode, Plan},
+        settings::Settings,
         validate::{Warning, validate},
     },
     output::{self, RunState},
@@ -163,6 +166,21 @@ async fn is_consul(client: &Client) -> bool {
     matches!(answer, Err(HttpError::Status { code: 404, .. }))
 }
 
+/// Whether the HTTP server is no agent at all. Consul and quorate name their leader to anybody.
+async fn is_foreign(client: &Client) -> bool {
+    let answer = client.get_raw::<String>("/v1/status/leader").await;
+    matches!(answer, Err(HttpError::Status { code: 404, .. } | HttpError::Body(_)))
+}
+
+/// Explains an answer from a program that is no agent.
+fn foreign_server(client: &Client) -> Finding {
+    let cause = format!("another program than an agent answers at {}", client.url(""));
+    let fix = "find it with 'ss -ltnp' on that host. Stop it, or change the agent's ports.http, \
+               and run 'systemctl start quorate'; if the agent has another address, name it \
+               with -http-addr";
+    Finding::new(FindingId::NotExamined, cause, fix)
+}
+
 /// Explains a failed connection to an address at which this host listens, if a rule names its port.
 async fn filtered(to: SocketAddr) -> Option<Finding> {
     if require_os().is_err() || !has_listener(to) {
@@ -190,6 +208,9 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
     {
         return finding;
     }
+    if !matches!(e, HttpError::Transport { .. }) && Box::pin(is_foreign(client)).await {
+        return foreign_server(client);
+    }
     match e {
         HttpError::Transport { url, cause: cause @ TransportError::Refused(..), .. } => {
             let hosts = ["//127.0.0.1:", "//localhost", "//[::1]:"];
@@ -204,7 +225,8 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
         }
         HttpError::Transport { cause: TransportError::Timeout(_), .. } => {
             let fix = "the port is open, so see whether the agent is frozen (ps), overloaded \
-                       (top) or out of file descriptors (journalctl -u quorate), and restart it";
+                       (top) or out of file descriptors (journalctl -u quorate), and restart it; \
+                       'ss -ltnp' shows whether another program has the port";
             Finding::new(FindingId::NotExamined, e.to_string(), fix)
         }
         HttpError::Transport {
@@ -246,6 +268,13 @@ pub(super) async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> F
                        new invitation; but if the servers have lost their data, restore a snapshot \
                        first";
             Finding::new(FindingId::PermissionDenied, body, fix)
+        }
+        HttpError::Transport { cause: TransportError::Connection(ref why), .. }
+            if why.is_parse() =>
+        {
+            let fix = "the answer is not HTTP; if the port has TLS, put https:// before its \
+                       address. Otherwise, 'ss -ltnp' shows which program has the agent's port";
+            Finding::new(FindingId::NotExamined, e.to_string(), fix)
         }
         e => {
             let fix = "run 'quorate doctor' on a server, or read the log: journalctl -u quorate";
@@ -292,8 +321,46 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
             }
             down(format!("no agent answers, and its configuration fails: {why}"), fix)
         }
-        None => down(refusal, format!("{start}; 'journalctl -u quorate' shows why it stopped")),
+        None => match dir.and_then(taken_port) {
+            Some((key, addr)) => down(
+                format!("no agent answers, and another program listens at {addr}, which it needs"),
+                format!("find it with 'ss -ltnp'. Stop it, or change {key}, and {start}"),
+            ),
+            None => down(refusal, format!("{start}; 'journalctl -u quorate' shows why it stopped")),
+        },
     }
+}
+
+/// An address of another program that keeps the agent with the configuration in `dir` from
+/// starting, and the setting of its port.
+fn taken_port(dir: &str) -> Option<(&'static str, SocketAddr)> {
+    let settings = Settings::from_paths(&[dir], None).ok()?;
+    let agent = Plan::new(Mode::Normal, settings, &Host::current()).ok()?.agent;
+    let server = match agent.role {
+        Role::Server { port, .. } => Some(SocketAddr::new(agent.server.bind, port)),
+        Role::Client => None,
+    };
+    let tcp = listening_sockets(true).ok()?;
+    let both = [tcp.clone(), listening_sockets(false).ok()?].concat();
+    let listeners = [
+        ("ports.serf_lan", vec![agent.pool.bind], &both),
+        ("ports.server", Vec::from_iter(server), &tcp),
+        ("ports.http", agent.http.addrs, &tcp),
+        ("ports.https", agent.http.https_addrs, &tcp),
+        ("ports.dns", agent.dns.addrs, &both),
+    ];
+    // The agent starts if each listener has one free address.
+    let (key, addrs, _) = listeners.into_iter().find(|(_, addrs, sockets)| {
+        let is_taken = |own: &SocketAddr| sockets.iter().any(|other| collide(*own, other.address));
+        !addrs.is_empty() && addrs.iter().all(is_taken)
+    })?;
+    // If the agent runs, the sockets may be its own.
+    let is_running = has_agent(agent.data_dir.as_deref()?).ok()?;
+    (!is_running).then(|| (key, addrs[0]))
+}
+
+fn collide(a: SocketAddr, b: SocketAddr) -> bool {
+    a.port() == b.port() && (a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified())
 }
 
 /// Whether the agent with the default directories has learned that its host was removed.
