@@ -17,7 +17,7 @@ use net_tokio::{
 };
 use quorate_core::Role;
 use quorate_host::{fs, net::listening_sockets, process::variable, simulated::require_os};
-use regex::Regex;
+use regex::bytes::Regex;
 use serde::de::IgnoredAny;
 use tokio::{process::Command, time::timeout};
 
@@ -400,15 +400,18 @@ fn last_run(journal: &str) -> Option<Finding> {
 /// Removes possible secrets from an error message in the journal, as
 /// [`ConfigError::without_values`] does for a typed error.
 fn without_values(why: &str) -> Option<String> {
-    let place = Regex::new(r"[^\s(]+: line \d+, column \d+").ok()?;
+    // Only test builds have the Unicode tables, which `\s` and `(?i)` need without `(?-u)`.
+    let place = Regex::new(r"(?-u)[^\s(]+: line \d+, column \d+").ok()?;
     // Matches what may be a secret in a flag: the value after `secret=`, `token=` or `password=`,
     // the credentials in a URL, or a stray argument.
-    let of_flag = r"(?i)((secret|token|password)\w*=)[^\s']+|(://)[^\s/]+@|(arguments: ).+";
+    let of_flag = r"(?i-u)((secret|token|password)\w*=)[^\s']+|(://)[^\s/]+@|(arguments: ).+";
     let of_flag = Regex::new(of_flag).ok()?;
-    Some(match place.find(why) {
-        Some(place) => format!("its configuration is not valid at {}", place.as_str()),
-        None => of_flag.replace_all(why, "$1$3$4...").into_owned(),
-    })
+    let why = why.as_bytes();
+    let text = match place.find(why) {
+        Some(place) => [&b"its configuration is not valid at "[..], place.as_bytes()].concat(),
+        None => of_flag.replace_all(why, &b"$1$3$4..."[..]).into_owned(),
+    };
+    Some(String::from_utf8_lossy(&text).into_owned())
 }
 
 #[cfg(test)]
