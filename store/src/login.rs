@@ -154,9 +154,9 @@ impl Method {
     }
 
     /// The name of the ACL token for a login by `identity`, rendered from `TokenNameFormat`.
-    /// Without a format, a person's token has the person's name.
+    /// Without a format, or with an unverified claim in it, a person's token has the person's name.
     pub(crate) fn token_name(&self, identity: &Identity) -> Result<String, BindNameError> {
-        if self.name_format.is_empty() {
+        if self.name_format.is_empty() || identity.is_unverified_in(&self.name_format) {
             return Ok(identity.person().name);
         }
         let known = self.anybody();

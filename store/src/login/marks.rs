@@ -29,9 +29,22 @@ fn is_denied(object: &Value, name: &str) -> bool {
     denies(&object[format!("{name}{SUFFIX}")]) || VENDORS.iter().any(is_vendor_denial)
 }
 
+/// Whether the claim `name` repeats an unverified address, as Keycloak's `preferred_username` does
+/// with "Email as username". `sub` does not count, because the provider assigns it.
+fn repeats_denied_address(claims: &Value, name: &str) -> bool {
+    let value = if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) };
+    let texts = value.and_then(Value::as_str).zip(claims["email"].as_str());
+    !matches!(name, "sub" | "/sub")
+        && is_denied(claims, "email")
+        && texts.is_some_and(|(text, address)| text.eq_ignore_ascii_case(address))
+}
+
 /// Whether the provider marks a claim as unverified. A name that begins with a slash is a JSON
 /// pointer, and is also unverified if an object on its path is.
 pub(super) fn is_unverified(claims: &Value, name: &str) -> bool {
+    if repeats_denied_address(claims, name) {
+        return true;
+    }
     if !name.starts_with('/') {
         return is_denied(claims, name);
     }
@@ -59,6 +72,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_unverified_address_counts_in_no_other_claim() {
+        for is_verified in [true, false] {
+            let claims = json!({
+                "email": "ann@example.com", "email_verified": is_verified, "name": "Ann",
+                "preferred_username": "Ann@example.com", "sub": "ann@example.com",
+            });
+            let names = ["preferred_username", "/preferred_username", "name", "sub"];
+            let found = names.map(|name| is_unverified(&claims, name));
+            assert_eq!(found, [!is_verified, !is_verified, false, false]);
+        }
+    }
 
     #[test]
     fn only_a_clear_yes_or_no_mark_lets_a_claim_count() {

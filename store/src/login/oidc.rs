@@ -48,6 +48,9 @@ impl Client {
             "oidcclientsecret" => self.secret = String::from_field(field)?,
             "oidcclientusepkce" => self.pkce = lenient::flag(field)?,
             "oidcscopes" => self.scopes = lenient::texts(field)?,
+            "oidcacrvalues" if field.value == "" => {
+                return Err("no login can have an empty OIDCACRValues; remove the field".into());
+            }
             "oidcacrvalues" => self.acr_values = lenient::texts(field)?,
             "oidcdeviceflow" => self.has_device_flow = lenient::flag(field)? == Some(true),
             "oidcdeviceclientid" => self.device_id = String::from_field(field)?,
