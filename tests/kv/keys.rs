@@ -50,6 +50,11 @@ fn a_read_ignores_extra_slashes_unless_a_key_has_them() {
     assert_eq!(one.get("/v1/kv//?keys").body, r#"["a/b"]"#);
     assert_eq!(one.get("/v1/kv/%2Fa%2Fb").status, 404);
 
+    let index = || one.get("/v1/kv//a?recurse").header("x-consul-index").unwrap().to_owned();
+    let before = index();
+    put(&one, "unrelated", "v");
+    assert_eq!(index(), before);
+
     // A blocking query notices a change of either key.
     for (key, value) in [("a/b", "changed"), ("/a/b", "exact")] {
         let before = one.get("/v1/kv//a/b");

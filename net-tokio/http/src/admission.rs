@@ -110,6 +110,8 @@ fn decide(
 ) -> Result<Admitted, ApiError> {
     let short = without_empty_parts(path);
     let decoded = percent_decode(&short).unwrap_or(Cow::Borrowed(&short));
+    // A read of a key may ignore an extra slash, also one that was escaped.
+    let decoded = without_empty_parts(&decoded);
     if config.blocked.iter().any(|start| blocks(start, &decoded)) {
         return Err(ApiError::Closed(BLOCKED));
     }
@@ -225,6 +227,7 @@ mod tests {
             ("10.1.2.3", &get, "/v1/agent/self", Err(BLOCKED)),
             ("10.1.2.3", &put, "//v1//kv/secret/a", Err(BLOCKED)),
             ("10.1.2.3", &put, "/v1/kv/%73ecret/a", Err(BLOCKED)),
+            ("10.1.2.3", &get, "/v1/kv//%2Fsecret", Err(BLOCKED)),
             ("10.1.2.3", &put, "/v1/kv/a", all),
             ("10.1.2.3", &get, "/v1/snapshot", all),
             ("::ffff:10.1.2.3", &put, "/v1/kv/a", all),

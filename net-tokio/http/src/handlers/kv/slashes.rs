@@ -73,6 +73,11 @@ async fn read_at_once(
         Err(e) => return Err(e),
     };
     match read(clean).await {
+        // An empty listing has the index of the last write to any key, so it would wake the client
+        // at each write. The client learns of a new key below `exact` when its wait ends.
+        Ok(found) if !matches!(exact, Query::Key(_)) && !is_empty(&found.answer) => {
+            Ok((found, Sources::Clean))
+        }
         Ok(mut found) => {
             // With the higher index, the client's next query waits for both keys.
             found.index = found.index.max(missing.index);
