@@ -180,6 +180,8 @@ impl Packed {
     /// The zone of a time in Go's binary format, in minutes east of UTC. `None` for UTC, which Go
     /// writes as -1.
     fn zone(&self) -> Option<i16> {
+        // A user's `Meta` can have a text with the name of a time.
+        self.time()?;
         let Self::Bytes(bytes) = self else { return None };
         let minutes = i16::from_be_bytes(bytes.get(13..15)?.try_into().ok()?);
         (!matches!(minutes, -1 | 0)).then_some(minutes)
@@ -258,5 +260,9 @@ mod tests {
         };
         assert_eq!(record(-210), json!({ "ExpirationTime": 7000, EXPIRATION_ZONE: -210 }));
         assert_eq!(record(-1), json!({ "ExpirationTime": 7000 }));
+
+        let text = "2027-01-01T00:00:00Z";
+        let meta = Packed::Map(vec![("ExpirationTime".into(), Packed::Bytes(text.into()))]);
+        assert_eq!(meta.json(), json!({ "ExpirationTime": text }));
     }
 }

@@ -200,11 +200,14 @@ fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option
     // replaced by itself.
     let is_old = given.certificate.is_empty()
         && current.as_ref().is_some_and(|r| cx.now / DAY > (r.created + lifetimes.root / 2) / DAY);
+    let stored = settings(cx);
+    let has_other_key =
+        given != stored.given() || given.key.is_empty() && wanted.key_type() != stored.key_type();
     let is_first = cx.entries(CA).next().is_none();
     let first_id = if is_first { cx.cluster_id } else { None };
     Order {
         datacenter: cx.acls.datacenter().to_owned(),
-        replaces: !is_copy && (current.is_none() || is_old || given != settings(cx).given()),
+        replaces: !is_copy && (current.is_none() || is_old || has_other_key),
         current,
         given: (given.certificate, given.key),
         id: first_id.map_or_else(|| request.id(0), str::to_owned),
@@ -400,7 +403,7 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     Ok(sent)
 }
 
-/// Changes the CA configuration. A different `RootCert` or `PrivateKey` rotates the CA.
+/// Changes the CA configuration. Another certificate, key or type of key rotates the CA.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let Sent { provider, settings: mut wanted, modify_index } =
         parse(&request.body).map_err(|e| Managed::wrong(format!("Bad request: {e}")))?;
