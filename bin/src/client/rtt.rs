@@ -10,7 +10,7 @@ use super::{
     http::{Client, HttpError},
     request::{AgentConfig, AgentSelf},
 };
-use crate::{cli::parse::Parsed, output};
+use crate::{cli::parse::Parsed, output, text::printable};
 
 /// The estimated round-trip time in seconds.
 fn distance(a: &CoordinateJson, b: &CoordinateJson) -> f64 {
@@ -62,7 +62,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if text.is_err() && !is_wan {
         warn_if_hidden(p, client, Listed::Catalog).await;
     }
-    let missing = |name| format!("Could not find a coordinate for node {name:?}");
+    let missing =
+        |name: &str| format!("Could not find a coordinate for node \"{}\"", printable(name, &[]));
     Ok(output::print(&text.map_err(missing)?))
 }
 

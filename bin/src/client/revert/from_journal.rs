@@ -99,6 +99,10 @@ fn join_replacements(entries: &mut Vec<Entry>) {
     });
 }
 
+fn expiry(version: Option<&Version>) -> Option<&str> {
+    version?.expiration_time.as_deref()
+}
+
 /// The write that gives a key its old value, unless it has changed since `step` was planned.
 fn check_and_set(step: &UndoStep) -> Option<Import> {
     let old = step.restored.as_ref()?;
@@ -167,7 +171,8 @@ pub(super) async fn key(p: &Parsed, client: &Client, name: &str) -> CommandResul
     // The undo of a deletion counts the creation that has followed as a conflict. A check-and-set
     // overwrites that creation, and nothing later.
     let mut replacement = None;
-    if latest_id != Some(last.id) && latest_id == Some(step.modify_index) {
+    let has_new_ttl = expiry(step.current.as_ref()) != expiry(last.after.as_ref());
+    if latest_id != Some(last.id) && latest_id == Some(step.modify_index) && !has_new_ttl {
         step.status = Status::Ready;
         if !p.is_on("dry-run") {
             replacement = check_and_set(step);

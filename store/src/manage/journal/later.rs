@@ -55,13 +55,20 @@ fn object(change: &Change) -> (Kind, &str) {
     (kind, &change.id)
 }
 
+/// Whether a transaction has deleted a key, and set it as it was, as when it replaces a prefix.
+/// Like a plain write of the same value, that changes nothing, so no undo would cancel it.
+fn is_rewrite(change: &Change) -> bool {
+    let is_kept = change.before.as_ref().is_some_and(|old| old.value.is_some());
+    change.kind == Kind::Key && is_kept && change.before == change.after
+}
+
 impl<'a> Later<'a> {
     /// Follows the objects of `changes`, which are from the write `id`, in one pass for all.
     pub(super) fn new(state: &'a State, id: u64, changes: &[&'a Change]) -> Self {
         let mut searches = BTreeMap::from_iter(changes.iter().map(|c| (object(c), Search::Open)));
         let writes = state.journal().writes(None, Place::end_of(u64::MAX), Direction::Backward);
         for write in writes.take_while(|write| write.index > id && !changes.is_empty()) {
-            for change in &write.changes {
+            for change in write.changes.iter().filter(|change| !is_rewrite(change)) {
                 let Some(search) = searches.get_mut(&object(change)) else { continue };
                 *search = match *search {
                     Search::Open => match write.stamp.undone_change() {

@@ -540,3 +540,17 @@ fn a_source_does_not_bring_back_the_old_meta_of_its_config_entry() {
     let found = Vec::from_iter(steps.iter().map(|step| (step.name.as_str(), step.status)));
     assert_eq!(found, [("api => shop", Status::Conflict)]);
 }
+
+#[test]
+fn a_key_that_a_later_transaction_replaces_by_itself_is_no_conflict() {
+    let mut model = Model::new();
+    let op = |name: &str, verb| Op { key: name.into(), verb };
+    for [a, b] in [[0, 0], [1, 0], [1, 1]] {
+        let set = |name, value: u8| op(name, Verb::Set(vec![value].into(), 0));
+        model.write_keys(vec![op("app/", Verb::DeleteTree), set("app/a", a), set("app/b", b)]);
+        model.observe(None);
+    }
+    let steps = model.preview(&model.root, model.writes[1].id).unwrap().steps;
+    let step = steps.iter().find(|step| step.name == "app/a").unwrap();
+    assert_eq!(step.status, Status::Ready);
+}
