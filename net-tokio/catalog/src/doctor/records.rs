@@ -60,7 +60,7 @@ pub(super) fn removal(survey: &Survey) -> &'static str {
 /// host may be off, because a live member with its name can be an older machine that it replaced.
 pub(super) fn lacks(part: &str) -> Finding {
     let fix = "run 'quorate join' there with a new invitation (start the host if it is off); if \
-               'quorate hosts' has no record of it, invite it with -service to limit it";
+               'quorate hosts' shows no services for it, invite it with -service to limit it";
     let cause = format!("the cluster has no {part} for this host");
     Finding::new(FindingId::HostToken, cause, format!("{fix}; {EVICT}"))
 }

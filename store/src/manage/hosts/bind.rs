@@ -297,6 +297,7 @@ pub(super) fn end_grants(old: &Binding, services: &BTreeSet<String>, now: u64) -
     let mut new = old.clone();
     new.grants.retain(|name, _| !services.contains(name));
     new.earlier.retain(|name, _| !services.contains(name));
+    new.withdrawn.retain(|name, _| !services.contains(name));
     if new.grants != old.grants {
         new.revision = next_revision(old.revision, now);
     }

@@ -104,9 +104,26 @@ struct Invitation {
     /// enrollments do not conflict.
     used: u64,
     is_revoked: bool,
+    /// Whether the invitation names all services. Its `terms` then have none, because a leader of
+    /// version 0.7 would take `*` for the name of one service.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_for_all: bool,
 }
 
 impl Invitation {
+    fn new(hash: String, mut terms: InvitationTerms, expires: u64) -> Self {
+        let is_for_all = terms.services == [ALL];
+        if is_for_all {
+            terms.services.clear();
+        }
+        Self { hash, terms, expires, is_for_all, ..Self::default() }
+    }
+
+    /// The services as the operator has given them.
+    fn services(&self) -> Vec<String> {
+        if self.is_for_all { vec![ALL.into()] } else { self.terms.services.clone() }
+    }
+
     fn id(&self) -> &str {
         self.hash.get(..ID_LENGTH).unwrap_or_default()
     }
@@ -132,7 +149,7 @@ impl Invitation {
             "Server": self.terms.is_server,
             "Status": self.end(now).map_or("open", |(status, _)| status),
             "UsesLeft": self.terms.uses.map(|uses| uses.saturating_sub(self.used)),
-            "Services": self.terms.services,
+            "Services": self.services(),
             "ExpirationTime": self.expiry(),
         })
     }
@@ -145,7 +162,7 @@ pub(in crate::manage) fn create(
 ) -> Handled<Value> {
     terms.check().map_err(Managed::wrong)?;
     let expires = cx.now + terms.ttl_ms;
-    let new = Invitation { hash, terms, expires, ..Invitation::default() };
+    let new = Invitation::new(hash, terms, expires);
     if new.hash.len() != 64 || cx.entry(KIND, new.id()).is_some() {
         return Err(Managed::wrong("the secret of the invitation cannot be used; try again"));
     }
@@ -209,7 +226,7 @@ pub(in crate::manage) fn redeem(
         Some(_) => put(key, &invitation, Some(entry)),
         None => Op { key, verb: Verb::CheckIndex(entry.modify_index) },
     };
-    Ok((invitation.terms, op))
+    Ok((InvitationTerms { services: invitation.services(), ..invitation.terms }, op))
 }
 
 /// The ID of the invitation that the operations of an enrollment redeem.

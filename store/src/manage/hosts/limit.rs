@@ -202,7 +202,11 @@ pub(in crate::manage) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planne
     });
     read.map_err(decoding("Limit"))?;
     let services = services.ok_or_else(|| Managed::wrong("Services must be a list of names"))?;
+    let kept = BTreeSet::from_iter(services.iter().map(|name| names::key(name)));
     let (mut host, policy, limit) = plan(cx, &request.item, services.into_iter().collect())?;
+    // The preview does not list withdrawn grants, which could return by themselves.
+    let withdrawn = host.binding.iter().flat_map(|binding| binding.withdrawn.keys());
+    ended.extend(withdrawn.filter(|name| !kept.contains(*name)).cloned());
     let mut ops = Vec::new();
     if limit.changes {
         check_policy(cx, &policy.id, Some(&policy))?;

@@ -96,6 +96,17 @@ fn targets(texts: &[String]) -> Vec<Target> {
     all
 }
 
+/// The sidecars that a removed prefix matches although their services stay, as `web-*` matches the
+/// sidecar of `web`.
+fn spared_sidecars(removed: &[Target]) -> BTreeSet<String> {
+    let prefixes = removed.iter().filter(|target| target.is_prefix);
+    let services = prefixes.flat_map(|prefix| {
+        (1..=SIDECAR.len()).filter_map(|length| prefix.name.strip_suffix(&SIDECAR[..length]))
+    });
+    let staying = services.filter(|name| !name.is_empty() && !is_removed(name, &[], removed));
+    staying.map(|name| format!("{name}{SIDECAR}")).collect()
+}
+
 fn writes(rules: &Rules, service: &str) -> bool {
     rules.of(Kind::Service, service) == Some(Access::Write)
 }
@@ -232,13 +243,16 @@ pub(in crate::manage) fn edit(cx: &PlanContext<'_>, edit: &ListEdit) -> Handled<
     if !edit.remove.is_empty() {
         check_can_be_limited(cx, &host)?;
     }
-    let (allowed, removed) = (targets(&edit.allow), targets(&edit.remove));
+    let (mut allowed, removed) = (targets(&edit.allow), targets(&edit.remove));
     let (mut policy, own) = own_policy(cx, &host)?;
     let attached = cx.acls.attached_rules(&host.accessor);
+    let before = merged(own, &attached);
+    let spared = spared_sidecars(&removed);
+    allowed.extend(spared.iter().filter(|name| writes(&before, name)).map(|n| Target::parse(n)));
     policy.rules = edited(own, &attached, &allowed, &removed);
     policy.written = None;
     let new = Rules::parse(&policy.rules).map_err(|e| Managed::wrong(e.what))?;
-    let (before, after) = (merged(own, &attached), merged(&new, &attached));
+    let after = merged(&new, &attached);
     check_effect(&after, &allowed, &removed).map_err(|what| {
         Managed::wrong(format!(
             "a further policy, role or identity of the host token {what}; change that, or take it \
@@ -253,8 +267,10 @@ pub(in crate::manage) fn edit(cx: &PlanContext<'_>, edit: &ListEdit) -> Handled<
     }
 
     let grants = host.binding.as_ref().map(|binding| binding.grants.clone()).unwrap_or_default();
-    let ends = |name: &str| is_removed(name, &allowed, &removed);
-    let ended = BTreeSet::from_iter(grants.keys().filter(|name| ends(name)).cloned());
+    let ends = |name: &str| is_removed(name, &allowed, &removed) && !spared.contains(name);
+    // A withdrawn grant would return by itself once its token allows the service again.
+    let withdrawn = host.binding.iter().flat_map(|binding| binding.withdrawn.keys());
+    let ended = BTreeSet::from_iter(grants.keys().chain(withdrawn).filter(|n| ends(n)).cloned());
     let remaining = host.binding.as_ref().map(|old| end_grants(old, &ended, cx.now));
     if remaining != host.binding {
         host.binding = remaining;

@@ -383,6 +383,24 @@ fn the_leader_withdraws_a_grant_when_a_role_of_its_token_is_narrowed() {
 }
 
 #[test]
+fn a_withdrawn_grant_does_not_return_after_its_service_was_removed() {
+    for is_removed in [false, true] {
+        let mut c = limited_host();
+        assert_eq!(granted(&mut c, 1, &["job-a"], &[7]), ["job-a"]);
+        allow(&mut c, "jobs", r#"service "other""#);
+        review(&mut c);
+        if is_removed {
+            let remove = vec!["job-a".into()];
+            let edit = ops::ListEdit { node: "web".into(), remove, ..ops::ListEdit::default() };
+            c.run(ops::EditList { edit }).unwrap();
+        }
+        allow(&mut c, "jobs", r#"service_prefix "job-""#);
+        review(&mut c);
+        assert_eq!(granted(&mut c, 1, &["job-a"], &[]).is_empty(), is_removed);
+    }
+}
+
+#[test]
 fn a_grant_outlasts_the_policy_of_a_later_instance() {
     let mut c = limited_host();
     allow(&mut c, "canary", r#"service "job-a""#);

@@ -138,3 +138,26 @@ fn an_edit_that_would_not_take_effect_is_refused() {
     }
     assert_eq!(listed(&mut c, "c1"), ["db", "web"]);
 }
+
+#[test]
+fn a_removed_prefix_spares_the_sidecar_of_a_service_that_stays() {
+    let mut c = with_web();
+    edit(&mut c, &["web-admin"], &[]).unwrap();
+    assert_eq!(edit(&mut c, &[], &["web-*"]).unwrap().services, ["web"]);
+    let rules = c.acls.rules_of(&accessor(&c, 1)).unwrap();
+    let access = |name| rules.of(crate::access::Kind::Service, name);
+    assert_eq!(access("web-sidecar-proxy"), Some(crate::access::Access::Write));
+    assert_eq!(access("web-admin-sidecar-proxy"), Some(crate::access::Access::Read));
+}
+
+#[test]
+fn an_invitation_for_all_services_is_stored_as_version_0_7_understands_it() {
+    let mut c = Cluster::new();
+    invite_for(&mut c, "c1", 1, &["*"]);
+    let prefix = key("invitation", "");
+    for (_, entry) in c.state.own().tree(&prefix) {
+        let stored: serde_json::Value = serde_json::from_slice(&entry.value).unwrap();
+        assert!(!stored.to_string().contains('*'), "{stored}");
+    }
+    assert!(c.state.own().tree(&prefix).next().is_some());
+}
