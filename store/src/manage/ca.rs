@@ -115,12 +115,13 @@ impl Settings {
     }
 
     /// Refuses a type of key that would have no effect, because the CAs that quorate generates have
-    /// P-256 keys. The type in `old` passes, because an import brings Consul's type with Consul's
-    /// CA, and clients send back what they have read.
+    /// P-256 keys. The type in `old` passes if that CA stays, because an import brings Consul's
+    /// type with Consul's CA, and clients send back what they have read.
     fn check_key_type(&self, old: &Self) -> Result<(), String> {
         let wanted = self.key_type();
         let is_generated = self.given().key.is_empty();
-        if !is_generated || wanted == Self::default().key_type() || wanted == old.key_type() {
+        let keeps_ca = old.given().key.is_empty() && wanted == old.key_type();
+        if !is_generated || wanted == Self::default().key_type() || keeps_ca {
             return Ok(());
         }
         Err(format!(
@@ -482,6 +483,11 @@ mod tests {
             (json!({}), rsa.clone(), false),
             (json!({}), json!({ "PrivateKeyType": "rsa", "PrivateKey": "own" }), true),
             (rsa.clone(), json!({ "PrivateKeyType": "rsa", "PrivateKeyBits": "4096" }), true),
+            (
+                json!({ "PrivateKeyBits": 384, "PrivateKey": "own" }),
+                json!({ "PrivateKeyBits": 384 }),
+                false,
+            ),
             (rsa, json!({ "PrivateKeyType": "rsa", "PrivateKeyBits": 2048 }), false),
         ] {
             let checked = settings(sent.clone()).unwrap().check_key_type(&settings(old).unwrap());
