@@ -243,6 +243,19 @@ fn left_out(cx: &PlanContext<'_>, later: &Later<'_>, id: u64, changes: &[&Change
     warnings
 }
 
+/// A warning if the token's rules may hide some of the selected `keys`. It depends only on those
+/// rules, so it does not tell whether such a key exists.
+fn may_leave_out(cx: &PlanContext<'_>, keys: &Keys) -> Option<String> {
+    let Keys::Prefix(prefix) = keys else { return None };
+    let has_all = cx.who.clone().unobserved().may_change_tree(prefix);
+    (!has_all).then(|| {
+        format!(
+            "This token may not write all keys that begin with {prefix:?}. Keys that it may not \
+             read stay as they are, and are not listed."
+        )
+    })
+}
+
 /// A page of the steps that undo the selected write.
 pub(in crate::manage) fn preview(cx: &PlanContext<'_>, selection: &Selection) -> Handled<UndoPage> {
     let id = selection.id.unwrap_or(0);
@@ -251,7 +264,10 @@ pub(in crate::manage) fn preview(cx: &PlanContext<'_>, selection: &Selection) ->
     let mut page = UndoPage::default();
     if selection.after.is_none() {
         match &selection.keys {
-            Some(keys) => page.displaces_others = displaces_others(cx, &later, id, keys),
+            Some(keys) => {
+                page.displaces_others = displaces_others(cx, &later, id, keys);
+                page.warnings.extend(may_leave_out(cx, keys));
+            }
             None => page.warnings = left_out(cx, &later, id, &changes),
         }
     }

@@ -554,3 +554,16 @@ fn a_key_that_a_later_transaction_replaces_by_itself_is_no_conflict() {
     let step = steps.iter().find(|step| step.name == "app/a").unwrap();
     assert_eq!(step.status, Status::Ready);
 }
+
+#[test]
+fn an_undo_of_a_prefix_warns_if_the_token_may_miss_keys() {
+    let mut model = Model::new();
+    model.write(&Deed::Put(vec![(0, 0, 0, 0)]));
+    model.observe(None);
+    for (prefix, warnings) in [("app/", 0), ("ap", 1)] {
+        let keys = Some(crate::journal::Keys::Prefix(prefix.into()));
+        let selection = Selection { id: Some(model.writes[0].id), keys, ..Selection::default() };
+        let (page, _) = model.plan(&model.limited, PreviewUndo { selection }).unwrap();
+        assert_eq!(page.warnings.len(), warnings, "{prefix}: {:?}", page.warnings);
+    }
+}
