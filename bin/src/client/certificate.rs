@@ -22,7 +22,10 @@ use quorate_host::{
     user::group_id,
 };
 use serde::Deserialize;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
@@ -252,6 +255,7 @@ async fn follow(
 ) -> ControlFlow<ExitCode, Client> {
     let path = files.path();
     let mut states = States::new(client, &path, WAIT);
+    let end = Instant::now() + retry::BRIEF_PATIENCE;
     loop {
         let mut next = None;
         let failed = |e: &HttpError| {
@@ -259,7 +263,8 @@ async fn follow(
             let is_new = |new: &Client| !is_first && !["", client.token()].contains(&new.token());
             next = options::client(p, variable).ok().filter(is_new);
             // A service that waits for its certificate at startup must learn that there is none.
-            let goes_on = !is_first || e.is_interruption() && !p.is_on("once");
+            let is_patient = !p.is_on("once") && Instant::now() < end;
+            let goes_on = !is_first || e.is_interruption() && is_patient;
             goes_on && next.is_none()
         };
         let Some((_, state)) = states.changed(failed).await else {

@@ -13,7 +13,7 @@ use crate::output;
 /// Time between a failure and the next attempt.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// How long [`briefly`] tries, which is enough for the restart of an agent.
-const BRIEF_PATIENCE: Duration = Duration::from_secs(15);
+pub(super) const BRIEF_PATIENCE: Duration = Duration::from_secs(15);
 
 impl HttpError {
     /// Whether a request that has worked before may work again. Status 500 counts, because the

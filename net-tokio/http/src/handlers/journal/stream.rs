@@ -108,12 +108,15 @@ impl Stream {
             let large = large.map(|entry| LargeEntry { id: entry.id, cursor: entry.cursor });
             let end = page.cursor;
             drop(page);
+            let began = Instant::now();
             self.send(&out).await;
             drop(out);
             position = match large {
                 Some(entry) => self.send_large(position, entry).await?,
                 None => end,
             };
+            // While a client stalls, the journal may drop more. It must hear of that gap, too.
+            is_in_gap &= began.elapsed() < TURN_TIME;
             self.reader.selection.after = Some(position);
             page = self.reader.next(None, Duration::MAX).await?;
         }
