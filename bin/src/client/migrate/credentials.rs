@@ -7,7 +7,7 @@ use std::path::Path;
 
 use quorate_host::fs;
 
-use super::units::UNIT;
+use super::{environment::Variables, units::UNIT};
 use crate::{
     client::error::{CommandResult, refuse},
     config::{files::Format, layout::read_text, settings::ConfigPath},
@@ -20,6 +20,18 @@ fn dir_of(unit: &str) -> String {
 /// A flag, a variable or a path of Consul's `unit`, with quorate's credentials in place of its own.
 pub(super) fn redirected(text: &str, unit: &str) -> String {
     text.replace(&dir_of(unit), &dir_of(UNIT))
+}
+
+/// Those of the variables of Consul's `unit` that name its credentials, [`redirected`].
+pub(super) fn variables(given: &Variables, unit: &str) -> Variables {
+    let naming = given.iter().filter(|(_, value)| value.contains(&dir_of(unit)));
+    naming.map(|(name, value)| (name.clone(), redirected(value, unit))).collect()
+}
+
+/// A file of Consul's `unit`, or quorate's copy if it is a credential and Consul has stopped.
+pub(super) fn existing(path: &Path, unit: &str) -> String {
+    let text = path.to_string_lossy();
+    if fs::exists(path) { text.into_owned() } else { redirected(&text, unit) }
 }
 
 /// Fails if a configuration file names a credential of Consul's `unit`. Both agents read the same
@@ -61,6 +73,14 @@ mod tests {
         ] {
             assert_eq!(redirected(flag, "c@1.service"), want);
         }
+    }
+
+    #[test]
+    fn variables_and_certificates_follow_the_credentials() {
+        let (old, new) = ("/run/credentials/c.service/ca", "/run/credentials/quorate.service/ca");
+        let given = Variables::from([("CA".into(), old.into()), ("A".into(), "/etc/a".into())]);
+        assert_eq!(variables(&given, "c.service"), Variables::from([("CA".into(), new.into())]));
+        assert_eq!(existing(Path::new(old), "c.service"), new);
     }
 
     #[test]

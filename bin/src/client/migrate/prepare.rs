@@ -297,6 +297,9 @@ async fn variables(consul: &Consul, text: &str) -> CommandResult<Variables> {
             environment::FILE
         ));
     }
+    for (name, value) in credentials::variables(&given, unit) {
+        added.entry(name).or_insert(value);
+    }
     Ok(added)
 }
 

@@ -134,9 +134,9 @@ impl Record {
         let variable = |name: &str| match name {
             "QUORATE_HTTP_ADDR" => Some(self.url(addr.port())),
             "QUORATE_HTTP_SSL" => Some(self.tls.is_some().to_string()),
-            _ => process::variable(name)
-                .filter(|value| !value.is_empty())
-                .or_else(|| Some(self.tls.as_ref()?.get(name)?.to_string_lossy().into_owned())),
+            _ => process::variable(name).filter(|value| !value.is_empty()).or_else(|| {
+                Some(super::credentials::existing(self.tls.as_ref()?.get(name)?, &self.unit))
+            }),
         };
         options::client(p, variable).context("cannot connect to the agent")
     }
