@@ -179,6 +179,12 @@ fn a_client_that_has_lost_its_settings_keeps_its_name_services_and_limit() {
         assert!(agent.get(&format!("/v1/agent/services?token={token}")).json()["db"].is_object());
         c1.fails("services register -name=web", "403");
     }
+
+    // A new host would be refused with this setting.
+    agent.kill();
+    fs::write(c1.file("own.hcl"), r#"primary_datacenter = "dc1""#).unwrap();
+    lose(&c1, &["cluster.hcl"]);
+    assert!(c1.ok(&join).contains("The cluster knows this host as c1"));
 }
 
 #[test]

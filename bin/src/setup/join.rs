@@ -83,7 +83,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
 /// Fails unless this machine could enroll without the files of its `former` host. Changes nothing.
 async fn check_new_host(p: &Parsed, invitation: &Invitation, former: &Site) -> Result {
     let mut site = Site::after_reset(p)?;
-    site.check_settings(invitation.is_server)?;
+    site.check_settings(invitation.is_server, &[])?;
     if site.data_dir() != former.data_dir() {
         site.check_data_dir()?;
     }

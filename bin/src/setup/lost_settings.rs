@@ -5,7 +5,10 @@
 use net_tokio::enrollment::saved_name;
 use quorate_host::fs;
 
-use super::{error::Result, site::Site};
+use super::{
+    error::Result,
+    site::{ADDED_LATER, Site},
+};
 use crate::config::layout::{HOST_TOKEN, SETTINGS};
 
 /// Whether an enrolled agent has run on this host, whose settings are gone.
@@ -23,11 +26,11 @@ pub(super) fn applies(site: &Site) -> bool {
 /// Without its token, a host looks like a machine image that was made with a data directory. It
 /// would replace its original, so it needs `rotates`. So does another name, as on any host.
 pub(super) fn recall(site: &mut Site, is_server: bool, rotates: bool) -> Result {
-    site.check_settings(is_server)?;
+    site.check_settings(is_server, &ADDED_LATER)?;
     if !rotates && !fs::exists(site.dir.join(HOST_TOKEN)) {
         return Err(site.in_use(
             "an agent has run on this host before (if the host has only lost its settings and its \
-             token, add -rotate)",
+             token, add -rotate, which on a copy would replace its original)",
         ));
     }
     site.settings.server = fs::exists(site.data_dir().join("store.redb"));

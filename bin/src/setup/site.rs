@@ -33,6 +33,12 @@ use crate::{
     output::print,
 };
 
+const ACL: &str = "acl";
+const PRIMARY: &str = "primary_datacenter";
+const TLS_FILES: &str = "ca_file or cert_file";
+/// The settings that a new host must not have, but that operators add to an enrolled one.
+pub(super) const ADDED_LATER: [&str; 3] = [ACL, PRIMARY, TLS_FILES];
+
 /// Flags that become settings.
 const FLAGS: [(&str, &str); 5] = [
     ("node", "node_name"),
@@ -275,12 +281,12 @@ impl Site {
 
     /// Refuses a host that has the settings or the data of a cluster.
     pub(super) fn check_unused(&self, is_server: bool) -> Result {
-        self.check_settings(is_server)?;
+        self.check_settings(is_server, &[])?;
         self.check_data_dir()
     }
 
-    /// Refuses a host that has the settings of a cluster.
-    pub(super) fn check_settings(&self, is_server: bool) -> Result {
+    /// Refuses a host that has the settings of a cluster, other than the `tolerated` ones.
+    pub(super) fn check_settings(&self, is_server: bool, tolerated: &[&str]) -> Result {
         if let Some(why) = lacks(Feature::Server).filter(|_| is_server) {
             return Err(SetupError::Invalid(why.into()));
         }
@@ -292,14 +298,16 @@ impl Site {
             ("server", s.server && !is_server),
             ("bootstrap_expect", s.bootstrap_expect > 0 || s.bootstrap),
             ("encrypt", s.encrypt.is_some()),
-            ("acl", s.acl_enabled.is_some() || s.acl_default_policy.is_some()),
-            ("primary_datacenter", s.primary_datacenter.is_some() || s.acl_datacenter.is_some()),
+            (ACL, s.acl_enabled.is_some() || s.acl_default_policy.is_some()),
+            (PRIMARY, s.primary_datacenter.is_some() || s.acl_datacenter.is_some()),
             ("auto_encrypt", s.issues_certificates || s.wants_certificate),
-            ("ca_file or cert_file", has_tls.contains(&true)),
+            (TLS_FILES, has_tls.contains(&true)),
             ("connect.ca_config.private_key", s.ca.key.is_some()),
             ("a file named cluster.hcl", has_file),
         ];
-        if let Some((key, _)) = conflicts.iter().find(|(_, is_set)| *is_set) {
+        if let Some((key, _)) =
+            conflicts.iter().find(|(key, is_set)| *is_set && !tolerated.contains(key))
+        {
             return Err(SetupError::Invalid(format!(
                 "this host's configuration already has {key}; nothing was changed. Remove it, or \
                  set the cluster up by hand"
