@@ -138,7 +138,8 @@ mod tests {
         assert!(next(&daemon).ends_with("]: agent: log lines missing here: count=1"));
         assert!(next(&daemon).ends_with("]: one"));
 
-        drop(daemon);
+        // Closing is not enough: a child that another test forks shares the socket until its exec.
+        daemon.shutdown(std::net::Shutdown::Both).unwrap();
         std::fs::remove_file(&path).unwrap();
         let daemon = UnixDatagram::bind(&path).unwrap();
         syslog.send(Level::WARN, "two");
