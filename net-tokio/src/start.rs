@@ -10,6 +10,7 @@
 //! - `wan` is the WAN gossip pool, and `server` starts the other parts that only servers have.
 //! - `migration` follows the Consul agent of this host during a live migration.
 //! - `adopt` reads the data directory of a Consul agent.
+//! - `former_trust` prepares the start of a host whose cluster is being adopted.
 //! - `config` has the settings of an agent.
 //! - `pool` is one gossip pool, and `tls` has the certificates.
 //! - `address_watch`, `join`, `clock_watch` and `history_writer` are background tasks.
@@ -20,6 +21,7 @@ mod adopt;
 mod clock_watch;
 mod config;
 mod error;
+mod former_trust;
 mod history_writer;
 mod join;
 #[cfg(test)]
@@ -49,7 +51,6 @@ use quorate_agent::{
         node::Stopped,
         retry::{self, Join},
     },
-    rpc::keys::Keys,
     servers::StoreServer,
     services::{self, LocalError, LocalParts, LocalTasks, Scripts},
 };
@@ -143,23 +144,26 @@ impl Agent {
     /// # Errors
     /// Fails if the configuration, a port or the data directory is unusable.
     pub async fn begin(config: AgentConfig) -> Result<Self, StartError> {
-        Self::begin_with(config, enrollment::ServiceTokens::new()).await
+        Self::begin_with(config, enrollment::ServiceTokens::new(), None).await
     }
 
-    /// Like [`Agent::begin`], with the ACL tokens from the configured service definitions. The
-    /// future is boxed, so that the calling package does not compile the whole agent again.
+    /// Like [`Agent::begin`], with the ACL tokens from the configured service definitions. An
+    /// adopted host also has the TLS settings from before, as `former`. The future is boxed, so
+    /// that the calling package does not compile the whole agent again.
     #[doc(hidden)]
     #[inline(never)]
     pub fn begin_with(
         config: AgentConfig,
         tokens: enrollment::ServiceTokens,
+        former: Option<TlsConfig>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_parts(config, tokens))
+        Box::pin(Self::start_parts(config, tokens, former))
     }
 
     async fn start_parts(
         mut config: AgentConfig,
         tokens: enrollment::ServiceTokens,
+        former: Option<TlsConfig>,
     ) -> Result<Self, StartError> {
         // Load the node's identity and keys from the data directory.
         let dir = config.data_dir.clone();
@@ -173,10 +177,12 @@ impl Agent {
         let former_member = stored.durable.peers.first().map(|peer| peer.addr);
         let has_run = stored.durable.generation > 0;
         config.keys = stored.keys(configured.clone(), is_enrolled);
+        let reach = former_trust::prepare(&mut config, former.is_some()).await?;
 
         // Load certificates and bind all sockets, so that mistakes show before gossip starts.
         let has_https = !config.http.https_addrs.is_empty();
         let tls = Tls::new(config.tls.clone(), has_https, !config.grpc.tls_addrs.is_empty())?;
+        let tls = tls.with_former(former, reach)?;
         config.http.bridge = migration::bridge(&mut config, &tls)?;
         let sockets = Sockets::bind(&config, &tls)?;
 
@@ -184,7 +190,7 @@ impl Agent {
         // reach them. The nodes send nothing yet.
         let info = sockets.info(&config, stored.durable.id);
         let own = own_node(&config, &sockets, stored.durable.clone())?;
-        let keys = Keys::new(tls.for_servers(&info, is_enrolled));
+        let keys = tls.keys(&info, is_enrolled, reach);
         keys.set_configured(configured.as_ref());
         if let Some(token) = &config.enrollment.host_token {
             keys.set_host_token(token);
@@ -243,6 +249,9 @@ impl Agent {
         tasks.extend(server::start_tasks(&handle, &config));
         if is_enrolled && let Some(dir) = dir.clone() {
             tasks.push(enrollment::enforce_from_start(&handle, dir.clone()));
+            if config.role.is_server() {
+                tasks.push(enrollment::follow_adoption(&handle, dir.clone()));
+            }
             tasks.push(enrollment::remember_servers(&handle, dir).await);
         }
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));

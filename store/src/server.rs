@@ -683,7 +683,8 @@ impl<C> Server<C> {
     pub fn lead(&self) -> Option<Lead> {
         let lead = Lead {
             disk_failed: self.disk_problem().is_some(),
-            is_controlled: self.ledger.acls.is_on(),
+            // Agents refuse requests from this news until their replica has the ACLs.
+            is_controlled: self.ledger.acls.is_on() && !self.ledger.acls.is_lenient(),
             wanted: self.control.switch,
             ..Lead::default()
         };

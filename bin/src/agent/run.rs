@@ -269,7 +269,10 @@ pub(super) async fn run(
 async fn suspend(agent: Agent, reloader: &mut Reloader, next: Option<Box<Plan>>) -> RunEnd {
     reloader.running = None;
     let handlers = std::mem::take(&mut reloader.watches).finish();
-    match next {
+    match &next {
+        Some(next) if next.former_tls.is_some() != reloader.plan.former_tls.is_some() => {
+            info!("adoption: the agent restarts with its changed settings");
+        }
         Some(_) => info!("this host has enrolled again: the agent restarts with its new secrets"),
         None => _ = timeout(LEAVE_TIMEOUT, enrollment::withdraw(agent.handle())).await,
     }
@@ -324,6 +327,9 @@ async fn run_once(
             next = enrollment::follow(&handle, plan, restart) => {
                 return suspend(agent, reloader, next).await;
             }
+            next = enrollment::until_adoption_changes(&handle, plan, restart) => {
+                return suspend(agent, reloader, Some(next)).await;
+            }
         }
     };
     RunEnd::Exit(exit(agent, requests, reloader, end).await)
@@ -377,7 +383,8 @@ async fn start(
     reloader: &mut Reloader,
 ) -> Result<(Agent, Option<Request>), ExitCode> {
     let refused = |e: StartError| refuse(&e.to_string());
-    let mut begun = pin!(starting(Agent::begin_with(config, reloader.plan.service_tokens())));
+    let (tokens, former) = (reloader.plan.service_tokens(), reloader.plan.former_tls.clone());
+    let mut begun = pin!(starting(Agent::begin_with(config, tokens, former)));
     let request = tokio::select! {
         begun = &mut begun => {
             let mut agent = begun.map_err(refused)?;

@@ -60,6 +60,7 @@ pub(crate) enum Action {
 pub(crate) enum Ask {
     /// Tokens, policies and roles.
     Acl(Acl),
+    Adopt,
     /// Show the settings for ACME clients.
     Acme,
     AutopilotShow,

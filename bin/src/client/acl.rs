@@ -77,6 +77,7 @@ pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandRe
         Acl::ListTemplates => requests.list_templates().await,
         Acl::ReadTemplate => requests.read_template().await,
         Acl::PreviewTemplate => requests.preview_template().await,
+        Acl::Default => requests.set_default().await,
         Acl::Suggest => requests.suggest().await,
         Acl::Translate => requests.translate().await,
         Acl::Login => requests.login().await,

@@ -3,7 +3,6 @@
 mod invitation;
 mod limit;
 mod list;
-mod policies;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +15,7 @@ use store::manage::ops::{HostSummary, Rotation};
 use tokio::time::{Instant, sleep};
 
 use super::{
+    adoption, enforcement,
     error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     keyring::ROTATE_TIMEOUT,
@@ -39,7 +39,7 @@ pub(super) async fn run(p: &Parsed, client: &Client) -> CommandResult {
     match (edits, p.switch("enforce"), &nodes[..], p.is_on("limit-all"), p.one("format")) {
         (false, None, [], false, _) => show(p, client).await,
         (true, None, [], false, None) => list::edit(p, client).await,
-        (false, Some(is_on), [], false, None) => policies::enforce(p, client, is_on).await,
+        (false, Some(is_on), [], false, None) => enforcement::enforce(p, client, is_on).await,
         (false, None, [], true, None) | (false, None, [_, ..], false, None) => {
             limit::run(p, client, &nodes).await
         }
@@ -55,11 +55,14 @@ async fn show(p: &Parsed, client: &Client) -> CommandResult {
     let mut members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let absent = if client.is_filtered() { "unknown" } else { "missing" };
     let mut hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
+    // Version 0.7 lacks the route.
+    let adoption = adoption::read(client).await.unwrap_or_default();
+    let adopting = adoption.map(|one| adoption::progress(&one, &members)).unwrap_or_default();
     members.sort_by_key(|m| m.status() == "alive");
     let members: BTreeMap<_, _> = members.iter().map(|m| (m.name.to_lowercase(), m)).collect();
     let mut rotation = Rotation::default();
     // A cluster without `init` has no records at all.
-    if !hosts.is_empty() {
+    if !hosts.is_empty() || !adopting.is_empty() {
         rotation = read_rotation(client).await;
         hosts.extend(being_evicted(&rotation, &hosts));
         hosts.extend(without_record(&members, &hosts));
@@ -92,8 +95,11 @@ async fn show(p: &Parsed, client: &Client) -> CommandResult {
     if format == "json" {
         return Ok(output::print(&format!("{:#}\n", json!(objects))));
     }
+    if !adopting.is_empty() {
+        return Ok(output::print(&format!("{}\n{adopting}", table(&rows))));
+    }
     let code = output::print(&(table(&rows) + &progress(&rotation)));
-    policies::remind(client).await;
+    enforcement::remind(client).await;
     Ok(code)
 }
 

@@ -29,7 +29,7 @@ const FAILED: &str = "Error retrieving members";
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Member {
     pub(crate) name: String,
-    addr: String,
+    pub(super) addr: String,
     port: u16,
     #[serde(default)]
     tags: BTreeMap<String, String>,

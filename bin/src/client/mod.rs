@@ -5,10 +5,12 @@
 //!
 //! - `revert` gets keys back from the journal or from snapshots.
 //! - `acl`, `hosts`, `import`, `raft`, `saved` and `why` build on other commands.
+//! - `adoption` has the requests of `adopt`, and shows its progress.
 //! - `doctor` names faults.
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot` and `suggest` are commands, too.
+//! - `enforcement` shows and changes whether hosts are held to their lists.
 //! - `journal` reads who has changed what, and undoes changes.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
 //! - `firewall` quotes the rules of this host's firewall.
@@ -24,6 +26,7 @@
 
 mod acl;
 pub(crate) mod addr;
+pub(crate) mod adoption;
 mod autopilot;
 mod bootstrap;
 mod ca;
@@ -31,6 +34,7 @@ mod ca_files;
 mod catalog;
 pub(crate) mod certificate;
 mod doctor;
+mod enforcement;
 mod entries;
 mod envoy;
 mod error;
@@ -100,6 +104,7 @@ pub(crate) async fn serve(ask: Ask, p: &Parsed) -> ExitCode {
 
 async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
     match ask {
+        Ask::Adopt => adoption::finish(p, client).await,
         Ask::CatalogDatacenters => catalog::datacenters(p, client).await,
         Ask::CatalogNodes => catalog::nodes(p, client).await,
         Ask::CatalogServices => catalog::services(p, client).await,

@@ -52,6 +52,8 @@ pub(crate) const MACHINE: &str = "cluster/machine";
 /// them.
 pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";
 pub(crate) const NEW_MANAGEMENT_TOKEN: &str = "cluster/management-token.new";
+/// The agent CA with its private key, from its creation by `quorate adopt` until the settings have it.
+pub(crate) const NEW_CA: &str = "cluster/ca.new";
 /// A marker that exists until the agent and the proxy have restarted with new secrets.
 pub(crate) const RESTART_PENDING: &str = "cluster/restart-pending";
 /// A marker file for a cluster that still awaits its snapshot. It exists until `init -restore`
@@ -70,6 +72,11 @@ const ADDRESS: &str = "address";
 /// A world-readable copy of the CA certificate [`CA`]. It lies beside [`CONFIG_DIR`], because other
 /// users cannot enter that directory.
 pub(crate) const PUBLIC_CA: &str = "quorate-ca.pem";
+
+/// Whether the units of the packages run the agent with this configuration directory.
+pub(crate) fn is_of_package(dir: &Path) -> bool {
+    [CONFIG_DIR, OVERRIDES_DIR].map(Path::new).contains(&dir)
+}
 
 /// The path of [`PUBLIC_CA`].
 pub(crate) fn public_ca() -> PathBuf {
@@ -101,7 +108,10 @@ pub(crate) fn image_data_dir() -> Option<PathBuf> {
 /// The directories in which commands look for this host's tokens.
 pub(crate) fn usual_dirs() -> Vec<PathBuf> {
     let data = image_data_dir().into_iter().chain([DATA_DIR.into()]);
-    [CONFIG_DIR.into()].into_iter().chain(data.map(|dir| in_data_dir(&dir))).collect()
+    [CONFIG_DIR.into(), OVERRIDES_DIR.into()]
+        .into_iter()
+        .chain(data.map(|dir| in_data_dir(&dir)))
+        .collect()
 }
 
 /// The one of `dirs` that has this host's tokens. Without settings, tokens may be left over from an

@@ -3,10 +3,11 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `enrollment`, `grpc`, `local_api`
+//! - `adopted`, `enrollment`, `grpc`, `local_api`
 //! - `dns`, `exposure`, `http`, `log`, `rendezvous`, `pool`, `registration`, `server`, `tls`
 //! - `values` checks ports, addresses and networks for the other modules.
 
+mod adopted;
 mod dns;
 mod enrollment;
 mod exposure;
@@ -28,7 +29,7 @@ use net_tokio::{
     base::text::key_bytes,
     dns::check_recursors,
     services::{CheckSettings, OUTPUT_LIMIT, Scripts},
-    start::AgentConfig,
+    start::{AgentConfig, TlsConfig},
 };
 use quorate_core::{
     Label, Name, NodeId, Pairs, Role,
@@ -63,6 +64,8 @@ pub(crate) struct LeaveOn {
 pub(crate) struct Plan {
     /// The configuration of the agent. Runtime objects, such as its log, are added at startup.
     pub(crate) agent: AgentConfig,
+    /// On an adopted host: the TLS settings of the operator, which hosts use until they have joined.
+    pub(crate) former_tls: Option<TlsConfig>,
     pub(crate) leave_on: LeaveOn,
     pub(crate) log: LogPlan,
     pub(crate) pid_file: Option<PathBuf>,
@@ -114,7 +117,8 @@ impl Plan {
         let mut agent = s.agent.clone();
         let log = LogPlan::new(&s)?;
         agent.role = server::role(&s, &mut cx)?;
-        agent.keys = encrypt(s.encrypt.as_deref())?;
+        let adopted_key = s.adopted.encrypt.as_ref().map(|Secret(key)| key.as_str());
+        agent.keys = encrypt(adopted_key.or(s.encrypt.as_deref()))?;
         agent.data_dir = data_dir(&s, &mut cx)?;
         agent.name = node_name(&s, &mut cx)?;
         agent.node_id = s.node_id.as_deref().map(node_id).transpose()?;
@@ -140,9 +144,15 @@ impl Plan {
         // mistakes in the settings above.
         pool::plan(&mut s, &mut cx, &mut agent)?;
         client_addrs(&s, host, &mut agent)?;
-        tls::plan(&s, &mut cx, &mut agent)?;
+        let former_tls = match &s.adopted.ca_file {
+            Some(ca_file) => Some(adopted::plan(&s, ca_file, &mut cx, &mut agent)?),
+            None => tls::plan(&s, &mut cx, &mut agent).map(|()| None)?,
+        };
         enrollment::plan(&s, &mut cx, &mut agent)?;
-        enrollment::lend_token(&agent, &mut s.watches);
+        // The watches of an adopted host go on seeing what its DNS sees.
+        if former_tls.is_none() || agent.access.tokens.dns == agent.enrollment.host_token {
+            enrollment::lend_token(&agent, &mut s.watches);
+        }
         let used = check_ports(&agent)?;
         grpc::plan(&s, &mut cx, &mut agent, used);
         cx.warnings.extend(exposure::warnings(&agent));
@@ -166,6 +176,7 @@ impl Plan {
         }
         Ok(Self {
             agent,
+            former_tls,
             leave_on,
             log,
             pid_file: s.pid_file,

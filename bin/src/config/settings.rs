@@ -121,6 +121,7 @@ pub(crate) struct Settings {
     pub(crate) reloads_itself: bool,
     pub(crate) protocol: i64,
     pub(crate) encrypt: Option<String>,
+    pub(crate) adopted: Adopted,
     pub(crate) invitation: Option<Secret>,
     pub(crate) invitation_file: Option<PathBuf>,
     pub(crate) enable_script_checks: bool,
@@ -166,6 +167,18 @@ pub(crate) struct TlsLayer {
     pub(crate) verify_incoming: Option<bool>,
     pub(crate) verify_outgoing: Option<bool>,
     pub(crate) verify_server_hostname: Option<bool>,
+}
+
+/// The settings in `enrollment.adopted`. They outrank the operator's own for TLS between agents and
+/// for the gossip key, wherever those stand.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Adopted {
+    /// The certificate of the agent CA. It is set on each adopted host, and on no other.
+    pub(crate) ca_file: Option<PathBuf>,
+    /// On servers: the private key and the certificate of that CA, in PEM.
+    pub(crate) ca: Option<Secret>,
+    /// The gossip key at the time of `join`.
+    pub(crate) encrypt: Option<Secret>,
 }
 
 /// A file or directory with settings.

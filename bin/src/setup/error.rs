@@ -1,4 +1,4 @@
-//! Why `init` or `join` fails.
+//! Why `init`, `adopt` or `join` fails.
 
 use std::{io, path::PathBuf};
 
@@ -7,7 +7,7 @@ use net_tokio::{
     enrollment::{EnrollError, MistypedInvitation},
 };
 
-use crate::config::error::ConfigError;
+use crate::{client::http::HttpError, config::error::ConfigError};
 
 pub(super) type Result<T = ()> = std::result::Result<T, SetupError>;
 
@@ -21,6 +21,8 @@ pub(crate) enum SetupError {
     Enroll(#[from] EnrollError),
     #[error(transparent)]
     Write(#[from] PersistError),
+    #[error(transparent)]
+    Agent(#[from] HttpError),
     #[error("cannot use {}: {}{}", .0.display(), .1, sudo(.1))]
     File(PathBuf, io::Error),
     #[error("cannot create the keys: {0}")]

@@ -53,7 +53,9 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let mut site = Site::open(p)?;
     let snapshot = p.one("restore").map(Path::new);
     let pending = site.dir.join(RESTORE_PENDING);
-    if let LocalState::Enrolled { origin, .. } = site.state() {
+    if site.is_adopted() {
+        return Err(site.in_use("this host has joined a cluster"));
+    } else if let LocalState::Enrolled { origin, .. } = site.state() {
         check_repetition(&site, origin, snapshot.is_some())?;
         if let Some(snapshot) = snapshot {
             check_cluster(&site.dir, snapshot).map_err(SetupError::Invalid)?;
@@ -63,7 +65,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
             print("Its enforcement of host policies changes only with 'quorate hosts -enforce'.\n");
         }
     } else {
-        site.check_unused(true)?;
+        site.check_unused(true).map_err(|e| point_to_adoption(&site, e))?;
         check_agent_stopped(&site.dir).await?;
         let is_enforced = create(&mut site, snapshot, p.switch("enforce")).await?;
         print(&format!(
@@ -97,6 +99,23 @@ pub(super) async fn run(p: &Parsed) -> Result {
     service.finish().await?;
     print("To add hosts, run 'sudo quorate invite -server' or 'sudo quorate invite'.\n");
     Ok(())
+}
+
+/// Adds the way on to the refusal of a host whose agent has a cluster.
+fn point_to_adoption(site: &Site, refusal: SetupError) -> SetupError {
+    if site.check_data_dir().is_ok() {
+        return refusal;
+    }
+    SetupError::Invalid(format!(
+        "{refusal}. To keep its cluster and make that a secure one, run 'quorate adopt' on a server"
+    ))
+}
+
+/// Creates the agent CA of a cluster.
+pub(super) fn create_ca(datacenter: &str, domain: &str) -> Result<Authority> {
+    let end = clock::now().max(UNIX_EPOCH + EARLIEST_TIME) + CA_LIFETIME;
+    let created = Authority::create_for(&format!("{datacenter}.{domain}"), UNIX_EPOCH..end);
+    created.map_err(|e| SetupError::Keys(e.to_string()))
 }
 
 /// Refuses `init` on an enrolled host, unless it repeats the command that has created the cluster.
@@ -139,10 +158,7 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
     site.set("node_name", agent.name.as_str())?;
     site.set("datacenter", agent.label.as_str())?;
     if cas.is_empty() {
-        let domain = format!("{}.{}", agent.label, agent.domain);
-        let end = clock::now().max(UNIX_EPOCH + EARLIEST_TIME) + CA_LIFETIME;
-        let created = Authority::create_for(&domain, UNIX_EPOCH..end);
-        cas.push(created.map_err(|e| SetupError::Keys(e.to_string()))?);
+        cas.push(create_ca(agent.label.as_str(), &agent.domain)?);
     }
     let mut key = [0; 32];
     random::fill(&mut key).map_err(|e| SetupError::Keys(e.to_string()))?;

@@ -28,6 +28,7 @@ use store::{
 use tokio::time::sleep;
 
 use super::{
+    adopted::{self, report_list},
     error::{Result, SetupError},
     lost_settings, machine, reset,
     service::{Rewritten, Service, check_agent_stopped, stop_former_proxy},
@@ -156,6 +157,9 @@ fn plan_new_host(site: &mut Site, contact: &Contact) -> Result<AgentConfig> {
 
 async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     let mut site = Site::open(p)?;
+    if adopted::applies(p, &site, invitation) {
+        return adopted::join(p, site, invitation).await;
+    }
     let role = if invitation.is_server { "server" } else { "client" };
     let mut has_changed = false;
     let state = site.state();
@@ -274,16 +278,6 @@ fn warn_of_replacement(node: &str) {
          If that one is still needed, run 'quorate join' there with a new invitation, after you \
          have stopped this one.\n"
     ));
-}
-
-/// Says what a host may announce, which depends on whether the cluster has known it.
-fn report_list(services: Option<&[String]>) {
-    print(&match services {
-        None => "To see which services it may announce, run 'quorate hosts' on a server.\n".into(),
-        Some([]) => "It may announce no service.\n".into(),
-        Some([only]) if only == "*" => "It may announce every service.\n".into(),
-        Some(names) => format!("It may announce: {}.\n", printable(&names.join(", "), &[])),
-    });
 }
 
 fn report_former_name(FormerName { node, is_copy }: &FormerName) {
@@ -458,7 +452,8 @@ fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
     let addresses = [agent.pool.advertise.ip()].into_iter().chain(Host::current().reachable());
     let addresses = addresses.take(256).collect();
     let node_id = state.map(|state| state.id);
-    Installation { proof: proof_of(token), tag: Some(host_tag(token)), node_id, cluster, addresses }
+    let (proof, tag) = (proof_of(token), Some(host_tag(token)));
+    Installation { proof, tag, node_id, cluster, addresses, peers: Vec::new() }
 }
 
 fn plan_with_address(site: &Site, contact: &Contact) -> Result<AgentConfig> {

@@ -1,11 +1,14 @@
-//! `quorate init` and `quorate join TOKEN`: make this host a member of a secure cluster.
+//! `quorate init`, `quorate adopt` and `quorate join TOKEN`: make this host a member of a secure
+//! cluster.
 //!
 //! Each step can be repeated. The host's secrets are on disk before a server hears of them, and the
 //! file with the settings is written last.
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `adopt` begins or aborts the adoption of a running cluster.
 //! - `init` creates a cluster, and `join` redeems an invitation.
+//! - `adopted` enrolls a host that keeps its settings and its data.
 //! - `lost_settings` recognizes a host whose settings are gone.
 //! - `reset` moves the files of a former host away.
 //! - `machine` notices that the files are copies from another machine.
@@ -14,6 +17,8 @@
 //! - `template` has the text of the settings.
 //! - `error` says what has failed.
 
+mod adopt;
+mod adopted;
 mod error;
 mod init;
 mod join;
@@ -38,17 +43,22 @@ use crate::{
 pub(crate) use error::SetupError;
 pub(crate) use join::enroll_agent;
 
-/// Whether a command is `init`, or `join` with an invitation instead of addresses.
+/// Whether a command writes the files of this host: `init`, `adopt` without `-finish`, or `join`
+/// with an invitation instead of addresses.
 pub(crate) fn is_meant(p: &Parsed) -> bool {
     let is_invitation =
         |text: &&str| *text == "-" || text.starts_with('@') || Invitation::is_meant(text);
     match p.spec.action {
         Action::Ask(Ask::Join) => p.operands().iter().any(is_invitation),
+        Action::Ask(Ask::Adopt) => !p.is_on("finish"),
         action => action == Action::Init,
     }
 }
 
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
-    let is_init = p.spec.action == Action::Init;
-    output::finish(if is_init { init::run(p).await } else { join::run(p).await })
+    output::finish(match p.spec.action {
+        Action::Init => init::run(p).await,
+        Action::Ask(Ask::Adopt) => adopt::run(p).await,
+        _ => join::run(p).await,
+    })
 }

@@ -104,7 +104,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 /// Whether the units of the package run the host with this configuration directory.
 async fn has_unit(dir: &Path) -> bool {
-    let has_systemd = dir == Path::new(CONFIG_DIR) && fs::is_dir("/run/systemd/system");
+    let has_systemd = layout::is_of_package(dir) && fs::is_dir("/run/systemd/system");
     has_systemd && systemctl("cat", "quorate").await.is_ok()
 }
 
@@ -133,6 +133,14 @@ pub(super) async fn stop_former_proxy(dir: &Path) {
         // If systemd refuses this, it also refuses the start, which reports it.
         let _ = systemctl("stop", "quorate-proxy").await;
     }
+}
+
+/// Lets a proxy that runs read the host's token. A reload keeps its connections.
+pub(super) async fn reload_proxy(dir: &Path) -> Result {
+    if has_unit(dir).await && systemctl("is-active", "quorate-proxy").await.is_ok() {
+        systemctl("reload", "quorate-proxy").await?;
+    }
+    Ok(())
 }
 
 /// The commands that start this host. `has_flags`: its agent has enrolled by itself.

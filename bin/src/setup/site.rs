@@ -24,7 +24,8 @@ use crate::{
         error::ConfigError,
         files::Format,
         layout::{
-            self, AGENT_USER, ANCHOR, CA, CREDENTIALS, HOST_TOKEN, PUBLIC_CA, SERVERS, SETTINGS,
+            self, AGENT_USER, ANCHOR, CA, CREDENTIALS, HOST_TOKEN, OVERRIDES_DIR, PUBLIC_CA,
+            SERVERS, SETTINGS,
         },
         local_state::LocalState,
         plan::{Mode, Plan},
@@ -81,6 +82,8 @@ pub(super) struct Site {
     lock: Option<fs::File>,
     /// The group of the agent's user, if this process writes files for that user.
     group: Option<u32>,
+    /// The name of that user.
+    user: String,
 }
 
 pub(super) fn file_error(path: &Path) -> impl Fn(io::Error) -> SetupError {
@@ -114,6 +117,7 @@ impl Site {
             created: Vec::new(),
             lock: None,
             group: None,
+            user: AGENT_USER.into(),
         })
     }
 
@@ -178,12 +182,19 @@ impl Site {
         let data = p.given("data-dir").map(PathBuf::from).or(image.clone());
         let data = data.unwrap_or(layout::DATA_DIR.into());
         let data = absolute(&data).map_err(file_error(&data))?;
-        let usual = image.map_or(layout::CONFIG_DIR.into(), |_| layout::in_data_dir(&data));
+        let migrated = layout::migrated_paths().unwrap_or_default();
+        let of_package = if migrated.is_empty() { layout::CONFIG_DIR } else { OVERRIDES_DIR };
+        let usual = image.map_or(of_package.into(), |_| layout::in_data_dir(&data));
         let variable = process::variable(layout::DIR_VARIABLE).filter(|dir| !dir.is_empty());
         let dir = p.given("config-dir").or(variable.as_deref()).map_or(usual, PathBuf::from);
         let mut site = Self::new(&dir, Settings::default())?;
         site.group = user::find(AGENT_USER).map(|user| user.group);
         site.files = files;
+        if site.dir == Path::new(OVERRIDES_DIR) {
+            for of_consul in migrated.iter().filter(|path| **path != site.dir && fs::exists(path)) {
+                site.settings.add_path(of_consul, None)?;
+            }
+        }
         site.read_config_dir()?;
         if files == Files::Operators && site.is_enrolled() {
             site.settings = site.operators_settings()?;
@@ -202,7 +213,35 @@ impl Site {
         if p.given("data-dir").is_some() || site.settings.data_dir.is_none() {
             site.set("data_dir", &data.to_string_lossy())?;
         }
+        if site.is_adopted() {
+            site.follow_agents_user();
+        }
         Ok(site)
+    }
+
+    /// Lets the owner of the data directory read the files. The agent of an adopted host keeps its
+    /// user, which after a move is that of Consul.
+    fn follow_agents_user(&mut self) {
+        let owner = fs::owner(self.data_dir()).ok().filter(|(user, _)| *user != 0);
+        let Some(name) = owner.and_then(|(user, _)| user::name_of(user)) else { return };
+        self.group = user::find(&name).map(|user| user.group);
+        self.user = name;
+    }
+
+    /// Chooses where the files of a host go that keeps its agent. An agent whose settings are only
+    /// flags reads no directory but the one in its data directory.
+    pub(super) fn follow_agent(&mut self, p: &Parsed) {
+        let names_dir = p.given("config-dir").is_some()
+            || process::variable(layout::DIR_VARIABLE).is_some_and(|dir| !dir.is_empty());
+        if !names_dir && self.plain.iter().any(|(key, _)| *key == "data_dir") {
+            self.dir = layout::in_data_dir(self.data_dir());
+        }
+        self.follow_agents_user();
+    }
+
+    /// Whether the host has enrolled with the settings and the data that it had.
+    pub(super) const fn is_adopted(&self) -> bool {
+        self.settings.adopted.ca_file.is_some()
     }
 
     fn read_config_dir(&mut self) -> Result {
@@ -430,9 +469,8 @@ impl Site {
     pub(super) fn share(&self) -> Result {
         let all = SHARED.map(|name| self.dir.join(name));
         let mut all = all.iter().filter(|path| fs::exists(path));
-        all.try_for_each(|path| fs::share_with(path, AGENT_USER).map_err(file_error(path)))?;
-        let Some(above) = self.dir.parent().filter(|_| self.dir == Path::new(layout::CONFIG_DIR))
-        else {
+        all.try_for_each(|path| fs::share_with(path, &self.user).map_err(file_error(path)))?;
+        let Some(above) = self.dir.parent().filter(|_| layout::is_of_package(&self.dir)) else {
             return Ok(());
         };
         // An agent that was set up by hand may have its CA elsewhere.

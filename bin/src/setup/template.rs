@@ -62,6 +62,51 @@ ports {{ https = 8501 }}
     text
 }
 
+/// What differs between adopted hosts.
+pub(super) struct AdoptedSettings<'a> {
+    pub(super) plain: &'a [(&'static str, String)],
+    /// `None` keeps the key that the agent has.
+    pub(super) gossip_key: Option<&'a str>,
+    pub(super) ca_file: &'a Path,
+    pub(super) host_token: &'a str,
+    /// On servers: the private key and the certificate of the agent CA, in PEM.
+    pub(super) ca: Option<&'a str>,
+    /// The server ports at which the host can get the current gossip key.
+    pub(super) servers: &'a [String],
+    /// Whether the cluster has had no ACLs, so that DNS has no token yet.
+    pub(super) was_open: bool,
+}
+
+/// The settings of an adopted host. They share no key with the operator's settings for TLS and
+/// gossip, so the order of the files does not matter.
+pub(super) fn adopted(host: &AdoptedSettings<'_>) -> String {
+    let mut text = String::from(
+        "# This host's membership in its cluster. It has secrets, so do not copy it to another\n\
+         # host. It outranks your settings for TLS between agents, the gossip key and the default\n\
+         # policy, which you may remove once 'quorate hosts' shows no adoption any more.\n\n",
+    );
+    for (key, value) in host.plain {
+        let _ = writeln!(text, "{key} = {}", json!(value));
+    }
+    let token = json!(host.host_token);
+    if host.ca.is_some() {
+        text += "server = true\n";
+    }
+    if host.was_open {
+        let _ = writeln!(text, "acl {{ tokens {{ dns = {token} }} }}");
+    }
+    let (servers, ca_file) = (json!(host.servers), json!(host.ca_file.to_string_lossy()));
+    let _ = writeln!(text, "\nenrollment {{\n  host_token = {token}\n  servers = {servers}");
+    let _ = writeln!(text, "  adopted {{\n    ca_file = {ca_file}");
+    if let Some(key) = host.gossip_key {
+        let _ = writeln!(text, "    encrypt = {}", json!(key));
+    }
+    if let Some(ca) = host.ca {
+        let _ = writeln!(text, "    ca = <<END_OF_PEM\n{ca}END_OF_PEM");
+    }
+    text + "  }\n}\n"
+}
+
 /// The text of the settings with other values for some top-level keys.
 pub(super) fn change(settings: &str, changes: &[(&str, String)]) -> String {
     let mut lines = Vec::from_iter(settings.lines().map(String::from));

@@ -206,6 +206,13 @@ impl Keyrings {
         }
     }
 
+    /// Whether this node can take part in a cluster-wide operation without showing a key to the
+    /// network. With [`Key::none`], that takes concealed keys.
+    fn keeps_keys_secret(&self, cx: &Context) -> bool {
+        let is_concealed = self.sharing != KeySharing::Open;
+        cx.keyring().is_some_and(|ring| is_concealed || !ring.accepts_plaintext())
+    }
+
     // ---- the node that runs an operation ----
 
     /// Begins an operation on all live members.
@@ -215,7 +222,7 @@ impl Keyrings {
         members: &Members,
         op: KeyOp,
     ) -> Result<KeyringId, CommandError> {
-        if cx.keyring().is_none() {
+        if !self.keeps_keys_secret(cx) {
             return Err(CommandError::NotEncrypted);
         }
         if self.running.is_some() || !cx.is_running() {
@@ -361,7 +368,7 @@ impl Keyrings {
         id: StreamId,
         target: NodeId,
     ) {
-        if cx.keyring().is_none() {
+        if !self.keeps_keys_secret(cx) {
             cx.count(Counter::DropKey);
             cx.say_last(id, Message::Reject(Reject::Key));
         } else if target != members.my_id() {

@@ -128,8 +128,13 @@ impl Context {
 
     /// Sends the header of an encrypted stream. Returns `false` if gossip encryption is off.
     pub(super) fn send_encrypted_head(&mut self, id: StreamId) -> bool {
-        let Some(key) = self.keyring().map(wire::Keyring::primary) else { return false };
-        self.say_encrypted_head(id, key);
+        let Some(ring) = self.keyring() else { return false };
+        // The seal on a keyring request names the salt of its stream, which plaintext lacks.
+        let needs_salt = self.streams.get(&id).is_some_and(|s| matches!(s.owner, Owner::Keyring));
+        if ring.sends_plaintext() && !needs_salt {
+            return false;
+        }
+        self.say_encrypted_head(id, ring.primary());
         true
     }
 
@@ -197,6 +202,7 @@ impl Context {
         let ours = s.key;
         let key = match (self.keyring(), theirs) {
             (None, None) => return Ok(false),
+            (Some(ring), None) if ring.accepts_plaintext() && ours.is_none() => return Ok(false),
             (Some(ring), Some((key, _))) => ring.get(key).cloned(),
             _ => None,
         };

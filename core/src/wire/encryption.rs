@@ -39,6 +39,12 @@ const WORDS: usize = (WINDOW / 64) as usize;
 /// The first bytes of a key's stand-in. An operator sees them in Base64, as `ConcealedKey`.
 const STAND_IN_PREFIX: [u8; 9] = [0x0a, 0x89, 0xdc, 0x79, 0xa9, 0x5e, 0x74, 0xa7, 0xb2];
 
+/// The bytes of [`Key::none`]. An operator sees them as `ThisClusterHasNoGossipKeyAsOfYet`.
+const NO_KEY: [u8; 24] = [
+    0x4e, 0x18, 0xac, 0x0a, 0x5b, 0xac, 0xb5, 0xea, 0xc7, 0x6a, 0xc3, 0x68, 0x1a, 0x8b, 0x2c, 0x8a,
+    0x92, 0x9e, 0xc8, 0x0b, 0x0e, 0x7d, 0x87, 0xad,
+];
+
 /// Random bytes for deriving a key from the gossip key. Each side of a stream draws a salt, and so
 /// does each sender of datagrams, whose salt is called its boot ID.
 pub type Salt = [u8; SALT_BYTES];
@@ -93,6 +99,20 @@ impl Key {
             16 | 24 | 32 => Ok(Self(bytes.to_vec())),
             n => Err(KeyError::Length(n)),
         }
+    }
+
+    /// The keyring entry that stands for no encryption. An agent that has it also accepts
+    /// plaintext, and sends plaintext while it is the primary key. So an ordinary rotation takes a
+    /// running cluster from plaintext to encrypted gossip.
+    #[doc(hidden)]
+    pub fn none() -> Self {
+        Self(NO_KEY.to_vec())
+    }
+
+    /// Whether this is [`Key::none`].
+    #[doc(hidden)]
+    pub fn is_none(&self) -> bool {
+        self.0 == NO_KEY
     }
 
     /// The secret, for a keyring file or an operator who asks for it.
@@ -172,6 +192,18 @@ impl Keyring {
     /// The primary key's id.
     pub fn primary(&self) -> KeyId {
         self.0.first().map_or(KeyId([0; 4]), |k| k.0)
+    }
+
+    /// Whether the primary key is [`Key::none`].
+    #[doc(hidden)]
+    pub fn sends_plaintext(&self) -> bool {
+        self.keys().next().is_some_and(Key::is_none)
+    }
+
+    /// Whether one of the keys is [`Key::none`].
+    #[doc(hidden)]
+    pub fn accepts_plaintext(&self) -> bool {
+        self.keys().any(Key::is_none)
     }
 
     pub(crate) fn get(&self, id: KeyId) -> Option<&Key> {

@@ -96,15 +96,16 @@ fn split_head(bytes: &[u8]) -> Result<(bool, &[u8], &[u8]), HeadError> {
 #[derive(Debug)]
 pub struct Envelope {
     label: Label,
-    head: Vec<u8>,
+    plain_head: Vec<u8>,
+    encrypted_head: Vec<u8>,
     encryptor: Option<Encryptor>,
 }
 
 impl Envelope {
     /// Creates an envelope for the datacenter `label`. Without an encryptor, it uses checksums.
     pub fn new(label: Label, encryptor: Option<Encryptor>) -> Self {
-        let mode = if encryptor.is_some() { MODE_ENCRYPTED } else { MODE_PLAIN };
-        Self { head: head(mode, &label), label, encryptor }
+        let plain_head = head(MODE_PLAIN, &label);
+        Self { plain_head, encrypted_head: head(MODE_ENCRYPTED, &label), label, encryptor }
     }
 
     /// The encryption state, if the node is encrypted.
@@ -117,24 +118,24 @@ impl Envelope {
         self.encryptor.as_mut()
     }
 
-    /// Number of bytes that [`Envelope::begin`] writes.
+    /// Number of bytes that [`Envelope::begin`] writes at most, whichever key is the primary one.
     pub(crate) const fn header(&self) -> usize {
-        self.head.len()
+        self.plain_head.len()
             + if self.encryptor.is_some() { ENCRYPTION_HEAD_BYTES } else { CHECKSUM_BYTES }
     }
 
-    /// Number of bytes that [`Envelope::finish`] appends.
+    /// Number of bytes that [`Envelope::finish`] appends at most.
     pub const fn trailer(&self) -> usize {
         if self.encryptor.is_some() { TAG_BYTES } else { 0 }
     }
 
     /// Begins a datagram. Append messages, then call [`Envelope::finish`].
     pub fn begin(&mut self, out: &mut Vec<u8>) {
-        match &mut self.encryptor {
-            None => begin_datagram(&self.head, out),
+        match self.encryptor.as_mut().filter(|e| !e.ring().sends_plaintext()) {
+            None => begin_datagram(&self.plain_head, out),
             Some(e) => {
                 out.clear();
-                out.extend_from_slice(&self.head);
+                out.extend_from_slice(&self.encrypted_head);
                 e.begin(out);
             }
         }
@@ -142,9 +143,9 @@ impl Envelope {
 
     /// Protects a datagram that began with [`Envelope::begin`].
     pub fn finish(&self, out: &mut Vec<u8>) {
-        match &self.encryptor {
-            None => finish_datagram(&self.head, out),
-            Some(e) => e.finish(self.head.len() + ENCRYPTION_HEAD_BYTES, out),
+        match self.encryptor.as_ref().filter(|e| !e.ring().sends_plaintext()) {
+            None => finish_datagram(&self.plain_head, out),
+            Some(e) => e.finish(self.encrypted_head.len() + ENCRYPTION_HEAD_BYTES, out),
         }
     }
 
@@ -157,7 +158,9 @@ impl Envelope {
             return open_datagram(&self.label, bytes).map(Cow::Borrowed);
         };
         let (encrypted, label, rest) = split_head(bytes)?;
-        if !encrypted {
+        if !encrypted && encryptor.ring().accepts_plaintext() {
+            return open_datagram(&self.label, bytes).map(Cow::Borrowed);
+        } else if !encrypted {
             return Err(HeadError::Key);
         }
         if label != self.label.as_str().as_bytes() {

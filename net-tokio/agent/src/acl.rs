@@ -364,7 +364,9 @@ impl AclResolver {
         {
             return Ok(who);
         }
-        let Some(primary) = awaited else { return Err(AccessError::Unknown) };
+        let Some(primary) = awaited else {
+            return self.copy().book.stranger(caller.secret()).ok_or(AccessError::Unknown);
+        };
         Err(AccessError::NoCopy(format!(
             "this datacenter waits for those of {primary}, see /v1/acl/replication"
         )))
@@ -377,7 +379,10 @@ impl AclResolver {
         let during_update = self.dns_during_update.read().unwrap_or_else(PoisonError::into_inner);
         match &*during_update {
             Some((dns, who)) if dns == caller => who.clone(),
-            _ => self.known(caller.secret()).ok(),
+            _ => self
+                .known(caller.secret())
+                .ok()
+                .or_else(|| self.copy().book.stranger(caller.secret())),
         }
     }
 
@@ -525,7 +530,7 @@ impl AclResolver {
         if !copy.is_usable() {
             return Err(AccessError::Unknown);
         }
-        owner.ok_or(AccessError::Unknown)
+        owner.or_else(|| copy.book.stranger(&query.token)).ok_or(AccessError::Unknown)
     }
 
     /// Waits until this agent's copy of the ACLs has caught up with the leader, if there is a

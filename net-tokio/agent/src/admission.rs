@@ -18,6 +18,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quorate_base::transport::Duplex;
 use quorate_catalog::{
     doctor::report::{Notice, subject::HOST_REFUSED},
@@ -27,11 +28,14 @@ use quorate_catalog::{
 use quorate_certificates::{issuer::Application, succession::Endorsement, tls::Authority};
 use quorate_core::{NodeId, PROTOCOL_VERSIONS};
 use store::{
-    access::{Caller, Kind},
+    access::{AclState, Caller, Kind},
     client::REQUEST_TIMEOUT,
     manage::{
         EnrolledHost, HostRequest,
-        ops::{Binary, ConfirmServer, FindHost, Refusal, ServerReport, proof_of},
+        ops::{
+            AdoptionSecrets, Binary, ConfirmServer, FindHost, Refusal, ServerReport,
+            authority_from, proof_of,
+        },
     },
     server::{Request, Response},
     state::{Command, Entry},
@@ -51,7 +55,7 @@ use crate::{
             Admission, Anchor, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName,
             Grant, Installation, Introduction, MAX_ENDORSEMENTS, REPLACED, receive, send,
         },
-        keys::Keys,
+        keys::{FormerReach, Keys},
     },
 };
 use evidence::Evidence;
@@ -241,6 +245,12 @@ impl HostAdmission {
             return EnrollResponse::Failed(403, why.into());
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
+        if self.keys.former_reach() == FormerReach::Servers {
+            return match self.admit_to_adoption(&host, installation) {
+                Ok(admission) => EnrollResponse::Granted(admission),
+                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
+            };
+        }
         let answer =
             self.enroll_from(&Caller::Anybody, &host, installation, agent, Some(from.ip())).await;
         let (replaces, former) = match answer {
@@ -282,6 +292,34 @@ impl HostAdmission {
             former,
             issues: true,
             anchor: self.host.authority().map(|authority| Anchor { authority, is_enforced }),
+            was_open: self.access.with_book(AclState::was_open) == Some(true),
+        })
+    }
+
+    /// Gives the CA of an adoption to one of the cluster's servers. The leader is not asked, because
+    /// no secret may enter the Raft log before all servers have that CA.
+    fn admit_to_adoption(
+        &self,
+        host: &HostRequest,
+        installation: Option<(&Installation, IpAddr)>,
+    ) -> Result<Admission, Refusal> {
+        let ca = self.cas.enrollment_ca().map(Authority::to_pem).unwrap_or_default();
+        let secret = URL_SAFE_NO_PAD.encode(AdoptionSecrets::new(&ca).invitation());
+        if ca.is_empty() || host.invitation.as_deref().map(proof_of) != Some(proof_of(&secret)) {
+            // A server that is a phase ahead may know the invitation.
+            return Err(Refusal::Failed("the adoption still waits for servers".into()));
+        }
+        if let Some(why) = evidence::obstacle_to_adoption(&self.view.load(), host, installation) {
+            return Err(Refusal::Denied(why));
+        }
+        Ok(Admission {
+            grant: self.grant(true),
+            replaces: false,
+            former: None,
+            issues: true,
+            anchor: Some(Anchor { authority: authority_from(&ca).public(), is_enforced: false }),
+            services: None,
+            was_open: !self.access.is_controlled(),
         })
     }
 

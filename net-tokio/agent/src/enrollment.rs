@@ -1,5 +1,7 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
+//! - `adoption` takes the servers of a running cluster through the phases of its adoption.
+//! - `former_files` has what the data directory says about that.
 //! - `credential` has the keys with which a host signs and checks gossip.
 //! - `renewal` asks the servers for them, and `grants` says for which services.
 //! - `refusals` reports the gossip that this agent refuses.
@@ -14,10 +16,13 @@
 //!
 //! This file keeps a running agent enrolled.
 
+mod adoption;
 mod client;
 mod credential;
 mod exposed_keys;
 mod flaws;
+#[doc(hidden)]
+pub mod former_files;
 mod founding;
 mod grants;
 mod members;
@@ -52,18 +57,24 @@ use tokio::{sync::watch, time::sleep};
 #[doc(hidden)]
 pub use crate::keyring::gossip_key_ids;
 use crate::{
-    acl::AccessConfig, eviction, external, handle::AgentHandle, keyring, own_host::MAX_SERVERS,
-    rpc::enroll::Candidate,
+    acl::AccessConfig,
+    eviction, external,
+    handle::AgentHandle,
+    keyring,
+    own_host::MAX_SERVERS,
+    rpc::{enroll::Candidate, keys::FormerReach},
 };
 pub use crate::{
     own_host::{ServiceTokens, Standing},
     rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
 };
+#[doc(hidden)]
+pub use adoption::follow_adoption;
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]
 pub use credential::{HostKeys, saved_name};
 #[doc(hidden)]
-pub use flaws::{Flaw, find_flaws};
+pub use flaws::{Flaw, announcer, find_flaws};
 #[doc(hidden)]
 pub use founding::{ENFORCE_HOSTS, FIRST_CA, enforce_from_start};
 #[doc(hidden)]
@@ -72,6 +83,8 @@ pub use grants::{GrantRoom, request_grants, reserve_grants};
 pub use saved_servers::remember_servers;
 #[doc(hidden)]
 pub use services::{ServiceGuard, replace_service_tokens, set_service_tokens};
+#[doc(hidden)]
+pub use token::Adopts;
 pub use token::{Invitation, MistypedInvitation};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,7 +139,7 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     let node = handle.info.name.to_string();
     let host = HostRequest { node, token, management: None, invitation, is_returning: true };
     handle.own_host().token.get_or_init(|| host.token.clone());
-    let mut tasks = vec![Task::start(report_alias(handle.clone()))];
+    let mut tasks = vec![Task::start(report_alias(handle.clone(), host.token.clone()))];
     tasks.push(Task::start(keyring::follow_enforcement(handle.clone())));
     if handle.info.role.is_server() {
         tasks.push(Task::start(Arc::clone(handle.admission()).reap_hosts()));
@@ -165,7 +178,22 @@ fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
     handle.access().with_book(|acls| acls.revoked().reason(secret))
 }
 
-async fn report_alias(handle: AgentHandle) {
+/// Returns at once, except on the first servers of an adoption. Their tokens enter the Raft log only
+/// after all of them have joined, and until then no request with the token could succeed.
+async fn until_enrolled(handle: &AgentHandle, token: &str) {
+    handle.keys().former_narrowed(FormerReach::Servers).await;
+    while handle.keys().former_reach() == FormerReach::Clients && !is_known(handle, token) {
+        sleep(POLL_INTERVAL / 4).await;
+    }
+}
+
+/// Whether the cluster has, or has had, a token.
+fn is_known(handle: &AgentHandle, secret: &str) -> bool {
+    is_token(handle, secret) || revocation(handle, secret).is_some()
+}
+
+async fn report_alias(handle: AgentHandle, token: String) {
+    until_enrolled(&handle, &token).await;
     while !handle.report_alias().await {
         sleep(POLL_INTERVAL).await;
     }
@@ -208,6 +236,7 @@ fn is_token(handle: &AgentHandle, secret: &str) -> bool {
 /// Creates the record of the first server whenever the cluster lacks it, as after a loss of the
 /// Raft log. A deleted host token stays deleted.
 async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: String) {
+    until_enrolled(&handle, &host.token).await;
     let caller = Caller::new(&management);
     host.management = Some(management);
     loop {
@@ -257,6 +286,7 @@ fn servers_to_ask(handle: &AgentHandle, configured: &[String]) -> Vec<String> {
 /// decrypt. It may have missed a rotation of the gossip key. Only a client without a leader
 /// listens to the servers of another Raft cluster.
 async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<String>) {
+    until_enrolled(&handle, &host.token).await;
     let Some(tls) = handle.keys().tls() else { return };
     let name = tls.server_name(handle.info.label.as_str());
     let agent = Some(handle.info.id);

@@ -17,7 +17,7 @@
 mod lease;
 mod members;
 mod pending;
-mod records;
+pub(crate) mod records;
 mod removal;
 mod request;
 mod rotation;

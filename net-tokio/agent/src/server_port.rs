@@ -27,10 +27,10 @@ use std::{
 
 use quorate_base::{
     limit::{ConnectionLimit, LogLimit, local_user},
-    task::{self, BoxFuture},
+    task::{self, BoxFuture, Task},
 };
 use quorate_catalog::view::Member;
-use quorate_certificates::tls::PeerCertificate;
+use quorate_certificates::tls::{PeerCertificate, is_from_enrolled_host};
 use quorate_core::NodeId;
 use quorate_host::{
     net::{TcpListener, TcpStream},
@@ -58,7 +58,7 @@ use crate::{
     pool::node::NodeHandle,
     rpc::{
         enroll::FIRST_BYTE,
-        keys::{Keys, ServerTls},
+        keys::{FormerReach, Keys, ServerTls},
         link::{self, Connection, PoolCredentials, Purpose, Reader, Writer, invalid},
         message::{Received, Request, Response, decode_message, encode_response},
     },
@@ -67,7 +67,7 @@ use crate::{
 use blocking::BlockingQueries;
 use passed::answer_stream;
 use peer::{Certified, Peer};
-use requests::respond;
+use requests::{respond, sign_as_before};
 
 pub use passed::Answers;
 
@@ -201,7 +201,7 @@ async fn admit(
 ) -> io::Result<()> {
     static LOG: ProcessLocal<std::sync::Mutex<LogLimit>> = ProcessLocal::new();
     let ip = from.ip().to_canonical();
-    let has_key = port.keys().get().is_some();
+    let has_key = port.keys().has_secret_key();
     let pool = match port.federation.datacenters() {
         Some(wan) if !is_near => wan.node(),
         _ => &port.node,
@@ -238,17 +238,17 @@ struct Secured {
 /// serves that request here and returns `None`.
 async fn secure(
     port: &ServerPort,
+    keys: &Keys,
     stream: TcpStream,
     from: SocketAddr,
 ) -> io::Result<Option<Secured>> {
-    let keys = port.keys();
     let role_in = |tls: &ServerTls, peer: &PeerCertificate| {
         let name = tls.server_name(port.node.info.label.as_str());
         if tls.certificates.is_server(peer, &name) { Certified::Server } else { Certified::Client }
     };
     let Some(tls) = keys.tls().filter(|tls| tls.is_enrolled) else {
         let (connection, purpose, peer) =
-            link::accept(stream, keys.tls(), keys.get().is_some()).await?;
+            link::accept(stream, keys.tls(), keys.has_secret_key()).await?;
         let certified = match keys.tls().zip(peer.as_ref()) {
             Some((tls, peer)) if tls.certificates.current().verify_server_hostname => {
                 role_in(tls, peer)
@@ -309,17 +309,20 @@ fn advise_enrollment(host: &OwnHost, e: io::Error) -> io::Error {
 }
 
 /// Runs the TLS and RPC handshakes. Returns `None` if the peer only wanted to join by invitation,
-/// and has already been answered.
+/// and has already been answered. `former` is set if the peer gets the TLS settings from before an
+/// adoption.
 async fn begin(
     port: &ServerPort,
     stream: TcpStream,
     from: SocketAddr,
+    former: Option<FormerReach>,
 ) -> io::Result<Option<Accepted>> {
     let keys = port.keys().get();
     // Members of the WAN pool connect with that pool's label and keys.
     let others = port.federation.datacenters().map(|all| (all.node().view(), all.keys().get()));
     let socket = stream.options()?;
-    let Some(secured) = secure(port, stream, from).await? else { return Ok(None) };
+    let certificates = if former.is_some() { &port.keys().former() } else { port.keys() };
+    let Some(secured) = secure(port, certificates, stream, from).await? else { return Ok(None) };
     let Secured { connection, purpose, mut certified, certificate } = secured;
     let own = &port.node.info.label;
     let mut pools = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
@@ -327,9 +330,17 @@ async fn begin(
         pools.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
     }
     let mut claimed = None;
-    let admit = |label, named| {
+    let is_only_for_clients = former == Some(FormerReach::Clients);
+    let admit = |label, named: Option<NodeId>| {
         claimed = named;
-        admit(port, from, label == own, named)
+        async move {
+            // A server that is a phase behind tries its new certificate after this refusal.
+            let is_server = |id| port.node.view().servers().any(|m| m.record.id == id);
+            if is_only_for_clients && named.is_some_and(is_server) {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            admit(port, from, label == own, named).await
+        }
     };
     let answered = link::answer(connection, &pools, purpose, admit).await;
     let (rd, wr, label, purpose) = answered.map_err(|e| advise_enrollment(&port.host, e))?;
@@ -341,13 +352,40 @@ async fn begin(
     if !is_near && certificate.is_some_and(|shown| is_remote_server(port, &shown, claimed)) {
         certified = Certified::RemoteServer;
     }
-    let ip = from.ip().to_canonical();
-    let peer = Peer { ip, named: claimed, is_near, certified, host: None, keys: keys.clone() };
+    if is_only_for_clients {
+        certified = Certified::Client;
+    }
+    let peer = Peer {
+        ip: from.ip().to_canonical(),
+        named: claimed,
+        is_near,
+        is_former: former.is_some(),
+        certified,
+        host: None,
+        keys: keys.clone(),
+    };
     Ok(Some(Accepted { rd, wr, purpose, peer }))
 }
 
+/// Serves a connection. One with the TLS settings from before an adoption ends when their reach
+/// narrows, so that it is judged anew.
 async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
-    let Some(accepted) = begin(port, stream, from).await? else { return Ok(()) };
+    let reach = port.keys().former_reach();
+    let is_former = reach != FormerReach::Nobody && !is_from_enrolled_host(&stream).await?;
+    tokio::select! {
+        biased;
+        () = port.keys().former_narrowed(reach), if is_former => Ok(()),
+        served = serve_as(port, stream, from, is_former.then_some(reach)) => served,
+    }
+}
+
+async fn serve_as(
+    port: &Arc<ServerPort>,
+    stream: TcpStream,
+    from: SocketAddr,
+    former: Option<FormerReach>,
+) -> io::Result<()> {
+    let Some(accepted) = begin(port, stream, from, former).await? else { return Ok(()) };
     if accepted.purpose == Purpose::Stream {
         answer_stream(&port.answers, accepted.rd, accepted.wr, accepted.peer.is_near).await;
         return Ok(());
@@ -367,15 +405,16 @@ async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> i
 /// Reads messages until the connection ends, and starts a task for each request.
 async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -> io::Result<()> {
     let Accepted { mut rd, mut wr, purpose, mut peer } = accepted;
-    let is_near = peer.is_near;
+    let Peer { is_near, is_former, .. } = peer;
     let (answers, mut waiting) = mpsc::channel(64);
-    let writer = tokio::spawn(async move {
+    // Dropping this task closes the connection.
+    let _writer = Task::start(async move {
         let encode = |(number, response)| encode_response(number, &response);
-        wr.send_all(waiting.recv().await, &mut waiting, encode).await
+        let _ = wr.send_all(waiting.recv().await, &mut waiting, encode).await;
     });
     let is_client = peer.certified == Certified::Client;
     let queries = BlockingQueries::default();
-    let result = loop {
+    loop {
         let is_limited = (is_client || !is_near) && port.host.enforces_hosts();
         let limit = if is_limited { link::MAX_CLIENT_BYTES } else { link::MAX_BYTES };
         let message = match rd.receive_up_to(limit).await {
@@ -414,7 +453,12 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
                 let query = queries.add(number, &request);
                 task::spawn(async move {
                     let respond = |request| -> BoxFuture<'_, Response> {
-                        Box::pin(respond(&port, from, sender.clone(), request, is_near))
+                        match request {
+                            Request::Sign(wanted) if is_former => {
+                                Box::pin(sign_as_before(&port, from, wanted))
+                            }
+                            _ => Box::pin(respond(&port, from, sender.clone(), request, is_near)),
+                        }
                     };
                     let response = async {
                         match query {
@@ -440,9 +484,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
             }
             Received::Unknown => {}
         }
-    };
-    writer.abort();
-    result
+    }
 }
 
 /// Whether a server of another datacenter may send this message.

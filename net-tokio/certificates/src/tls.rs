@@ -30,12 +30,16 @@ use quorate_base::transport::Duplex;
 use quorate_host::{
     net::TcpStream, process::ProcessLocal, sync::Lock as _, thread::spawn_blocking,
 };
-use tokio::{sync::Notify, time::timeout};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector,
     rustls::{
         ClientConfig, ServerConfig,
         pki_types::{CertificateDer, ServerName, pem::PemObject},
+        server::Acceptor,
     },
 };
 use x509_parser::prelude::GeneralName;
@@ -74,6 +78,14 @@ const WARNINGS: [u64; 3] = [1, 7, 30];
 const DAY: u64 = 86_400;
 /// The first byte of a connection with TLS.
 const FIRST_BYTE: u8 = 0x16;
+
+/// The ALPN name by which an enrolled host asks for the cluster's agent CA. Only a server in an
+/// adoption, which also has former certificates, looks at it.
+const ENROLLED: &[u8] = b"quorate-enrolled";
+/// Maximum size of the first TLS message that [`is_from_enrolled_host`] reads.
+const MAX_HELLO_BYTES: usize = 8192;
+/// Time between two looks at a first TLS message that is incomplete.
+const HELLO_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Wakes all tasks in [`Certificates::follow`], so that they reread their files.
 static REREAD: ProcessLocal<Notify> = ProcessLocal::new();
@@ -491,6 +503,27 @@ impl Certificates {
         self.begin(client.map_err(io::Error::other)?.map(Arc::new), stream, name).await
     }
 
+    /// Like [`Self::connect`] or, with `is_stranger`, like [`Self::connect_as_stranger`], and makes
+    /// [`is_from_enrolled_host`] true at the server.
+    #[doc(hidden)]
+    pub async fn connect_enrolled(
+        &self,
+        stream: TcpStream,
+        name: &str,
+        is_stranger: bool,
+    ) -> io::Result<Box<dyn Duplex>> {
+        let loaded = self.loaded.load_full();
+        let client = match is_stranger {
+            true => client(&loaded.settings, &loaded.files, true).map_err(io::Error::other)?,
+            false => loaded.client.as_deref().cloned(),
+        };
+        let client = client.map(|mut client| {
+            client.alpn_protocols = vec![ENROLLED.to_vec()];
+            Arc::new(client)
+        });
+        self.begin(client, stream, name).await
+    }
+
     async fn begin(
         &self,
         client: Option<Arc<ClientConfig>>,
@@ -517,6 +550,35 @@ impl PeerCertificate {
     pub fn has_name(&self, name: &str) -> bool {
         ServerName::try_from(name).is_ok_and(|name| direct::has_name(&self.0, &name))
     }
+}
+
+/// Whether the peer has connected with [`Certificates::connect_enrolled`]. That proves nothing, and
+/// only chooses the certificates for the handshake. Consumes no byte.
+#[doc(hidden)]
+pub async fn is_from_enrolled_host(stream: &TcpStream) -> io::Result<bool> {
+    let mut bytes = vec![0; MAX_HELLO_BYTES];
+    let look = async {
+        loop {
+            let length = stream.peek(&mut bytes).await?;
+            let mut unread = &bytes[..length];
+            if unread.first() != Some(&FIRST_BYTE) {
+                return Ok(false);
+            }
+            let mut acceptor = Acceptor::default();
+            while !unread.is_empty() {
+                acceptor.read_tls(&mut unread)?;
+            }
+            match acceptor.accept() {
+                Ok(Some(accepted)) => {
+                    let offered = accepted.client_hello().alpn();
+                    return Ok(offered.is_some_and(|mut all| all.any(|name| name == ENROLLED)));
+                }
+                Ok(None) if length < MAX_HELLO_BYTES => sleep(HELLO_POLL_INTERVAL).await,
+                _ => return Ok(false),
+            }
+        }
+    };
+    timeout(HANDSHAKE_TIMEOUT, look).await?
 }
 
 /// Whether the peer starts a TLS handshake. Peeks at the first byte without consuming it.

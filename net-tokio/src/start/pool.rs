@@ -25,7 +25,7 @@ use quorate_core::{
     ClusterIdentity, Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning,
     catalog::CatalogCopy, wire::Keyring,
 };
-use quorate_host::{clock, random, thread::EventLoop};
+use quorate_host::{clock, fs, random, thread::EventLoop};
 use tokio::{
     sync::oneshot,
     task::{AbortHandle, JoinHandle},
@@ -154,6 +154,11 @@ impl StoredState {
             return given;
         };
         let file = dir.path().join(KEYRING);
+        if !is_enrolled && stored.sends_plaintext() {
+            // An aborted adoption has left this keyring, which protects nothing.
+            let _ = fs::remove_file(file);
+            return given;
+        }
         let path = file.display();
         match &given {
             Some(given) if is_enrolled || given.primary() == stored.primary() => {}

@@ -96,7 +96,7 @@ impl Reconfiguration {
             responders.iter().for_each(|responder| responder.set_zone(self.zone.clone()));
         }
         self.certificates.into_iter().for_each(Replacement::apply);
-        let for_checks = tls.servers.zip(new.tls.for_checks.clone());
+        let for_checks = tls.of_checks().zip(new.tls.for_checks.clone());
         handle
             .local()
             .set_tls(for_checks.map(|(certificates, name)| CheckTls { certificates, name }));

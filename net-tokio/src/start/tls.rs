@@ -3,7 +3,11 @@
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
-use quorate_agent::{handle::AgentHandle, rpc::keys::ServerTls, services::CheckTls};
+use quorate_agent::{
+    handle::AgentHandle,
+    rpc::keys::{FormerReach, Keys, ServerTls},
+    services::CheckTls,
+};
 use quorate_base::task::Task;
 use quorate_catalog::view::{AgentInfo, View};
 use quorate_certificates::{
@@ -55,6 +59,8 @@ pub(super) struct Tls {
     pub(super) https: Option<Arc<Certificates>>,
     pub(super) grpc: Option<Arc<Certificates>>,
     pub(super) servers: Option<Arc<Certificates>>,
+    /// On an adopted host: the server port as the operator has configured it.
+    former: Option<Box<Self>>,
 }
 
 impl Tls {
@@ -74,7 +80,31 @@ impl Tls {
         let https = read(&config.https, has_https)?;
         let servers = read(&config.servers, true)?;
         let grpc = read(&config.grpc, has_grpc)?;
-        Ok(Self { config, https, grpc, servers })
+        Ok(Self { config, https, grpc, servers, former: None })
+    }
+
+    /// Adds the settings from before an adoption. Once nobody may connect with them, the operator
+    /// may remove their files.
+    pub(super) fn with_former(
+        self,
+        config: Option<TlsConfig>,
+        reach: FormerReach,
+    ) -> Result<Self, StartError> {
+        let former = match config.map(|config| Self::new(config, false, false)).transpose() {
+            Err(_) if reach == FormerReach::Nobody => None,
+            former => former?,
+        };
+        Ok(Self { former: former.map(Box::new), ..self })
+    }
+
+    /// The certificates that `enable_agent_tls_for_checks` means. Services that know the operator's
+    /// own CA keep getting a certificate from it after an adoption.
+    pub(super) fn of_checks(&self) -> Option<Arc<Certificates>> {
+        let is_operators = |tls: &Arc<Certificates>| {
+            tls.settings().issued.is_none() || tls.settings().cert_file.is_some()
+        };
+        let former = self.former.as_ref().and_then(|former| former.servers.clone());
+        former.filter(is_operators).or_else(|| self.servers.clone())
     }
 
     /// The certificates of all ports.
@@ -84,7 +114,7 @@ impl Tls {
 
     /// The certificates for health checks, if `enable_agent_tls_for_checks` is set.
     pub(super) fn for_checks(&self) -> Option<CheckTls> {
-        let certificates = self.servers.clone()?;
+        let certificates = self.of_checks()?;
         self.config.for_checks.clone().map(|name| CheckTls { certificates, name })
     }
 
@@ -94,8 +124,14 @@ impl Tls {
         Some(CheckTls { certificates, name: String::new() })
     }
 
+    /// What protects the connections to the server port, so far without gossip keys.
+    pub(super) fn keys(&self, info: &AgentInfo, is_enrolled: bool, reach: FormerReach) -> Keys {
+        let former = self.former.as_ref().and_then(|former| former.for_servers(info, false));
+        Keys::new(self.for_servers(info, is_enrolled)).with_former(former, reach)
+    }
+
     /// The certificates for the server port, and the issuer if this server signs for agents.
-    pub(super) fn for_servers(&self, info: &AgentInfo, is_enrolled: bool) -> Option<ServerTls> {
+    fn for_servers(&self, info: &AgentInfo, is_enrolled: bool) -> Option<ServerTls> {
         let certificates = self.servers.clone()?;
         let domain = format!("{}.{}", info.label, info.domain);
         let serves_servers = self.config.servers.cert_file.is_none() && !is_enrolled;
@@ -115,6 +151,10 @@ impl Tls {
     ) -> Vec<Task> {
         let mut tasks: Vec<_> =
             self.all().into_iter().map(|tls| Task::start(tls.follow())).collect();
+        if let Some(former) = self.former {
+            tasks.extend(former.servers.clone().map(|tls| Task::start(tls.follow())));
+            tasks.extend(former.renew_as_before(handle, host.clone()));
+        }
         if let Some(auto) = self.config.auto_encrypt
             && self.servers.is_some()
             && let Some(dir) = dir
@@ -137,6 +177,34 @@ impl Tls {
             tasks.push(Task::start(renewal.run_with_servers(has_other_cas, servers)));
         }
         tasks
+    }
+
+    /// Starts to renew a server's certificate from the former CA, for as long as hosts need it.
+    fn renew_as_before(
+        self,
+        handle: &AgentHandle,
+        host: Option<Arc<dyn ChooseAddrs>>,
+    ) -> Option<Task> {
+        let store = Arc::clone(handle.store());
+        let keys = store.keys().clone();
+        let auto =
+            self.config.auto_encrypt.filter(|_| keys.former_reach() != FormerReach::Nobody)?;
+        let dir = self.config.servers.issued?.parent()?.to_owned();
+        let agent = handle.clone();
+        let names = move || names(&agent, &auto.names, host.as_deref());
+        let apply = move |application| {
+            let store = Arc::clone(&store);
+            async move { store.certify_as_before(&application).await }
+        };
+        let renewal =
+            Renewal::new(dir, self.config.servers.cert_file.is_some(), true, names, apply);
+        Some(Task::start(async move {
+            tokio::select! {
+                biased;
+                () = keys.former_narrowed(FormerReach::Clients) => {}
+                () = renewal.run(|| false) => {}
+            }
+        }))
     }
 }
 

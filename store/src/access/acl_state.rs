@@ -60,6 +60,7 @@ pub struct AclState {
     /// into `tokens`.
     revoked: Revocations,
     enforcement: Option<enforcement::Settings>,
+    defaults: Option<enforcement::Defaults>,
     serial_floor: Option<u64>,
     /// The bindings of hosts, by the keys of their records. Agents have only those that are
     /// amended or have grants.
@@ -208,6 +209,10 @@ impl AclState {
             self.enforcement = from_json(value);
             return;
         }
+        if key == enforcement::DEFAULTS {
+            self.defaults = from_json(value);
+            return;
+        }
         if key == enforcement::FLOOR {
             self.trust_version += 1;
             self.serial_floor = from_json(value);
@@ -337,6 +342,7 @@ impl AclState {
         all.extend(self.revoked.entries());
         all.extend(self.bindings.iter().map(|(key, host)| (key.clone(), to_json(host))));
         all.extend(self.enforcement.map(|set| (enforcement::PREFIX.to_owned(), to_json(&set))));
+        all.extend(self.defaults.map(|set| (enforcement::DEFAULTS.to_owned(), to_json(&set))));
         all.extend(self.serial_floor.map(|floor| (enforcement::FLOOR.to_owned(), to_json(&floor))));
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));

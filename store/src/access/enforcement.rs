@@ -10,6 +10,27 @@ pub(crate) const PREFIX: &str = "enforcement/";
 /// forgotten. See [`quorate_core::signed::Verifier::floor`].
 pub(crate) const FLOOR: &str = "enforcement/floor";
 
+/// The key of the [`Defaults`].
+pub(crate) const DEFAULTS: &str = "enforcement/defaults";
+
+/// The default policy of an adopted cluster. It outranks the settings of the servers, because a new
+/// server's `deny` would otherwise cut off applications that have no tokens yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Defaults {
+    /// Whether a request is refused if no rule matches it.
+    pub(crate) denies: bool,
+    /// Whether the cluster has had no ACLs, so that applications may send made-up tokens.
+    pub(crate) was_open: bool,
+}
+
+impl Defaults {
+    /// Whether requests are served as they were without ACLs.
+    pub(crate) const fn is_lenient(self) -> bool {
+        self.was_open && !self.denies
+    }
+}
+
 /// The settings of the whole cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

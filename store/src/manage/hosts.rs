@@ -22,6 +22,7 @@
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
 //! - `old_restores` has what only the restores of versions 0.5 and 0.6 need.
 //! - `identify` decides who has sent an enrollment request.
+//! - `adoption` has the phases in which a running cluster gets enrolled hosts.
 //! - `enforcement` sets whether servers hold hosts to their policies.
 //! - `guards` refuses ACL changes that would break a host.
 //! - `receipt` lets a host's grants outlast the Raft log.
@@ -35,6 +36,7 @@
 //! - `encoding` has the stored records, their keys, and the statuses of refusals.
 
 mod admit;
+pub(super) mod adoption;
 pub(super) mod alias;
 mod apply;
 pub(super) mod bind;
@@ -63,9 +65,9 @@ pub(super) mod upkeep;
 
 use super::{
     operation::{Handled, commit},
-    request::{Manage, PlanContext},
+    request::{Manage, Managed, PlanContext},
 };
-use identify::Evidence;
+use identify::{Evidence, HostRequest};
 use registry::Registration;
 
 /// Enrolls a host, or confirms that it is enrolled. Answers `false` if the host has replaced
@@ -81,4 +83,24 @@ pub(super) fn enroll(cx: &PlanContext<'_>, request: &Manage, evidence: &Evidence
     let identity = identify::identify(cx, &name, evidence);
     let admission = admit::admit(cx, &name, &identity, evidence)?;
     apply::apply(cx, request, &name, &identity, evidence, admission)
+}
+
+/// Enrolls a server that has joined an adoption without the Raft log. `ca` is the proof that it has
+/// the new agent CA.
+pub(super) fn enroll_adopted(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    host: HostRequest,
+    ca: &str,
+) -> Handled<bool> {
+    adoption::check_own_enrollment(cx, ca)?;
+    enroll(cx, request, &Evidence { host, has_ca: true, ..Evidence::default() })
+}
+
+/// Turns the enforcement of host policies on or off for an operator.
+pub(super) fn set_enforcement(cx: &PlanContext<'_>, is_on: bool) -> Handled<bool> {
+    if is_on && adoption::awaits_hosts(cx.state) {
+        return Err(Managed::wrong("the adoption ends with enforcement; see 'quorate hosts'"));
+    }
+    enforcement::set(cx, is_on)
 }

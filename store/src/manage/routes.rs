@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{
     acme, address, agent_ca, autopilot, binding, ca, config, external,
     hosts::{
-        self,
+        self, adoption,
         identify::{Evidence, HostRequest},
         invitation::{self, InvitationTerms},
         key_rotation,
@@ -50,6 +50,7 @@ pub use super::{
     ca::Certificate,
     external::Binary,
     hosts::{
+        adoption::{Adoption, AdoptionSecrets, Phase},
         bind::Rivals,
         encoding::proof_of,
         enforcement::Announcer,
@@ -286,8 +287,9 @@ routes! {
         |cx, r| {
             let (host, is_alive) = host;
             let proof = former;
-            let evidence =
-                Evidence { host, is_alive, proof, obstacle, member, rival, renamed, elsewhere };
+            let evidence = Evidence {
+                host, is_alive, proof, obstacle, member, rival, renamed, elsewhere, has_ca: false
+            };
             hosts::enroll(cx, r, &evidence)
         }, "";
     /// Returns the name of an enrolled host and, for a server, its node ID.
@@ -314,7 +316,7 @@ routes! {
     /// Turns the enforcement of host policies on or off.
     SetEnforcement { is_on: bool as json } -> bool, Agents =
     PUT "/v1/quorate/enforcement" Acl(Write), Changes, Stays, Cluster, Here =>
-        |cx, _| hosts::enforcement::set(cx, is_on), "";
+        |cx, _| hosts::set_enforcement(cx, is_on), "";
     /// Turns enforcement on in a new cluster.
     StartEnforcement {} -> bool, Servers =
     POST "/v1/quorate/enforcement" Token, Changes, Stays, Cluster, Here =>
@@ -323,6 +325,26 @@ routes! {
     PreviewEnforcement { hosts: Vec<Announcer> as json } -> Vec<Option<BTreeSet<String>>>, Agents =
     GET "/v1/quorate/enforcement" Operator(Read), Shows, Stays, Cluster, Here =>
         |cx, _| hosts::enforcement::preview(cx, hosts), "";
+    /// Like `PreviewEnforcement`, for the leader of an adoption, which has no token.
+    ReviewAdoption { hosts: Vec<Announcer> as json } -> Vec<Option<BTreeSet<String>>>, Servers =
+    GET "/v1/quorate/adoption/review" Token, Shows, Stays, Cluster, Here =>
+        |cx, _| hosts::enforcement::preview(cx, hosts), "";
+    /// Notes that a server has joined the adoption whose CA has the fingerprint `ca`.
+    ReportAdoption { ca: String as item, server: NodeId as json } -> bool, Servers =
+    PUT "/v1/quorate/adoption/joined/{ca}" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| adoption::report(cx, &ca, server), "";
+    /// Ends an adoption's phase `Servers`, once the leader has reached these with the new CA.
+    AdmitClients { reached: Vec<NodeId> as json } -> bool, Servers =
+    POST "/v1/quorate/adoption/clients" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| adoption::admit_clients(cx, &reached), "";
+    /// Enrolls one of the first servers of an adoption. The text proves that it has the new CA.
+    EnrollAdopted { host: (HostRequest, String) as json } -> bool, Servers =
+    POST "/v1/quorate/adoption/server" Token, Changes, Stays, Cluster, Here =>
+        |cx, r| hosts::enroll_adopted(cx, r, host.0, &host.1), "";
+    /// Ends an adoption's phase `Clients`, once all hosts have joined.
+    CloseAdoption {} -> bool, Servers =
+    POST "/v1/quorate/adoption/closing" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| adoption::close(cx).and_then(operation::commit), "";
     /// Says what limiting each host to the services that it announces would do.
     PreviewLimits { hosts: Vec<Announcer> as json } -> Vec<HostLimit>, Agents =
     GET "/v1/quorate/host-limits" Acl(Read), Shows, Stays, Cluster, Here =>
@@ -548,6 +570,16 @@ routes! {
         |cx, _| invitation::list(cx), "all invitations";
     DELETE "/v1/quorate/invitation/{id}" Acl(Write), Deletes, Stays, Cluster, Here =>
         |cx, r| invitation::revoke(cx, &r.item), "revoke an invitation";
+    GET "/v1/quorate/adoption" Operator(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| adoption::show(cx), "the progress of the adoption, or `null`";
+    PUT "/v1/quorate/adoption/begin/{ca}" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, r| adoption::begin(cx, &r.item), "begin it with the CA that has this fingerprint";
+    PUT "/v1/quorate/adoption/abort" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, _| adoption::abort(cx), "forget it, unless all servers have joined";
+    PUT "/v1/quorate/adoption/finish" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, _| done(adoption::close(cx)?), "end it without the hosts that have not joined";
+    PUT "/v1/quorate/default-policy/{policy}" Acl(Write), Updates, Stays, Acls, Here =>
+        adoption::set_default, "let an adopted cluster `allow` or `deny` by default";
     GET "/v1/quorate/migration" Acl(Write), Shows, Stays, Cluster, Here =>
         |cx, _| migration::status(cx), "the state of a live migration from Consul";
     PUT "/v1/quorate/migration/start" Acl(Write), Changes, Start, Cluster, Here =>

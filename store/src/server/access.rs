@@ -11,7 +11,9 @@ use super::{
 };
 use crate::{
     access::{
-        Access, AclState, Caller, Denied, Kind, Seen, Sender, Switch, Who, Whole, initial,
+        Access, AclState, Caller, Denied, Kind, Seen, Sender, Switch, Who, Whole,
+        enforcement::Defaults,
+        initial,
         records::{ALL_RULES, ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Token},
     },
     debug::shows,
@@ -125,7 +127,8 @@ impl<C> Server<C> {
     }
 
     pub(super) fn who(&self, caller: &Caller) -> Result<Who, Response> {
-        let who = self.ledger.acls.who(caller.secret(), self.clock);
+        let acls = &self.ledger.acls;
+        let who = acls.who(caller.secret(), self.clock).or_else(|| acls.stranger(caller.secret()));
         who.ok_or_else(|| Response::Denied(UNKNOWN_TOKEN.into()))
     }
 
@@ -330,12 +333,16 @@ impl<C> Server<C> {
 
     /// The strictest ACL settings in the configuration of any server, so that they do not depend on
     /// which server leads. ACLs are enabled as soon as one server enables them, and disabled when
-    /// none does.
+    /// none does. An adopted cluster has ACLs whatever its servers say, and its own default policy.
     fn wanted(&self) -> Option<Switch> {
         let has_left = |id| self.members.all.get(id).is_none_or(|m| m.presence == Presence::Left);
         let others = self.members.leads.iter().filter(|(id, _)| !has_left(*id));
         let all = others.filter_map(|(_, lead)| lead.wanted).chain(self.control.switch);
-        all.max_by_key(|switch| (switch.is_on, switch.denies, switch.lists_need_rule))
+        let strictest =
+            all.max_by_key(|switch| (switch.is_on, switch.denies, switch.lists_need_rule));
+        let Some(Defaults { denies, .. }) = self.ledger.acls.defaults() else { return strictest };
+        let lists_need_rule = strictest.is_some_and(|switch| switch.lists_need_rule);
+        Some(Switch { is_on: true, denies, lists_need_rule })
     }
 
     /// Whether this server's configuration enables ACLs, but the replicated state does not yet.

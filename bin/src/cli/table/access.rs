@@ -31,6 +31,8 @@ pub(crate) enum Acl {
     SetAgentToken,
     ListTemplates,
     ReadTemplate,
+    /// Set the default policy of an adopted cluster.
+    Default,
     /// Show the ACL rules that a templated policy expands to for a given variable.
     PreviewTemplate,
     /// Suggest policies that allow the requests that programs were seen to make.
@@ -243,6 +245,7 @@ pub(super) const ROWS: &[Spec] = &[
     acl("acl binding-rule read", Acl::Read(AclKind::Rule), &[ID]),
     acl("acl binding-rule update", Acl::Update(AclKind::Rule), &[ID, RULE, DESCRIPTION, NO_MERGE]),
     acl("acl bootstrap", Acl::Bootstrap, &[FORMAT]).takes(Any("[file|-]")),
+    acl("acl default", Acl::Default, &[]).takes(Any("<allow|deny>")),
     acl("acl policy create", Acl::Create(AclKind::Policy), &[NAME, DESCRIPTION, RULES]),
     acl("acl policy delete", Acl::Delete(AclKind::Policy), &[ID, NAME]),
     acl("acl policy list", Acl::List(AclKind::Policy), &[]),

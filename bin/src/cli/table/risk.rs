@@ -91,7 +91,8 @@ impl Ask {
             // These have their own checks, which `-accept` and `-force` override.
             Self::Migrate(Step::Prepare | Step::Start | Step::Host)
             | Self::Migrate(Step::Finish | Step::Cleanup | Step::Abort) => Guard::Refuses,
-            Self::Config(Config::Delete | Config::Write)
+            Self::Adopt
+            | Self::Config(Config::Delete | Config::Write)
             | Self::Deregister
             | Self::ForceLeave
             | Self::Hosts
@@ -128,7 +129,8 @@ impl Acl {
             | Self::Translate => Guard::Unneeded,
             // These affect only later logins.
             Self::Delete(Rule) | Self::Update(Method | Rule) => Guard::Unneeded,
-            Self::Delete(Method | Policy | Role | Token)
+            Self::Default
+            | Self::Delete(Method | Policy | Role | Token)
             | Self::Update(Policy | Role | Token)
             | Self::SetAgentToken => Guard::Asks,
         }

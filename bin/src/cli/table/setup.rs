@@ -28,6 +28,17 @@ const INIT_FLAGS: &[Flag] = &[
     ),
 ];
 
+const ADOPT_FLAGS: &[Flag] = &[
+    one(
+        "config-dir",
+        "dir",
+        "Directory from which the agent reads settings. Default /etc/quorate.d.",
+    ),
+    one("data-dir", "dir", "Data directory of the agent, if only a flag of the agent names it."),
+    switch("finish", "End the adoption, and lock out the hosts that have not joined."),
+    switch("abort", "Undo the adoption on this server, unless all servers have joined."),
+];
+
 const HOSTS_FLAGS: &[Flag] = &[
     one("node", "name", "The host whose list of services -allow and -remove change."),
     many("allow", "service", "Add a service, or a prefix such as 'db-*'. May be repeated."),
@@ -64,6 +75,7 @@ pub(crate) const REJOIN: &[Flag] = &[
 ];
 
 pub(super) const ROWS: &[Spec] = &[
+    ask("adopt", Ask::Adopt, &[ADOPT_FLAGS]),
     ask("hosts", Ask::Hosts, &[FORMAT, HOSTS_FLAGS]),
     run("init", Action::Init, &[HOST, INIT_FLAGS]),
     ask("invite", Ask::Invite, &[INVITE_FLAGS]),

@@ -1,14 +1,21 @@
 //! `acl suggest`: policies that allow the requests seen so far, to apply before
-//! `acl.default_policy` changes to `deny`.
+//! the default policy changes to `deny`. `acl default` makes that change in an adopted cluster.
 
 use std::{fmt::Write as _, fs, path::Path};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use store::manage::ops::Adoption;
 
 use super::{Requests, show};
 use crate::{
-    client::{error::CommandResult, http::reason, request::ANONYMOUS},
+    cli::confirm,
+    client::{
+        error::{CommandResult, Context as _},
+        http::reason,
+        request::ANONYMOUS,
+    },
+    output::print,
     text::printable,
 };
 
@@ -42,7 +49,41 @@ impl Suggestion {
     }
 }
 
+/// Who would lose which access under default deny.
+fn describe_losers(losers: &[Suggestion]) -> String {
+    let mut text = String::new();
+    for one in losers {
+        let rules = Vec::from_iter(one.rules.split_whitespace()).join(" ").replace("} ", "}\n  ");
+        let _ =
+            writeln!(text, "This is refused to {}:\n  {}", one.about(), printable(&rules, &['\n']));
+    }
+    text += match losers {
+        [] => "All requests that agents have seen are allowed by a rule.\n",
+        _ => "'quorate acl suggest' has policies that allow it.\n",
+    };
+    text + "Mesh connections will need an intention, unless default_intention_policy is set. \
+            'quorate intention suggest' lists those without one.\n"
+}
+
 impl Requests<'_> {
+    pub(super) async fn set_default(&self) -> CommandResult<String> {
+        let policy = match self.p.operands()[..] {
+            [policy @ ("allow" | "deny")] => policy,
+            _ => return self.p.wrong_usage("Name the default policy: allow or deny."),
+        };
+        let adoption: Option<Adoption> = self.get("/v1/quorate/adoption").await.context("Error")?;
+        if adoption.is_some() && policy == "deny" {
+            let losers: Vec<Suggestion> = self.get("/v1/acl/suggestions").await.context("Error")?;
+            print(&describe_losers(&losers));
+            confirm::loss(self.p, "Deny whatever no rule allows?")?;
+        } else if adoption.is_some() {
+            confirm::loss(self.p, "Let requests without a token change all keys and services?")?;
+        }
+        let path = format!("/v1/quorate/default-policy/{policy}");
+        self.client.put(&path, "").await.context("Error")?;
+        Ok(format!("The default policy is {policy}, for requests and for mesh connections.\n"))
+    }
+
     pub(super) async fn suggest(&self) -> CommandResult<String> {
         let all: Vec<Suggestion> = self.get("/v1/acl/suggestions").await?;
         if self.p.given("format") == Some("json") {

@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, process::ExitCode};
 use serde_json::json;
 use store::manage::ops::HostLimit;
 
-use super::policies::check_unfiltered;
 use crate::{
     cli::{confirm, parse::Parsed},
     client::{
+        enforcement::check_unfiltered,
         error::{CommandResult, Context as _, refuse},
         http::Client,
     },

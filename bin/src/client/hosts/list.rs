@@ -3,10 +3,10 @@
 use serde_json::json;
 use store::manage::ops::EditedList;
 
-use super::policies::{check_unfiltered, remind};
 use crate::{
     cli::{confirm, parse::Parsed},
     client::{
+        enforcement::{check_unfiltered, remind},
         error::{CommandResult, Context as _},
         http::Client,
     },

@@ -21,6 +21,9 @@ const ENROLLMENT_PROTOCOL: u8 = 5;
 /// the hosts would lose their tokens.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     let wrong = |why| Err(ConfigError::Issuing(why));
+    if s.adopted.ca_file.is_none() && (s.adopted.ca.is_some() || s.adopted.encrypt.is_some()) {
+        return wrong("enrollment.adopted needs ca_file; 'quorate join' writes this section");
+    }
     let Some(token) = &agent.enrollment.host_token else {
         if agent.enrollment.servers.is_empty() {
             return Ok(());
@@ -34,7 +37,9 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     if !tls.verify_server_hostname || !tls.names_authorities() || auto.is_none() {
         return wrong("enrollment needs auto_encrypt, ca_file and verify_server_hostname");
     }
-    if agent.role.is_server() && (!tls.verify_incoming || s.ca.key.is_none()) {
+    if agent.role.is_server()
+        && (!tls.verify_incoming || s.ca.key.is_none() && s.adopted.ca.is_none())
+    {
         return wrong(
             "an enrolled server needs verify_incoming_rpc, and the CA in connect.ca_config; a host \
              gets it only with an invitation from 'quorate invite -server'",

@@ -197,7 +197,7 @@ fn warn_of_reserved_names(s: &Settings, cx: &mut Context<'_>, agent: &AgentConfi
     }
 }
 
-fn issuer(s: &CaSettings) -> Result<IssuerSettings> {
+pub(super) fn issuer(s: &CaSettings) -> Result<IssuerSettings> {
     let defaults = IssuerSettings::default();
     let lifetime = s.leaf_ttl.unwrap_or(defaults.lifetime);
     let authority_lifetime = s.root_ttl.unwrap_or(defaults.authority_lifetime);

@@ -34,7 +34,7 @@ pub(super) fn collect(
     let mut unfit = None;
     if let Some((files, from)) = installation {
         unfit = obstacle(view, node, files, from);
-        if unfit.is_none() && host.invitation.is_none() {
+        if unfit.is_none() && (host.invitation.is_none() || !files.peers.is_empty()) {
             unfit = other_name(view, node, files);
         }
         if unfit.is_none() && conflict.is_none() {
@@ -75,6 +75,10 @@ pub(super) fn obstacle(
             "this server has the data of another Raft cluster, as before 'init -restore'".into(),
         );
     }
+    let is_member = |id: &NodeId| view.member(*id).is_some();
+    if !host.peers.is_empty() && !host.peers.iter().chain(&host.node_id).any(is_member) {
+        return Some("the agent of this host knows no member of the invitation's cluster".into());
+    }
     let is_own = |ip: IpAddr| ip == from.to_canonical() || host.addresses.contains(&ip);
     let alike = host.node_id.and_then(|id| view.member(id)).into_iter();
     let mut alike = alike.chain(view.member_by_name(node));
@@ -85,6 +89,24 @@ pub(super) fn obstacle(
         other.name,
         other.addr.ip()
     ))
+}
+
+/// Why a host does not get the CA of an adoption: it must be one of the present servers.
+pub(super) fn obstacle_to_adoption(
+    view: &View,
+    host: &HostRequest,
+    installation: Option<(&Installation, IpAddr)>,
+) -> Option<String> {
+    let is_server =
+        |files: &Installation| view.servers().any(|m| Some(m.record.id) == files.node_id);
+    let Some((files, from)) = installation.filter(|(files, _)| is_server(files)) else {
+        return Some(
+            "the invitation is only for the present servers of the cluster; other hosts join \
+             after them, with one from 'quorate invite'"
+                .into(),
+        );
+    };
+    obstacle(view, &host.node, files, from).or_else(|| other_name(view, &host.node, files))
 }
 
 /// Why a host is not confirmed whose agent runs under another name than its files have.

@@ -14,7 +14,7 @@ use store::{
     access::{Access, AclState, Caller, Kind, Sender},
     client::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT},
     limits::LimitError,
-    manage::ops::{Refusal, RestoreAgentCas, first_ca},
+    manage::ops::{Adoption, Refusal, RestoreAgentCas, first_ca},
     server::{self, Request},
     state::{AGENT_CAS, Command, Key, Op, Verb},
 };
@@ -26,6 +26,7 @@ use crate::{
     local_server::LocalServer,
     own_host::OwnHost,
     rpc::{
+        keys::FormerReach,
         message::{self, Response},
         remote::Links,
     },
@@ -102,7 +103,7 @@ impl AgentCas {
     /// `None` if this server has no data yet.
     async fn current_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, CertifyError> {
         let Some(known) = self.known_cas().await else { return Ok(None) };
-        if !issuer.needs_another(&known)? {
+        if self.awaits_servers() || !issuer.needs_another(&known)? {
             return Ok(Some(known));
         }
         let new = match &issuer.settings.authority {
@@ -188,19 +189,39 @@ impl AgentCas {
         from: IpAddr,
         application: &Application,
     ) -> Response {
+        self.answer_with(issuer, &self.known_cas().await.unwrap_or_default(), from, application)
+    }
+
+    /// Like [`Self::answer_application`], with the CAs from before an adoption.
+    pub(crate) async fn answer_as_before(
+        &self,
+        from: IpAddr,
+        application: &Application,
+    ) -> Response {
+        let former = self.links.keys.former();
+        let Some(issuer) = former.issuer() else { return server::Response::NotLeader.into() };
+        self.answer_with(issuer, &self.former_cas().await, from, application)
+    }
+
+    fn answer_with(
+        &self,
+        issuer: &Issuer,
+        known: &[StoredCa],
+        from: IpAddr,
+        application: &Application,
+    ) -> Response {
         let member = self.view.load().by_ip(from.to_canonical()).map(|m| m.record.role);
         let is_server = member.is_some_and(|role| role.is_server());
         if application.is_server && !(is_server && issuer.serves_servers) {
             return server::Response::NotLeader.into();
         }
-        let known = self.known_cas().await.unwrap_or_default();
         if known.is_empty() {
             return server::Response::Busy.into();
         }
         if application.is_for_authorities() {
             return Response::Signed(known.iter().map(|(_, a)| a.certificate()).collect());
         }
-        match issuer.sign(&known, application) {
+        match issuer.sign(known, application) {
             Ok(pem) => Response::Signed(pem),
             Err(e) => {
                 tracing::warn!(%from, error = %e, "no certificate for {from}: {e}");
@@ -209,11 +230,47 @@ impl AgentCas {
         }
     }
 
+    /// Whether the servers still join an adoption. Until they have, the Raft log has the former
+    /// CAs, and must not get the new one.
+    fn awaits_servers(&self) -> bool {
+        self.links.keys.former_reach() == FormerReach::Servers
+    }
+
     /// The CAs of agents that are valid now. `None`: this agent is no server, or has no data yet.
     pub(crate) async fn known_cas(&self) -> Option<Vec<StoredCa>> {
-        let all = self.local.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await?;
+        if self.awaits_servers() { Some(Vec::new()) } else { self.stored_cas(AGENT_CAS).await }
+    }
+
+    /// The valid CAs from before an adoption.
+    async fn former_cas(&self) -> Vec<StoredCa> {
+        let mut cas = self.stored_cas(AGENT_CAS).await.unwrap_or_default();
+        cas.retain(|(_, ca)| self.awaits_servers() && Some(ca) != self.enrollment_ca());
+        if cas.is_empty() {
+            cas = self.stored_cas(Adoption::FORMER_CAS).await.unwrap_or_default();
+        }
+        cas
+    }
+
+    /// Like [`Self::certify`], for the certificate that this server shows to agents which have not
+    /// joined an adoption.
+    pub(crate) async fn certify_as_before(
+        &self,
+        application: &Application,
+    ) -> Result<String, CertifyError> {
+        let cas = self.former_cas().await;
+        match self.links.keys.former().issuer().filter(|_| !cas.is_empty()) {
+            None => Err(CertifyError::NoCa),
+            Some(_) if application.is_for_authorities() => {
+                Ok(cas.iter().map(|(_, ca)| ca.certificate()).collect())
+            }
+            Some(issuer) => Ok(issuer.sign(&cas, application)?),
+        }
+    }
+
+    async fn stored_cas(&self, prefix: &str) -> Option<Vec<StoredCa>> {
+        let all = self.local.own_entries(prefix, true, REQUEST_TIMEOUT).await?;
         let all = all.iter().filter_map(|(key, entry)| {
-            let since = key.strip_prefix(AGENT_CAS)?.parse().ok()?;
+            let since = key.strip_prefix(prefix)?.parse().ok()?;
             let ca = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
             if ca.is_valid(now()) { Some((since, ca)) } else { None }
         });
@@ -224,6 +281,9 @@ impl AgentCas {
     /// list begins with the CA behind the gossip authority, even if that CA has expired.
     pub(crate) async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
         let entry = |(since, ca): StoredCa| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
+        if self.awaits_servers() {
+            return Some(self.stored_cas(AGENT_CAS).await?.into_iter().map(entry).collect());
+        }
         let end = Instant::now() + LEADER_TIMEOUT;
         let mut cas: Vec<(Key, String)> = loop {
             let cas = self.known_cas().await?;

@@ -107,7 +107,7 @@ async fn call(
     let stream = dial(server, Limit::new(CONNECT_TIMEOUT)).await;
     let stream = stream.map_err(|e| EnrollError::Unreachable(e.to_string()))?;
     let local = stream.local_addr().map_err(handshake)?.ip();
-    let mut stream = certificates.connect_as_stranger(stream, name).await.map_err(handshake)?;
+    let mut stream = certificates.connect_enrolled(stream, name, true).await.map_err(handshake)?;
     let exchange = async {
         send(&mut stream, request).await?;
         receive(&mut stream).await

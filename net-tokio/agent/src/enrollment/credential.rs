@@ -31,7 +31,10 @@ use super::{
 use crate::{
     handle::AgentHandle,
     own_host::signing::GossipCredentials,
-    rpc::{enroll::Anchor, keys::Keys},
+    rpc::{
+        enroll::Anchor,
+        keys::{FormerReach, Keys},
+    },
 };
 
 const FILE: &str = "gossip-credential";
@@ -78,6 +81,7 @@ fn reissue(issued: &mut Issued, authority: &SecretKey, info: &AgentInfo) {
 /// rotation of the CA, its settings lead to another one, and the quorum may need this server.
 async fn recover_authority(handle: AgentHandle) {
     let host = handle.own_host();
+    handle.keys().former_narrowed(FormerReach::Servers).await;
     while handle.info.role.is_server() && !host.signing.credentials.borrow().knows_authority() {
         sleep(POLL_INTERVAL).await;
         let cas = handle
@@ -197,7 +201,7 @@ impl HostKeys {
         } else {
             !has_run || self.credentials.verifier.is_some()
         };
-        if must_ask {
+        if must_ask && handle.keys().former_reach() != FormerReach::Servers {
             // After a failure, the task for renewals tries again and reports it.
             let _ = timeout(FIRST_TIMEOUT, self.applicant.ask_others(handle)).await;
             self.credentials = shared.borrow().clone();

@@ -57,12 +57,13 @@ pub(super) async fn drop_exposed(handle: AgentHandle, host: HostRequest, configu
     }
 }
 
-/// This agent's keys that an evicted host knows, except the primary key.
+/// This agent's keys that an evicted host or everybody knows, except the primary key.
 fn exposed(handle: &AgentHandle) -> Vec<Key> {
     let Some(ring) = handle.keys().get() else { return Vec::new() };
     let is_exposed = |key: &&Key| {
         let id = BTreeSet::from([key_id(key)]);
-        handle.access().with_book(|acls| !acls.revoked().key_holders(&id).is_empty())
+        key.is_none()
+            || handle.access().with_book(|acls| !acls.revoked().key_holders(&id).is_empty())
     };
     ring.keys().skip(1).filter(is_exposed).cloned().collect()
 }

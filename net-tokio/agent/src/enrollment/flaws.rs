@@ -1,6 +1,10 @@
-//! Asks the gossip node which members it would refuse under enforcement.
+//! Finds out which members and services enforcement would refuse.
 
+use std::collections::BTreeSet;
+
+use quorate_catalog::{record::ServiceRecord, view::View};
 use quorate_core::{Node, NodeId};
+use store::manage::ops::Announcer;
 
 use crate::handle::AgentHandle;
 
@@ -34,4 +38,18 @@ pub async fn find_flaws(handle: &AgentHandle, members: &[NodeId]) -> Vec<(NodeId
         found.extend(handle.changes().jobs().run(check).await.unwrap_or_default());
     }
     found
+}
+
+/// The member with the name `node`, and the services whose permission its records need.
+pub fn announcer(view: &View, node: &str) -> Announcer {
+    let member = view.member_by_name(node).map(|m| m.record.id);
+    let mut services = BTreeSet::new();
+    if let Some(id) = member {
+        let records = view.services.records_on(id);
+        for instance in records.outline().instances {
+            let record = ServiceRecord::decode(instance.body).unwrap_or_default();
+            services.extend(record.needed_names(instance.id));
+        }
+    }
+    Announcer { node: node.to_owned(), member, services }
 }

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     EnrollError, POLL_INTERVAL, client,
     grants::{self, Announced, Wishes},
-    has_leader, hears_server, install, servers_to_ask,
+    has_leader, hears_server, install, servers_to_ask, until_enrolled,
 };
 use crate::handle::AgentHandle;
 
@@ -191,6 +191,7 @@ impl Applicant {
 
     /// Keeps the credential and the grants current.
     pub(super) async fn renew(self, handle: AgentHandle) {
+        until_enrolled(&handle, &self.token).await;
         let signing = &handle.own_host().signing;
         let mut changes = handle.local().changes();
         let mut announced = Announced::new(&handle);

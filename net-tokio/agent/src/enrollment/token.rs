@@ -23,6 +23,23 @@ pub struct Invitation {
     /// SHA-256 of the certificates of the agent CAs.
     fingerprint: [u8; 32],
     secret: [u8; 16],
+    /// In the token, it is a byte after the other fields, which version 0.7 ignores.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub adopts: Adopts,
+}
+
+/// The hosts that an invitation admits with the settings and the data that they have.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Adopts {
+    /// None, because the cluster is from `init`.
+    #[default]
+    Nobody,
+    /// Any host, because the cluster was adopted.
+    Hosts,
+    /// Only the servers with which an adoption begins.
+    FirstServers,
 }
 
 /// Why a text is no invitation.
@@ -39,7 +56,13 @@ impl Invitation {
 
     /// `cas`: the certificates of the agent CAs. `secret`: random bytes.
     pub fn new(is_server: bool, servers: Vec<String>, cas: &str, secret: [u8; 16]) -> Self {
-        Self { is_server, servers, fingerprint: Sha256::digest(cas).into(), secret }
+        Self {
+            is_server,
+            servers,
+            fingerprint: Sha256::digest(cas).into(),
+            secret,
+            adopts: Adopts::Nobody,
+        }
     }
 
     /// Whether a text is meant as an invitation, and not as an address. No label of a host name is
@@ -70,6 +93,7 @@ impl Invitation {
     /// The whole token.
     pub fn reveal(&self) -> String {
         let mut bytes = postcard::to_allocvec(self).unwrap_or_default();
+        bytes.extend((self.adopts != Adopts::Nobody).then_some(self.adopts as u8));
         let checksum = Sha256::digest(&bytes);
         bytes.extend(&checksum[..CHECKSUM_BYTES]);
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
@@ -87,7 +111,10 @@ impl FromStr for Invitation {
         let read = |token: &str| {
             let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
             let (fields, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
-            let read: Self = postcard::from_bytes(fields).ok()?;
+            let (mut read, rest) = postcard::take_from_bytes::<Self>(fields).ok()?;
+            let mut kinds = [Adopts::Hosts, Adopts::FirstServers].into_iter();
+            read.adopts =
+                kinds.find(|kind| rest.first() == Some(&(*kind as u8))).unwrap_or_default();
             let has_servers = (1..=Self::MAX_SERVERS).contains(&read.servers.len());
             (has_servers && Sha256::digest(fields).starts_with(checksum)).then_some(read)
         };

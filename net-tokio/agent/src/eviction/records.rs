@@ -12,7 +12,7 @@ use store::{
 
 use crate::{handle::AgentHandle, store_error::StoreError};
 
-pub(super) fn leads(handle: &AgentHandle) -> bool {
+pub(crate) fn leads(handle: &AgentHandle) -> bool {
     handle.view().lead().is_some_and(|(id, _)| id == handle.info.id)
 }
 
@@ -22,15 +22,20 @@ fn deposed() -> StoreError {
 
 /// Reads an internal record from the local server. The result may be outdated, so a write that is
 /// based on it must be a check-and-set.
-pub(super) async fn read(handle: &AgentHandle, key: &str) -> Result<Option<Entry>, StoreError> {
+pub(crate) async fn read(handle: &AgentHandle, key: &str) -> Result<Option<Entry>, StoreError> {
     let all =
         handle.local_server().own_entries(key, true, REQUEST_TIMEOUT).await.ok_or_else(deposed)?;
     Ok(all.into_iter().find(|(found, _)| **found == *key).map(|(_, entry)| entry))
 }
 
 /// Commits an operation if this server leads. Returns `false` if its condition has failed.
-pub(super) async fn write(handle: &AgentHandle, op: Op) -> Result<bool, StoreError> {
-    match handle.local_server().submit(Request::Write(Command::Own(vec![op]))).await {
+pub(crate) async fn write(handle: &AgentHandle, op: Op) -> Result<bool, StoreError> {
+    write_all(handle, vec![op]).await
+}
+
+/// Like [`write`], for operations that succeed or fail together.
+pub(crate) async fn write_all(handle: &AgentHandle, ops: Vec<Op>) -> Result<bool, StoreError> {
+    match handle.local_server().submit(Request::Write(Command::Own(ops))).await {
         Some(Response::Written(_, outcome)) => Ok(!matches!(outcome, Outcome::Refused(_))),
         _ => Err(deposed()),
     }

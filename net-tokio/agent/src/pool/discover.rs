@@ -36,7 +36,10 @@ impl Own {
         };
         // Hash the ID of each key, which is not secret. An unencrypted cluster uses an ID of zeros.
         let clusters = match keys {
-            Some(keys) => keys.keys().map(|key| name(&key.id().0)).collect(),
+            Some(keys) => keys
+                .keys()
+                .map(|key| name(&if key.is_none() { [0; 4] } else { key.id().0 }))
+                .collect(),
             None => vec![name(&[0; 4])],
         };
         Self { addr, clusters }

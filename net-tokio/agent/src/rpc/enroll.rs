@@ -79,6 +79,9 @@ pub struct Installation {
     /// The Raft cluster of a server's data.
     pub cluster: Option<ClusterId>,
     pub addresses: Vec<IpAddr>,
+    /// From a host that is being adopted: some members that its agent has known.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<NodeId>,
 }
 
 store::shows!(Installation { node_id });
@@ -127,6 +130,9 @@ pub struct Admission {
     /// `db-*`. `None` if the server does not know that, or has version 0.7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<Vec<String>>,
+    /// Whether the cluster has had no ACLs before its adoption.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_open: bool,
 }
 
 /// Whose gossip an agent believes while it has no answer of a leader, as in an empty data

@@ -6,6 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_certificates::{issuer::Issuer, names::stable_server_name, tls::Certificates};
 use quorate_core::wire::Keyring;
 use store::access::{Caller, HostProof};
+use tokio::sync::watch;
 
 use crate::rpc::failures::Failures;
 
@@ -19,8 +20,24 @@ pub struct Keys {
     tls: Option<Arc<ServerTls>>,
     /// The token of this host, if it is enrolled.
     host: Arc<OnceLock<(Caller, HostProof)>>,
+    /// During an adoption: the certificates that this server has had before, if it has had any.
+    former_tls: Option<Arc<ServerTls>>,
+    former_reach: watch::Sender<FormerReach>,
     /// Recent failures of the connections that use these keys.
     pub(crate) failures: Failures,
+}
+
+/// Who may connect to a server with the TLS settings from before its adoption. It only narrows.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FormerReach {
+    /// All agents. The servers also use these settings with each other.
+    Servers,
+    /// The clients that have not joined yet.
+    Clients,
+    /// Nobody, as in a cluster from `init`.
+    #[default]
+    Nobody,
 }
 
 /// The certificates for the server port.
@@ -62,6 +79,45 @@ impl Keys {
     /// Returns keys that share these certificates, but have a separate, empty keyring.
     pub fn with_own_ring(&self) -> Self {
         Self { tls: self.tls.clone(), ..Self::default() }
+    }
+
+    /// Adds the certificates that this server has had before its adoption.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_former(self, tls: Option<ServerTls>, reach: FormerReach) -> Self {
+        Self { former_tls: tls.map(Arc::new), former_reach: watch::Sender::new(reach), ..self }
+    }
+
+    /// The keys with which this server would run if it had not joined an adoption.
+    pub(crate) fn former(&self) -> Self {
+        Self { tls: self.former_tls.clone(), host: Arc::default(), ..self.clone() }
+    }
+
+    /// Who may still connect with the TLS settings from before an adoption.
+    #[doc(hidden)]
+    pub fn former_reach(&self) -> FormerReach {
+        *self.former_reach.borrow()
+    }
+
+    /// Narrows [`Self::former_reach`]. Returns whether it was wider.
+    pub(crate) fn narrow_former(&self, reach: FormerReach) -> bool {
+        self.former_reach.send_if_modified(|own| {
+            let is_wider = *own < reach;
+            *own = reach.max(*own);
+            is_wider
+        })
+    }
+
+    /// Returns once [`Self::former_reach`] is narrower than `reach`.
+    #[doc(hidden)]
+    pub async fn former_narrowed(&self, reach: FormerReach) {
+        // This cannot fail, because `self` has the sender.
+        let _ = self.former_reach.subscribe().wait_for(|now| *now > reach).await;
+    }
+
+    /// Whether only those who know a secret can gossip with this agent.
+    pub(crate) fn has_secret_key(&self) -> bool {
+        self.get().is_some_and(|ring| !ring.accepts_plaintext())
     }
 
     /// Sets the token that this host shows to the servers of its datacenter.

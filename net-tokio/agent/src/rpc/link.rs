@@ -112,8 +112,8 @@ pub(crate) struct PoolCredentials<'a> {
 
 struct Head<'a> {
     pool: PoolCredentials<'a>,
-    /// The ID of the gossip key that the peer uses.
-    key: [u8; 4],
+    /// The ID of the gossip key that the peer uses, if it encrypts.
+    key: Option<[u8; 4]>,
     salt: Salt,
     purpose: Purpose,
     node: Option<NodeId>,
@@ -135,13 +135,15 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
     io.read_exact(&mut theirs).await?;
     let pool = pools.iter().find(|c| c.label.as_str().as_bytes() == theirs);
     let pool = *pool.ok_or_else(|| invalid("the other agent belongs to another datacenter"))?;
-    let is_encrypted = pool.keys.is_some();
+    let is_encrypted = mode & 1 == 1;
     if allowed == Purpose::Certificate && mode & FLAG_CERTIFICATE == 0 {
         // `NotFound` delays the warning, because a starting agent is about to get its certificate.
         let why = "it has no certificate, which verify_incoming requires; see auto_encrypt there";
         return Err(io::Error::new(io::ErrorKind::NotFound, why));
     }
-    if (mode & 1 == 1) != is_encrypted {
+    let accepts_plaintext = pool.keys.is_none_or(Keyring::accepts_plaintext);
+    let is_accepted = if is_encrypted { pool.keys.is_some() } else { accepts_plaintext };
+    if !is_accepted {
         return Err(invalid("only one of the two agents is encrypted; check -encrypt on both"));
     }
     let mut key = [0; 4];
@@ -154,7 +156,7 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
     let node = id.map(|id| NodeId::from_bytes(id.to_be_bytes()));
     let purpose = if mode & FLAG_STREAM != 0 { Purpose::Stream } else { Purpose::Everything };
     let purpose = if allowed == Purpose::Certificate { allowed } else { purpose };
-    Ok(Head { pool, key, salt, purpose, node })
+    Ok(Head { pool, key: is_encrypted.then_some(key), salt, purpose, node })
 }
 
 pub(crate) enum Connection {
@@ -199,6 +201,9 @@ pub(crate) async fn open(
     let name = &tls.server_name(datacenter);
     let settings = certificates.current();
     let opened = match purpose {
+        _ if tls.is_enrolled => {
+            certificates.connect_enrolled(stream, name, purpose == Purpose::Certificate).await
+        }
         // A certificate request uses TLS only if a CA is configured. Otherwise the gossip key
         // protects it.
         Purpose::Certificate if settings.names_authorities() => {
@@ -208,8 +213,7 @@ pub(crate) async fn open(
         // needs a quorum to create its CA.
         Purpose::Everything | Purpose::Raft | Purpose::Stream
             if settings.verify_outgoing
-                && (tls.is_enrolled
-                    || !(settings.admits_applicants && certificates.are_awaited())) =>
+                && !(settings.admits_applicants && certificates.are_awaited()) =>
         {
             certificates.connect(stream, name).await
         }
@@ -260,6 +264,7 @@ pub(crate) async fn begin(
 ) -> io::Result<(Reader, Writer)> {
     let (mut rd, mut wr) = halves(connection);
     let own = salt()?;
+    let keys = keys.filter(|keys| !keys.sends_plaintext());
     let key = keys.and_then(|keys| keys.keys().next());
     let exchange = async {
         wr.io.write_all(&head(label, key.map(|key| (key.id().0, own)), purpose, node)).await?;
@@ -284,8 +289,8 @@ pub(crate) async fn answer<'a, F: Future<Output = io::Result<()>>>(
     let own = salt()?;
     let exchange = async {
         let theirs = read_head(&mut rd.io, pools, purpose).await?;
-        let key = theirs.pool.keys.map(|keys| {
-            let key = keys.keys().find(|key| key.id().0 == theirs.key);
+        let key = theirs.pool.keys.zip(theirs.key).map(|(keys, id)| {
+            let key = keys.keys().find(|key| key.id().0 == id);
             key.ok_or_else(|| invalid("the other agent uses an unknown key"))
         });
         let key = key.transpose()?;

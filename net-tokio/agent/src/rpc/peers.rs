@@ -96,6 +96,7 @@ async fn feed(links: Links, to: NodeId, mut control: Queue, mut bulk: Queue, wan
             () = wanted.notified() => (None, None),
         };
         let Some(route) = Route::of(&links.view.load(), to) else { continue };
+        let outdated = links.outdated(route);
         let connect = || Box::pin(links.connect(route, Purpose::Raft));
         let Ok((for_control, for_bulk)) = tokio::try_join!(connect(), connect()) else {
             sleep(2 * TICK).await;
@@ -104,9 +105,9 @@ async fn feed(links: Links, to: NodeId, mut control: Queue, mut bulk: Queue, wan
         };
         let sent = tokio::select! {
             biased;
+            () = outdated => Ok(()),
             sent = carry(for_control, first_control, &mut control) => sent,
             sent = carry(for_bulk, first_bulk, &mut bulk) => sent,
-            () = route.changed(&links.view) => Ok(()),
         };
         if let Err(e) = sent {
             let to = route.to;

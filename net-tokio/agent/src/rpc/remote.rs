@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use crate::rpc::{
-    keys::Keys,
+    keys::{FormerReach, Keys},
     link::{self, Connection, Purpose, Reader, Writer},
     message::{Request, Response, SINCE, decode_response, encode_host, encode_request},
     requests::{Submitted, run},
@@ -138,13 +138,47 @@ impl Links {
         self.view.load().by_id(server).is_some_and(|m| m.record.protocol.1 >= version)
     }
 
+    /// Returns when a connection that is opened after this call must be opened anew: an address has
+    /// changed, or the servers have stopped using the TLS settings from before an adoption.
+    pub(crate) fn outdated(&self, route: Route) -> impl Future<Output = ()> + use<> {
+        let (view, keys) = (Arc::clone(&self.view), self.keys.clone());
+        let may_be_former = keys.former_reach() == FormerReach::Servers;
+        async move {
+            tokio::select! {
+                biased;
+                () = keys.former_narrowed(FormerReach::Servers), if may_be_former => {}
+                () = route.changed(&view) => {}
+            }
+        }
+    }
+
     /// Opens a connection, and records the cause if that fails.
     pub(crate) async fn connect(
         &self,
         route: Route,
         purpose: Purpose,
     ) -> io::Result<(Reader, Writer)> {
-        let Self { view, keys, .. } = self;
+        // While the servers join an adoption, each of them accepts the former settings. One that
+        // refuses them is a phase ahead.
+        if self.keys.former_reach() == FormerReach::Servers {
+            let former = self.keys.former();
+            let opened = Box::pin(self.connect_with(&former, route, purpose)).await;
+            let is_down = |e: &io::Error| e.kind() == io::ErrorKind::TimedOut;
+            if opened.as_ref().err().is_none_or(is_down) {
+                return opened;
+            }
+        }
+        self.connect_with(&self.keys, route, purpose).await
+    }
+
+    /// Like [`Self::connect`], with the certificates of `keys`.
+    pub(crate) async fn connect_with(
+        &self,
+        keys: &Keys,
+        route: Route,
+        purpose: Purpose,
+    ) -> io::Result<(Reader, Writer)> {
+        let view = &self.view;
         let to = route.to;
         let view_now = view.load_full();
         let opened = async {
@@ -259,6 +293,7 @@ impl Links {
     /// Connects to a server and starts the connection's task. Returns whether a connection exists.
     async fn add(&self, server: NodeId) -> bool {
         let Some(route) = Route::of(&self.view.load(), server) else { return false };
+        let outdated = self.outdated(route);
         let Ok((rd, wr)) = self.connect(route, Purpose::Everything).await else { return false };
         let mut open = self.open.locked();
         open.retain(|_, link| !link.requests.is_closed());
@@ -266,10 +301,9 @@ impl Links {
         open.entry(server).or_insert_with(|| {
             let (requests, rx) = mpsc::channel(MAX_QUEUED_REQUESTS);
             let (close, closed) = oneshot::channel();
-            let view = Arc::clone(&self.view);
             let outdated = async move {
                 tokio::select! {
-                    () = route.changed(&view) => {}
+                    () = outdated => {}
                     Ok(()) = closed => {}
                 }
             };

@@ -26,6 +26,8 @@ pub(super) struct Peer {
     pub(super) named: Option<NodeId>,
     /// Whether the agent is in this datacenter.
     pub(super) is_near: bool,
+    /// Whether the agent has connected with the TLS settings from before an adoption.
+    pub(super) is_former: bool,
     pub(super) certified: Certified,
     pub(super) host: Option<HostProof>,
     /// The gossip keys at the time of the handshake. The agent knows one of them.

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
 use quorate_host::thread::spawn_blocking;
 use store::{
@@ -17,6 +18,7 @@ use super::{ServerPort, passed};
 use crate::{
     management::Management,
     rpc::{
+        keys::FormerReach,
         link,
         message::{Request, Response},
     },
@@ -67,10 +69,27 @@ pub(super) async fn respond(
             if store::limits::check_certificate_names(&application.names).is_err() {
                 return server::Response::NotLeader.into();
             }
+            // The gossip key is no secret during an adoption, so it gets nobody a new certificate.
+            let is_adopting = port.keys().former_reach() != FormerReach::Nobody;
+            if is_adopting && port.access.with_book(|acls| acls.host(&sender).is_none()) {
+                return server::Response::Busy.into();
+            }
             port.agent_cas.drop_foreign_names(issuer, &sender, from.ip(), &mut application);
             port.agent_cas.answer_application(issuer, from.ip(), &application).await
         }
     }
+}
+
+/// Renews the certificate of an agent that has not joined an adoption yet, with the former CA.
+pub(super) async fn sign_as_before(
+    port: &ServerPort,
+    from: SocketAddr,
+    application: Application,
+) -> Response {
+    if store::limits::check_certificate_names(&application.names).is_err() {
+        return server::Response::NotLeader.into();
+    }
+    port.agent_cas.answer_as_before(from.ip(), &application).await
 }
 
 /// Answers a request for the store. The store checks the permissions, except for those that depend

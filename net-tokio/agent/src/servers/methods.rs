@@ -229,6 +229,15 @@ impl Store {
         self.agent_cas.certify(application).await
     }
 
+    /// Like [`Self::certify`], with the CAs from before an adoption.
+    #[doc(hidden)]
+    pub async fn certify_as_before(
+        &self,
+        application: &Application,
+    ) -> Result<String, CertifyError> {
+        self.agent_cas.certify_as_before(application).await
+    }
+
     /// The valid agent CAs with their private keys, for a snapshot. In a cluster from `init`, the
     /// list begins with the CA behind the gossip authority, even if that CA has expired.
     pub async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {

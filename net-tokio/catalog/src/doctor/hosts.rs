@@ -11,8 +11,8 @@ use super::{
     report::{
         NoticeKind, Report, Response, Survey, is_networked,
         subject::{
-            CERTIFICATE_EARLY, DATA_REMOVED, HOST_COPIED, KEY_EXPOSED, NOT_ENFORCED,
-            ROTATION_WAITING,
+            ADOPTION_UNFINISHED, CERTIFICATE_EARLY, DATA_REMOVED, HOST_COPIED, KEY_EXPOSED,
+            NOT_ENFORCED, ROTATION_WAITING,
         },
     },
 };
@@ -215,6 +215,11 @@ fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
         let cause = format!("the leader cannot rotate the gossip key yet: {obstacle}");
         let fix = "remove that obstacle; the leader then rotates the key by itself";
         add(true, Finding::new(FindingId::RotationWaiting, cause, fix));
+    }
+    for state in report.details(ADOPTION_UNFINISHED) {
+        let cause = format!("the adoption of this cluster is not done: {state}");
+        let fix = "run 'quorate join' on each missing host; 'quorate hosts' shows the progress";
+        add(true, Finding::new(FindingId::AdoptionUnfinished, cause, fix));
     }
     let is_networked = is_networked(m);
     let cause = "gossip is not encrypted, so every host that reaches it can join";

@@ -117,6 +117,7 @@ findings! {
     AddressReused "address-reused" Fault [Absence];
     AddressUnreachable "address-unreachable" Fault [Absence, FixNamesPort];
     AddressUnusable "address-unusable" Fault [];
+    AdoptionUnfinished "adoption-unfinished" Advice [];
     AgentDown "agent-down" Fault [Absence];
     AgentToken "agent-token" Fault [StopsDns, Causes(DnsDenied)];
     AgentTokenExpiring "agent-token-expiring" Advice [];

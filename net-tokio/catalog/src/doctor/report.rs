@@ -169,6 +169,8 @@ pub mod subject {
     pub const KEY_EXPOSED: &str = FindingId::GossipKeyExposed.as_str();
     /// The leader cannot finish an eviction or a rotation of the gossip key. The detail says why.
     pub const ROTATION_WAITING: &str = FindingId::RotationWaiting.as_str();
+    /// An adoption has begun, and is not done. The detail says what it waits for.
+    pub const ADOPTION_UNFINISHED: &str = FindingId::AdoptionUnfinished.as_str();
     /// A server has refused the token of a running agent. The notice's detail is that agent's node
     /// name, in lower case. `quorate doctor` shows the problem as `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";

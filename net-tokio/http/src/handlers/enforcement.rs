@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_agent::{
-    enrollment::{Flaw, find_flaws},
+    enrollment::{self, Flaw, find_flaws},
     handle::AgentHandle,
 };
 use quorate_catalog::{
@@ -43,17 +43,9 @@ fn check_cluster(handle: &AgentHandle) -> Result<(), ApiError> {
 
 /// The member with the name `node`, and those of its services that the caller may see.
 fn announcer(view: &View, call: &Call<'_>, node: &str) -> Announcer {
-    let member = view.member_by_name(node).map(|m| m.record.id);
-    let mut services = BTreeSet::new();
-    if let Some(id) = member {
-        let records = view.services.records_on(id);
-        for instance in records.outline().instances {
-            let record = ServiceRecord::decode(instance.body).unwrap_or_default();
-            services.extend(record.needed_names(instance.id));
-        }
-    }
-    services.retain(|name| call.sees(Kind::Service, name));
-    Announcer { node: node.to_owned(), member, services }
+    let mut host = enrollment::announcer(view, node);
+    host.services.retain(|name| call.sees(Kind::Service, name));
+    host
 }
 
 /// Why enforcement refuses a host, and what to do about it.

@@ -3,7 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use hyper::{HeaderMap, Method, Uri};
-use quorate_agent::{enrollment::Invitation, handle::AgentHandle};
+use quorate_agent::{
+    enrollment::{Adopts, Invitation},
+    handle::AgentHandle,
+    rpc::keys::FormerReach,
+};
 use quorate_catalog::view::View;
 use quorate_certificates::{issuer::now, tls::issued_authorities};
 use quorate_core::Role;
@@ -63,7 +67,8 @@ fn with_port(text: &str, port: u16) -> Result<String, ApiError> {
 /// Creates an invitation. Only this answer has its token.
 pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let unsupported = || {
-        let why = "only a cluster from 'quorate init' has invitations; use 'quorate join ADDRESS'";
+        let why = "only a cluster from 'quorate init' has invitations; use 'quorate join ADDRESS', \
+                   or give this one invitations with 'quorate adopt'";
         ApiError::Parameter(why.into())
     };
     let store = handle.store();
@@ -79,6 +84,10 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         return forward::pass(handle, call.caller, handle.info.label.as_str(), request).await;
     };
     let info = store.cluster_info().await.ok_or_else(unsupported)?;
+    if store.keys().former_reach() == FormerReach::Servers {
+        let why = "the adoption still waits for servers; 'quorate adopt' prints their invitation";
+        return Err(ApiError::Parameter(why.into()));
+    }
     // The fingerprint in the invitation matches only as long as all these CAs are valid.
     for ca in issued_authorities(&info.cas) {
         let seconds_left = ca.end.saturating_sub(now()).max(1);
@@ -93,7 +102,10 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     }
     let mut secret = [0; 16];
     random::fill(&mut secret).map_err(ApiError::internal)?;
-    let invitation = Invitation::new(terms.is_server, servers, &info.cas, secret);
+    let mut invitation = Invitation::new(terms.is_server, servers, &info.cas, secret);
+    if handle.access().with_book(|acls| acls.was_open().is_some()) {
+        invitation.adopts = Adopts::Hosts;
+    }
     let create = CreateInvitation::new(&invitation.secret(), terms);
     let mut created = match store.run(call.caller, create).await? {
         Ok(created) => created,

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use super::{AclState, Who};
 use crate::access::{
+    enforcement::Defaults,
+    records::{ANONYMOUS, hash},
     revocations::{Reason, Revocations},
     rules::{Kind, Rules},
     sender::Sender,
@@ -59,6 +61,30 @@ impl AclState {
     /// enforces the policies of hosts.
     pub fn confines(&self, sender: &Sender) -> bool {
         !sender.is_server() && self.is_on() && self.enforces_hosts()
+    }
+
+    /// The default policy, if the cluster is an adopted one.
+    pub(crate) const fn defaults(&self) -> Option<Defaults> {
+        self.defaults
+    }
+
+    /// Whether the cluster has had no ACLs before its adoption. `None` if it was not adopted.
+    #[doc(hidden)]
+    pub fn was_open(&self) -> Option<bool> {
+        self.defaults.map(|defaults| defaults.was_open)
+    }
+
+    /// Whether the cluster was adopted without ACLs, and still serves its applications as before.
+    pub(crate) fn is_lenient(&self) -> bool {
+        self.defaults.is_some_and(Defaults::is_lenient)
+    }
+
+    /// The permissions for a secret that [`Self::who`] does not know: those of the anonymous token,
+    /// as long as applications may send the made-up tokens that nobody has checked without ACLs.
+    #[doc(hidden)]
+    pub fn stranger(&self, secret: &str) -> Option<Who> {
+        let is_tolerated = self.is_lenient() && !self.revoked.has_hash(&hash(secret));
+        if is_tolerated { self.owner(ANONYMOUS, 0) } else { None }
     }
 
     /// The revoked tokens of hosts.

@@ -70,7 +70,7 @@ pub(in crate::manage) fn start(cx: &PlanContext<'_>) -> Handled<bool> {
     commit(if is_set { Vec::new() } else { write(cx.state, true) })
 }
 
-fn write(state: &State, is_enforced: bool) -> Vec<Op> {
+pub(super) fn write(state: &State, is_enforced: bool) -> Vec<Op> {
     vec![put(PREFIX.into(), &Settings { is_enforced }, state.own().get(PREFIX)), mark(is_enforced)]
 }
 

@@ -52,6 +52,8 @@ pub(crate) struct Evidence {
     pub(crate) renamed: Option<String>,
     /// The IP address of the member with the requested name, if the request comes from another one.
     pub(crate) elsewhere: Option<String>,
+    /// Whether the applicant is a server that has proved to have the CA of an adoption.
+    pub(crate) has_ca: bool,
 }
 
 impl Evidence {
@@ -81,7 +83,8 @@ pub(crate) enum Applicant {
     Holder,
     /// An agent without a valid token, whose member keeps the host of the record out of gossip.
     Squatter,
-    /// The server that has run `init`. It has a management token in place of an invitation.
+    /// The server that has run `init`, with a management token in place of an invitation. In an
+    /// adoption, each of the first servers, with the new CA.
     Founder,
     /// A host that has a record under another name.
     Renamed,
@@ -146,7 +149,7 @@ pub(crate) fn identify<'a>(
         Applicant::Holder
     } else if name.state == HostState::Active && is_rival {
         Applicant::Squatter
-    } else if is_founder(cx, host) {
+    } else if is_founder(cx, host) || evidence.has_ca && name.entry.is_none() {
         Applicant::Founder
     } else if former_record.is_some_and(owns) {
         Applicant::Renamed

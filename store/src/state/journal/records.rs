@@ -102,6 +102,7 @@ static ROWS: &[Row] = &[
     row("acl/ca/", Kind::Settings, "the service mesh CA", Fields::Nothing),
     row("acl/switch/", Kind::Settings, "ACLs", Fields::Only("is_on denies lists_need_rule")),
     row("acl/address/", Kind::VirtualIp, "", Fields::Plain("address")),
+    row("enforcement/defaults", Kind::Settings, "the default policy", Fields::Only("denies")),
     row("enforcement/", Kind::Settings, "host policies", Fields::Only("is_enforced")),
     row("autopilot", Kind::Settings, "Autopilot", Fields::All),
     row(SETTINGS, Kind::Settings, "the journal", Fields::All),

@@ -88,13 +88,18 @@ pub(super) async fn remind(client: &Client) {
     }
 }
 
+/// What enforcement keeps and refuses, and whether it is on already.
+pub(super) async fn preview(client: &Client) -> CommandResult<(String, bool)> {
+    let preview: Preview = client.get(ENFORCEMENT).await.context("Error")?;
+    check_unfiltered(client)?;
+    Ok((describe_kept(preview.kept) + &describe(preview.refused), preview.enforced))
+}
+
 pub(super) async fn enforce(p: &Parsed, client: &Client, is_on: bool) -> CommandResult {
     if is_on {
-        let preview: Preview = client.get(ENFORCEMENT).await.context("Error")?;
-        check_unfiltered(client)?;
-        print(&describe_kept(preview.kept));
-        print(&describe(preview.refused));
-        if preview.enforced {
+        let (effect, is_enforced) = preview(client).await?;
+        print(&effect);
+        if is_enforced {
             return Ok(print("Host policies are enforced already.\n"));
         }
         print("HMAC keys that 'quorate acme' has printed so far will create no more accounts.\n");

@@ -1,0 +1,195 @@
+//! The requests of `adopt`, and what it and `hosts` show of an adoption. The module `setup` writes
+//! the files.
+
+use std::net::SocketAddr;
+
+use serde_json::Value;
+use store::manage::ops::{Adoption, Phase};
+
+use super::{
+    enforcement,
+    error::{CommandResult, Context as _, refuse},
+    http::{Client, HttpError},
+    members::Member,
+};
+use crate::{
+    cli::{confirm, parse::Parsed},
+    output::print,
+    text::printable,
+};
+
+const PATH: &str = "/v1/quorate/adoption";
+/// Maximum number of names in a list. `hosts` has a row for each member.
+const MAX_NAMED: usize = 20;
+
+/// The cluster as the agent of this host sees it.
+pub(crate) struct Survey {
+    pub(crate) adoption: Option<Adoption>,
+    pub(crate) node: String,
+    pub(crate) node_id: String,
+    pub(crate) datacenter: String,
+    pub(crate) domain: String,
+    pub(crate) is_server: bool,
+    pub(crate) has_acls: bool,
+    pub(crate) is_federated: bool,
+    /// Whether the token has hidden members.
+    pub(crate) is_filtered: bool,
+    has_key: bool,
+    members: Vec<Member>,
+}
+
+fn is_server(member: &Member) -> bool {
+    member.tag("role") == "consul"
+}
+
+fn list(names: &[&str]) -> String {
+    let (named, more) = names.split_at(names.len().min(MAX_NAMED));
+    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+    printable(&named.join(", "), &[]).to_string() + &more
+}
+
+/// The names of the servers that have not joined.
+fn missing_servers<'a>(adoption: &Adoption, members: &'a [Member]) -> Vec<&'a str> {
+    let servers = members.iter().filter(|m| is_server(m) && m.status() != "left");
+    servers.filter(|m| !adoption.joined.contains(m.tag("id"))).map(|m| m.name.as_str()).collect()
+}
+
+pub(crate) async fn read(client: &Client) -> Result<Option<Adoption>, HttpError> {
+    client.get(PATH).await
+}
+
+pub(crate) async fn begin(client: &Client, fingerprint: &str) -> Result<(), HttpError> {
+    client.put(&format!("{PATH}/begin/{fingerprint}"), "").await.map(drop)
+}
+
+pub(crate) async fn abort(client: &Client) -> Result<(), HttpError> {
+    client.put(&format!("{PATH}/abort"), "").await.map(drop)
+}
+
+impl Survey {
+    pub(crate) async fn take(client: &Client) -> Result<Self, HttpError> {
+        let own: Value = client.get("/v1/agent/self").await?;
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let members = client.get("/v1/agent/members").await?;
+        let is_filtered = client.is_filtered();
+        let datacenters: Vec<String> = client.get("/v1/catalog/datacenters").await?;
+        let has_acls = match client.get::<Value>("/v1/acl/replication").await {
+            Err(HttpError::Status { code: 401, .. }) => false,
+            answer => answer.map(|_| true)?,
+        };
+        Ok(Self {
+            adoption: read(client).await?,
+            node: text(&own["Config"]["NodeName"]),
+            node_id: text(&own["Config"]["NodeID"]),
+            datacenter: text(&own["Config"]["Datacenter"]),
+            domain: text(&own["DebugConfig"]["DNSDomain"]).trim_end_matches('.').to_owned(),
+            is_server: own["Config"]["Server"] == true,
+            has_acls,
+            is_federated: datacenters.len() > 1,
+            is_filtered,
+            has_key: own["Stats"]["serf_lan"]["encrypted"] == "true",
+            members,
+        })
+    }
+
+    /// The server ports of the live servers, that of this host first.
+    pub(crate) fn servers(&self) -> Vec<String> {
+        let mut live =
+            Vec::from_iter(self.members.iter().filter(|m| is_server(m) && m.status() == "alive"));
+        live.sort_by_key(|m| m.name != self.node);
+        let port =
+            |m: &&Member| Some(SocketAddr::new(m.addr.parse().ok()?, m.tag("port").parse().ok()?));
+        live.iter().filter_map(port).map(|addr| addr.to_string()).collect()
+    }
+
+    /// The names of the other servers that have not joined. Empty if there is none.
+    pub(crate) fn other_servers(&self) -> String {
+        let mut names = missing_servers(&self.adoption.clone().unwrap_or_default(), &self.members);
+        names.retain(|name| *name != self.node);
+        list(&names)
+    }
+
+    /// What an adoption will change.
+    pub(crate) fn preview(&self) -> String {
+        let servers = self.members.iter().filter(|m| is_server(m)).count();
+        let clients = self.members.len() - servers;
+        let gossip = if self.has_key { "gets a new key" } else { "gets encrypted" };
+        let acls = match self.has_acls {
+            true => "Tokens, policies and the default policy stay.",
+            false => {
+                "ACLs get turned on, and allow all requests until you run 'quorate acl default \
+                 deny'.\n    Only snapshots and the list of prepared queries need a token before."
+            }
+        };
+        let mut text = format!(
+            "Adopting {} (servers: {servers}, clients: {clients}) changes this:\n  \
+             - Each host needs one 'quorate join', which restarts its agent. Servers come first.\n  \
+             - Agents get certificates from a new CA, also for HTTPS unless they have a cert_file.\n  \
+             - {acls}\n  \
+             - Commands of root that name no token use the token of their host.\n  \
+             - When all hosts have joined, gossip {gossip}, and host policies are enforced.\n\
+             Node IDs, keys, sessions, registrations and your settings stay.\n\
+             Enforcement refuses hosts that have not joined, and services that a host's invitation \
+             leaves out.\nIt waits for both until you run 'quorate adopt -finish'.\n",
+            self.datacenter
+        );
+        let down = self.members.iter().filter(|m| m.status() != "alive");
+        let down = Vec::from_iter(down.map(|m| m.name.as_str()));
+        if !down.is_empty() {
+            text += &format!("These hosts are not running, and must join, too: {}.\n", list(&down));
+        }
+        text + "You can abort until the last server has joined.\n"
+    }
+}
+
+/// The phase of an unfinished adoption, and who is missing.
+pub(crate) fn progress(adoption: &Adoption, members: &[Member]) -> String {
+    let (phase, missing, step) = match adoption.phase {
+        Phase::Done => return String::new(),
+        Phase::Servers => {
+            let step = "'quorate adopt' on a server that has joined prints their invitation";
+            ("1 of 3: the servers join", missing_servers(adoption, members), step)
+        }
+        Phase::Clients => {
+            let missing = adoption.missing.iter().map(String::as_str).collect();
+            ("2 of 3: the clients join", missing, "'quorate invite -uses=N' prints an invitation")
+        }
+        Phase::Closing => ("3 of 3: the leader replaces the gossip key", Vec::new(), ""),
+    };
+    let mut text = format!("Adoption, phase {phase}.\n");
+    if !missing.is_empty() {
+        text += &format!("Missing: {}.\n{step}.\n", list(&missing));
+    } else if let Some(obstacle) = &adoption.obstacle {
+        text += &format!("It waits: {}\n", printable(obstacle, &[]));
+    }
+    text
+}
+
+/// `adopt -finish`.
+pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
+    if p.is_on("abort") {
+        return p.wrong_usage("Use only one of -finish and -abort.");
+    }
+    let Some(adoption) = read(client).await.context("Error")? else {
+        return refuse("Error: no adoption has begun; run 'quorate adopt' on a server");
+    };
+    match adoption.phase {
+        Phase::Servers => {
+            return refuse(
+                "Error: all servers must join first, or be removed; see 'quorate hosts'",
+            );
+        }
+        Phase::Closing | Phase::Done => return Ok(print("The adoption waits for no host.\n")),
+        Phase::Clients => {}
+    }
+    if !adoption.missing.is_empty() {
+        let names = list(&Vec::from_iter(adoption.missing.iter().map(String::as_str)));
+        print(&format!(
+            "These hosts are locked out until you run 'quorate join' there: {names}.\n"
+        ));
+    }
+    print(&enforcement::preview(client).await?.0);
+    confirm::loss(p, "End the adoption?")?;
+    client.put(&format!("{PATH}/finish"), "").await.context("Error")?;
+    Ok(print("Host policies are enforced. The leader now replaces the gossip key.\n"))
+}

@@ -1,0 +1,292 @@
+//! Takes the servers through the phases of an adoption. docs/internals/hosts.md describes them.
+//!
+//! The task is level-triggered: each round compares the record with this server and, on the leader,
+//! with the members. A restarted server or a new leader therefore needs nothing from earlier rounds.
+
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
+
+use quorate_base::{persist::write_until_saved, task::Task};
+use quorate_catalog::{
+    doctor::report::{Notice, subject::ADOPTION_UNFINISHED},
+    view::{Member, Status, View},
+};
+use quorate_core::NodeId;
+use store::{
+    access::{AclState, Caller},
+    manage::{
+        HostRequest,
+        ops::{
+            AdmitClients, Adoption, AdoptionSecrets, Announcer, CloseAdoption, EnrollAdopted,
+            Operation, Phase, ReportAdoption, ReviewAdoption, Rotation, proof_of,
+        },
+    },
+    state::Entry,
+};
+use tokio::time::sleep;
+
+use super::{
+    POLL_INTERVAL,
+    flaws::{announcer, find_flaws},
+    former_files::save_reach,
+    is_known,
+};
+use crate::{
+    eviction::records::{self, leads},
+    handle::AgentHandle,
+    rpc::{keys::FormerReach, link::Purpose, remote::Route},
+    store_error::StoreError,
+};
+
+/// Maximum number of missing hosts in the record. Gossip still lists further ones.
+const MAX_MISSING: usize = 16_384;
+/// Maximum number of names in a finding of `doctor`.
+const MAX_NAMED: usize = 10;
+const ABORTED: &str = "it was aborted; run 'quorate adopt -abort' on this server, too";
+
+/// Why the leader cannot end a phase yet.
+enum Wait {
+    /// The record says who is missing, or the next round will do.
+    Silently,
+    Obstacle(String),
+}
+
+impl From<StoreError> for Wait {
+    fn from(_: StoreError) -> Self {
+        Self::Silently
+    }
+}
+
+/// Starts the task of an enrolled server, whose data directory is `dir`.
+pub fn follow_adoption(handle: &AgentHandle, dir: PathBuf) -> Task {
+    let handle = handle.clone();
+    Task::start(async move {
+        tokio::join!(biased; follow(&handle), save(&handle, dir));
+    })
+}
+
+/// Keeps the reach of the former settings on disk.
+async fn save(handle: &AgentHandle, dir: PathBuf) {
+    let mut reach = handle.keys().former_reach();
+    while reach != FormerReach::Nobody {
+        handle.keys().former_narrowed(reach).await;
+        reach = handle.keys().former_reach();
+        let dir = dir.clone();
+        let report =
+            |e| tracing::warn!(error = %e, "phase of the adoption not saved: {e} (trying again)");
+        write_until_saved(move || save_reach(&dir, reach), report).await;
+    }
+}
+
+async fn follow(handle: &AgentHandle) {
+    let Some(ca) = handle.agent_cas().enrollment_ca().map(|ca| ca.to_pem()) else { return };
+    let fingerprint = AdoptionSecrets::new(&ca).fingerprint();
+    let mut _notice: Option<Arc<Notice>> = None;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let reach = handle.keys().former_reach();
+        if reach == FormerReach::Nobody && !leads(handle) {
+            _notice = None;
+            continue;
+        }
+        let Ok(entry) = records::read(handle, Adoption::KEY).await else { continue };
+        let found = entry.map(|entry| (Adoption::of(&entry), entry));
+        let state = match found {
+            Some((adoption, entry))
+                if reach > FormerReach::Servers || adoption.ca == fingerprint =>
+            {
+                take_part(handle, &ca, &adoption).await;
+                if leads(handle) {
+                    Box::pin(lead(handle, &adoption, &entry)).await;
+                }
+                describe(&handle.view(), &adoption)
+            }
+            _ => (reach == FormerReach::Servers).then(|| ABORTED.to_owned()),
+        };
+        let hold = |state: String| {
+            handle.history().notices.hold(Notice::about(ADOPTION_UNFINISHED, &state))
+        };
+        _notice = state.map(hold);
+    }
+}
+
+/// Does what the phase asks of this server. If a request fails, the next round repeats it.
+async fn take_part(handle: &AgentHandle, ca: &str, adoption: &Adoption) {
+    let server = handle.info.id;
+    let reach = match adoption.phase {
+        Phase::Servers => FormerReach::Servers,
+        Phase::Clients => FormerReach::Clients,
+        Phase::Closing | Phase::Done => FormerReach::Nobody,
+    };
+    if handle.keys().narrow_former(reach) {
+        let who = if reach == FormerReach::Clients { "only clients" } else { "nobody" };
+        tracing::info!(%who, "adoption: {who} may connect with the former settings from now on");
+    }
+    let Some(token) = handle.own_host().token.get() else { return };
+    if adoption.phase == Phase::Servers && !adoption.joined.contains(&server.to_string()) {
+        let _ = ask(handle, ReportAdoption { ca: adoption.ca.clone(), server }).await;
+    } else if handle.keys().former_reach() == FormerReach::Clients && !is_known(handle, token) {
+        let host = HostRequest {
+            node: handle.info.name.to_string(),
+            token: token.clone(),
+            management: Some(AdoptionSecrets::new(ca).management_token(token)),
+            invitation: None,
+            is_returning: true,
+        };
+        let _ = ask(handle, EnrollAdopted { host: (host, proof_of(ca)) }).await;
+    }
+}
+
+async fn ask<O: Operation>(handle: &AgentHandle, operation: O) -> Result<O::Output, Wait> {
+    let answer = handle.leader().run(&Caller::Anybody, operation).await?;
+    answer.map_err(|refusal| Wait::Obstacle(refusal.to_string()))
+}
+
+/// Tries to end the current phase, and records what stands in the way.
+async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry) {
+    let mut next = Adoption { obstacle: None, ..adoption.clone() };
+    let ended = match adoption.phase {
+        Phase::Servers => admit_clients(handle, adoption).await,
+        Phase::Clients => close(handle, &mut next.missing).await,
+        Phase::Closing => replace_key(handle, &mut next, entry).await,
+        Phase::Done => return,
+    };
+    match ended {
+        Ok(()) => return,
+        Err(Wait::Silently) => {}
+        Err(Wait::Obstacle(why)) => next.obstacle = Some(why),
+    }
+    if next != *adoption {
+        let _ = records::write(handle, next.save(Some(entry))).await;
+    }
+}
+
+/// The servers in gossip that have not joined.
+fn missing_servers<'a>(view: &'a View, adoption: &Adoption) -> Vec<&'a Member> {
+    let present = view.servers().filter(|m| m.status != Status::Left);
+    present.filter(|m| !adoption.joined.contains(&m.record.id.to_string())).collect()
+}
+
+/// Ends the phase `Servers`. There is no way back afterwards, so the leader first tries the new
+/// certificates with each server.
+async fn admit_clients(handle: &AgentHandle, adoption: &Adoption) -> Result<(), Wait> {
+    let view = handle.view();
+    if !missing_servers(&view, adoption).is_empty() {
+        return Err(Wait::Silently);
+    }
+    let servers = view.servers().filter(|m| m.status != Status::Left);
+    let servers =
+        servers.map(|m| (m.record.id, m.record.name.clone(), Route::of(&view, m.record.id)));
+    let servers = Vec::from_iter(servers);
+    drop(view);
+    if handle.federation().has_federated_server().await {
+        return Err(Wait::Obstacle("a cluster with other datacenters cannot be adopted".into()));
+    }
+    let mut reached = vec![handle.info.id];
+    for (id, name, route) in servers {
+        let Some(route) = route.filter(|_| id != handle.info.id) else { continue };
+        let links = &handle.server_links().links;
+        if let Err(e) = links.connect_with(handle.keys(), route, Purpose::Raft).await {
+            return Err(Wait::Obstacle(format!("no connection to {name} with the new CA: {e}")));
+        }
+        reached.push(id);
+    }
+    ask(handle, AdmitClients { reached }).await.map(drop)
+}
+
+/// Updates the `missing` hosts. Ends the phase `Clients` if there are none, and if enforcement
+/// would refuse nothing.
+async fn close(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Result<(), Wait> {
+    let mut settled = handle.admission().host_names("").await.ok_or(Wait::Silently)?;
+    let add_removed = |acls: &AclState| {
+        settled.extend(acls.revoked().removed_nodes().map(str::to_owned));
+    };
+    handle.access().with_book(add_removed);
+    let view = handle.view();
+    let name = |m: &Member| m.record.name.as_str().to_ascii_lowercase();
+    missing.retain(|node| !settled.contains(node));
+    let room = MAX_MISSING.saturating_sub(missing.len());
+    let new = view.members().map(name).filter(|n| !settled.contains(n) && !missing.contains(n));
+    let new = Vec::from_iter(new.take(room));
+    missing.extend(new);
+    if !missing.is_empty() || !handle.is_complete(&view) {
+        return Err(Wait::Silently);
+    }
+    let present = view.members().filter(|m| m.status != Status::Left);
+    let hosts = Vec::from_iter(present.map(|m| announcer(&view, &name(m))));
+    drop(view);
+    for some in hosts.chunks(Announcer::MAX_BATCH) {
+        check_ready(handle, some).await?;
+    }
+    ask(handle, CloseAdoption {}).await.map(drop)
+}
+
+/// Fails if enforcement would refuse one of the `hosts`, or one of their services.
+async fn check_ready(handle: &AgentHandle, hosts: &[Announcer]) -> Result<(), Wait> {
+    let members: Vec<NodeId> = hosts.iter().filter_map(|host| host.member).collect();
+    let flaws = find_flaws(handle, &members).await;
+    let verdicts = ask(handle, ReviewAdoption { hosts: hosts.to_vec() }).await?;
+    for (Announcer { node, member, .. }, refused) in hosts.iter().zip(verdicts) {
+        let has_flaw = flaws.iter().any(|(id, _)| Some(*id) == *member);
+        let why = match refused.as_ref().map(BTreeSet::first) {
+            Some(Some(service)) => format!(
+                "{node} runs {service}, which its list lacks; run 'quorate hosts -node={node} \
+                 -allow={service}'"
+            ),
+            Some(None) if !has_flaw => continue,
+            _ => {
+                format!("enforcement would refuse {node}; start its agent, or see 'quorate doctor'")
+            }
+        };
+        return Err(Wait::Obstacle(why));
+    }
+    Ok(())
+}
+
+/// Ends the phase `Closing` with a rotation of the gossip key. It is requested only under
+/// enforcement, where the new key does not travel under the old one.
+async fn replace_key(handle: &AgentHandle, next: &mut Adoption, entry: &Entry) -> Result<(), Wait> {
+    let stored = records::read(handle, Rotation::KEY).await?;
+    let mut rotation = Rotation::of(stored.as_ref());
+    let mut ops = Vec::new();
+    match next.rotation {
+        Some(request) if rotation.completed >= request => next.phase = Phase::Done,
+        Some(_) => return Err(rotation.obstacle.map_or(Wait::Silently, Wait::Obstacle)),
+        None if !handle.own_host().enforces_hosts() => {
+            let why = "host policies are not enforced; run 'quorate hosts -enforce'";
+            return Err(Wait::Obstacle(why.into()));
+        }
+        None => {
+            rotation.request("");
+            ops.push(rotation.save(stored.as_ref()));
+            next.rotation = Some(rotation.requested);
+        }
+    }
+    ops.push(next.save(Some(entry)));
+    if matches!(records::write_all(handle, ops).await, Ok(true)) && next.phase == Phase::Done {
+        tracing::info!("adoption: done");
+    }
+    Ok(())
+}
+
+/// What an unfinished adoption waits for, for `doctor`.
+fn describe(view: &View, adoption: &Adoption) -> Option<String> {
+    let (role, names): (_, Vec<&str>) = match adoption.phase {
+        Phase::Done => return None,
+        Phase::Servers => {
+            let servers = missing_servers(view, adoption);
+            ("servers", servers.iter().map(|m| m.record.name.as_str()).collect())
+        }
+        Phase::Clients | Phase::Closing => {
+            ("hosts", adoption.missing.iter().map(String::as_str).collect())
+        }
+    };
+    let (named, more) = names.split_at(names.len().min(MAX_NAMED));
+    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+    Some(match &adoption.obstacle {
+        _ if !named.is_empty() => {
+            format!("these {role} have not joined: {}{more}", named.join(", "))
+        }
+        Some(obstacle) => obstacle.clone(),
+        None => "the leader is ending a phase".into(),
+    })
+}

@@ -1,0 +1,247 @@
+//! The adoption of a running cluster, whose hosts were set up by hand or have moved from Consul.
+//!
+//! Invariant: no new secret enters the Raft log in the phase [`Phase::Servers`], because whoever
+//! has the former secrets can still read the log then. The phases only advance.
+//!
+//! The records are outside `acl/`, so they are neither in saved snapshots nor replicated to agents.
+
+use std::collections::BTreeSet;
+
+use quorate_core::NodeId;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    encoding::{EnrolledHost, conflict},
+    enforcement,
+    issue::authority_from,
+    registry::{is_agent_ca, records},
+};
+use crate::{
+    access::enforcement::{DEFAULTS, Defaults},
+    debug::shows,
+    manage::{
+        operation::{Handled, commit},
+        request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
+    },
+    state::{AGENT_CAS, Entry, Key, Op, SessionId, State, Verb, own::FIRST, set},
+};
+
+/// How far an adoption has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// The servers join. The cluster works as before, and the operator can still abort.
+    #[default]
+    Servers,
+    /// Raft accepts only the new CA, and ACLs are on. The clients join.
+    Clients,
+    /// Only enrolled hosts count. The leader replaces the gossip key.
+    Closing,
+    /// Nothing of the former trust is left.
+    Done,
+}
+
+/// The progress of an adoption.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Adoption {
+    /// The current phase.
+    pub phase: Phase,
+    /// The fingerprint of the new agent CA.
+    #[serde(rename = "CA")]
+    pub ca: String,
+    /// The node IDs of the servers that have reported the new CA.
+    pub joined: BTreeSet<String>,
+    /// The names, in lower case, of the hosts that the phase waits for. A name stays after gossip
+    /// has forgotten its member, so that no timer locks out a host that is off.
+    pub missing: BTreeSet<String>,
+    /// What else the leader waits for.
+    pub obstacle: Option<String>,
+    /// The number of the request for the gossip key that ends the phase `Closing`.
+    pub rotation: Option<u64>,
+}
+
+impl Adoption {
+    /// The key of the record.
+    pub const KEY: &str = "acl-adoption/progress";
+    /// The key prefix of the former agent CAs, which renew the certificates of the missing clients.
+    pub const FORMER_CAS: &str = "acl-adoption/authority/";
+
+    /// Reads the record.
+    pub fn of(entry: &Entry) -> Self {
+        content(entry)
+    }
+
+    fn read(state: &State) -> Option<Self> {
+        state.own().get(Self::KEY).map(Self::of)
+    }
+
+    /// The operation that stores the record. It fails if the `known` entry has changed.
+    pub fn save(&self, known: Option<&Entry>) -> Op {
+        put(Self::KEY.into(), self, known)
+    }
+
+    fn replace(&self, state: &State) -> Op {
+        self.save(state.own().get(Self::KEY))
+    }
+}
+
+/// What follows from the private key of an adoption's CA. Servers compute it without the Raft log,
+/// which must have no new secret while they join.
+pub struct AdoptionSecrets([u8; 32]);
+
+shows!(AdoptionSecrets {});
+
+impl AdoptionSecrets {
+    /// `ca` is the private key and the certificate, in PEM.
+    pub fn new(ca: &str) -> Self {
+        Self(authority_from(ca).seed())
+    }
+
+    fn derive(&self, purpose: &str) -> [u8; 16] {
+        let hash = Sha256::new_with_prefix(self.0).chain_update(purpose).finalize();
+        std::array::from_fn(|at| hash[at])
+    }
+
+    /// What [`Adoption::ca`] says for this CA.
+    pub fn fingerprint(&self) -> String {
+        crate::hex(&self.derive("fingerprint"))
+    }
+
+    /// The secret of the invitation with which the servers join.
+    pub fn invitation(&self) -> [u8; 16] {
+        self.derive("invitation")
+    }
+
+    /// The secret of the management token of the server that has this host token.
+    pub fn management_token(&self, host_token: &str) -> String {
+        SessionId::from_random(self.derive(&format!("management {host_token}"))).to_string()
+    }
+}
+
+fn current(cx: &PlanContext<'_>) -> Result<Adoption, Managed> {
+    Adoption::read(cx.state).ok_or_else(|| conflict("no adoption has begun".into()))
+}
+
+/// Whether some hosts may still lack an enrollment, so that enforcement would lock them out.
+pub(super) fn awaits_hosts(state: &State) -> bool {
+    Adoption::read(state).is_some_and(|adoption| adoption.phase < Phase::Closing)
+}
+
+pub(in crate::manage) fn show(cx: &PlanContext<'_>) -> Planned {
+    answer(&json!(Adoption::read(cx.state)))
+}
+
+/// Begins an adoption with the CA that has the fingerprint `ca`. Repeating that changes nothing.
+pub(in crate::manage) fn begin(cx: &PlanContext<'_>, ca: &str) -> Planned {
+    if ca.len() != 32 || !ca.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return Err(Managed::wrong("the fingerprint of the CA must have 32 hexadecimal digits"));
+    }
+    let why = match Adoption::read(cx.state) {
+        Some(begun) if begun.ca == ca => return done(Vec::new()),
+        Some(Adoption { phase: Phase::Servers, .. }) => {
+            "another server has begun an adoption; run 'quorate adopt' there to get the invitation \
+             for this one, or run 'quorate adopt -abort'"
+        }
+        None if cx.state.is_migrating() => "the move from Consul is not finished",
+        None if cx.primary.is_some() => "a secondary datacenter cannot be adopted",
+        None if records(cx.state).next().is_none() => {
+            let new = Adoption { ca: ca.to_owned(), ..Adoption::default() };
+            return done(vec![new.save(None)]);
+        }
+        _ => "this cluster has invitations already; create one with 'quorate invite'",
+    };
+    Err(conflict(why.into()))
+}
+
+/// Forgets an adoption that has not changed the cluster yet.
+pub(in crate::manage) fn abort(cx: &PlanContext<'_>) -> Planned {
+    let Some(entry) = cx.state.own().get(Adoption::KEY) else { return done(Vec::new()) };
+    if Adoption::of(entry).phase != Phase::Servers {
+        return Err(conflict("all servers have joined, so there is no way back".into()));
+    }
+    let verb = Verb::DeleteCas(entry.modify_index);
+    done(vec![Op { key: Adoption::KEY.into(), verb }])
+}
+
+/// Notes that a server has the CA with the fingerprint `ca`.
+pub(in crate::manage) fn report(cx: &PlanContext<'_>, ca: &str, server: NodeId) -> Handled<bool> {
+    let mut adoption = current(cx)?;
+    if adoption.ca != ca {
+        return Err(conflict("the adoption has another CA".into()));
+    }
+    let is_server = cx.state.servers().iter().any(|(_, known)| known.node == server);
+    let is_new = is_server && adoption.joined.insert(server.to_string());
+    commit(Vec::from_iter(is_new.then(|| adoption.replace(cx.state))))
+}
+
+/// Ends the phase `Servers`, if all servers have joined. The leader has verified that for those in
+/// `reached`.
+pub(in crate::manage) fn admit_clients(cx: &PlanContext<'_>, reached: &[NodeId]) -> Handled<bool> {
+    let adoption = current(cx)?;
+    let has_all = cx.state.servers().iter().all(|(_, server)| reached.contains(&server.node));
+    if adoption.phase != Phase::Servers || !has_all {
+        return Err(conflict("a server has not joined; see 'operator raft list-peers'".into()));
+    }
+    let own = cx.state.own();
+    let next = Adoption { phase: Phase::Clients, ca: adoption.ca, ..Adoption::default() };
+    let defaults = Defaults { denies: !cx.acls.allows_by_default(), was_open: !cx.acls.is_on() };
+    let mut ops = vec![next.replace(cx.state), put(DEFAULTS.into(), &defaults, own.get(DEFAULTS))];
+    // Each server gets a management token. `acl bootstrap` would give anybody another one.
+    if own.get(FIRST).is_none() {
+        ops.push(put(FIRST.into(), &"adopted", None));
+    }
+    // The new CA must be the first one, because the gossip authority follows from that.
+    for (key, ca) in own.tree(AGENT_CAS) {
+        let former = Key::from(key.replacen(AGENT_CAS, Adoption::FORMER_CAS, 1));
+        ops.extend([delete(key.clone()), set(former, ca.value.clone())]);
+    }
+    commit(ops)
+}
+
+/// Fails unless a server that has joined in the phase `Servers` may enroll itself.
+pub(super) fn check_own_enrollment(cx: &PlanContext<'_>, ca: &str) -> Result<(), Managed> {
+    if current(cx)?.phase != Phase::Clients || !is_agent_ca(cx.state, ca) {
+        return Err(Managed::denied("the leader does not know the CA of this server"));
+    }
+    Ok(())
+}
+
+/// The operations that end the phase `Clients`. Hosts that have not joined are locked out.
+pub(in crate::manage) fn close(cx: &PlanContext<'_>) -> Result<Vec<Op>, Managed> {
+    let adoption = current(cx)?;
+    if adoption.phase > Phase::Clients {
+        return Ok(Vec::new());
+    }
+    let servers = records(cx.state).map(EnrolledHost::of);
+    let enrolled = BTreeSet::from_iter(servers.filter_map(|host| host.node_id));
+    let is_enrolled = |node: NodeId| enrolled.contains(&node.to_string());
+    if !cx.state.servers().iter().all(|(_, server)| is_enrolled(server.node)) {
+        return Err(conflict(
+            "a server is not enrolled yet; start it and let it join, or remove it".into(),
+        ));
+    }
+    let next = Adoption { phase: Phase::Closing, ca: adoption.ca, ..Adoption::default() };
+    let mut ops = enforcement::write(cx.state, true);
+    ops.push(next.replace(cx.state));
+    ops.extend(cx.state.own().tree(Adoption::FORMER_CAS).map(|(key, _)| delete(key.clone())));
+    Ok(ops)
+}
+
+/// Sets the default policy of an adopted cluster to `allow` or `deny`.
+pub(in crate::manage) fn set_default(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let denies = match request.item.as_str() {
+        "allow" => false,
+        "deny" => true,
+        _ => return Err(Managed::wrong("the default policy must be allow or deny")),
+    };
+    let Some(old) = cx.acls.defaults() else {
+        return Err(Managed::wrong(
+            "this cluster was not adopted, so acl.default_policy in the settings of its servers \
+             decides",
+        ));
+    };
+    done(vec![put(DEFAULTS.into(), &Defaults { denies, ..old }, cx.state.own().get(DEFAULTS))])
+}
