@@ -101,6 +101,7 @@ impl Applicant {
             node_id: self.mostly(Some(self.member)),
             cluster: self.mostly(None),
             addresses: vec![self.source.random.pick(&self.known.servers).1.ip()],
+            peers: self.mostly(Vec::new()),
         };
         Candidate {
             host: self.host(),
