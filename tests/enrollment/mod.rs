@@ -1,5 +1,6 @@
-//! Clusters from `init`, and the life of their hosts.
+//! Clusters from `init` or `adopt`, and the life of their hosts.
 
+mod adoption;
 mod compromised;
 mod confined;
 mod dead_ends;

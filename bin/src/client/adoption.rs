@@ -124,7 +124,7 @@ impl Survey {
         let mut text = format!(
             "Adopting {} (servers: {servers}, clients: {clients}) changes this:\n  \
              - Each host needs one 'quorate join', which restarts its agent. Servers come first.\n  \
-             - Agents get certificates from a new CA, also for HTTPS unless they have a cert_file.\n  \
+             - Agents get certificates from a new CA, also for HTTPS and gRPC without a cert_file.\n  \
              - {acls}\n  \
              - Commands of root that name no token use the token of their host.\n  \
              - When all hosts have joined, gossip {gossip}, and host policies are enforced.\n\

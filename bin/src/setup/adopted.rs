@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use net_tokio::{
     base::persist::{peek_state, random_id},
+    certificates::tls::ISSUED,
     enrollment::{
         Admission, Adopts, Anchor, Contact, EnrollError, Installation, Invitation,
         former_files::{REQUEST, Request},
@@ -252,10 +253,16 @@ pub(super) async fn restart_agent(site: &Site) -> Result<bool> {
     if is_running {
         let why = format!(
             "the agent has not restarted with the settings in {} (an agent of version 0.7 must \
-             first be upgraded, and one that does not read this directory needs -config-dir)",
+             first be upgraded; if it does not read this directory, move cluster.hcl to one that it \
+             reads)",
             site.dir.display()
         );
         wait(|| !has_request(site), &why).await?;
+        if fs::exists(site.dir.join(SETTINGS)) {
+            // Other hosts can join through a server only once it has this certificate.
+            let has_certificate = || fs::exists(site.data_dir().join(ISSUED));
+            wait(has_certificate, "the agent has got no certificate from the new CA").await?;
+        }
         reload_proxy(&site.dir).await?;
     } else {
         print("Start the agent as usual.\n");

@@ -5,7 +5,10 @@ use super::{
     operation::{Handled, commit},
     request::{Manage, Managed, PlanContext},
 };
-use crate::state::{AGENT_CAS, Key, Op, State, Verb};
+use crate::{
+    access::enforcement::DEFAULTS,
+    state::{AGENT_CAS, Key, Op, State, Verb},
+};
 
 /// Maximum number of agent CAs in a snapshot. That is ample, because snapshots omit expired CAs.
 const MAX_CAS: usize = 256;
@@ -13,11 +16,15 @@ const MAX_CAS: usize = 256;
 const MAX_BYTES: usize = 1 << 20;
 
 /// Whether the snapshot is from another cluster, which this one does not replace. A cluster without
-/// enrolled clients may be a replacement for lost servers, and has to trust their agents.
+/// enrolled clients may be a replacement for lost servers, and has to trust their agents. An adopted
+/// cluster never trusts the CAs from before its adoption again.
 fn is_unrelated(state: &State, saved: &[(Key, String)]) -> bool {
-    state.own().tree(AGENT_CAS).next().is_some()
-        && !saved.iter().any(|(_, pem)| has_ca(state, pem))
-        && records(state).any(|entry| !EnrolledHost::of(entry).is_server())
+    let has_clients = || {
+        state.own().tree(AGENT_CAS).next().is_some()
+            && records(state).any(|entry| !EnrolledHost::of(entry).is_server())
+    };
+    let is_adopted = state.own().get(DEFAULTS).is_some();
+    !saved.iter().any(|(_, pem)| has_ca(state, pem)) && (is_adopted || has_clients())
 }
 
 fn has_ca(state: &State, pem: &str) -> bool {

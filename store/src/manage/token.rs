@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Whole, initial,
+        Access, Whole, enforcement, initial,
         records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Role, Token, is_uuid},
         revocations::Reason,
         templates,
@@ -185,7 +185,9 @@ fn first_secret(body: &[u8]) -> Result<Option<String>, reader::BodyError> {
 /// it.
 pub(super) fn first(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let known = cx.state.own().get(FIRST);
-    if let Some(index) = known.map(|entry| entry.modify_index)
+    // An adoption gives each server a management token, and so counts as the bootstrap.
+    let used = known.or_else(|| cx.state.own().get(enforcement::DEFAULTS));
+    if let Some(index) = used.map(|entry| entry.modify_index)
         && cx.reset != Some(index)
     {
         let what = match cx.reset {

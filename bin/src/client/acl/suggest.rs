@@ -5,13 +5,13 @@ use std::{fmt::Write as _, fs, path::Path};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use store::manage::ops::Adoption;
+use store::manage::ops::{Adoption, Phase};
 
 use super::{Requests, show};
 use crate::{
     cli::confirm,
     client::{
-        error::{CommandResult, Context as _},
+        error::{CommandResult, Context as _, refuse},
         http::reason,
         request::ANONYMOUS,
     },
@@ -72,7 +72,9 @@ impl Requests<'_> {
             _ => return self.p.wrong_usage("Name the default policy: allow or deny."),
         };
         let adoption: Option<Adoption> = self.get("/v1/quorate/adoption").await.context("Error")?;
-        if adoption.is_some() && policy == "deny" {
+        if adoption.as_ref().is_some_and(|adoption| adoption.phase == Phase::Servers) {
+            return refuse("Error: the adoption still waits for servers; see 'quorate hosts'");
+        } else if adoption.is_some() && policy == "deny" {
             let losers: Vec<Suggestion> = self.get("/v1/acl/suggestions").await.context("Error")?;
             print(&describe_losers(&losers));
             confirm::loss(self.p, "Deny whatever no rule allows?")?;

@@ -27,7 +27,8 @@ const MAX_SKEW_MS: i64 = 3000;
 /// Age at which an agent's copy of the ACLs counts as stale. The leader normally confirms the copy
 /// every 30 s.
 const MAX_ACL_AGE_SECONDS: u64 = 120;
-const DENY: &str = "set acl { enabled = true, default_policy = \"deny\" } on the servers";
+const DENY: &str = "set acl { enabled = true, default_policy = \"deny\" } on the servers, or \
+                    after an adoption run 'quorate acl default deny'";
 
 /// Reports problems with disks, certificates and clocks. They are root causes, so this runs before
 /// the rules that would otherwise report their symptoms.
@@ -223,8 +224,8 @@ fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
     }
     let is_networked = is_networked(m);
     let cause = "gossip is not encrypted, so every host that reaches it can join";
-    let fix =
-        "run 'quorate keygen', put the key into encrypt on all hosts, and restart them together";
+    let fix = "run 'quorate adopt' on a server; or run 'quorate keygen', put the key into encrypt \
+               on all hosts, and restart them together";
     add(report.lacks_gossip_key && is_networked, Finding::new(FindingId::NoGossipKey, cause, fix));
     let cause =
         "the key in encrypt was removed from the keyring, so a new host cannot join with it";
@@ -232,8 +233,8 @@ fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
         "put the LAN key of 'quorate keyring -list-primary' into encrypt, and run 'quorate reload'";
     add(report.has_old_key, Finding::new(FindingId::OldGossipKey, cause, fix));
     let cause = "RPC does not require TLS";
-    let fix = "set auto_encrypt and verify_server_hostname on all hosts, and verify_incoming_rpc \
-               on servers (docs/tls.md)";
+    let fix = "run 'quorate adopt' on a server; or set auto_encrypt and verify_server_hostname on \
+               all hosts, and verify_incoming_rpc on servers (docs/tls.md)";
     add(report.lacks_tls && is_networked, Finding::new(FindingId::NoTls, cause, fix));
     if !report.allows_by_default {
         return;

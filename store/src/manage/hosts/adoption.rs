@@ -25,7 +25,7 @@ use crate::{
         operation::{Handled, commit},
         request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
     },
-    state::{AGENT_CAS, Entry, Key, Op, SessionId, State, Verb, own::FIRST, set},
+    state::{AGENT_CAS, Entry, Key, Op, SessionId, State, Verb, set},
 };
 
 /// How far an adoption has come.
@@ -189,10 +189,6 @@ pub(in crate::manage) fn admit_clients(cx: &PlanContext<'_>, reached: &[NodeId])
     let next = Adoption { phase: Phase::Clients, ca: adoption.ca, ..Adoption::default() };
     let defaults = Defaults { denies: !cx.acls.allows_by_default(), was_open: !cx.acls.is_on() };
     let mut ops = vec![next.replace(cx.state), put(DEFAULTS.into(), &defaults, own.get(DEFAULTS))];
-    // Each server gets a management token. `acl bootstrap` would give anybody another one.
-    if own.get(FIRST).is_none() {
-        ops.push(put(FIRST.into(), &"adopted", None));
-    }
     // The new CA must be the first one, because the gossip authority follows from that.
     for (key, ca) in own.tree(AGENT_CAS) {
         let former = Key::from(key.replacen(AGENT_CAS, Adoption::FORMER_CAS, 1));
