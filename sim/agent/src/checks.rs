@@ -115,8 +115,8 @@ impl fmt::Display for Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The name of the broken invariant: one of [`INVARIANTS`], `exit`, `operator`, `panic`, or an
-    /// invariant that only scenarios with the feature `doctor`, `operator`, `journal` or `drills`
-    /// check.
+    /// invariant that only scenarios with the feature `doctor`, `operator`, `journal`, `adopt` or
+    /// `drills` check.
     pub invariant: &'static str,
     /// Describes the wrong behavior that was observed.
     pub message: String,
@@ -181,6 +181,8 @@ pub(crate) struct Checks {
     /// The log lines, each after the name of its process. `None` until a drill (a scripted test of
     /// one situation) begins to collect them.
     pub(crate) logs: Option<Vec<(String, String)>>,
+    /// The agents that have announced in this tick that they restart for an adoption.
+    pub(crate) restarts: Vec<String>,
     pub(crate) conditions: Conditions,
     /// The faults that `aim` steps, which hit the current Raft leader, have injected. They are
     /// recorded because the scenario does not show which host that was.
@@ -273,6 +275,9 @@ impl Checks {
         // hands over. Count that as a leadership transfer, because the new leader restarts TTLs.
         if line.contains("store leader elected") && !self.conditions.remark().is_empty() {
             self.transferred_at = self.now();
+        }
+        if line.starts_with("[INFO] adoption: the agent restarts") {
+            self.restarts.push(source.into());
         }
         if self.expects_stable_leader {
             self.hear_election(&line);

@@ -116,6 +116,9 @@ impl Client {
             let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
             if head.status == 200 {
                 lock(&self.stack.network).acknowledged(line);
+            } else if head.status == 403 && token == MANAGEMENT {
+                let denial = format!("{line}: {}", String::from_utf8_lossy(&body));
+                lock(&self.stack.network).denied.push((self.stack.host, denial));
             }
             Ok(Response { status: head.status.as_u16(), index, last_contact, body })
         };
@@ -156,6 +159,18 @@ impl Client {
             ResponseCode::NoError | ResponseCode::NXDomain => Ok(ports.collect()),
             code => Err(format!("{name}: {code}")),
         }
+    }
+
+    /// Sends `bytes` to a port of any host, and returns what comes back in a short time.
+    pub(crate) async fn exchange(&self, to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+        let mut reply = Vec::new();
+        let exchange = async {
+            let mut stream = TcpStream::Simulated(self.stack.connect(to).await.ok()?);
+            stream.write_all(bytes).await.ok()?;
+            stream.read_to_end(&mut reply).await.ok()
+        };
+        let _ = timeout(SHORT_TIMEOUT, exchange).await;
+        reply
     }
 
     /// Whether a program behind a local port sends back what it gets.

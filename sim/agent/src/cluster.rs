@@ -21,6 +21,8 @@ pub(crate) const CONFIG_FILE: &str = "/etc/quorate.d/quorate.json";
 pub(crate) const SETUP_FILE: &str = "/etc/setup";
 pub(crate) const INVITATION_FILE: &str = "/etc/invitation";
 pub(crate) const SNAPSHOT_FILE: &str = "/etc/backup.snap";
+/// The operator's CA, and a host's certificate and private key, with the feature `own-ca`.
+pub(crate) const TLS_FILES: [&str; 3] = ["/etc/tls/ca.pem", "/etc/tls/own.pem", "/etc/tls/key.pem"];
 pub(crate) const DATA_DIR: &str = "/var/lib/quorate";
 pub(crate) const SNAPSHOT_DIR: &str = "/var/lib/quorate/snapshots";
 pub(crate) const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3);
@@ -158,7 +160,16 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
         let interval = format!("{SNAPSHOT_INTERVAL:?}");
         config["snapshots"] = json!({"interval": interval, "retain": SNAPSHOTS_RETAINED});
     }
-    if scenario.has("tls") {
+    if scenario.has("keyless") {
+        config.as_object_mut().expect("an object").remove("encrypt");
+    }
+    if scenario.has("own-ca") {
+        let [ca, own, key] = TLS_FILES;
+        config["tls"] = json!({
+            "defaults": {"ca_file": ca, "cert_file": own, "key_file": key, "verify_outgoing": true},
+            "internal_rpc": {"verify_incoming": true, "verify_server_hostname": true},
+        });
+    } else if scenario.has("tls") {
         config["auto_encrypt"] = json!({if is_server { "allow_tls" } else { "tls" }: true});
         config["verify_server_hostname"] = json!(true);
         config["verify_incoming_rpc"] = json!(is_server);

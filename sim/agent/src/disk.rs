@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
     path::{Path, PathBuf},
+    sync::Weak,
     time::{Duration, SystemTime},
 };
 
@@ -61,6 +62,8 @@ pub(crate) struct Disk {
     names: BTreeMap<PathBuf, usize>,
     synced_names: BTreeMap<PathBuf, usize>,
     directories: BTreeSet<PathBuf>,
+    /// The lock of each inode. It is held while an open file has the strong reference.
+    pub(crate) locks: BTreeMap<usize, Weak<()>>,
     pub(crate) is_full: bool,
     /// The extra time that each piece of blocking work takes, such as a batch of writes and a sync.
     pub(crate) latency: Duration,
@@ -223,6 +226,7 @@ impl Disk {
     /// changes. Unsynced directory entries are lost half of the time.
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
         self.operations_left = None;
+        self.locks.clear();
         let halves = Random::new(random.bits(), "torn");
         for (n, inode) in self.inodes.iter_mut().enumerate() {
             if !inode.unsynced.is_empty() {

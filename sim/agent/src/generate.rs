@@ -1,5 +1,6 @@
 //! Generates a random scenario (a cluster and its faults) from a seed.
 
+mod adoption;
 mod drills;
 mod evictions;
 mod outages;
@@ -11,6 +12,7 @@ use crate::{
     random::Random,
     scenario::{FEATURES, Kind, Scenario, Step},
 };
+pub use adoption::ADOPTION_GOALS;
 pub use drills::{LINK_FAULTS, generate_drills, generate_link_fault};
 pub use outages::{OUTAGE_GOALS, generate_outage};
 pub use procedures::generate_life;
@@ -62,6 +64,9 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     if profile == Profile::Stress {
         return stress::generate(seed, is_dense);
     }
+    if profile == Profile::Adoption {
+        return adoption::generate(seed, is_dense);
+    }
     if profile == Profile::Evictions {
         return evictions::generate(seed, is_dense);
     }
@@ -79,6 +84,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     let general = Kind::ALL.iter().copied().filter(|kind| {
         *kind != Kind::Up
             && !kind.is_drill()
+            && !kind.is_adoption()
             && !CONSUL_GOALS.contains(&kind.form().0)
             && !OUTAGE_GOALS.contains(&kind.form().0)
             && !STRESS_GOALS.contains(&kind.form().0)
@@ -89,6 +95,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     let features = FEATURES.into_iter().filter(|feature| match *feature {
         _ if needed_feature(first) == Some(feature) => true,
         "doctor" | "consul" | "operator" | "drills" | "outages" | "steady" => false,
+        "adopt" | "keyless" | "own-ca" => false,
         "journal" => profile == Profile::Journal,
         "trusting" | "enforced" => Random::new(seed, feature).percent(50),
         "packed" => Random::new(seed, feature).percent(40),
@@ -484,6 +491,7 @@ mod tests {
             .chain((0..20).map(generate_outage))
             .chain((0..30).map(|seed| stress::generate(seed, seed % 2 == 1)))
             .chain((0..8).map(|seed| evictions::generate(seed, seed % 2 == 1)))
+            .chain((0..18).map(|seed| adoption::generate(seed, seed % 2 == 1)))
             .chain([generate_with_profile(0, Profile::Journal, false)])
             .collect();
         for scenario in &all {

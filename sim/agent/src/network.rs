@@ -4,6 +4,7 @@
 //! length at random, so runs would not be reproducible otherwise.
 
 mod bandwidth;
+mod wiretap;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -15,6 +16,7 @@ use std::{
 
 use crate::random::Random;
 pub(crate) use bandwidth::Bandwidth;
+pub(crate) use wiretap::Wiretap;
 
 /// Virtual time advances in steps of this length.
 pub(crate) const TICK: Duration = Duration::from_millis(10);
@@ -231,6 +233,9 @@ pub(crate) struct Network {
     /// The datagrams to deliver in the next tick, each with the host that has sent it.
     pub(crate) datagrams: Vec<(usize, Datagram)>,
     pub(crate) blackout: Blackout,
+    pub(crate) wiretap: Option<Wiretap>,
+    /// The requests with the management token that were denied, each with its host.
+    pub(crate) denied: Vec<(usize, String)>,
     next_id: u64,
     random: Random,
 }
@@ -257,6 +262,8 @@ impl Network {
             turns: Vec::new(),
             datagrams: Vec::new(),
             blackout: Blackout::None,
+            wiretap: None,
+            denied: Vec::new(),
             next_id: 0,
             random: Random::new(seed, "network"),
         }
@@ -362,6 +369,9 @@ impl Network {
     pub(crate) fn send(&mut self, id: u64, side: usize, segment: Segment) {
         let now = self.now;
         let is_throttled = self.throttled_path(id, side).is_some();
+        if let (Some(wiretap), Segment::Data(bytes)) = (&mut self.wiretap, &segment) {
+            wiretap.note_segment(self.connections[&id].ends[1].address, (id, side), bytes);
+        }
         let end = self.end(id, side);
         if end.error.is_none() {
             let host = end.host;
@@ -417,6 +427,7 @@ impl Network {
         for (n, (sender, datagram)) in std::mem::take(&mut self.datagrams).into_iter().enumerate() {
             let Datagram { from, to, .. } = datagram;
             self.links[sender].traffic.datagrams += 1;
+            self.wiretap.iter_mut().for_each(|wiretap| wiretap.note_datagram(&datagram));
             let Some(host) = self.route(sender, from, to, !(n as u64)) else { continue };
             let is_narrow = [sender, host].iter().any(|h| self.links[*h].faults.has_small_mtu);
             let fits = host == sender || !is_narrow || datagram.bytes.len() <= SMALL_DATAGRAM_BYTES;

@@ -75,6 +75,8 @@ pub(crate) struct Process {
     /// Whether the process was killed. Its destructors still run, so this flag keeps them from
     /// writing to the disk.
     pub(crate) is_killed: Arc<AtomicBool>,
+    /// If positive, the process is killed at this one of its next changes to the disk.
+    pub(crate) writes_left: Arc<AtomicU64>,
     /// The first line of the process's latest output.
     pub(crate) printed: Mutex<String>,
     /// Everything that the process has printed.
@@ -134,6 +136,7 @@ impl Process {
             event_loop: OnceLock::new(),
             frozen_ticks: 0.into(),
             is_killed: Arc::default(),
+            writes_left: Arc::default(),
             printed: Mutex::default(),
             output: Mutex::default(),
             has_exited: AtomicBool::new(false),
@@ -182,10 +185,21 @@ impl Process {
         usable(&self.machine, &self.is_killed)
     }
 
+    fn disk_to_change(&self) -> io::Result<MutexGuard<'_, Disk>> {
+        count_write(&self.writes_left, &self.is_killed);
+        self.disk()
+    }
+
     fn vpn_address(&self) -> Option<IpAddr> {
         let has_vpn = lock(&self.machine.disk).content(Path::new(VPN_FILE)).is_some();
         has_vpn.then(|| [10, 77, 0, self.machine.stack.host as u8 + 1].into())
     }
+}
+
+fn count_write(writes_left: &AtomicU64, is_killed: &AtomicBool) {
+    let left = writes_left.load(Relaxed);
+    writes_left.store(left.saturating_sub(1), Relaxed);
+    is_killed.fetch_or(left == 1, Relaxed);
 }
 
 fn usable<'a>(machine: &'a Machine, is_killed: &AtomicBool) -> io::Result<MutexGuard<'a, Disk>> {
@@ -277,11 +291,16 @@ impl simulated::Disk for Process {
         path: &Path,
         write: Option<WriteOptions>,
     ) -> io::Result<Box<dyn simulated::File>> {
-        let inode = self.disk()?.open(path, write)?;
-        let machine = Arc::clone(&self.machine);
-        let is_killed = Arc::clone(&self.is_killed);
-        let appends = write.is_some_and(|options| options.append);
-        Ok(Box::new(OpenFile { machine, is_killed, path: path.into(), inode, appends }))
+        let mut disk = if write.is_some() { self.disk_to_change() } else { self.disk() }?;
+        Ok(Box::new(OpenFile {
+            machine: Arc::clone(&self.machine),
+            is_killed: Arc::clone(&self.is_killed),
+            writes_left: Arc::clone(&self.writes_left),
+            path: path.into(),
+            inode: disk.open(path, write)?,
+            appends: write.is_some_and(|options| options.append),
+            lock: Arc::default(),
+        }))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -298,16 +317,16 @@ impl simulated::Disk for Process {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut disk = self.disk()?;
+        let mut disk = self.disk_to_change()?;
         disk.link(from, to).and_then(|()| disk.remove(from))
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk()?.link(from, to)
+        self.disk_to_change()?.link(from, to)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.disk()?.remove(path)
+        self.disk_to_change()?.remove(path)
     }
 
     fn space(&self) -> (u64, u64) {
@@ -318,6 +337,9 @@ impl simulated::Disk for Process {
 struct OpenFile {
     machine: Arc<Machine>,
     is_killed: Arc<AtomicBool>,
+    writes_left: Arc<AtomicU64>,
+    /// Keeps the entry in [`Disk::locks`] alive.
+    lock: Arc<()>,
     path: PathBuf,
     /// `None` if the open file is a directory.
     inode: Option<usize>,
@@ -346,6 +368,7 @@ impl simulated::File for OpenFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        count_write(&self.writes_left, &self.is_killed);
         let (mut disk, inode) = self.file()?;
         let offset = if self.appends { disk.stat(self.inode).len } else { offset };
         disk.write(inode, offset as usize, bytes, self.machine.now()).map(|()| bytes.len())
@@ -356,6 +379,7 @@ impl simulated::File for OpenFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        count_write(&self.writes_left, &self.is_killed);
         let mut disk = usable(&self.machine, &self.is_killed)?;
         match self.inode {
             Some(inode) => disk.sync_file(inode),
@@ -364,8 +388,14 @@ impl simulated::File for OpenFile {
         Ok(())
     }
 
-    /// Always succeeds, because a simulated host runs only one agent at a time.
+    /// Always succeeds for a directory, because a simulated host runs one command at a time.
     fn try_lock(&self) -> io::Result<bool> {
-        Ok(true)
+        let Some(inode) = self.inode else { return Ok(true) };
+        let mut disk = lock(&self.machine.disk);
+        let holder = disk.locks.entry(inode).or_default();
+        if holder.strong_count() == 0 {
+            *holder = Arc::downgrade(&self.lock);
+        }
+        Ok(holder.ptr_eq(&Arc::downgrade(&self.lock)))
     }
 }

@@ -1,6 +1,7 @@
 //! Runs a scenario: starts the cluster, applies the steps, ends all faults, and checks that the
 //! cluster converges.
 
+mod adoption;
 mod doctor;
 mod drills;
 mod enroll;
@@ -17,6 +18,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     pin::Pin,
+    process::ExitCode,
     rc::Rc,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
@@ -39,11 +41,12 @@ use crate::{
     network::{Blackout, Faults, Link, Network, TICK},
     process::{self, Installed, Machine, Process},
     random::Random,
-    scenario::{Kind, Scenario},
+    scenario::{Kind, Scenario, Step},
     snapshots,
     socket::Stack,
     workload::{User, echo},
 };
+use adoption::Adoption;
 pub use procedures::OPERATOR_INVARIANTS;
 
 /// Time for a new cluster to converge.
@@ -62,6 +65,8 @@ const SHORT_RESTART: Duration = Duration::from_millis(1500);
 /// The largest clock skew at which a host still accepts a newly issued certificate.
 const MAX_SKEW_MS: i64 = 60_000;
 
+/// The arguments with which a program starts next.
+type CommandLine = Rc<RefCell<String>>;
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Runs a scenario. A panic becomes a failure.
@@ -129,6 +134,7 @@ struct World {
     moves: u8,
     /// How far correct wall clocks are ahead of virtual time, because of outages and clock jumps.
     skipped_ms: i64,
+    adoption: Adoption,
     random: Random,
     /// This field is last so that it is dropped last: destructors of processes still use the
     /// simulated operating system.
@@ -189,6 +195,7 @@ impl World {
             leaves: Rc::default(),
             key: 0,
             moves: 0,
+            adoption: Adoption::default(),
             skipped_ms: 0,
             sim,
             scenario,
@@ -231,7 +238,11 @@ impl World {
         )?;
         self.users.iter().for_each(|user| self.spawn(user.clone().work()));
         self.converge(STARTUP)?;
-        lock(&self.checks).is_gentle = self.scenario.steps.iter().all(|s| GENTLE.contains(&s.kind));
+        if self.scenario.has("adopt") {
+            self.prepare_adoption()?;
+        }
+        let is_gentle = |step: &Step| GENTLE.contains(&step.kind) || adoption::is_gentle(*step);
+        lock(&self.checks).is_gentle = self.scenario.steps.iter().all(is_gentle);
         lock(&self.checks).has_restarted = false;
         let ready_at = self.machines[0].now();
         let mut last_ms = 0;
@@ -249,6 +260,9 @@ impl World {
             return Some(());
         }
         self.wait(LAST_STEP)?;
+        if self.scenario.has("adopt") {
+            self.finish_adoption()?;
+        }
         self.recover()?;
         if self.scenario.has("consul") {
             self.finish_migration()?;
@@ -256,6 +270,9 @@ impl World {
         let user = self.users[0].clone();
         self.wait_for(async move { user.expect_created_keys().await })?;
         self.wait(AFTERMATH)?;
+        if self.scenario.has("adopt") {
+            self.audit_adoption()?;
+        }
         self.rest(ready_at)
     }
 
@@ -266,6 +283,7 @@ impl World {
     fn tick(&mut self) -> Option<()> {
         lock(&self.network).advance();
         lock(&self.checks).outcome.elapsed += TICK;
+        self.watch_adoption();
         self.update_conditions();
         self.run_programs();
         if lock(&self.network).blackout == Blackout::Due {
@@ -335,15 +353,19 @@ impl World {
         let state = |host: usize| {
             let program = &self.programs[host];
             let machine = &self.machines[host];
-            let is_running = program.process.borrow().is_some() && program.returns_at.is_none();
-            let Link { address, faults, .. } = lock(&self.network).links[host].clone();
+            let is_ending = program.returns_at.is_some() || self.adoption.is_restarting(host);
+            let is_running = program.process.borrow().is_some() && !is_ending;
+            let Link { address, mut faults, .. } = lock(&self.network).links[host].clone();
+            if self.adoption.is_locked_out(host) {
+                faults.loss_percent = 100;
+            }
             let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
             let is_frozen = program.process.borrow().as_ref().is_some_and(|p| p.is_frozen());
             let disk = lock(&machine.disk);
             HostState {
                 started_at: (is_running && !is_frozen).then_some(program.started_at),
                 is_frozen,
-                is_stopping: program.returns_at.is_some() && program.process.borrow().is_some(),
+                is_stopping: is_ending && program.process.borrow().is_some(),
                 address,
                 faults,
                 is_full: disk.is_full,
@@ -530,6 +552,9 @@ impl World {
         lock(&self.checks).forget(host);
         let mut disk = Disk::default();
         disk.install(Path::new(CONFIG_FILE), cluster::config(&self.scenario, host, self.key));
+        if self.scenario.has("own-ca") {
+            self.adoption.install_certificates(&mut disk, host < self.scenario.servers);
+        }
         if self.scenario.has("consul") {
             disk.install(Path::new("/opt/consul/serf/local.snapshot"), String::new());
         }
@@ -559,6 +584,28 @@ impl Program {
             }
         });
         Self { host, name, process, returns_at: None, started_at: Duration::ZERO }
+    }
+
+    /// Like [`Self::new`], for a program whose arguments change between its starts.
+    fn with_command_line(sim: &mut EventLoops, host: usize, name: String) -> (Self, CommandLine) {
+        let process: Rc<RefCell<Option<Arc<Process>>>> = Rc::default();
+        let line = CommandLine::default();
+        let (slot, given) = (Rc::clone(&process), Rc::clone(&line));
+        sim.host(name.as_str(), move || {
+            let words: Vec<_> = given.borrow().split_whitespace().map(Into::into).collect();
+            let process = slot.borrow().clone();
+            async move {
+                if let Some(process) = process {
+                    process.enter();
+                    let code = quorate::serve(&words).await;
+                    process.has_succeeded.store(code == ExitCode::SUCCESS, Relaxed);
+                    process.has_exited.store(true, Relaxed);
+                }
+                std::future::pending().await
+            }
+        });
+        sim.crash(name.as_str());
+        (Self { host, name, process, returns_at: None, started_at: Duration::ZERO }, line)
     }
 }
 

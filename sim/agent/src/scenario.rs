@@ -141,12 +141,21 @@ steps! {
     Drill "drill" 1 Some(0..=DRILL_COUNT as i64 - 1), "HOST N: the Nth drill";
     Lead "lead" 1 None, "HOST: this server takes the lead, and each host creates a session";
     Endure "endure" 0 None, "all agents have full service for 30 s, and keep those sessions";
+    Adopt "adopt" 1 Some(0..=299), "HOST N: `adopt` on this server, with the Nth interruption";
+    Enroll "enroll" 1 Some(0..=299), "HOST N: it joins the adoption, with the Nth interruption";
+    Abandon "abandon" 0 Some(0..=299), "N: `adopt -abort` on each server that has joined";
+    LockOut "lock-out" 0 None, "`adopt -finish`, without the clients that have not joined";
 }
 
 impl Kind {
     /// Whether the step is a drill (a scripted test), which needs the scenario feature `drills`.
     pub(crate) const fn is_drill(self) -> bool {
         matches!(self, Self::Drill | Self::Lead | Self::Endure)
+    }
+
+    /// Whether the step needs the feature `adopt`.
+    pub(crate) const fn is_adoption(self) -> bool {
+        matches!(self, Self::Adopt | Self::Enroll | Self::Abandon | Self::LockOut)
     }
 
     /// Whether the step needs the feature `operator`.
@@ -181,7 +190,7 @@ impl Step {
 
 /// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
 /// each.
-pub(crate) const FEATURES: [&str; 19] = [
+pub(crate) const FEATURES: [&str; 22] = [
     "acl",
     "tls",
     "mesh",
@@ -201,6 +210,9 @@ pub(crate) const FEATURES: [&str; 19] = [
     "enforced",
     "journal",
     "steady",
+    "adopt",
+    "keyless",
+    "own-ca",
 ];
 
 /// A cluster, and what happens to it.
@@ -282,6 +294,9 @@ impl Scenario {
         if kind.is_drill() && !(self.has("drills") && self.clients > 0 && !self.has("operator")) {
             return Err(format!("the feature `drills`, a client and no `operator` for `{word}`"));
         }
+        if kind.is_adoption() && !self.has("adopt") {
+            return Err(format!("the feature `adopt` for `{word}`"));
+        }
         let mut step = Step::new(at_ms, kind, 0, 0);
         for host in [&mut step.host, &mut step.peer].into_iter().take(hosts) {
             let number = rest.next().and_then(|word| word.strip_prefix('n')?.parse().ok());
@@ -304,8 +319,10 @@ impl Scenario {
     pub fn has(&self, feature: &str) -> bool {
         match feature {
             "acl" | "tls" if self.has("invite") => true,
-            "wan" if self.has("invite") => false,
-            "foreign" if self.has("operator") => true,
+            "tls" if self.has("own-ca") => true,
+            "adopt" if self.has("invite") || self.has("operator") => false,
+            "wan" if self.has("invite") || self.has("adopt") => false,
+            "foreign" if self.has("operator") || self.has("adopt") => true,
             "wan" | "nat" if self.has("operator") => false,
             _ => self.features.contains(&feature),
         }
@@ -314,6 +331,11 @@ impl Scenario {
     /// Whether a cluster from `init` enforces host policies once it is set up.
     pub(crate) fn enforces(&self) -> bool {
         !self.has("trusting") || self.has("enforced")
+    }
+
+    /// Whether the hosts are enrolled, from the start or by an adoption.
+    pub(crate) fn has_enrollment(&self) -> bool {
+        self.has("invite") || self.has("adopt")
     }
 
     /// The flags of the first `init`.

@@ -140,6 +140,9 @@ impl User {
         if scenario.has("outages") {
             return self.start_outage_clients();
         }
+        if scenario.has("adopt") {
+            self.start("all", async |user, _| user.follow_all_instances().await);
+        }
         self.start("heartbeat", async |user, _| user.heartbeat().await);
         self.start("write", async |user, random| user.write(random).await);
         self.start("lock", async |user, random| user.lock(random).await);
@@ -261,6 +264,27 @@ impl User {
                     index = response.index;
                 }
                 Err(_) => sleep(Duration::from_secs(1)).await,
+            }
+        }
+    }
+
+    /// Checks that no instance of `web` vanishes even for a moment, while nothing fails.
+    async fn follow_all_instances(&self) {
+        let mut index = 0;
+        loop {
+            let request = format!("GET /v1/health/service/web?passing&index={index}&wait=30s");
+            let Ok(response) = self.client.ask(&request, "").await else {
+                sleep(Duration::from_millis(50)).await;
+                continue;
+            };
+            index = response.index;
+            let in_dns = self.client.lookup("web.service.consul.").await;
+            let mut checks = self.checks();
+            for found in in_dns.into_iter().chain([ports(&response.json())]) {
+                let holds = !checks.is_gentle || found.len() == self.scenario.primary();
+                checks.check("adoption-unnoticed", holds, || {
+                    format!("n{} finds web only on the ports {found:?}", self.host() + 1)
+                });
             }
         }
     }

@@ -20,6 +20,14 @@ fn long_simulation_of_the_other_scenarios() {
     replay(|position| position % SAMPLE != 0);
 }
 
+#[test]
+fn an_open_cluster_is_adopted_although_its_commands_are_killed() {
+    let text = "servers 1 clients 1 seed 1 adopt keyless\nat 0s adopt n1 9\nat 0s enroll n2 20\n";
+    let outcome = run(&Scenario::parse(text).unwrap(), false);
+    assert_eq!(outcome.failure, None);
+    assert!(outcome.reached.contains("adoption-closed"));
+}
+
 /// Replays the scenario files that `is_chosen` picks by their position in alphabetical order.
 fn replay(is_chosen: fn(usize) -> bool) {
     let mut files: Vec<_> = fs::read_dir(SCENARIOS).unwrap().map(|e| e.unwrap().path()).collect();

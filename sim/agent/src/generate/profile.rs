@@ -1,6 +1,6 @@
 //! The named sets of features that a generated scenario can have.
 
-use super::{STRESS_GOALS, evictions};
+use super::{ADOPTION_GOALS, STRESS_GOALS, evictions};
 
 /// Selects the features of generated scenarios. Any seed works with any profile.
 ///
@@ -22,6 +22,9 @@ pub enum Profile {
     /// An operator evicts a host while a voter is down. Four consecutive seeds have every way in
     /// which the wait ends.
     Evictions,
+    /// An operator adopts a running cluster while its clients work. Three consecutive seeds have an
+    /// open cluster, one with `auto_encrypt` and ACLs, and one with its own CA and ACLs.
+    Adoption,
 }
 
 /// The first seed that has [`Profile::Operations`] if the caller names no profile.
@@ -50,6 +53,7 @@ impl Profile {
                 Some(vec!["journal-undo", "journal-purge", "journal-watch", "journal-access"])
             }
             Self::Evictions => Some(evictions::GOALS.into()),
+            Self::Adoption => Some(ADOPTION_GOALS.into()),
         }
     }
 

@@ -29,7 +29,7 @@ use std::{
 
 use quorate_host::net::TcpListener;
 
-use super::World;
+use super::{CommandLine, World};
 use crate::{
     cluster::{DB_PORT, MANAGEMENT},
     disk::Disk,
@@ -41,7 +41,6 @@ use crate::{
 };
 pub(super) use access::new_agent_ca;
 use audit::Subject;
-use machines::CommandLine;
 pub(super) use machines::SETTINGS;
 use model::{HostModel, Model, REAP_HOURS, State, Terms};
 

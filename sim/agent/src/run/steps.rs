@@ -125,6 +125,10 @@ impl World {
         lock(&self.checks).conditions.set_crash(None);
         match kind {
             Kind::Drill | Kind::Lead | Kind::Endure => self.drill(step)?,
+            Kind::Adopt => self.adopt(host, number)?,
+            Kind::Enroll => self.enroll(host, number)?,
+            Kind::Abandon => self.abandon(number)?,
+            Kind::LockOut => self.lock_out()?,
             Kind::Toggle => self.toggle(host),
             Kind::Register => self.operate(|_| async move { user.register(number).await }),
             Kind::Settle => self.recover()?,

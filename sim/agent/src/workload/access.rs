@@ -355,7 +355,7 @@ impl Round<'_> {
             state.versions.since(began.floors[host]).iter().all(|a| a.contains_key(&token));
         let is_fresh = state.objects[token].expiry.is_none_or(|(at, _)| self.wall_clock().1 < at);
         let scenario = &self.user.scenario;
-        let is_confined = scenario.has("invite")
+        let is_confined = scenario.has_enrollment()
             && scenario.enforces()
             && (scenario.servers..scenario.primary()).contains(&host);
         let needs_server =

@@ -3,11 +3,8 @@
 //! The supervisor does what the package's systemd units do.
 
 use std::{
-    cell::RefCell,
     path::Path,
-    process::ExitCode,
-    rc::Rc,
-    sync::{Arc, MutexGuard, atomic::Ordering::Relaxed},
+    sync::{MutexGuard, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -21,8 +18,7 @@ use crate::{
     cluster::DATA_DIR,
     disk::Disk,
     lock,
-    process::Process,
-    run::{Program, World},
+    run::{CommandLine, Program, World},
 };
 
 pub(in crate::run) const SETTINGS: &str = "/etc/quorate.d/cluster.hcl";
@@ -35,9 +31,6 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A power failure during a command strikes within this many ticks, which covers most commands.
 pub(super) const COMMAND_TICKS: u32 = 16;
-
-/// The arguments with which a program starts next.
-pub(super) type CommandLine = Rc<RefCell<String>>;
 
 /// The result of a command.
 pub(super) struct Output {
@@ -53,25 +46,8 @@ impl World {
         let agents = all.clone().map(|host| (host, format!("n{}", host + 1)));
         let proxies = all.map(|host| (host, format!("n{}-proxy", host + 1)));
         let add = |(host, name): (usize, String)| {
-            let process: Rc<RefCell<Option<Arc<Process>>>> = Rc::default();
-            let line = CommandLine::default();
-            let (slot, given) = (Rc::clone(&process), Rc::clone(&line));
-            self.sim.host(name.as_str(), move || {
-                let words: Vec<_> = given.borrow().split_whitespace().map(Into::into).collect();
-                let process = slot.borrow().clone();
-                async move {
-                    if let Some(process) = process {
-                        process.enter();
-                        let code = quorate::serve(&words).await;
-                        process.has_succeeded.store(code == ExitCode::SUCCESS, Relaxed);
-                        process.has_exited.store(true, Relaxed);
-                    }
-                    std::future::pending().await
-                }
-            });
-            self.sim.crash(name.as_str());
-            let started_at = Duration::ZERO;
-            self.programs.push(Program { host, name, process, returns_at: None, started_at });
+            let (program, line) = Program::with_command_line(&mut self.sim, host, name);
+            self.programs.push(program);
             line
         };
         agents.chain(proxies).chain([(0, "shell".into())]).map(add).collect()

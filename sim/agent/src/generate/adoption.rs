@@ -1,0 +1,130 @@
+//! Scenarios in which an operator adopts a running cluster.
+
+use crate::{
+    random::Random,
+    scenario::{Kind, Scenario, Step},
+};
+
+/// The steps and invariants that only these scenarios have.
+pub const ADOPTION_GOALS: &[&str] = &[
+    "adopt",
+    "enroll",
+    "abandon",
+    "lock-out",
+    "adoption-command",
+    "adoption-ends",
+    "adoption-unnoticed",
+    "adoption-keeps",
+    "adoption-lock-out",
+    "adoption-allows",
+    "adoption-secret",
+    "adoption-closed",
+];
+
+const CLUSTERS: [&[&str]; 3] = [&["keyless"], &["acl", "tls"], &["acl", "own-ca"]];
+
+struct Plan {
+    random: Random,
+    scenario: Scenario,
+    /// How likely a fault is after each command. Without faults, commands are only killed.
+    fault_percent: u64,
+    at_ms: u64,
+}
+
+impl Plan {
+    fn add(&mut self, longest_pause_ms: u64, kind: Kind, host: usize, number: i64) {
+        self.at_ms += 10 * self.random.between(0, longest_pause_ms / 10);
+        self.scenario.steps.push(Step::new(self.at_ms, kind, host, number));
+    }
+
+    fn shuffled(&mut self, hosts: std::ops::Range<usize>) -> Vec<usize> {
+        let mut hosts = Vec::from_iter(hosts);
+        hosts.sort_by_cached_key(|_| self.random.bits());
+        hosts
+    }
+
+    fn command(&mut self, kind: Kind, host: usize) {
+        let way = self.random.between(0, if self.fault_percent == 0 { 0 } else { 2 });
+        let last = if kind == Kind::Abandon { 16 } else { [50, 50, 99][way as usize] };
+        let interruption = 100 * way + self.random.between(1, last);
+        let number = if self.random.percent(60) { interruption } else { 0 };
+        if kind == Kind::Enroll && self.random.percent(self.fault_percent / 4) {
+            self.add(1000, Kind::Crash, host, 0);
+        }
+        let pause = self.random.pick(&[500, 3000, 20_000]);
+        self.add(pause, kind, host, number as i64);
+        if self.random.percent(self.fault_percent) {
+            self.fault();
+        }
+    }
+
+    fn fault(&mut self) {
+        use Kind::{Age, Aim, Crash, Down, Isolate, KillLeader, Outage, Poweroff, Restart, Tear};
+        let host = self.random.bits() as usize % self.scenario.primary();
+        let operations = self.random.between(0, 40) as i64;
+        let (kind, number) = self.random.pick(&[
+            (Crash, 0),
+            (Poweroff, 0),
+            (Restart, 0),
+            (Isolate, 0),
+            (Tear, operations),
+            (KillLeader, 0),
+            (KillLeader, 1),
+            (Aim, 1),
+            (Down, 0),
+            (Outage, 1),
+            (Outage, 100),
+            (Age, 80),
+        ]);
+        self.add(3000, kind, if kind.form().1 == 0 { 0 } else { host }, number);
+        if self.random.percent(60) {
+            self.add(10_000, Kind::Heal, 0, 0);
+            self.add(0, Kind::Up, 0, 0);
+        }
+    }
+
+    /// The first of the `servers` begins an adoption, and the others join it.
+    fn begin(&mut self, servers: &[usize]) {
+        self.command(Kind::Adopt, servers[0]);
+        servers[1..].iter().for_each(|server| self.command(Kind::Enroll, *server));
+    }
+}
+
+/// Consecutive seeds cycle through the kinds of clusters. One round in three has no faults.
+pub(super) fn generate(seed: u64, is_dense: bool) -> Scenario {
+    let mut random = Random::new(seed, "adoption");
+    let servers = random.pick(&[1, 3, 3, 3]);
+    let clients = random.pick(&[2, 2, 3]);
+    let mut features = [&["adopt"], CLUSTERS[(seed % 3) as usize]].concat();
+    features.extend(random.subset(&["mesh"], 25));
+    let fault_percent = [0, 30, if is_dense { 100 } else { 60 }][(seed / 3 % 3) as usize];
+    let scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
+    let mut plan = Plan { random, scenario, fault_percent, at_ms: 0 };
+    if servers > 1 && plan.random.percent(35) {
+        let (order, joined) = (plan.shuffled(0..servers), plan.random.pick(&[1, 2]));
+        plan.begin(&order[..joined]);
+        plan.command(Kind::Abandon, 0);
+    }
+    let order = plan.shuffled(0..servers);
+    plan.begin(&order);
+    let mut order = plan.shuffled(servers..servers + clients);
+    let late = order.pop_if(|_| fault_percent > 0 && plan.random.percent(50));
+    order.into_iter().for_each(|client| plan.command(Kind::Enroll, client));
+    if let Some(late) = late {
+        if plan.random.percent(70) {
+            plan.add(3000, Kind::Poweroff, late, 0);
+        }
+        if plan.random.percent(30) {
+            plan.add(10_000, Kind::Age, 0, 170);
+        }
+        plan.add(10_000, Kind::LockOut, 0, 0);
+        if plan.random.percent(fault_percent) {
+            plan.fault();
+        }
+        if plan.random.percent(50) {
+            plan.add(10_000, Kind::Restart, late, 0);
+        }
+        plan.command(Kind::Enroll, late);
+    }
+    plan.scenario
+}
