@@ -159,11 +159,18 @@ pub(super) async fn run(
             }
         }
     };
+    let exchange = async {
+        tokio::select! {
+            () = receive => {}
+            _ = send(wr, requests, may_cancel, &open, &room) => {}
+        }
+    };
     // Returning drops `open`, which tells all pending requests that the connection is gone.
     tokio::select! {
-        () = receive => {}
-        _ = send(wr, requests, may_cancel, &open, &room) => {}
+        // An outdated connection must send nothing more: it may be too weak for the next request.
+        biased;
         () = outdated => {}
+        () = exchange => {}
     }
 }
 
