@@ -41,6 +41,9 @@ use crate::{
 const MAX_MISSING: usize = 16_384;
 /// Maximum number of names in a finding of `doctor`.
 const MAX_NAMED: usize = 10;
+/// Number of rounds in a row in which all hosts must be ready for enforcement. The signed services
+/// of the last host need time to reach all agents, which would otherwise drop its unsigned ones.
+const READY_ROUNDS: u32 = 5;
 const ABORTED: &str = "it was aborted; run 'quorate adopt -abort' on this server, too";
 
 /// Why the leader cannot end a phase yet.
@@ -81,8 +84,10 @@ async fn follow(handle: &AgentHandle) {
     let Some(ca) = handle.agent_cas().enrollment_ca().map(|ca| ca.to_pem()) else { return };
     let fingerprint = AdoptionSecrets::new(&ca).fingerprint();
     let mut _notice: Option<Arc<Notice>> = None;
+    let mut ready_rounds = 0;
     loop {
         sleep(POLL_INTERVAL).await;
+        let was_ready = std::mem::take(&mut ready_rounds);
         let reach = handle.keys().former_reach();
         if reach == FormerReach::Nobody && !leads(handle) {
             _notice = None;
@@ -96,7 +101,7 @@ async fn follow(handle: &AgentHandle) {
             {
                 take_part(handle, &ca, &adoption).await;
                 if leads(handle) {
-                    Box::pin(lead(handle, &adoption, &entry)).await;
+                    ready_rounds = Box::pin(lead(handle, &adoption, &entry, was_ready)).await;
                 }
                 describe(&handle.view(), &adoption)
             }
@@ -141,23 +146,33 @@ async fn ask<O: Operation>(handle: &AgentHandle, operation: O) -> Result<O::Outp
     answer.map_err(|refusal| Wait::Obstacle(refusal.to_string()))
 }
 
-/// Tries to end the current phase, and records what stands in the way.
-async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry) {
+/// Tries to end the current phase, and records what stands in the way. Returns for how many rounds
+/// all hosts have been ready for enforcement. `was_ready` is the result of the previous round.
+async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_ready: u32) -> u32 {
+    let mut ready_rounds = 0;
     let mut next = Adoption { obstacle: None, ..adoption.clone() };
     let ended = match adoption.phase {
         Phase::Servers => admit_clients(handle, adoption).await,
-        Phase::Clients => close(handle, &mut next.missing).await,
+        Phase::Clients => match await_hosts(handle, &mut next.missing).await {
+            Ok(()) if was_ready >= READY_ROUNDS => ask(handle, CloseAdoption {}).await.map(drop),
+            Ok(()) => {
+                ready_rounds = was_ready + 1;
+                Err(Wait::Silently)
+            }
+            waiting => waiting,
+        },
         Phase::Closing => replace_key(handle, &mut next, entry).await,
-        Phase::Done => return,
+        Phase::Done => return 0,
     };
     match ended {
-        Ok(()) => return,
+        Ok(()) => return 0,
         Err(Wait::Silently) => {}
         Err(Wait::Obstacle(why)) => next.obstacle = Some(why),
     }
     if next != *adoption {
         let _ = records::write(handle, next.save(Some(entry))).await;
     }
+    ready_rounds
 }
 
 /// The servers in gossip that have not joined.
@@ -193,9 +208,8 @@ async fn admit_clients(handle: &AgentHandle, adoption: &Adoption) -> Result<(), 
     ask(handle, AdmitClients { reached }).await.map(drop)
 }
 
-/// Updates the `missing` hosts. Ends the phase `Clients` if there are none, and if enforcement
-/// would refuse nothing.
-async fn close(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Result<(), Wait> {
+/// Updates the `missing` hosts. Succeeds if there are none, and if enforcement would refuse nothing.
+async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Result<(), Wait> {
     let mut settled = handle.admission().host_names("").await.ok_or(Wait::Silently)?;
     let add_removed = |acls: &AclState| {
         settled.extend(acls.revoked().removed_nodes().map(str::to_owned));
@@ -217,7 +231,7 @@ async fn close(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Result<(
     for some in hosts.chunks(Announcer::MAX_BATCH) {
         check_ready(handle, some).await?;
     }
-    ask(handle, CloseAdoption {}).await.map(drop)
+    Ok(())
 }
 
 /// Fails if enforcement would refuse one of the `hosts`, or one of their services.
