@@ -65,6 +65,8 @@ pub(super) struct Service {
     host: Client,
     /// On a server, one with its management token.
     management: Option<Client>,
+    /// Whether the host runs the proxy. An adopted host may have other sidecars at its ports.
+    has_proxy: bool,
 }
 
 async fn systemctl(verb: &str, unit: &'static str) -> Result {
@@ -194,10 +196,14 @@ impl Service {
             systemctl("restart", "quorate").await?;
         }
         systemctl("enable --now", "quorate").await?;
-        Self::of(&Site::open(p)?).map(Some)
+        let site = Site::open(p)?;
+        let has_proxy = !site.is_adopted()
+            || systemctl("is-enabled", "quorate-proxy").await.is_ok()
+            || systemctl("is-active", "quorate-proxy").await.is_ok();
+        Self::of(&site, has_proxy).map(Some)
     }
 
-    fn of(site: &Site) -> Result<Self> {
+    fn of(site: &Site, has_proxy: bool) -> Result<Self> {
         let Plan { agent, local_api, .. } = site.plan()?;
         let dir = &site.dir;
         let no_http = || SetupError::Invalid("the agent runs, but has no HTTP port to ask".into());
@@ -210,6 +216,7 @@ impl Service {
             gossip_port: agent.pool.advertise.port(),
             management: management.map(|token| client.clone().with_token(&token)),
             host: client.with_token(&agent.enrollment.host_token.unwrap_or_default()),
+            has_proxy,
         })
     }
 
@@ -236,7 +243,7 @@ impl Service {
 
     /// Lets the proxy read its new token.
     pub(super) async fn restart_proxy(&self) -> Result {
-        systemctl("restart", "quorate-proxy").await
+        if self.has_proxy { systemctl("restart", "quorate-proxy").await } else { Ok(()) }
     }
 
     /// Waits for the vote of this server, and for the end of one that it has replaced. Until then,
@@ -265,6 +272,10 @@ impl Service {
         self.wait_for_leader().await?;
         if let Some(client) = &self.management {
             self.wait_for_vote(client).await?;
+        }
+        if !self.has_proxy {
+            print("The agent is running.\n");
+            return Ok(());
         }
         systemctl("enable --now", "quorate-proxy").await?;
         print("The agent and the proxy are running.\n");

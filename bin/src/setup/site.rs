@@ -186,8 +186,8 @@ impl Site {
         let of_package = if migrated.is_empty() { layout::CONFIG_DIR } else { OVERRIDES_DIR };
         let usual = image.map_or(of_package.into(), |_| layout::in_data_dir(&data));
         let variable = process::variable(layout::DIR_VARIABLE).filter(|dir| !dir.is_empty());
-        let dir = p.given("config-dir").or(variable.as_deref()).map_or(usual, PathBuf::from);
-        let mut site = Self::new(&dir, Settings::default())?;
+        let named = p.given("config-dir").or(variable.as_deref());
+        let mut site = Self::new(&named.map_or(usual, PathBuf::from), Settings::default())?;
         site.group = user::find(AGENT_USER).map(|user| user.group);
         site.files = files;
         if site.dir == Path::new(OVERRIDES_DIR) {
@@ -195,7 +195,13 @@ impl Site {
                 site.settings.add_path(of_consul, None)?;
             }
         }
-        site.read_config_dir()?;
+        let mut read = site.read_config_dir();
+        if named.is_none() && site.is_for_another_agent(p, &data, &read) {
+            (site.dir, site.settings) = (layout::in_data_dir(&data), Settings::default());
+            site.config_dir = site.dir.clone();
+            read = site.read_config_dir();
+        }
+        read?;
         if files == Files::Operators && site.is_enrolled() {
             site.settings = site.operators_settings()?;
         }
@@ -219,6 +225,22 @@ impl Site {
         Ok(site)
     }
 
+    /// Whether `-data-dir` names the directory `data` of an agent that does not use the files that
+    /// were `read`. The package brings its file also to a host whose agent has only flags.
+    fn is_for_another_agent(&self, p: &Parsed, data: &Path, read: &Result) -> bool {
+        let resets = p.spec.flag("reset").is_some() && p.is_on("reset");
+        if resets || p.given("data-dir").is_none() || !fs::exists(data.join("node-id")) {
+            return false;
+        }
+        match read {
+            Ok(()) => !self.is_enrolled() && self.settings.data_dir.iter().any(|own| own != data),
+            Err(SetupError::File(path, e)) => {
+                *path == self.dir && e.kind() == io::ErrorKind::PermissionDenied
+            }
+            Err(_) => false,
+        }
+    }
+
     /// Lets the owner of the data directory read the files. The agent of an adopted host keeps its
     /// user, which after a move is that of Consul.
     fn follow_agents_user(&mut self) {
@@ -228,12 +250,13 @@ impl Site {
         self.user = name;
     }
 
-    /// Chooses where the files of a host go that keeps its agent. An agent whose settings are only
-    /// flags reads no directory but the one in its data directory.
+    /// Chooses where the files of a host go that keeps its agent. If a flag names the data
+    /// directory, the agent's other directories are unknown, but it reads the one in there.
     pub(super) fn follow_agent(&mut self, p: &Parsed) {
         let names_dir = p.given("config-dir").is_some()
             || process::variable(layout::DIR_VARIABLE).is_some_and(|dir| !dir.is_empty());
-        if !names_dir && self.plain.iter().any(|(key, _)| *key == "data_dir") {
+        let is_flag = self.plain.iter().any(|(key, _)| *key == "data_dir");
+        if !names_dir && (is_flag || p.given("data-dir").is_some()) {
             self.dir = layout::in_data_dir(self.data_dir());
         }
         self.follow_agents_user();
@@ -467,9 +490,18 @@ impl Site {
 
     /// Lets the agent's user read all files but the management token, and everybody the CA.
     pub(super) fn share(&self) -> Result {
-        let all = SHARED.map(|name| self.dir.join(name));
-        let mut all = all.iter().filter(|path| fs::exists(path));
-        all.try_for_each(|path| fs::share_with(path, &self.user).map_err(file_error(path)))?;
+        // The package's proxy keeps its user on a host whose agent has another one.
+        let has_two_users = self.user != AGENT_USER && layout::is_of_package(&self.dir);
+        for name in SHARED.into_iter().filter(|name| fs::exists(self.dir.join(name))) {
+            let path = self.dir.join(name);
+            let shared = match name {
+                CREDENTIALS | HOST_TOKEN if has_two_users => {
+                    fs::share_with_both(&path, &self.user, AGENT_USER)
+                }
+                _ => fs::share_with(&path, &self.user),
+            };
+            shared.map_err(file_error(&path))?;
+        }
         let Some(above) = self.dir.parent().filter(|_| layout::is_of_package(&self.dir)) else {
             return Ok(());
         };

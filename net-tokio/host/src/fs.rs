@@ -338,6 +338,21 @@ pub fn share_with(path: &Path, user: &str) -> io::Result<()> {
     set_mode(&file, if file.metadata()?.is_dir() { 0o750 } else { 0o640 })
 }
 
+/// Like [`share_with`], and also lets the primary group of `other` read the file, or pass through
+/// the directory. A file has only one group, so `user` becomes its owner.
+pub fn share_with_both(path: &Path, user: &str, other: &str) -> io::Result<()> {
+    let users = crate::user::find(user).zip(crate::user::find(other));
+    let Some(((user, other), (dir, name))) = users.zip(guarded_parent(path)?) else {
+        return share_with(path, user);
+    };
+    let file = dir.open_file(name)?;
+    if file.metadata()?.is_dir() {
+        return set_owner(&file, None, Some(user.group)).and_then(|()| set_mode(&file, 0o751));
+    }
+    set_mode(&file, 0o440)?;
+    set_owner(&file, Some(user.id), Some(other.group))
+}
+
 /// If this process is root, opens `dir` so that other users' symbolic links cannot redirect its
 /// file operations. Returns `None` otherwise, because plain paths are then safe.
 #[doc(hidden)]
