@@ -1,4 +1,4 @@
-"""Debian containers with systemd, for scripts/try-boot and scripts/try-migrate-systemd.
+"""Debian containers with systemd, for scripts/try-adopt, try-boot and try-migrate-systemd.
 
 Host `n` has the address 10.0.0.n. The hosts reach only each other and the script.
 """
