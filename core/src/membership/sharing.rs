@@ -629,10 +629,11 @@ impl Sharing {
             return ask(&self.catalog, s);
         }
         // Tombstones are in no digest, but a new agent needs them to recognize a replayed record.
-        // Without buckets, all of them count as different.
+        // An agent with an unsigned copy needs them to drop the removed records, which are in no
+        // digest either. Without buckets, all of them count as different.
         if self.catalog.is_enforced()
             && !self.catalog.is_synced()
-            && self.catalog.owner_count() <= 1
+            && (self.catalog.owner_count() <= 1 || self.catalog.has_unsigned())
         {
             return Some(Message::Buckets(BoundedVec::default()));
         }
