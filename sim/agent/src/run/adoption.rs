@@ -45,7 +45,10 @@ pub(super) struct Adoption {
     joined: BTreeSet<usize>,
     /// The hosts that `adopt -finish` has named, until they join.
     locked_out: BTreeSet<usize>,
-    is_forced: bool,
+    /// All hosts that `adopt -finish` has ever named. Empty unless the operator has run it.
+    named: BTreeSet<usize>,
+    /// The hosts that were down or cut off while days passed.
+    maybe_reaped: BTreeSet<usize>,
     server_invitation: Option<String>,
     /// The invitation of the clients, and `World::skipped_ms` at its creation.
     client_invitation: Option<(String, i64)>,
@@ -149,6 +152,15 @@ impl World {
         }
     }
 
+    /// Notes whom gossip may reap, before the clocks jump.
+    pub(super) fn note_absent_hosts(&mut self) {
+        let network = lock(&self.network);
+        let hosts = 0..self.scenario.primary();
+        let is_split = hosts.clone().any(|host| network.links[host].faults.side);
+        let is_absent = |host: &usize| is_split || self.programs[*host].process.borrow().is_none();
+        self.adoption.maybe_reaped.extend(hosts.filter(is_absent));
+    }
+
     fn have_servers_joined(&self) -> bool {
         (0..self.scenario.servers).all(|server| self.adoption.joined.contains(&server))
     }
@@ -191,8 +203,8 @@ impl World {
     /// Waits until clients can join, and checks that the leader has not given up on any.
     fn await_clients_phase(&mut self) -> Option<()> {
         let record = self.await_phase(LATER_PHASES)?;
-        let may_close =
-            self.adoption.is_forced || self.adoption.joined.len() == self.scenario.primary();
+        let may_close = !self.adoption.named.is_empty()
+            || self.adoption.joined.len() == self.scenario.primary();
         self.demand("adoption-lock-out", may_close || record["Phase"] == "clients", || {
             format!("the leader does not wait for all hosts: {record}")
         })
@@ -272,13 +284,13 @@ impl World {
     pub(super) fn lock_out(&mut self) -> Option<()> {
         let all = 0..self.scenario.primary();
         let missing = BTreeSet::from_iter(all.filter(|host| !self.adoption.joined.contains(host)));
-        if !self.have_servers_joined() || self.adoption.is_forced || missing.is_empty() {
+        if !self.have_servers_joined() || !self.adoption.named.is_empty() || missing.is_empty() {
             return Some(());
         }
         self.await_clients_phase()?;
         let server = self.some_server();
         self.start(server);
-        self.adoption.is_forced = true;
+        self.adoption.named.clone_from(&missing);
         self.adoption.locked_out.clone_from(&missing);
         let output = self.insist_on(server, "adopt -finish -yes", 0)?;
         let named =

@@ -324,6 +324,7 @@ impl World {
     /// Advances the wall clocks and the monotonic clocks of all hosts, as if all were suspended.
     pub(super) fn jump(&mut self, time: Duration) {
         let ms = time.as_millis() as i64;
+        self.note_absent_hosts();
         self.skipped_ms += ms;
         self.machines.iter().for_each(|m| _ = m.clock_offset_ms.fetch_add(ms, Relaxed));
         let running = self.programs.iter().filter_map(|p| p.process.borrow().clone());

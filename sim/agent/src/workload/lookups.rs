@@ -243,12 +243,13 @@ impl User {
             };
             let result = listings(&response);
             let mut checks = self.checks();
-            let why =
-                || format!("at n{}, {request} has the index {}", self.host() + 1, response.index);
             if let Some(before) = before.filter(|before| before.agent == agent) {
                 let is_timeout = checks.monotonic() >= began + WAIT && before.result == result;
                 let holds = response.index > index || response.index == index && is_timeout;
-                checks.check("query-index", holds, why);
+                checks.check("query-index", holds, || {
+                    let (here, new, old) = (self.host() + 1, response.index, &before.result);
+                    format!("at n{here}, {request} has the index {new}: {result:?} after {old:?}")
+                });
             }
             index = response.index;
             watched.replace(Some(Waiting { since: checks.now(), agent, result }));

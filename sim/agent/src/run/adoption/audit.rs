@@ -78,7 +78,11 @@ impl World {
             let key = self.must_ask(host, format!("GET /v1/kv/held/{host}"), String::new())?;
             let holder = key[0]["Session"].as_str().unwrap_or_default().to_owned();
             let now = [self.node_id_of(host)?, holder];
-            self.demand("adoption-keeps", now == before, || {
+            // A session ends when its node is locked out, or is reaped after days of absence.
+            let may_lose_lock =
+                self.adoption.named.contains(&host) || self.adoption.maybe_reaped.contains(&host);
+            let holds = now[0] == before[0] && (may_lose_lock || now[1] == before[1]);
+            self.demand("adoption-keeps", holds, || {
                 format!("the node ID and the lock of n{} are {now:?} after {before:?}", host + 1)
             })?;
         }
