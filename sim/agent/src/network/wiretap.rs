@@ -10,12 +10,14 @@ const TLS_HANDSHAKE: u8 = 0x16;
 const PLAIN_GOSSIP: &[u8] = b"Q\x01\x00";
 const ENCRYPTED_GOSSIP: &[u8] = b"Q\x01\x01";
 
+/// The port that has accepted a connection, and what one side has sent, if that is readable.
+type Sent = (u16, Option<Vec<u8>>);
+
 /// A recording of the traffic between hosts, without TLS and encrypted gossip.
 #[derive(Debug, Default)]
 pub(crate) struct Wiretap {
-    /// For each connection and side, the port that has accepted it, and the bytes if they are
-    /// readable.
-    streams: BTreeMap<(u64, usize), (u16, Option<Vec<u8>>)>,
+    /// By connection and side.
+    streams: BTreeMap<(u64, usize), Sent>,
     datagrams: Vec<(u16, Vec<u8>)>,
     /// The port to which the latest readable bytes have gone.
     pub(crate) last_port: Option<u16>,
