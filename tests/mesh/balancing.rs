@@ -13,7 +13,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::support::{Agent, Process, binary, eventually, http, lab};
+use crate::support::{Agent, Process, binary, eventually, http, lab, until};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -77,7 +77,12 @@ fn shares(port: u16, want: &[(&str, usize)]) {
         }
         got
     };
-    eventually(&format!("port {port} leads to {want:?}"), SOON, || (0..3).all(|_| round() == want));
+    until(&format!("port {port} leads to {want:?}"), SOON, || {
+        (0..3)
+            .map(|_| round())
+            .find(|got| *got != want)
+            .map_or(Ok(()), |got| Err(format!("{got:?}")))
+    });
 }
 
 #[test]

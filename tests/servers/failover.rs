@@ -233,6 +233,7 @@ fn only_the_newest_data_that_is_left_can_be_continued() {
         other => Err(format!("{other:?}")),
     });
     write(&servers[0], "b", "3");
+    eventually("the other survivor follows", SOON, || read(&servers[1], "b") == "3");
     assert_eq!(read(&servers[1], "a"), "2");
 }
 
