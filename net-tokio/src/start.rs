@@ -60,7 +60,7 @@ use quorate_base::{
 };
 use quorate_catalog::doctor::report::Report;
 use quorate_core::{Config, Durable, Knowledge, catalog::Body};
-use quorate_host::net::DatagramSocket;
+use quorate_host::net::{DatagramSocket, KeptPorts};
 use quorate_http::{HttpConfig, HttpServer};
 use tokio::{
     sync::watch,
@@ -105,6 +105,8 @@ pub struct Agent {
     tasks: Vec<Task>,
     /// The Raft server, if this agent is a server.
     store: Option<StoreServer>,
+    http: HttpServer,
+    ports: KeptPorts,
     hooks: ShutdownHooks,
     reconfigurer: Reconfigurer,
 }
@@ -144,26 +146,29 @@ impl Agent {
     /// # Errors
     /// Fails if the configuration, a port or the data directory is unusable.
     pub async fn begin(config: AgentConfig) -> Result<Self, StartError> {
-        Self::begin_with(config, enrollment::ServiceTokens::new(), None).await
+        Self::begin_with(config, enrollment::ServiceTokens::new(), None, KeptPorts::default()).await
     }
 
     /// Like [`Agent::begin`], with the ACL tokens from the configured service definitions. An
-    /// adopted host also has the TLS settings from before, as `former`. The future is boxed, so
-    /// that the calling package does not compile the whole agent again.
+    /// adopted host also has the TLS settings from before, as `former`. `ports` comes from
+    /// [`Agent::hand_over`]. The future is boxed, so that the calling package does not compile the
+    /// whole agent again.
     #[doc(hidden)]
     #[inline(never)]
     pub fn begin_with(
         config: AgentConfig,
         tokens: enrollment::ServiceTokens,
         former: Option<TlsConfig>,
+        ports: KeptPorts,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_parts(config, tokens, former))
+        Box::pin(Self::start_parts(config, tokens, former, ports))
     }
 
     async fn start_parts(
         mut config: AgentConfig,
         tokens: enrollment::ServiceTokens,
         former: Option<TlsConfig>,
+        mut ports: KeptPorts,
     ) -> Result<Self, StartError> {
         // Load the node's identity and keys from the data directory.
         let dir = config.data_dir.clone();
@@ -177,14 +182,14 @@ impl Agent {
         let former_member = stored.durable.peers.first().map(|peer| peer.addr);
         let has_run = stored.durable.generation > 0;
         config.keys = stored.keys(configured.clone(), is_enrolled);
-        let reach = former_trust::prepare(&mut config, former.is_some()).await?;
+        let reach = former_trust::prepare(&mut config, former.is_some(), has_run).await?;
 
         // Load certificates and bind all sockets, so that mistakes show before gossip starts.
         let has_https = !config.http.https_addrs.is_empty();
         let tls = Tls::new(config.tls.clone(), has_https, !config.grpc.tls_addrs.is_empty())?;
         let tls = tls.with_former(former, reach)?;
         config.http.bridge = migration::bridge(&mut config, &tls)?;
-        let sockets = Sockets::bind(&config, &tls)?;
+        let sockets = Sockets::bind(&config, &tls, &mut ports)?;
 
         // Create the LAN and WAN gossip nodes, and the `AgentHandle` through which all other parts
         // reach them. The nodes send nothing yet.
@@ -208,7 +213,7 @@ impl Agent {
         )
         .await?;
         let wan = Wan::new(&config, own, info, sockets.wan, &keys).await?;
-        let (handle, local, store) = AgentHandle::with(
+        let (mut handle, local, store) = AgentHandle::with(
             pool.joiner.node.clone(),
             pool.driver.publisher.published().clone(),
             HandleConfig {
@@ -220,6 +225,7 @@ impl Agent {
                 datacenters: wan.as_ref().map(|wan| Arc::clone(&wan.all)),
             },
         );
+        handle.late_ports = ports.late();
         if let Some(host) = &mut host {
             host.complete(&handle, has_run).await;
             host.apply(&mut pool.driver.node, pool.driver.clock.now());
@@ -286,8 +292,7 @@ impl Agent {
         tasks.extend(envoy::start(&handle, sockets.grpc.listeners, http.streams()));
         let http_limit = http.connection_limit();
         let reconfigurer = Reconfigurer { handle: handle.clone(), tls, responders, http_limit };
-        hooks.add(Some(http), HttpServer::shutdown);
-        Ok(Self { handle, stopped, tasks, store, hooks, reconfigurer })
+        Ok(Self { handle, stopped, tasks, store, http, ports, hooks, reconfigurer })
     }
 
     /// Waits until a server has loaded its Raft data. Gossip already runs meanwhile. Cancel safe.
@@ -332,6 +337,16 @@ impl Agent {
         self.shutdown_boxed().await;
     }
 
+    /// Like [`Agent::shutdown`], before a restart within this process. Open requests are answered,
+    /// and new ones wait in the returned ports for the next agent.
+    #[doc(hidden)]
+    pub async fn hand_over(mut self) -> KeptPorts {
+        let ports = std::mem::take(&mut self.ports).hand_over();
+        self.http.drain().await;
+        self.shutdown_boxed().await;
+        ports
+    }
+
     /// Boxes the shutdown future, so that the calling package does not compile it again.
     #[inline(never)]
     fn shutdown_boxed(self) -> BoxFuture<'static, ()> {
@@ -345,8 +360,9 @@ impl Agent {
             // anyway.
             let _ = timeout(10 * GOODBYE_TIME, say_goodbye(&self.handle)).await;
         }
-        let Self { handle, tasks, store, mut hooks, .. } = self;
-        drop(tasks);
+        let Self { handle, tasks, store, http, ports, mut hooks, .. } = self;
+        drop((tasks, ports));
+        hooks.add(Some(http), HttpServer::shutdown);
         hooks.add(store, StoreServer::finish);
         hooks.0.into_iter().collect::<JoinSet<()>>().join_all().await;
         save(handle.history()).await;

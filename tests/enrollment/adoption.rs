@@ -1,6 +1,6 @@
 //! `adopt`: a running cluster gets invitations, TLS, gossip encryption and ACLs.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path, process::Command, sync::mpsc, thread};
 
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
@@ -70,6 +70,21 @@ fn resolves(agent: &Agent, service: &str) -> bool {
     agent.dig(&format!("{service}.service.consul"), RecordType::A).answers().len() == 1
 }
 
+/// Runs `command` while applications use `agent`. None of their requests may fail.
+fn serving(agent: &Agent, command: impl FnOnce() -> String) -> String {
+    let (running, has_ended) = mpsc::channel::<()>();
+    thread::scope(|scope| {
+        scope.spawn(move || {
+            while has_ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
+                assert!(resolves(agent, "db"));
+                assert_eq!(agent.get("/v1/kv/lock?index=1000000&wait=50ms").status, 200);
+            }
+        });
+        let _running = running;
+        command()
+    })
+}
+
 fn has_no_fault(host: &Host<'_>) {
     until("doctor finds no fault", SOON, || {
         let output = host.run("doctor");
@@ -115,7 +130,7 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     s2.fails("adopt -yes", "another server has begun an adoption");
     c1.fails(&join, "the invitation is not for clients");
     s1.fails("invite", "the adoption still waits for servers");
-    once(s2, &join);
+    serving(&agents[1], || once(s2, &join));
     shows(s1, "Missing: s3.");
     works_as_before();
 
@@ -127,7 +142,12 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     works_as_before();
     assert_eq!(agents[4].put("/v1/acl/bootstrap").status, 403);
     assert_eq!(agents[4].get("/v1/snapshot").status, 403, "it has the new CA");
-    assert!(once(c1, &s2.invite("-service=web")).contains("It may announce: web."));
+    s1.ok("acl token list");
+    let saving = format!("snapshot save -token={} {snapshot}.2", secret(s1, "management"));
+    c1.fails(&saving, "this host has not joined the adoption");
+    let invitation = s2.invite("-service=web");
+    assert!(serving(&agents[3], || once(c1, &invitation)).contains("It may announce: web."));
+    once(c1, &saving);
     shows(s1, "Missing: c2.");
     works_as_before();
 
@@ -249,6 +269,10 @@ fn an_aborted_adoption_leaves_nothing_and_another_one_can_follow() {
     }));
     eventually("all vote", SOON, || has_voters(s1, 3));
     c1.ok("kv put a 1");
+
+    fs::write(s3.file("cluster.hcl"), "log_level = \"info\"\n").unwrap();
+    s3.fails("adopt -abort", "rename that file first");
+    fs::remove_file(s3.file("cluster.hcl")).expect("the operator's file is still there");
 
     let first = adopt(s1, "");
     once(s2, &first);

@@ -15,6 +15,7 @@ use net_tokio::{
 use quorate_core::Role;
 use quorate_host::{
     fs,
+    net::KeptPorts,
     process::{Signal, Signals},
     service::NotifyState,
 };
@@ -199,8 +200,8 @@ enum RunEnd {
     /// The cluster has removed this host.
     Removed,
     /// This host has enrolled again, so the agent restarts with this configuration and its new
-    /// secrets.
-    Restart(Box<Plan>),
+    /// secrets, on these ports.
+    Restart(Box<Plan>, KeptPorts),
 }
 
 /// Runs an agent until it exits. `replan` reads the configuration for a reload. `restart` reads it
@@ -234,6 +235,7 @@ pub(super) async fn run(
         refusal: None,
         reloaded: watch::Sender::new(Vec::new()),
     };
+    let mut ports = KeptPorts::default();
     let mut is_removed = enrollment::is_removed(&plan);
     loop {
         if is_removed {
@@ -253,11 +255,13 @@ pub(super) async fn run(
         config.http.max_connections = connections;
         config.http.log = Some(reloader.sink.monitor());
         config.revision = COMMIT.to_owned();
-        match run_once(&plan, &restart, &mut requests, &mut reloader, pid_file.as_ref()).await {
+        let kept = std::mem::take(&mut ports);
+        match run_once(&plan, kept, &restart, &mut requests, &mut reloader, pid_file.as_ref()).await
+        {
             RunEnd::Exit(code) => return code,
             RunEnd::Removed => is_removed = true,
-            RunEnd::Restart(next) => {
-                plan = *next;
+            RunEnd::Restart(next, kept) => {
+                (plan, ports) = (*next, kept);
                 is_removed = false;
             }
         }
@@ -277,13 +281,19 @@ async fn suspend(agent: Agent, reloader: &mut Reloader, next: Option<Box<Plan>>)
         None => _ = timeout(LEAVE_TIMEOUT, enrollment::withdraw(agent.handle())).await,
     }
     handlers.await;
-    agent.shutdown().await;
+    let end = if let Some(next) = next {
+        RunEnd::Restart(next, agent.hand_over().await)
+    } else {
+        agent.shutdown().await;
+        RunEnd::Removed
+    };
     sleep(RESTART_PAUSE).await;
-    next.map_or(RunEnd::Removed, RunEnd::Restart)
+    end
 }
 
 async fn run_once(
     plan: &Plan,
+    ports: KeptPorts,
     restart: &Replan,
     requests: &mut Requests,
     reloader: &mut Reloader,
@@ -291,7 +301,7 @@ async fn run_once(
 ) -> RunEnd {
     let mut config = plan.agent.clone();
     let mut address_file = AddressFile::prepare(plan, &mut config);
-    let (mut agent, early) = match start(config, requests, reloader).await {
+    let (mut agent, early) = match start(config, ports, requests, reloader).await {
         Ok(started) => started,
         Err(code) => return RunEnd::Exit(code),
     };
@@ -379,12 +389,13 @@ async fn exit(
 /// gracefully. A second request ends the wait.
 async fn start(
     config: AgentConfig,
+    ports: KeptPorts,
     requests: &mut Requests,
     reloader: &mut Reloader,
 ) -> Result<(Agent, Option<Request>), ExitCode> {
     let refused = |e: StartError| refuse(&e.to_string());
     let (tokens, former) = (reloader.plan.service_tokens(), reloader.plan.former_tls.clone());
-    let mut begun = pin!(starting(Agent::begin_with(config, tokens, former)));
+    let mut begun = pin!(starting(Agent::begin_with(config, tokens, former, ports)));
     let request = tokio::select! {
         begun = &mut begun => {
             let mut agent = begun.map_err(refused)?;

@@ -123,8 +123,8 @@ impl Survey {
         };
         let mut text = format!(
             "Adopting {} (servers: {servers}, clients: {clients}) changes this:\n  \
-             - Each host needs one 'quorate join', which restarts its agent. Servers come first.\n  \
-             - Agents get certificates from a new CA, also for HTTPS and gRPC without a cert_file.\n  \
+             - Each host needs one 'quorate join', which restarts its agent. Servers go first.\n  \
+             - A new CA certifies the agents, also for HTTPS and gRPC without cert_file.\n  \
              - {acls}\n  \
              - Commands of root that name no token use the token of their host.\n  \
              - When all hosts have joined, gossip {gossip}, and host policies are enforced.\n\

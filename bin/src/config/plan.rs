@@ -64,7 +64,8 @@ pub(crate) struct LeaveOn {
 pub(crate) struct Plan {
     /// The configuration of the agent. Runtime objects, such as its log, are added at startup.
     pub(crate) agent: AgentConfig,
-    /// On an adopted host: the TLS settings of the operator, which hosts use until they have joined.
+    /// On an adopted host: the TLS settings of the operator, which hosts use until they have
+    /// joined.
     pub(crate) former_tls: Option<TlsConfig>,
     pub(crate) leave_on: LeaveOn,
     pub(crate) log: LogPlan,

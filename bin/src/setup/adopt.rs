@@ -46,6 +46,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let mut site = Site::read(p)?;
     if !site.is_enrolled() {
         site.follow_agent(p);
+        adopted::check_free(&site)?;
     } else if !site.is_adopted() {
         return refuse("this cluster has invitations already; create one with 'quorate invite'");
     }
@@ -75,7 +76,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
         let mut invitation = Invitation::new(true, servers, ca.certificate(), secret);
         invitation.adopts = Adopts::FirstServers;
         print(&format!(
-            "Run this on {others}, one after the other. Keep it secret:\n\n  sudo quorate join {}\n\n",
+            "Run this on {others}, one after the other. Keep it secret:\n\n  \
+             sudo quorate join {}\n\n",
             invitation.reveal()
         ));
     }
@@ -178,7 +180,9 @@ async fn abort(site: &Site, cluster: &Survey, client: &Client) -> Result {
     let data = site.data_dir();
     let request = layout::read_own(&data.join(REQUEST)).unwrap_or_default();
     let is_first_server = saved_reach(data).map_err(file_error(data))? == FormerReach::Servers
-        || request == Request::KeepFormer.text().trim();
+        || request == Request::KeepFormer.text().trim()
+        || site.is_enrolled()
+            && cluster.adoption.as_ref().is_some_and(|a| a.phase == Phase::Servers);
     if site.is_enrolled() && !is_first_server {
         return refuse("all servers have joined, so there is no way back");
     }

@@ -79,6 +79,16 @@ pub(super) fn applies(p: &Parsed, site: &Site, invitation: &Invitation) -> bool 
     invitation.adopts == Adopts::Hosts && has_own_files && !has_lost_settings
 }
 
+/// Refuses a host that is not enrolled, if a file of its operator has the name of the new settings.
+pub(super) fn check_free(site: &Site) -> Result {
+    let path = site.dir.join(SETTINGS);
+    if fs::exists(&path) {
+        let why = format!("an adoption needs the name {}; rename that file first", path.display());
+        return Err(SetupError::Invalid(why));
+    }
+    Ok(())
+}
+
 /// Refuses a host on which Consul may still run.
 pub(super) fn check_moved(site: &Site) -> Result {
     if site.settings.agent.consul_addr.is_some() {
@@ -92,6 +102,7 @@ pub(super) async fn join(p: &Parsed, mut site: Site, invitation: &Invitation) ->
     let contact = Contact::find(invitation).await?;
     if !site.is_enrolled() {
         site.follow_agent(p);
+        check_free(&site)?;
         enroll(&mut site, invitation, &contact).await?;
     } else if layout::read_own(&site.dir.join(CA)).ok().as_deref() != Some(contact.info.cas.trim())
     {
@@ -253,8 +264,8 @@ pub(super) async fn restart_agent(site: &Site) -> Result<bool> {
     if is_running {
         let why = format!(
             "the agent has not restarted with the settings in {} (an agent of version 0.7 must \
-             first be upgraded; if it does not read this directory, move cluster.hcl to one that it \
-             reads)",
+             first be upgraded; if it does not read this directory, move cluster.hcl to one that \
+             it reads)",
             site.dir.display()
         );
         wait(|| !has_request(site), &why).await?;
@@ -269,7 +280,8 @@ pub(super) async fn restart_agent(site: &Site) -> Result<bool> {
     }
     if fs::exists(site.dir.join(SETTINGS)) && !layout::usual_dirs().contains(&site.dir) {
         print(&format!(
-            "Commands find this host's tokens after:\n  export {DIR_VARIABLE}={:?}\n",
+            "Commands find this host's tokens with this variable, which goes after any 'sudo':\n  \
+             {DIR_VARIABLE}={:?}\n",
             site.dir
         ));
     }

@@ -103,9 +103,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
 
 /// Adds the way on to the refusal of a host whose agent has a cluster.
 fn point_to_adoption(site: &Site, refusal: SetupError) -> SetupError {
-    if site.check_data_dir().is_ok() {
-        return refusal;
-    }
+    // This refusal comes first, because nobody should remove the settings of a running cluster.
+    let Err(refusal) = site.check_data_dir() else { return refusal };
     SetupError::Invalid(format!(
         "{refusal}. To keep its cluster and make that a secure one, run 'quorate adopt' on a server"
     ))

@@ -8,7 +8,7 @@ use crate::{
     cluster::ClusterHello,
     identity::NodeId,
     stream::StreamId,
-    wire::{Cookie, FrameReader, KeyId, Salt, StreamCipher},
+    wire::{Cookie, FrameReader, Key, KeyId, Salt, StreamCipher},
 };
 
 /// The part of the node that handles a stream's messages.
@@ -75,8 +75,12 @@ impl Stream {
         }
     }
 
-    /// Whether the stream's keys were derived from this key.
+    /// Whether the stream's keys were derived from this key. A plaintext stream uses [`Key::none`].
     pub(crate) fn uses_key(&self, id: KeyId) -> bool {
-        self.key.is_some_and(|k| k.0 == id)
+        match self.key {
+            Some((key, _)) => key == id,
+            // Before either header, it is still open whether the stream will be encrypted.
+            None => (self.head_sent || self.head_received) && id == Key::none().id(),
+        }
     }
 }

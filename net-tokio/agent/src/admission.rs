@@ -296,8 +296,8 @@ impl HostAdmission {
         })
     }
 
-    /// Gives the CA of an adoption to one of the cluster's servers. The leader is not asked, because
-    /// no secret may enter the Raft log before all servers have that CA.
+    /// Gives the CA of an adoption to one of the cluster's servers. The leader is not asked,
+    /// because no secret may enter the Raft log before all servers have that CA.
     fn admit_to_adoption(
         &self,
         host: &HostRequest,

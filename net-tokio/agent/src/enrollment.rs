@@ -69,7 +69,7 @@ pub use crate::{
     rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
 };
 #[doc(hidden)]
-pub use adoption::follow_adoption;
+pub use adoption::{awaits_clients, follow_adoption, is_pending_token};
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]
 pub use credential::{HostKeys, saved_name};
@@ -178,8 +178,8 @@ fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
     handle.access().with_book(|acls| acls.revoked().reason(secret))
 }
 
-/// Returns at once, except on the first servers of an adoption. Their tokens enter the Raft log only
-/// after all of them have joined, and until then no request with the token could succeed.
+/// Returns at once, except on the first servers of an adoption. Their tokens enter the Raft log
+/// only after all of them have joined, and until then no request with the token could succeed.
 async fn until_enrolled(handle: &AgentHandle, token: &str) {
     handle.keys().former_narrowed(FormerReach::Servers).await;
     while handle.keys().former_reach() == FormerReach::Clients && !is_known(handle, token) {

@@ -11,7 +11,7 @@ use std::{
 
 use quorate_catalog::view::{AgentInfo, View};
 use quorate_core::{NodeId, wire::Keyring};
-use quorate_host::clock::now_ms;
+use quorate_host::{clock::now_ms, net::LatePorts};
 use quorate_proxy::plan::Endpoints;
 use store::{
     access::{Access, Caller, Kind},
@@ -60,6 +60,9 @@ pub struct AgentHandle {
     pub(crate) request_samples: Arc<RequestSamples>,
     /// The last finished interval of the metrics in JSON.
     pub(crate) metrics_interval: Arc<Mutex<Option<Arc<Interval>>>>,
+    /// Binds the ports for applications that were busy at the start.
+    #[doc(hidden)]
+    pub late_ports: LatePorts,
 }
 
 /// State shared by the configuration streams of all mesh proxies on this agent.
@@ -169,6 +172,7 @@ impl AgentHandle {
             proxies: Arc::default(),
             request_samples: Arc::default(),
             metrics_interval: Arc::default(),
+            late_ports: LatePorts::default(),
         };
         (handle, parts, requests)
     }

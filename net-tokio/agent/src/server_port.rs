@@ -387,7 +387,11 @@ async fn serve_as(
 ) -> io::Result<()> {
     let Some(accepted) = begin(port, stream, from, former).await? else { return Ok(()) };
     if accepted.purpose == Purpose::Stream {
-        answer_stream(&port.answers, accepted.rd, accepted.wr, accepted.peer.is_near).await;
+        if former == Some(FormerReach::Clients) {
+            passed::refuse_stream(accepted.rd, accepted.wr, NO_SNAPSHOTS).await;
+        } else {
+            answer_stream(&port.answers, accepted.rd, accepted.wr, accepted.peer.is_near).await;
+        }
         return Ok(());
     }
     if !accepted.peer.is_server(&port.node.view()) {
@@ -457,6 +461,21 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
                             Request::Sign(wanted) if is_former => {
                                 Box::pin(sign_as_before(&port, from, wanted))
                             }
+                            // The sender is a phase ahead, and may send new secrets. This server
+                            // would pass them on with its former settings.
+                            Request::Forward(..)
+                                if !is_former
+                                    && port.keys().former_reach() == FormerReach::Servers =>
+                            {
+                                Box::pin(std::future::ready(Response::NoPath(false)))
+                            }
+                            Request::Store(call) | Request::Forward(_, call)
+                                if is_former && wants_new_secrets(&port, &call) =>
+                            {
+                                Box::pin(async {
+                                    server::Response::Denied(NO_SNAPSHOTS.into()).into()
+                                })
+                            }
                             _ => Box::pin(respond(&port, from, sender.clone(), request, is_near)),
                         }
                     };
@@ -485,6 +504,15 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
             Received::Unknown => {}
         }
     }
+}
+
+/// Why a host that has not joined an adoption gets no snapshot, which has the new CA's key.
+const NO_SNAPSHOTS: &str = "Permission denied: this host has not joined the adoption; run 'quorate \
+                            join' on it, or use a host that has joined";
+
+fn wants_new_secrets(port: &ServerPort, call: &server::Call) -> bool {
+    matches!(call.request, server::Request::Query { query: store::state::Query::Snapshot, .. })
+        && port.keys().former_reach() != FormerReach::Servers
 }
 
 /// Whether a server of another datacenter may send this message.

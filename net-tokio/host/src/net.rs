@@ -4,12 +4,14 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `kept` keeps ports open during a restart.
 //! - `tcp`, `udp` and [`unix`] have the sockets. [`proxy`] and [`kernel`] serve the mesh proxy.
 //! - `bind` creates and binds the operating system's sockets.
 //! - `interfaces` has the addresses of this host.
 
 mod bind;
 mod interfaces;
+mod kept;
 pub mod proxy;
 mod tcp;
 mod udp;
@@ -22,6 +24,7 @@ use std::{
 pub use self::{
     bind::{bind_multicast, bind_tcp},
     interfaces::{Interface, InterfaceFlags, check_local, interfaces, is_local, source_for},
+    kept::{KeptPorts, LatePorts},
     tcp::{ReadHalf, SocketOptions, TcpListener, TcpStream, WriteHalf},
     udp::{DatagramSocket, UdpClient},
 };

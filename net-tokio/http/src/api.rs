@@ -12,7 +12,8 @@ use hyper::{
     HeaderMap, Method, StatusCode, Uri, body::Bytes, header::ACCEPT, http::request::Parts,
 };
 use quorate_agent::{
-    catalog::history::History, handle::AgentHandle, migration::FOR_CONSUL, pool::near,
+    catalog::history::History, enrollment::is_pending_token, handle::AgentHandle,
+    migration::FOR_CONSUL, pool::near,
 };
 use quorate_base::{
     counters::{HttpCounters, count},
@@ -114,8 +115,8 @@ impl Api {
         let started = Instant::now();
         let readers = Arc::new(Readers::new());
         let http2_requests = ConnectionLimit::new(config.max_connections).per_address(usize::MAX);
-        let state =
-            ServerState { handle, config, started, readers, undoing: Default::default(), stop };
+        let (undoing, drain) = Default::default();
+        let state = ServerState { handle, config, started, readers, undoing, stop, drain };
         Self {
             state,
             counters,
@@ -233,6 +234,9 @@ impl Api {
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
         let caller = &match permit::caller(&query, headers) {
             Caller::Anybody if self.is_for_agents => Caller::new(NOBODY),
+            given if !self.is_for_agents && is_pending_token(self, given.secret()) => {
+                self.access().caller(&Caller::Anybody)
+            }
             given => self.access().caller(&given),
         };
         tenancy::check(route, &query, headers)?;
@@ -301,9 +305,17 @@ impl Api {
         if call.body.len() > CHEAP_BODY_BYTES {
             Box::pin(large_bodies::admit(self, route, caller, call.body.len())).await?;
         }
-        // Box the future, because the compiler limits how deeply futures are nested.
-        let mut reply = self.unless_stopped(Box::pin(self.dispatch(route, &call))).await??;
         let has_waited = route.method == Method::GET && (query.has("index") || query.has("hash"));
+        // Box the future, because the compiler limits how deeply futures are nested.
+        let mut reply = tokio::select! {
+            biased;
+            reply = self.unless_stopped(Box::pin(self.dispatch(route, &call))) => reply??,
+            // Answer as if the wait had expired. After an error, a client may give up its lock.
+            () = until_stopped(self.drain.subscribe()), if has_waited => {
+                let now = Call { query: &query.without_index(), ..call };
+                Box::pin(self.dispatch(route, &now)).await?
+            }
+        };
         if has_waited && !matches!(route.handler, Handler::Blocking(..)) {
             let permit = &call.check_again(self).await?;
             if permit.outdates(call.permit) {

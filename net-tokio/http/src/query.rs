@@ -47,9 +47,10 @@ impl Query {
         Ok(Self { pairs })
     }
 
-    /// A copy of the query without `index`, so that it does not block.
+    /// A copy of the query without `index` and `hash`, so that it does not block.
     pub(crate) fn without_index(&self) -> Self {
-        Self { pairs: self.pairs.iter().filter(|(key, _)| key != "index").cloned().collect() }
+        let others = self.pairs.iter().filter(|(key, _)| key != "index" && key != "hash");
+        Self { pairs: others.cloned().collect() }
     }
 
     /// Whether the key exists, with or without a value.

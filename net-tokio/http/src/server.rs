@@ -115,15 +115,23 @@ impl HttpServer {
         self.streams.clone()
     }
 
-    /// Stops the server. Blocking queries end immediately. Other open requests have
-    /// [`HttpConfig::shutdown_grace`] to finish.
-    pub async fn shutdown(self) {
-        // Sending fails only if no task is left to stop, so the error is ignored.
-        let _ = self.streams.stop.send(true);
-        for task in self.tasks {
+    /// Accepts no further connections, and waits for the open requests, at most for
+    /// [`HttpConfig::shutdown_grace`]. Blocking queries get their current result.
+    #[doc(hidden)]
+    pub async fn drain(&mut self) {
+        self.streams.api.drain.send_replace(true);
+        for task in self.tasks.drain(..) {
             // This fails only if the task has panicked, which is in the log.
             let _ = task.await;
         }
+    }
+
+    /// Stops the server. Blocking queries end immediately. Other open requests have
+    /// [`HttpConfig::shutdown_grace`] to finish.
+    pub async fn shutdown(mut self) {
+        // Sending fails only if no task is left to stop, so the error is ignored.
+        let _ = self.streams.stop.send(true);
+        self.drain().await;
     }
 }
 
@@ -280,9 +288,9 @@ async fn listen(listener: Acceptor, api: Arc<Api>, limit: ConnectionLimit) {
     };
     loop {
         let accepted = tokio::select! {
-            () = until_stopped(api.stop.clone()) => break,
+            () = api.until_closing() => break,
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-            accepted = listener.accept() => accepted,
+            accepted = listener.accept_with(&api.late_ports) => accepted,
         };
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
@@ -409,9 +417,14 @@ async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -
             .max_buf_size(head_bytes)
             .serve_connection(io, service);
         let mut connection = std::pin::pin!(connection);
+        let closing = async {
+            api.until_closing().await;
+            // Before a restart, wait for a request that may be on its way.
+            let _ = timeout(config.shutdown_grace / 2, until_stopped(api.stop.clone())).await;
+        };
         tokio::select! {
             result = connection.as_mut() => result,
-            () = until_stopped(api.stop.clone()) => {
+            () = closing => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
@@ -444,6 +457,9 @@ async fn respond_http1(
         // keep-alive`.
         *response.version_mut() = Version::HTTP_10;
         ends_by_closing.store(true, Relaxed);
+    }
+    if *api.drain.borrow() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     head_memory.set_complete(false);
     Ok(response)

@@ -13,7 +13,7 @@ use quorate_certificates::tls::Certificates;
 use quorate_host::{
     fs,
     net::{
-        TcpListener, TcpStream,
+        LatePorts, TcpListener, TcpStream,
         unix::{self, UnixListener, UnixStream},
     },
 };
@@ -123,11 +123,18 @@ impl Acceptor {
     /// Accepts a connection. Returns the address of the client, which is the loopback address for a
     /// Unix socket. Cancel safe.
     pub async fn accept(&self) -> io::Result<(Accepted, IpAddr)> {
+        self.accept_with(&LatePorts::default()).await
+    }
+
+    /// Like [`Self::accept`], but binds a port that has become free through `ports`.
+    #[doc(hidden)]
+    pub async fn accept_with(&self, ports: &LatePorts) -> io::Result<(Accepted, IpAddr)> {
         match self {
             Self::Tcp(l, tls) => accept(l, tls).await,
             Self::Busy(addr, free, tls) => {
                 let bind = || {
-                    TcpListener::bind(*addr)
+                    ports
+                        .listen(*addr)
                         .inspect(|_| tracing::info!(%addr, "port is free: HTTP {addr}"))
                 };
                 accept(free.get_or_init(|| bind_when_free(bind)).await, tls).await

@@ -25,6 +25,8 @@ pub(crate) struct ServerState {
     pub(crate) undoing: Arc<Mutex<()>>,
     /// Becomes true when the server stops.
     pub(crate) stop: watch::Receiver<bool>,
+    /// Becomes true when the server only finishes its open requests, because another takes over.
+    pub(crate) drain: watch::Sender<bool>,
 }
 
 /// Lets the many handlers that need only an [`AgentHandle`] be called with the server's state.
@@ -37,6 +39,15 @@ impl Deref for ServerState {
 }
 
 impl ServerState {
+    /// Waits until the server takes no further requests.
+    pub(super) async fn until_closing(&self) {
+        tokio::select! {
+            biased;
+            () = until_stopped(self.stop.clone()) => {}
+            () = until_stopped(self.drain.subscribe()) => {}
+        }
+    }
+
     pub(super) async fn stats(&self) -> Result<Box<Stats>, ApiError> {
         let stats = timeout(STATS_TIMEOUT, self.handle.stats()).await;
         stats.map_err(|_| ApiError::Busy)?.ok_or(ApiError::Stopped)

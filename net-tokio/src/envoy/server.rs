@@ -87,7 +87,7 @@ async fn listen(listener: Acceptor, server: Arc<GrpcServer>) {
                 Ok(Some(problem)) => problem,
                 _ => continue,
             },
-            accepted = listener.accept() => match accepted {
+            accepted = listener.accept_with(&server.handle.late_ports) => match accepted {
                 Ok((stream, from)) => match server.limit.admit_user(from, || stream.user()) {
                     Some(permit) => {
                         connections.spawn(serve(Arc::clone(&server), stream, from, permit));

@@ -14,7 +14,7 @@ use quorate_catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag};
 use quorate_certificates::tls::Certificates;
 use quorate_core::{BUILD_TAG, NodeId, Pairs, PairsError, Role};
 use quorate_host::{
-    net::{DatagramSocket, TcpListener},
+    net::{DatagramSocket, KeptPorts, TcpListener},
     thread::EventLoop,
 };
 use quorate_http::{Acceptor, HttpConfig};
@@ -87,10 +87,11 @@ pub(super) struct GrpcSockets {
 /// Returns those of `addrs` that another program uses, such as Consul before a migration. The agent
 /// binds them once they are free. If all are in use, returns an empty list, so that the caller
 /// tries to bind them and reports the error.
-fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
+fn busy(service: Service, addrs: &[SocketAddr], kept: &KeptPorts) -> Vec<SocketAddr> {
     let is_busy = |addr: &&SocketAddr| {
         reserved().contains(addr)
-            || TcpListener::bind(**addr).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
+            || !kept.has(**addr)
+                && TcpListener::bind(**addr).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
     };
     let busy: Vec<_> = addrs.iter().filter(is_busy).copied().collect();
     if busy.len() == addrs.len() {
@@ -115,26 +116,30 @@ fn start_event_loop(name: &str, service: Service) -> Result<EventLoop, StartErro
 }
 
 /// Binds a listener. Also returns its address, in which port 0 is replaced by the actual port.
-fn listen(addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> io::Result<(Acceptor, SocketAddr)> {
-    let listener = TcpListener::bind(addr)?;
+fn listen(
+    addr: SocketAddr,
+    tls: Option<&Arc<Certificates>>,
+    kept: &mut KeptPorts,
+) -> io::Result<(Acceptor, SocketAddr)> {
+    let listener = kept.listen(addr)?;
     let bound = SocketAddr::new(addr.ip(), listener.local_addr()?.port());
     Ok((Acceptor::Tcp(listener, tls.cloned()), bound))
 }
 
 impl DnsSockets {
-    fn bind(addrs: &[SocketAddr]) -> Result<Self, StartError> {
+    fn bind(addrs: &[SocketAddr], kept: &mut KeptPorts) -> Result<Self, StartError> {
         if addrs.is_empty() {
             return Ok(Self::default());
         }
         let event_loop = start_event_loop("dns", Service::DnsUdp)?;
         let _on_its_loop = event_loop.enter();
-        let busy = busy(Service::DnsUdp, addrs);
+        let busy = busy(Service::DnsUdp, addrs, kept);
         let mut all = Self { busy, event_loop: Some(event_loop.clone()), ..Self::default() };
         for &addr in addrs.iter().filter(|addr| !all.busy.contains(addr)) {
-            let udp = DatagramSocket::bind(addr).map_err(failed(Service::DnsUdp, addr))?;
+            let udp = kept.datagrams(addr).map_err(failed(Service::DnsUdp, addr))?;
             let port = udp.local_addr().map_err(failed(Service::DnsUdp, addr))?.port();
             let bound = SocketAddr::new(addr.ip(), port);
-            all.tcp.push(TcpListener::bind(bound).map_err(failed(Service::DnsTcp, bound))?);
+            all.tcp.push(kept.listen(bound).map_err(failed(Service::DnsTcp, bound))?);
             all.udp.push(udp);
             all.addrs.push(bound);
         }
@@ -164,9 +169,13 @@ impl DnsSockets {
 }
 
 impl HttpSockets {
-    fn bind(config: &HttpConfig, tls: Option<&Arc<Certificates>>) -> Result<Self, StartError> {
-        let (mut listeners, addrs) = bind_http(Service::Http, &config.addrs, None)?;
-        let (more, https_addrs) = bind_http(Service::Https, &config.https_addrs, tls)?;
+    fn bind(
+        config: &HttpConfig,
+        tls: Option<&Arc<Certificates>>,
+        kept: &mut KeptPorts,
+    ) -> Result<Self, StartError> {
+        let (mut listeners, addrs) = bind_http(Service::Http, &config.addrs, None, kept)?;
+        let (more, https_addrs) = bind_http(Service::Https, &config.https_addrs, tls, kept)?;
         listeners.extend(more);
         for socket in &config.sockets {
             let failed = |source| StartError::UnixSocket { path: socket.path.clone(), source };
@@ -179,12 +188,12 @@ impl HttpSockets {
 impl GrpcSockets {
     /// Binds the gRPC ports. Failures are only logged, because version 0.3.0 ignored these
     /// settings, and a configuration that worked then must still start.
-    fn bind(config: &GrpcConfig, tls: Option<&Arc<Certificates>>) -> Self {
+    fn bind(config: &GrpcConfig, tls: Option<&Arc<Certificates>>, kept: &mut KeptPorts) -> Self {
         let mut all = Self::default();
-        all.info.addrs = config.addrs.iter().filter_map(|at| all.add(*at, None)).collect();
+        all.info.addrs = config.addrs.iter().filter_map(|at| all.add(*at, None, kept)).collect();
         if tls.is_some() {
             all.info.tls_addrs =
-                config.tls_addrs.iter().filter_map(|at| all.add(*at, tls)).collect();
+                config.tls_addrs.iter().filter_map(|at| all.add(*at, tls, kept)).collect();
         }
         for socket in &config.sockets {
             match socket.bind() {
@@ -204,9 +213,15 @@ impl GrpcSockets {
 
     /// Adds a listener, which waits if its port is busy. Returns its address, or `None` on an
     /// error.
-    fn add(&mut self, addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> Option<SocketAddr> {
+    fn add(
+        &mut self,
+        addr: SocketAddr,
+        tls: Option<&Arc<Certificates>>,
+        kept: &mut KeptPorts,
+    ) -> Option<SocketAddr> {
         let waiting = || (Acceptor::Busy(addr, OnceCell::new(), tls.cloned()), addr);
-        let bound = if reserved().contains(&addr) { Ok(waiting()) } else { listen(addr, tls) };
+        let bound =
+            if reserved().contains(&addr) { Ok(waiting()) } else { listen(addr, tls, kept) };
         let (listener, bound) = match bound {
             Ok(bound) => bound,
             Err(e) if e.kind() == io::ErrorKind::AddrInUse => {
@@ -260,7 +275,12 @@ impl Sockets {
         }
     }
 
-    pub(super) fn bind(config: &AgentConfig, tls: &Tls) -> Result<Self, StartError> {
+    /// The ports for applications are bound through `kept`, so that they outlast a restart.
+    pub(super) fn bind(
+        config: &AgentConfig,
+        tls: &Tls,
+        kept: &mut KeptPorts,
+    ) -> Result<Self, StartError> {
         let for_gossip = start_event_loop("gossip", Service::GossipUdp)?;
         for_gossip.hang_with_caller(MAX_STALL);
         let pool = PoolSockets::bind(&config.pool, "serf_lan_allowed_cidrs", &for_gossip);
@@ -271,8 +291,8 @@ impl Sockets {
         let addr = pool.addrs.bind;
         let advertise = pool.addrs.advertise;
         tracing::debug!(%addr, %advertise, "gossip socket bound: {addr} advertise={advertise}");
-        let dns = DnsSockets::bind(&config.dns.addrs)?;
-        let http = HttpSockets::bind(&config.http, tls.https.as_ref())?;
+        let dns = DnsSockets::bind(&config.dns.addrs, kept)?;
+        let http = HttpSockets::bind(&config.http, tls.https.as_ref(), kept)?;
         let server = match config.role {
             Role::Client => None,
             Role::Server { port, .. } => {
@@ -283,7 +303,8 @@ impl Sockets {
         let bind = |addr| DatagramSocket::bind(addr).map_err(failed(Service::Rendezvous, addr));
         let rendezvous = config.rendezvous.map(bind).transpose()?;
         let wan = wan::bind(config, &for_gossip);
-        let grpc = GrpcSockets::bind(&config.grpc, tls.grpc.as_ref());
+        let grpc = GrpcSockets::bind(&config.grpc, tls.grpc.as_ref(), kept);
+        kept.close_unused();
         Ok(Self { pool, dns, http, grpc, server, rendezvous, wan })
     }
 }
@@ -293,10 +314,11 @@ fn bind_http(
     service: Service,
     addrs: &[SocketAddr],
     tls: Option<&Arc<Certificates>>,
+    kept: &mut KeptPorts,
 ) -> Result<(Vec<Acceptor>, Vec<SocketAddr>), StartError> {
-    let busy = busy(service, addrs);
+    let busy = busy(service, addrs, kept);
     let free = addrs.iter().filter(|addr| !busy.contains(addr));
-    let bound = free.map(|&addr| listen(addr, tls).map_err(failed(service, addr)));
+    let bound = free.map(|&addr| listen(addr, tls, kept).map_err(failed(service, addr)));
     let (mut listeners, bound): (Vec<_>, Vec<_>) = bound.collect::<Result<_, _>>()?;
     let wait = |addr| Acceptor::Busy(addr, OnceCell::new(), tls.cloned());
     listeners.extend(busy.into_iter().map(wait));

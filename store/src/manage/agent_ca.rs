@@ -16,8 +16,8 @@ const MAX_CAS: usize = 256;
 const MAX_BYTES: usize = 1 << 20;
 
 /// Whether the snapshot is from another cluster, which this one does not replace. A cluster without
-/// enrolled clients may be a replacement for lost servers, and has to trust their agents. An adopted
-/// cluster never trusts the CAs from before its adoption again.
+/// enrolled clients may be a replacement for lost servers, and has to trust their agents. An
+/// adopted cluster never trusts the CAs from before its adoption again.
 fn is_unrelated(state: &State, saved: &[(Key, String)]) -> bool {
     let has_clients = || {
         state.own().tree(AGENT_CAS).next().is_some()

@@ -16,13 +16,13 @@
 //! - `bind` decides on the node ID and the services in a host's credential.
 //! - `displace` leaves each node ID with one holder.
 //! - `granting` decides which services a host may announce beyond its policy.
+//! - `adoption` has the phases in which a running cluster gets enrolled hosts.
 //! - `issue` signs credentials and grants.
 //! - `alias` finds the host of a member that runs under another name.
 //! - `server_report` keeps the record of a server equal to what that server reports.
 //! - `upkeep` keeps revoked hosts revoked, and limits what is stored about former hosts.
 //! - `old_restores` has what only the restores of versions 0.5 and 0.6 need.
 //! - `identify` decides who has sent an enrollment request.
-//! - `adoption` has the phases in which a running cluster gets enrolled hosts.
 //! - `enforcement` sets whether servers hold hosts to their policies.
 //! - `guards` refuses ACL changes that would break a host.
 //! - `receipt` lets a host's grants outlast the Raft log.

@@ -1,6 +1,7 @@
 //! Tests of the HTTP requests for tokens, policies and roles.
 
 mod acme;
+mod adoption;
 mod authority;
 mod clients;
 mod connections;

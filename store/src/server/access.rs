@@ -334,7 +334,11 @@ impl<C> Server<C> {
     /// The strictest ACL settings in the configuration of any server, so that they do not depend on
     /// which server leads. ACLs are enabled as soon as one server enables them, and disabled when
     /// none does. An adopted cluster has ACLs whatever its servers say, and its own default policy.
+    /// While the servers join, nothing changes, or one that has lost its data would impose `deny`.
     fn wanted(&self) -> Option<Switch> {
+        if self.state().is_some_and(manage::ops::Adoption::awaits_servers) {
+            return None;
+        }
         let has_left = |id| self.members.all.get(id).is_none_or(|m| m.presence == Presence::Left);
         let others = self.members.leads.iter().filter(|(id, _)| !has_left(*id));
         let all = others.filter_map(|(_, lead)| lead.wanted).chain(self.control.switch);

@@ -72,7 +72,10 @@ pub(super) fn plan(
     };
     // The ports for applications keep the operator's certificate, and trust no further CA with it.
     if agent.tls.https.cert_file.is_none() {
-        agent.tls.https.issued = issued;
+        agent.tls.https.issued.clone_from(&issued);
+    }
+    if agent.tls.grpc.cert_file.is_none() && s.grpc_has_issued != Some(false) {
+        agent.tls.grpc.issued = issued;
     }
     let names = s.dns_san.iter().chain(&s.ip_san).cloned().collect();
     agent.tls.auto_encrypt = Some(AutoEncrypt { names, issuer });

@@ -33,10 +33,15 @@ pub(super) fn plan(
     // Decide whether `ports.grpc` itself uses TLS, as in Consul before 1.14, which had no
     // `ports.grpc_tls`. Later versions refuse TLS settings with `ports.grpc` alone, so a file with
     // that combination must have been written for the old behavior.
+    // An adoption gives HTTPS a certificate, which must not change what Envoy finds on this port.
+    let is_https_own = s.adopted.ca_file.is_none()
+        || agent.tls.https.cert_file.is_some()
+        || s.issues_certificates
+        || s.wants_certificate;
     let is_wanted = s.tls_grpc.cert_file.is_some()
         || agent.tls.grpc.verify_incoming
         || s.grpc_has_issued == Some(true)
-        || !agent.http.https_addrs.is_empty();
+        || is_https_own && !agent.http.https_addrs.is_empty();
     let is_single = is_wanted && s.grpc_port.is_some() && s.grpc_tls_port.is_none();
     let has_certificate = agent.tls.grpc.cert_file.is_some() || agent.tls.grpc.issued.is_some();
     let all = [(secure, true), (plain, is_single)];

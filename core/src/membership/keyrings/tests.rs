@@ -66,6 +66,31 @@ fn concealing(n: usize, sharing: KeySharing) -> World {
 }
 
 #[test]
+fn a_rotation_takes_a_cluster_from_plaintext_to_encryption() {
+    // Host 3 has no keyring, like one that has not joined its cluster's adoption.
+    let keyring = |i| (i < 3).then(|| Keyring::new(Key::none()));
+    let mut w = World::cluster((0..4).map(|i| Config { keys: keyring(i), ..config(i) }));
+    assert!((0..4).all(|i| w.alive(i) == 3));
+    let open = w.command(0, Command::Keyring(KeyOp::Install(key(1))));
+    assert_eq!(open, Err(CommandError::NotEncrypted), "the key would be readable");
+
+    for i in 0..3 {
+        w.hosts[i].node.set_key_sharing(KeySharing::Concealed);
+        w.command(i, Command::InstallKey(key(1))).unwrap();
+    }
+    for op in [KeyOp::Use(key(1)), KeyOp::Remove(Key::none())] {
+        let report = operate(&mut w, 0, op.clone());
+        assert!(failures(&report).iter().all(|(name, _)| *name == "n3"), "{op:?}: {report:?}");
+    }
+    w.run(secs(60));
+    for i in 0..3 {
+        assert_eq!((w.alive(i), keys(&w, i)), (2, vec![key(1)]));
+        let mut streams = w.hosts[i].node.cx.streams.values();
+        assert!(streams.all(|s| !s.uses_key(Key::none().id())));
+    }
+}
+
+#[test]
 fn neither_a_request_nor_a_reply_reveals_a_concealed_key() {
     let mut w = concealing(3, KeySharing::Concealed);
     w.hosts[2].node.set_key_sharing(KeySharing::Open);

@@ -102,7 +102,7 @@ impl Configured {
 /// Answers queries from the agent's view.
 #[derive(Debug)]
 pub struct Responder {
-    handle: AgentHandle,
+    pub(super) handle: AgentHandle,
     configured: ArcSwap<Configured>,
     elsewhere: RemoteDatacenters,
     /// The host's DNS servers, which resolve the host names of services if there is no recursor.

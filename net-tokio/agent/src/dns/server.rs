@@ -135,15 +135,15 @@ impl DnsServer {
         let responder = Arc::clone(&self.responder);
         let passing = relay.clone();
         self.tasks.spawn(async move {
-            let socket = bind_when_free(|| DatagramSocket::bind(addr)).await;
+            let socket = bind_when_free(|| responder.handle.late_ports.datagrams(addr)).await;
             tracing::info!(%addr, "port is free: DNS {addr}");
             serve_udp(socket, responder, passing).await;
         });
         let responder = Arc::clone(&self.responder);
         let limit = self.limit.clone();
         self.tasks.spawn(async move {
-            serve_tcp(bind_when_free(|| TcpListener::bind(addr)).await, responder, relay, limit)
-                .await;
+            let listener = bind_when_free(|| responder.handle.late_ports.listen(addr)).await;
+            serve_tcp(listener, responder, relay, limit).await;
         });
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Takes the servers through the phases of an adoption. docs/internals/hosts.md describes them.
 //!
 //! The task is level-triggered: each round compares the record with this server and, on the leader,
-//! with the members. A restarted server or a new leader therefore needs nothing from earlier rounds.
+//! with the members. So a restarted server or a new leader needs nothing from earlier rounds.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
@@ -67,6 +67,24 @@ pub fn follow_adoption(handle: &AgentHandle, dir: PathBuf) -> Task {
     })
 }
 
+/// Whether this server is in the phase [`Phase::Clients`] of an adoption.
+pub fn awaits_clients(handle: &AgentHandle) -> bool {
+    handle.keys().former_reach() == FormerReach::Clients
+}
+
+/// Whether `secret` is a token that an adoption has written to this server's files, and that the
+/// cluster does not know yet. Commands and the proxy send it, where they used to send none.
+pub fn is_pending_token(handle: &AgentHandle, secret: &str) -> bool {
+    if handle.keys().former_reach() == FormerReach::Nobody {
+        return false;
+    }
+    let token = handle.own_host().token.get().filter(|token| !is_known(handle, token));
+    let (Some(token), Some(ca)) = (token, handle.agent_cas().enrollment_ca()) else { return false };
+    let management = AdoptionSecrets::new(&ca.to_pem()).management_token(token);
+    // Compare hashes, so that the time of the answer says nothing about the tokens.
+    [proof_of(token), proof_of(&management)].contains(&proof_of(secret))
+}
+
 /// Keeps the reach of the former settings on disk.
 async fn save(handle: &AgentHandle, dir: PathBuf) {
     let mut reach = handle.keys().former_reach();
@@ -129,7 +147,7 @@ async fn take_part(handle: &AgentHandle, ca: &str, adoption: &Adoption) {
     let Some(token) = handle.own_host().token.get() else { return };
     if adoption.phase == Phase::Servers && !adoption.joined.contains(&server.to_string()) {
         let _ = ask(handle, ReportAdoption { ca: adoption.ca.clone(), server }).await;
-    } else if handle.keys().former_reach() == FormerReach::Clients && !is_known(handle, token) {
+    } else if awaits_clients(handle) && !is_known(handle, token) {
         let host = HostRequest {
             node: handle.info.name.to_string(),
             token: token.clone(),
@@ -152,7 +170,10 @@ async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_read
     let mut ready_rounds = 0;
     let mut next = Adoption { obstacle: None, ..adoption.clone() };
     let ended = match adoption.phase {
-        Phase::Servers => admit_clients(handle, adoption).await,
+        Phase::Servers => {
+            add_missing(&handle.view(), &mut next.missing, |m| m.record.role.is_server());
+            admit_clients(handle, adoption).await
+        }
         Phase::Clients => match await_hosts(handle, &mut next.missing).await {
             Ok(()) if was_ready >= READY_ROUNDS => ask(handle, CloseAdoption {}).await.map(drop),
             Ok(()) => {
@@ -208,7 +229,19 @@ async fn admit_clients(handle: &AgentHandle, adoption: &Adoption) -> Result<(), 
     ask(handle, AdmitClients { reached }).await.map(drop)
 }
 
-/// Updates the `missing` hosts. Succeeds if there are none, and if enforcement would refuse nothing.
+fn name(member: &Member) -> String {
+    member.record.name.as_str().to_ascii_lowercase()
+}
+
+/// Adds the members that are not settled to the `missing` hosts.
+fn add_missing(view: &View, missing: &mut BTreeSet<String>, is_settled: impl Fn(&Member) -> bool) {
+    let room = MAX_MISSING.saturating_sub(missing.len());
+    let new = view.members().filter(|m| !is_settled(m)).map(name).filter(|n| !missing.contains(n));
+    let new = Vec::from_iter(new.take(room));
+    missing.extend(new);
+}
+
+/// Updates the `missing` hosts. Succeeds if there are none, and enforcement would refuse nothing.
 async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Result<(), Wait> {
     let mut settled = handle.admission().host_names("").await.ok_or(Wait::Silently)?;
     let add_removed = |acls: &AclState| {
@@ -216,12 +249,8 @@ async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Re
     };
     handle.access().with_book(add_removed);
     let view = handle.view();
-    let name = |m: &Member| m.record.name.as_str().to_ascii_lowercase();
     missing.retain(|node| !settled.contains(node));
-    let room = MAX_MISSING.saturating_sub(missing.len());
-    let new = view.members().map(name).filter(|n| !settled.contains(n) && !missing.contains(n));
-    let new = Vec::from_iter(new.take(room));
-    missing.extend(new);
+    add_missing(&view, missing, |m| settled.contains(&name(m)));
     if !missing.is_empty() || !handle.is_complete(&view) {
         return Err(Wait::Silently);
     }

@@ -133,6 +133,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_token_says_which_hosts_it_adopts() {
+        for adopts in [Adopts::Nobody, Adopts::Hosts, Adopts::FirstServers] {
+            let plain = Invitation::new(true, vec!["10.0.0.1:8300".into()], "CA", [7; 16]);
+            let invitation = Invitation { adopts, ..plain };
+            assert_eq!(invitation.reveal().parse(), Ok(invitation));
+        }
+    }
+
+    #[test]
     fn each_changed_or_missing_character_is_noticed() {
         let invitation = Invitation::new(false, vec!["10.0.0.1:8300".into()], "CA", [7; 16]);
         let token = invitation.reveal();

@@ -59,8 +59,14 @@ pub fn enrollments() -> Vec<Vec<u8>> {
     let host = HostRequest { node, token, invitation: Some("secret".into()), ..Default::default() };
     let agent = Some(member);
     let addresses = vec![[10, 0, 0, 1].into()];
-    let installation =
-        Some(Installation { proof: "p".into(), tag: Some(1), node_id: agent, cluster, addresses });
+    let installation = Some(Installation {
+        proof: "p".into(),
+        tag: Some(1),
+        node_id: agent,
+        cluster,
+        addresses,
+        peers: Vec::new(),
+    });
     let candidate = Candidate { host: host.clone(), installation, cluster, agent, signs: true };
     let all = [
         json!(EnrollRequest::Info),

@@ -8,7 +8,7 @@ use store::{
     manage::{Manage, Managed, ops::CompareLinkedAcls},
     server,
 };
-use tokio::io::{DuplexStream, duplex};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, copy, duplex, sink};
 
 use super::ServerPort;
 use crate::{
@@ -116,6 +116,21 @@ pub(super) async fn answer_stream(
     let Some(answers) = answers.upgrade() else { return };
     let (own, other) = duplex(PART_BYTES);
     tokio::join!(pump(rd, wr, other), answers.serve(own, is_near));
+}
+
+/// Answers the HTTP request on a stream with status 403.
+pub(super) async fn refuse_stream(rd: Reader, wr: Writer, why: &str) {
+    let (mut own, other) = duplex(PART_BYTES);
+    let head = "HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length";
+    let response = format!("{head}: {}\r\n\r\n{why}", why.len());
+    let refuse = async move {
+        // A client takes a response that precedes its request for a broken connection.
+        own.read_u8().await?;
+        own.write_all(response.as_bytes()).await?;
+        own.shutdown().await?;
+        copy(&mut own, &mut sink()).await
+    };
+    let _ = tokio::join!(pump(rd, wr, other), refuse);
 }
 
 /// The response to a request that no agent of this version would forward.

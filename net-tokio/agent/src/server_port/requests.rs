@@ -6,7 +6,7 @@ use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
 use quorate_host::thread::spawn_blocking;
 use store::{
-    access::Sender,
+    access::{AclState, Sender},
     client::{Delivery, REQUEST_TIMEOUT},
     server::{self, Call},
     state::{Answer, State},
@@ -69,9 +69,12 @@ pub(super) async fn respond(
             if store::limits::check_certificate_names(&application.names).is_err() {
                 return server::Response::NotLeader.into();
             }
-            // The gossip key is no secret during an adoption, so it gets nobody a new certificate.
+            // The gossip key is no secret during an adoption, so it gets nobody a certificate.
             let is_adopting = port.keys().former_reach() != FormerReach::Nobody;
-            if is_adopting && port.access.with_book(|acls| acls.host(&sender).is_none()) {
+            let lacks_token = |acls: &AclState| {
+                (is_adopting || acls.was_open().is_some()) && acls.host(&sender).is_none()
+            };
+            if port.access.with_book(lacks_token) {
                 return server::Response::Busy.into();
             }
             port.agent_cas.drop_foreign_names(issuer, &sender, from.ip(), &mut application);

@@ -25,6 +25,17 @@ pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
 }
 
 pub(super) fn bind(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
+    let (socket, addr) = create(addr, kind, protocol)?;
+    socket.bind(&addr.into())?;
+    Ok(socket)
+}
+
+/// Creates a socket for `addr`. Also returns the form of that address which the socket must bind.
+pub(super) fn create(
+    addr: SocketAddr,
+    kind: Type,
+    protocol: Protocol,
+) -> io::Result<(Socket, SocketAddr)> {
     require_os()?;
     let (socket, addr) = match Socket::new(Domain::IPV6, kind, Some(protocol)) {
         Ok(socket) if addr.is_ipv6() || addr.ip().is_unspecified() => {
@@ -43,8 +54,7 @@ pub(super) fn bind(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Resu
         sys::allow_rebind(&socket)?;
     }
     socket.set_nonblocking(true)?;
-    socket.bind(&addr.into())?;
-    Ok(socket)
+    Ok((socket, addr))
 }
 
 /// Binds a UDP socket, and joins a multicast group on the interface that has the address `own`. If

@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use socket2::{Protocol, SockRef, Type};
+use socket2::{Protocol, SockRef, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket};
 
 use super::{bind::bind, interfaces::any_for};
@@ -37,8 +37,16 @@ impl DatagramSocket {
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         match current() {
             Some(host) => host.bind_udp(addr).map(Inner::Simulated).map(Self),
-            None => OsSocket::bind(addr).map(Inner::Os).map(Self),
+            None => Self::from_bound(bind(addr, Type::DGRAM, Protocol::UDP)?, addr),
         }
+    }
+
+    pub(super) fn from_bound(socket: Socket, addr: SocketAddr) -> io::Result<Self> {
+        OsSocket::new(socket, addr).map(Inner::Os).map(Self)
+    }
+
+    pub(super) const fn is_simulated(&self) -> bool {
+        matches!(self.0, Inner::Simulated(_))
     }
 
     /// The tokio socket.
@@ -208,8 +216,8 @@ struct OsSocket {
 }
 
 impl OsSocket {
-    fn bind(addr: SocketAddr) -> io::Result<Self> {
-        let socket = UdpSocket::from_std(bind(addr, Type::DGRAM, Protocol::UDP)?.into())?;
+    fn new(socket: Socket, addr: SocketAddr) -> io::Result<Self> {
+        let socket = UdpSocket::from_std(socket.into())?;
         let is_v6 = socket.local_addr()?.is_ipv6();
         sys::prepare_udp(&socket, is_v6)?;
         Ok(Self { socket, is_v6, is_wildcard: addr.ip().is_unspecified() })

@@ -16,6 +16,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use quorate_agent::{
+    enrollment::awaits_clients,
     external::{Replacement, WriteError, reconcile},
     handle::AgentHandle,
     migration::ask_leader,
@@ -94,6 +95,13 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         None if !handle.info.role.is_server() => Vec::new(),
         None => return Err(ApiError::internal("this server has no data yet; try again")),
     };
+    // An adoption's new CA is exported a moment before the ACLs are on that protect it.
+    if awaits_clients(handle) {
+        if !handle.access().with_book(store::access::AclState::is_on) {
+            return Err(ApiError::internal("the adoption is turning ACLs on; try again"));
+        }
+        call.check_again(handle).await?;
+    }
     if !reading.is_stale {
         match reconcile(handle).await {
             // `reconcile` syncs this agent's copy of the external nodes with the Raft log. A full

@@ -40,7 +40,6 @@ use crate::{
     error::ApiError,
     lenient_http2::lenient_http2,
     readers::ENDS,
-    state::until_stopped,
     upload::{Origin, Peer},
 };
 
@@ -101,7 +100,7 @@ pub(super) async fn serve(
         }
         () = shared.stalled.notified() => return count(&api.counters.http_connections_broken),
         () = shared.until_idle(api.config.head_timeout) => {}
-        () = until_stopped(api.stop.clone()) => {}
+        () = api.until_closing() => {}
     }
     connection.as_mut().graceful_shutdown();
     // Serve requests that were sent before our GOAWAY arrived. Stop when the connection is idle,

@@ -57,6 +57,21 @@ async fn a_blocking_query_ends_when_the_agent_stops() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_blocking_query_is_answered_before_a_restart() {
+    let rig = rig();
+    let api = Arc::clone(&rig.api);
+    let uri: Uri = "/v1/catalog/nodes?index=20".parse().unwrap();
+    let waiting =
+        tokio::spawn(async move { api.answer(&Method::GET, &uri, &HeaderMap::new(), b"").await });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(!waiting.is_finished());
+    let start = Instant::now();
+    rig.api.drain.send_replace(true);
+    assert_eq!(waiting.await.unwrap().status.as_u16(), 200);
+    assert!(start.elapsed() < Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn nobody_gets_an_empty_list_from_an_agent_that_has_left() {
     let rig = rig();
     let members = vec![member("agent-one", 10, SERVER, Status::Left)];

@@ -21,6 +21,7 @@ use super::{
 use crate::{
     access::enforcement::{DEFAULTS, Defaults},
     debug::shows,
+    encoding::hex,
     manage::{
         operation::{Handled, commit},
         request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
@@ -54,7 +55,7 @@ pub struct Adoption {
     pub ca: String,
     /// The node IDs of the servers that have reported the new CA.
     pub joined: BTreeSet<String>,
-    /// The names, in lower case, of the hosts that the phase waits for. A name stays after gossip
+    /// The names, in lower case, of the hosts that have not enrolled. A name stays after gossip
     /// has forgotten its member, so that no timer locks out a host that is off.
     pub missing: BTreeSet<String>,
     /// What else the leader waits for.
@@ -76,6 +77,11 @@ impl Adoption {
 
     fn read(state: &State) -> Option<Self> {
         state.own().get(Self::KEY).map(Self::of)
+    }
+
+    /// Whether an adoption is in its first phase.
+    pub(crate) fn awaits_servers(state: &State) -> bool {
+        Self::read(state).is_some_and(|adoption| adoption.phase == Phase::Servers)
     }
 
     /// The operation that stores the record. It fails if the `known` entry has changed.
@@ -107,7 +113,7 @@ impl AdoptionSecrets {
 
     /// What [`Adoption::ca`] says for this CA.
     pub fn fingerprint(&self) -> String {
-        crate::hex(&self.derive("fingerprint"))
+        hex(&self.derive("fingerprint"))
     }
 
     /// The secret of the invitation with which the servers join.
@@ -186,7 +192,8 @@ pub(in crate::manage) fn admit_clients(cx: &PlanContext<'_>, reached: &[NodeId])
         return Err(conflict("a server has not joined; see 'operator raft list-peers'".into()));
     }
     let own = cx.state.own();
-    let next = Adoption { phase: Phase::Clients, ca: adoption.ca, ..Adoption::default() };
+    let Adoption { ca, missing, .. } = adoption;
+    let next = Adoption { phase: Phase::Clients, ca, missing, ..Adoption::default() };
     let defaults = Defaults { denies: !cx.acls.allows_by_default(), was_open: !cx.acls.is_on() };
     let mut ops = vec![next.replace(cx.state), put(DEFAULTS.into(), &defaults, own.get(DEFAULTS))];
     // The new CA must be the first one, because the gossip authority follows from that.
@@ -214,7 +221,8 @@ pub(in crate::manage) fn close(cx: &PlanContext<'_>) -> Result<Vec<Op>, Managed>
     let servers = records(cx.state).map(EnrolledHost::of);
     let enrolled = BTreeSet::from_iter(servers.filter_map(|host| host.node_id));
     let is_enrolled = |node: NodeId| enrolled.contains(&node.to_string());
-    if !cx.state.servers().iter().all(|(_, server)| is_enrolled(server.node)) {
+    let has_all = cx.state.servers().iter().all(|(_, server)| is_enrolled(server.node));
+    if adoption.phase == Phase::Servers || !has_all {
         return Err(conflict(
             "a server is not enrolled yet; start it and let it join, or remove it".into(),
         ));

@@ -42,6 +42,7 @@ fn grant(ring: &[u8]) -> EnrollResponse {
         replaces: false,
         former: None,
         services: None,
+        was_open: false,
     })
 }
 
