@@ -152,7 +152,7 @@ impl Tls {
         let mut tasks: Vec<_> =
             self.all().into_iter().map(|tls| Task::start(tls.follow())).collect();
         if let Some(former) = self.former {
-            tasks.extend(former.servers.clone().map(|tls| Task::start(tls.follow())));
+            tasks.extend(former.servers.clone().map(|tls| follow_former(tls, handle)));
             tasks.extend(former.renew_as_before(handle, host.clone()));
         }
         if let Some(auto) = self.config.auto_encrypt
@@ -206,6 +206,20 @@ impl Tls {
             }
         }))
     }
+}
+
+/// Starts to reload the certificates from before an adoption. That ends for one that the former CA
+/// has issued, because its file is deleted when nobody may use it any more.
+fn follow_former(tls: Arc<Certificates>, handle: &AgentHandle) -> Task {
+    let keys = handle.store().keys().clone();
+    let is_issued = tls.settings().issued.is_some() && tls.settings().cert_file.is_none();
+    Task::start(async move {
+        tokio::select! {
+            biased;
+            () = keys.former_narrowed(FormerReach::Clients), if is_issued => {}
+            () = tls.follow() => {}
+        }
+    })
 }
 
 /// What gossip says about the servers. After a change, a request for a certificate that has failed
