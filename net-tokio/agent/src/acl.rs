@@ -63,6 +63,9 @@ pub use config::{AccessConfig, AgentTokens};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a token's deletion to reach the disk. After that, it takes effect anyway.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the leader to recognize a token that otherwise counts as anonymous, in a cluster that
+/// was adopted without ACLs. It is short, because such requests have needed no server before.
+const STRANGER_TIMEOUT: Duration = Duration::from_millis(200);
 /// Longest time for which a client without a leader does not look for one.
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 /// Time between reports to the leader of requests that no ACL rule covers, and of mesh traffic.
@@ -359,13 +362,18 @@ impl AclResolver {
         // refusal, and a valid token would be reported as unknown.
         let awaited = self.awaited_primary().await;
         // Ask only if there is a leader, because no other server is sure to have newer tokens.
-        if self.leader.known_leader().is_some()
-            && let Ok(who) = self.ask(caller).await
-        {
-            return Ok(who);
+        let stranger = || self.copy().book.stranger(caller.secret()).ok_or(AccessError::Unknown);
+        if self.leader.known_leader().is_some() {
+            let asked = match stranger() {
+                Ok(_) => timeout(STRANGER_TIMEOUT, self.ask(caller)).await.ok(),
+                Err(_) => Some(self.ask(caller).await),
+            };
+            if let Some(Ok(who)) = asked {
+                return Ok(who);
+            }
         }
         let Some(primary) = awaited else {
-            return self.copy().book.stranger(caller.secret()).ok_or(AccessError::Unknown);
+            return stranger();
         };
         Err(AccessError::NoCopy(format!(
             "this datacenter waits for those of {primary}, see /v1/acl/replication"
