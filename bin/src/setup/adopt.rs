@@ -129,6 +129,7 @@ async fn begin(
     earlier: Option<Authority>,
 ) -> Result<Authority> {
     adopted::check_moved(site)?;
+    site.check_group()?;
     if cluster.is_federated {
         return refuse("a cluster with other datacenters cannot be adopted");
     } else if cluster.is_filtered {

@@ -151,6 +151,7 @@ fn installation(site: &Site, contact: &Contact, is_server: bool) -> Result<Insta
 
 async fn enroll(site: &mut Site, invitation: &Invitation, contact: &Contact) -> Result {
     check_moved(site)?;
+    site.check_group()?;
     let is_server = site.settings.server || fs::exists(site.data_dir().join("store.redb"));
     if is_server != invitation.is_server {
         let role = if is_server { "server" } else { "client" };

@@ -250,6 +250,19 @@ impl Site {
         self.user = name;
     }
 
+    /// Fails if root would share the secrets with a group that other users may be in.
+    pub(super) fn check_group(&self) -> Result {
+        let is_root = fs::guarded(self.data_dir()).is_ok_and(|dir| dir.is_some());
+        if is_root && self.group.is_some_and(|group| user::group_id(&self.user) != Some(group)) {
+            return Err(SetupError::Invalid(format!(
+                "the primary group of the agent's user could read the cluster's secrets, and other \
+                 users may be in it; give {0} a primary group named {0}",
+                self.user
+            )));
+        }
+        Ok(())
+    }
+
     /// Chooses where the files of a host go that keeps its agent. If a flag names the data
     /// directory, the agent's other directories are unknown, but it reads the one in there.
     pub(super) fn follow_agent(&mut self, p: &Parsed) {
