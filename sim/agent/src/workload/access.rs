@@ -410,6 +410,11 @@ impl Round<'_> {
         if probe.refers_to_catalog() && self.may_withhold_services(host, began) {
             return;
         }
+        // The preview of `adopt` announces this refusal, which keeps the new CA's key secret.
+        let is_snapshot = probe.line.starts_with("GET /v1/snapshot");
+        if is_snapshot && response.text().contains("has not joined the adoption") {
+            return;
+        }
         let said = || probe.text(host, got);
         let rules = || {
             let rights = self.rights(self.state.borrow().versions.last(), token, host);
