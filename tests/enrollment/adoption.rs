@@ -128,6 +128,7 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     let join = adopt(s1, "");
     assert_eq!(adopt(s1, ""), join, "a repetition continues the same adoption");
     s2.fails("adopt -yes", "another server has begun an adoption");
+    s1.fails("adopt -finish -yes", "all servers must join first");
     c1.fails(&join, "the invitation is not for clients");
     s1.fails("invite", "the adoption still waits for servers");
     serving(&agents[1], || once(s2, &join));

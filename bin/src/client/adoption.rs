@@ -48,10 +48,17 @@ fn list(names: &[&str]) -> String {
     printable(&named.join(", "), &[]).to_string() + &more
 }
 
+/// The names of the servers that the adoption waits for, although they are no members any more.
+fn forgotten_servers<'a>(adoption: &'a Adoption, members: &[Member]) -> Vec<&'a str> {
+    let is_member = |name: &str| members.iter().any(|m| m.name.eq_ignore_ascii_case(name));
+    adoption.servers.iter().map(String::as_str).filter(|name| !is_member(name)).collect()
+}
+
 /// The names of the servers that have not joined.
-fn missing_servers<'a>(adoption: &Adoption, members: &'a [Member]) -> Vec<&'a str> {
+fn missing_servers<'a>(adoption: &'a Adoption, members: &'a [Member]) -> Vec<&'a str> {
     let servers = members.iter().filter(|m| is_server(m) && m.status() != "left");
-    servers.filter(|m| !adoption.joined.contains(m.tag("id"))).map(|m| m.name.as_str()).collect()
+    let waiting = servers.filter(|m| !adoption.joined.contains(m.tag("id")));
+    waiting.map(|m| m.name.as_str()).chain(forgotten_servers(adoption, members)).collect()
 }
 
 pub(crate) async fn read(client: &Client) -> Result<Option<Adoption>, HttpError> {
@@ -104,7 +111,8 @@ impl Survey {
 
     /// The names of the other servers that have not joined. Empty if there is none.
     pub(crate) fn other_servers(&self) -> String {
-        let mut names = missing_servers(&self.adoption.clone().unwrap_or_default(), &self.members);
+        let adoption = self.adoption.clone().unwrap_or_default();
+        let mut names = missing_servers(&adoption, &self.members);
         names.retain(|name| *name != self.node);
         list(&names)
     }
@@ -175,11 +183,7 @@ pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
         return refuse("Error: no adoption has begun; run 'quorate adopt' on a server");
     };
     match adoption.phase {
-        Phase::Servers => {
-            return refuse(
-                "Error: all servers must join first, or be removed; see 'quorate hosts'",
-            );
-        }
+        Phase::Servers => return skip_servers(p, client, &adoption).await,
         Phase::Closing | Phase::Done => return Ok(print("The adoption waits for no host.\n")),
         Phase::Clients => {}
     }
@@ -193,4 +197,17 @@ pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
     confirm::loss(p, "End the adoption?")?;
     client.put(&format!("{PATH}/finish"), "").await.context("Error")?;
     Ok(print("Host policies are enforced. The leader now replaces the gossip key.\n"))
+}
+
+/// `adopt -finish` in the first phase. It only gives up on servers that are no members any more.
+async fn skip_servers(p: &Parsed, client: &Client, adoption: &Adoption) -> CommandResult {
+    let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
+    let names = list(&forgotten_servers(adoption, &members));
+    if names.is_empty() {
+        return refuse("Error: all servers must join first, or be removed; see 'quorate hosts'");
+    }
+    print(&format!("These servers will need an invitation from 'invite -server': {names}.\n"));
+    confirm::loss(p, "Go on without them?")?;
+    client.put(&format!("{PATH}/finish"), "").await.context("Error")?;
+    Ok(print("The adoption goes on without them.\n"))
 }

@@ -373,6 +373,7 @@ impl Api {
                     true => &call.check_again(self).await?,
                     false => call.permit,
                 };
+                let position = watch.refresh(position);
                 let call = &Call { permit, ..*call };
                 let reply = Box::pin(self.catalog(read, topic.clone(), position.own, call)).await?;
                 let reply = reply.with_index(watch.index_after(position), &self.view());

@@ -113,6 +113,13 @@ impl Watch<'_> {
         }
     }
 
+    /// Brings a position up to date, if the caller has waited for something else since it got it.
+    /// For a client that came from another agent, [`Self::index_after`] covers such changes.
+    pub(super) fn refresh(self, position: Position) -> Position {
+        let own = self.handle.changes().index(self.topic);
+        if position.shown == position.own { Position { own, shown: own } } else { position }
+    }
+
     /// The index to send with an answer that was computed after `position`. For a client that came
     /// from another agent, the index contains a digest of the data. If the data has changed since
     /// `position`, the digest is spoiled by adding 1. Otherwise the data could change back, and the

@@ -577,7 +577,7 @@ routes! {
     PUT "/v1/quorate/adoption/abort" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, _| adoption::abort(cx), "forget it, unless all servers have joined";
     PUT "/v1/quorate/adoption/finish" Acl(Write), Changes, Stays, Cluster, Here =>
-        |cx, _| done(adoption::close(cx)?), "end it without the hosts that have not joined";
+        |cx, _| adoption::finish(cx), "end it without the hosts that have not joined";
     PUT "/v1/quorate/default-policy/{policy}" Acl(Write), Updates, Stays, Acls, Here =>
         adoption::set_default, "let an adopted cluster `allow` or `deny` by default";
     GET "/v1/quorate/migration" Acl(Write), Shows, Stays, Cluster, Here =>

@@ -69,8 +69,11 @@ fn concealing(n: usize, sharing: KeySharing) -> World {
 fn a_rotation_takes_a_cluster_from_plaintext_to_encryption() {
     // Host 3 has no keyring, like one that has not joined its cluster's adoption.
     let keyring = |i| (i < 3).then(|| Keyring::new(Key::none()));
-    let mut w = World::cluster((0..4).map(|i| Config { keys: keyring(i), ..config(i) }));
-    assert!((0..4).all(|i| w.alive(i) == 3));
+    let cluster = |n| World::cluster((0..n).map(|i| Config { keys: keyring(i), ..config(i) }));
+    let mixed = cluster(4);
+    assert!((0..4).all(|i| mixed.alive(i) == 3));
+
+    let mut w = cluster(3);
     let open = w.command(0, Command::Keyring(KeyOp::Install(key(1))));
     assert_eq!(open, Err(CommandError::NotEncrypted), "the key would be readable");
 
@@ -80,9 +83,9 @@ fn a_rotation_takes_a_cluster_from_plaintext_to_encryption() {
     }
     for op in [KeyOp::Use(key(1)), KeyOp::Remove(Key::none())] {
         let report = operate(&mut w, 0, op.clone());
-        assert!(failures(&report).iter().all(|(name, _)| *name == "n3"), "{op:?}: {report:?}");
+        assert!(report.is_complete(), "{op:?}: {report:?}");
     }
-    w.run(secs(60));
+    w.run(secs(5));
     for i in 0..3 {
         assert_eq!((w.alive(i), keys(&w, i)), (2, vec![key(1)]));
         let mut streams = w.hosts[i].node.cx.streams.values();

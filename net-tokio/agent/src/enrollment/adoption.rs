@@ -172,7 +172,8 @@ async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_read
     let ended = match adoption.phase {
         Phase::Servers => {
             add_missing(&handle.view(), &mut next.missing, |m| m.record.role.is_server());
-            admit_clients(handle, adoption).await
+            note_servers(&handle.view(), &mut next.servers);
+            admit_clients(handle, &next).await
         }
         Phase::Clients => match await_hosts(handle, &mut next.missing).await {
             Ok(()) if was_ready >= READY_ROUNDS => ask(handle, CloseAdoption {}).await.map(drop),
@@ -196,10 +197,23 @@ async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_read
     ready_rounds
 }
 
-/// The servers in gossip that have not joined.
-fn missing_servers<'a>(view: &'a View, adoption: &Adoption) -> Vec<&'a Member> {
+/// Updates the names of the `servers` from those that gossip still lists.
+fn note_servers(view: &View, servers: &mut BTreeSet<String>) {
+    for member in view.members() {
+        servers.remove(&name(member));
+    }
+    servers.extend(view.servers().filter(|m| m.status != Status::Left).map(name));
+}
+
+/// The names of the servers that have not joined, or that gossip has forgotten.
+fn missing_servers(view: &View, adoption: &Adoption) -> BTreeSet<String> {
+    let mut missing = adoption.servers.clone();
+    note_servers(view, &mut missing);
     let present = view.servers().filter(|m| m.status != Status::Left);
-    present.filter(|m| !adoption.joined.contains(&m.record.id.to_string())).collect()
+    for joined in present.filter(|m| adoption.joined.contains(&m.record.id.to_string())) {
+        missing.remove(&name(joined));
+    }
+    missing
 }
 
 /// Ends the phase `Servers`. There is no way back afterwards, so the leader first tries the new
@@ -313,16 +327,12 @@ async fn replace_key(handle: &AgentHandle, next: &mut Adoption, entry: &Entry) -
 
 /// What an unfinished adoption waits for, for `doctor`.
 fn describe(view: &View, adoption: &Adoption) -> Option<String> {
-    let (role, names): (_, Vec<&str>) = match adoption.phase {
+    let (role, names) = match adoption.phase {
         Phase::Done => return None,
-        Phase::Servers => {
-            let servers = missing_servers(view, adoption);
-            ("servers", servers.iter().map(|m| m.record.name.as_str()).collect())
-        }
-        Phase::Clients | Phase::Closing => {
-            ("hosts", adoption.missing.iter().map(String::as_str).collect())
-        }
+        Phase::Servers => ("servers", &missing_servers(view, adoption)),
+        Phase::Clients | Phase::Closing => ("hosts", &adoption.missing),
     };
+    let names = Vec::from_iter(names.iter().map(String::as_str));
     let (named, more) = names.split_at(names.len().min(MAX_NAMED));
     let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
     Some(match &adoption.obstacle {

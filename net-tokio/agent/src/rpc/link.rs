@@ -201,13 +201,17 @@ pub(crate) async fn open(
     let name = &tls.server_name(datacenter);
     let settings = certificates.current();
     let opened = match purpose {
-        _ if tls.is_enrolled => {
-            certificates.connect_enrolled(stream, name, purpose == Purpose::Certificate).await
-        }
         // A certificate request uses TLS only if a CA is configured. Otherwise the gossip key
         // protects it.
-        Purpose::Certificate if settings.names_authorities() => {
-            certificates.connect_as_stranger(stream, name).await
+        Purpose::Certificate if !settings.names_authorities() => {
+            return Ok(Connection::Plain(stream));
+        }
+        Purpose::Certificate if tls.is_enrolled => {
+            certificates.connect_enrolled(stream, name, true).await
+        }
+        Purpose::Certificate => certificates.connect_as_stranger(stream, name).await,
+        _ if tls.is_enrolled && settings.verify_outgoing => {
+            certificates.connect_enrolled(stream, name, false).await
         }
         // Servers that still await their certificates connect without TLS, because a new cluster
         // needs a quorum to create its CA.

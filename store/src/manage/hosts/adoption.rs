@@ -19,14 +19,17 @@ use super::{
     registry::{is_agent_ca, records},
 };
 use crate::{
-    access::enforcement::{DEFAULTS, Defaults},
+    access::{
+        Switch,
+        enforcement::{DEFAULTS, Defaults},
+    },
     debug::shows,
-    encoding::hex,
+    encoding::{hex, to_json},
     manage::{
         operation::{Handled, commit},
         request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
     },
-    state::{AGENT_CAS, Entry, Key, Op, SessionId, State, Verb, set},
+    state::{AGENT_CAS, Entry, Key, Op, SessionId, State, Verb, own::SWITCH, set},
 };
 
 /// How far an adoption has come.
@@ -55,6 +58,9 @@ pub struct Adoption {
     pub ca: String,
     /// The node IDs of the servers that have reported the new CA.
     pub joined: BTreeSet<String>,
+    /// The names, in lower case, of the servers that the first phase needs. As in `missing`, a name
+    /// stays after gossip has forgotten its member.
+    pub servers: BTreeSet<String>,
     /// The names, in lower case, of the hosts that have not enrolled. A name stays after gossip
     /// has forgotten its member, so that no timer locks out a host that is off.
     pub missing: BTreeSet<String>,
@@ -234,6 +240,17 @@ pub(in crate::manage) fn close(cx: &PlanContext<'_>) -> Result<Vec<Op>, Managed>
     Ok(ops)
 }
 
+/// Stops waiting for absent hosts: first for the servers that gossip has forgotten, and in the next
+/// phase for the clients.
+pub(in crate::manage) fn finish(cx: &PlanContext<'_>) -> Planned {
+    let adoption = current(cx)?;
+    if adoption.servers.is_empty() {
+        return done(close(cx)?);
+    }
+    // The leader adds those again that are still members.
+    done(vec![Adoption { servers: BTreeSet::new(), ..adoption }.replace(cx.state)])
+}
+
 /// Sets the default policy of an adopted cluster to `allow` or `deny`.
 pub(in crate::manage) fn set_default(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let denies = match request.item.as_str() {
@@ -247,5 +264,11 @@ pub(in crate::manage) fn set_default(cx: &PlanContext<'_>, request: &Manage) -> 
              decides",
         ));
     };
-    done(vec![put(DEFAULTS.into(), &Defaults { denies, ..old }, cx.state.own().get(DEFAULTS))])
+    let own = cx.state.own();
+    let mut ops = vec![put(DEFAULTS.into(), &Defaults { denies, ..old }, own.get(DEFAULTS))];
+    // The leader's upkeep would follow, but only after the operator's next command.
+    let switch = to_json(&Switch { denies, ..cx.acls.switch() });
+    let keeping_origin = |entry: &Entry| Verb::Set(switch.into(), entry.flags);
+    ops.extend(own.get(SWITCH).map(|entry| Op { key: SWITCH.into(), verb: keeping_origin(entry) }));
+    done(ops)
 }

@@ -1,40 +1,44 @@
 //! The phases of an adoption, and who may change them.
 
 use super::*;
-use crate::manage::ops::AdmitClients;
+use crate::manage::ops::{AdmitClients, Adoption};
 
 /// Sends `PUT /v1/quorate/adoption/STEP`. Returns the status, and the phase afterwards.
-fn step(c: &mut Cluster, (secret, root): (&str, &str), step: &str) -> (u16, Value) {
+fn step(c: &mut Cluster, secret: &str, step: &str) -> (u16, Value) {
     let (path, item) = match step.split_once('/') {
         Some((step, digit)) => (format!("{step}/{{}}"), digit.repeat(32)),
         None => (step.to_owned(), String::new()),
     };
     let (status, _) = c.send(secret, "PUT", &format!("/v1/quorate/adoption/{path}"), &item, "");
-    let (_, shown) = c.send(root, "GET", "/v1/quorate/adoption", "", "");
-    (status, serde_json::from_str::<Value>(&shown).unwrap()["Phase"].clone())
+    let phase = c.state.own().get(Adoption::KEY).map(|entry| Adoption::of(entry).phase);
+    (status, serde_json::json!(phase))
 }
 
 #[test]
 fn an_adoption_is_aborted_only_until_the_servers_have_joined() {
     let mut c = Cluster::new();
     let root = &*c.first();
-    let operator = (root, root);
-    assert_eq!(step(&mut c, ("", root), "begin/a"), (403, Value::Null));
-    assert_eq!(step(&mut c, operator, "begin/x"), (400, Value::Null));
+    assert_eq!(step(&mut c, "", "begin/a"), (403, Value::Null));
+    assert_eq!(step(&mut c, root, "begin/x"), (400, Value::Null));
     for _ in 0..2 {
-        assert_eq!(step(&mut c, operator, "begin/a"), (200, "servers".into()));
+        assert_eq!(step(&mut c, root, "begin/a"), (200, "servers".into()));
     }
-    assert_eq!(step(&mut c, operator, "begin/b"), (409, "servers".into()));
-    assert_eq!(step(&mut c, operator, "finish"), (409, "servers".into()));
-    assert_eq!(step(&mut c, ("", root), "abort"), (403, "servers".into()));
-    assert_eq!(step(&mut c, operator, "abort"), (200, Value::Null));
+    assert_eq!(step(&mut c, root, "begin/b"), (409, "servers".into()));
+    assert_eq!(step(&mut c, root, "finish"), (409, "servers".into()));
+    let known = c.state.own().get(Adoption::KEY).unwrap();
+    let waiting = Adoption { servers: ["gone".into()].into(), ..Adoption::of(known) };
+    c.apply(vec![waiting.save(Some(known))]);
+    assert_eq!(step(&mut c, root, "finish"), (200, "servers".into()));
+    assert!(Adoption::of(c.state.own().get(Adoption::KEY).unwrap()).servers.is_empty());
+    assert_eq!(step(&mut c, "", "abort"), (403, "servers".into()));
+    assert_eq!(step(&mut c, root, "abort"), (200, Value::Null));
 
-    assert_eq!(step(&mut c, operator, "begin/b"), (200, "servers".into()));
+    assert_eq!(step(&mut c, root, "begin/b"), (200, "servers".into()));
     c.run(AdmitClients { reached: Vec::new() }).unwrap();
-    assert_eq!(step(&mut c, operator, "abort"), (409, "clients".into()));
-    assert_eq!(step(&mut c, ("", root), "finish"), (403, "clients".into()));
+    assert_eq!(step(&mut c, root, "abort"), (409, "clients".into()));
+    assert_eq!(step(&mut c, "", "finish"), (403, "clients".into()));
     for _ in 0..2 {
-        assert_eq!(step(&mut c, operator, "finish"), (200, "closing".into()));
+        assert_eq!(step(&mut c, root, "finish"), (200, "closing".into()));
     }
     assert!(c.run(AdmitClients { reached: Vec::new() }).is_err());
 }
@@ -45,10 +49,10 @@ fn the_default_policy_stays_until_the_operator_changes_it() {
     let root = &*c.first();
     let set = |c: &mut Cluster, secret: &str, policy: &str| {
         let (status, _) = c.send(secret, "PUT", "/v1/quorate/default-policy/{}", policy, "");
-        (status, c.acls.allows_by_default())
+        (status, !c.acls.switch().denies)
     };
     assert_eq!(set(&mut c, root, "allow"), (400, false), "the cluster is not adopted");
-    step(&mut c, (root, root), "begin/a");
+    step(&mut c, root, "begin/a");
     c.run(AdmitClients { reached: Vec::new() }).unwrap();
     assert!(!c.acls.allows_by_default());
     assert_eq!(set(&mut c, root, "allow"), (200, true));
