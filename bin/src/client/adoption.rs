@@ -161,7 +161,9 @@ pub(crate) fn progress(adoption: &Adoption, members: &[Member]) -> String {
         }
         Phase::Clients => {
             let missing = adoption.missing.iter().map(String::as_str).collect();
-            ("2 of 3: the clients join", missing, "'quorate invite -uses=N' prints an invitation")
+            let step = "'quorate invite -uses=N' prints an invitation.\nIf the rest are off or \
+                        gone for good, 'quorate adopt -finish' ends the wait";
+            ("2 of 3: the clients join", missing, step)
         }
         Phase::Closing => ("3 of 3: the leader replaces the gossip key", Vec::new(), ""),
     };

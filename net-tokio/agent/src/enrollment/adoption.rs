@@ -264,7 +264,9 @@ async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Re
     handle.access().with_book(add_removed);
     let view = handle.view();
     missing.retain(|node| !settled.contains(node));
-    add_missing(&view, missing, |m| settled.contains(&name(m)));
+    // A client also leaves when its host shuts down, but a server only when it is removed.
+    let is_removed = |m: &Member| m.record.role.is_server() && m.status == Status::Left;
+    add_missing(&view, missing, |m| is_removed(m) || settled.contains(&name(m)));
     if !missing.is_empty() || !handle.is_complete(&view) {
         return Err(Wait::Silently);
     }
