@@ -6,13 +6,10 @@
 /// The sections of the top-level help, each with its heading and its commands.
 pub(super) const SECTIONS: [(&str, &[&str]); 8] = [
     ("Common commands", &["agent", "members", "services", "catalog", "kv", "why", "demo"]),
-    (
-        "Cluster",
-        &["init", "adopt", "invite", "join", "leave", "force-leave", "operator", "snapshot"],
-    ),
+    ("Cluster", &["init", "invite", "join", "leave", "force-leave", "operator", "snapshot"]),
     ("Local agent", &["reload", "validate", "maint", "migrate"]),
     ("Service mesh", &["connect", "intention", "config", "certificate", "acme"]),
-    ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring", "hosts"]),
+    ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring", "hosts", "adopt"]),
     ("Automation", &["watch", "lock", "event"]),
     ("Troubleshooting", &["doctor", "monitor", "history", "info", "rtt"]),
     ("CLI", &["version", "completion", "man"]),
