@@ -1,10 +1,12 @@
 //! Tests of signals, and of the log lines that tools read.
 
-use std::{os::unix::net::UnixDatagram, path::Path, time::Duration};
+use std::{os::unix::net::UnixDatagram, path::Path, sync::mpsc, thread, time::Duration};
 
 use crate::support::{Agent, Lab, Spec, binary, lab, process::Process};
 
 const SOON: Duration = Duration::from_secs(20);
+/// How long systemd waits for a unit to start or stop.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts `agent-one` as an observer, and `agent-two` with the given configuration.
 fn pair(lab: &Lab, configure: impl FnOnce(Spec) -> Spec) -> (Agent, Agent) {
@@ -219,18 +221,32 @@ fn log_files_and_json_have_the_same_lines() {
     assert!(text.contains("member left: agent-one"), "{text}");
 }
 
+/// Mimics systemd's end of `socket`, and returns a function that waits for the next message. That
+/// function skips the `STATUS` messages, which the agent sends only if its start is slow.
+///
+/// A thread reads the socket all the time, as systemd does. Otherwise, the agent would block once
+/// ten messages are queued.
+fn messages(socket: UnixDatagram) -> impl Fn() -> String {
+    let (sender, received) = mpsc::channel();
+    thread::spawn(move || {
+        let mut buffer = [0; 256];
+        while let Ok(n) = socket.recv(&mut buffer) {
+            let text = String::from_utf8_lossy(&buffer[..n]).into_owned();
+            if !text.starts_with("STATUS=") && sender.send(text).is_err() {
+                break;
+            }
+        }
+    });
+    move || received.recv_timeout(NOTIFY_TIMEOUT).expect("a message for systemd")
+}
+
 /// Mimics a unit with `Type=notify`. Without `READY=1`, systemd stops the agent after 90 s.
 #[test]
 fn systemd_hears_that_the_agent_is_ready_reloads_and_stops() {
     let Some(lab) = lab!() else { return };
     let path = lab.path("notify");
-    let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
-    let next = || {
-        let mut buffer = [0; 256];
-        let n = socket.recv(&mut buffer).expect("a message for systemd");
-        String::from_utf8_lossy(&buffer[..n]).lines().next().unwrap_or_default().to_owned()
-    };
+    let message = messages(UnixDatagram::bind(&path).unwrap());
+    let next = || message().lines().next().unwrap_or_default().to_owned();
     let words = [
         format!("NOTIFY_SOCKET={}", path.display()),
         binary::path().display().to_string(),
@@ -285,14 +301,11 @@ fn systemd_can_listen_in_the_abstract_namespace() {
 
     let Some(_lab) = lab!() else { return };
     let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name("quorate").unwrap());
-    let socket = socket.expect("a socket");
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    let next = messages(socket.expect("a socket"));
     let words = ["NOTIFY_SOCKET=@quorate".to_owned(), binary::path().display().to_string()];
     let flags = ["agent", "-dev", "-until-stdin-ends"].map(String::from);
     let _process = Process::start(Path::new("env"), &[&words[..], &flags[..]].concat());
-    let mut buffer = [0; 64];
-    let n = socket.recv(&mut buffer).expect("a message for systemd");
-    assert_eq!(&buffer[..n], b"READY=1\n");
+    assert_eq!(next(), "READY=1\n");
 }
 
 /// Mimics a unit with `WatchdogSec`, in which systemd expects regular keep-alive messages.
@@ -300,13 +313,8 @@ fn systemd_can_listen_in_the_abstract_namespace() {
 fn systemd_hears_that_the_agent_works_and_leaves_by_command() {
     let Some(lab) = lab!() else { return };
     let path = lab.path("notify");
-    let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
-    let next = || {
-        let mut buffer = [0; 256];
-        let n = socket.recv(&mut buffer).expect("a message for systemd");
-        String::from_utf8_lossy(&buffer[..n]).into_owned()
-    };
+    let next = messages(UnixDatagram::bind(&path).unwrap());
+    let next_state = || std::iter::repeat_with(&next).find(|text| text != "WATCHDOG=1\n");
     let words = [
         format!("NOTIFY_SOCKET={}", path.display()),
         "WATCHDOG_USEC=200000".to_owned(),
@@ -317,12 +325,11 @@ fn systemd_hears_that_the_agent_works_and_leaves_by_command() {
     ];
     let process = Process::start(Path::new("env"), &words);
     let mut agent = Agent { name: "agent-one".to_owned(), ip: [127, 0, 0, 1].into(), process };
-    assert_eq!(next(), "READY=1\n");
+    assert_eq!(next_state().as_deref(), Some("READY=1\n"));
     for _ in 0..3 {
         assert_eq!(next(), "WATCHDOG=1\n");
     }
     assert_eq!(agent.run(&["leave"]).code, Some(0));
-    let last = std::iter::repeat_with(next).find(|text| text != "WATCHDOG=1\n");
-    assert_eq!(last.as_deref(), Some("STOPPING=1\n"));
+    assert_eq!(next_state().as_deref(), Some("STOPPING=1\n"));
     assert_eq!(agent.process.wait(SOON), Some(0), "{}", agent.tail());
 }

@@ -113,11 +113,8 @@ fn a_killed_agent_is_shown_as_failed() {
 #[test]
 fn the_demo_stops_after_the_given_time() {
     let Some(_lab) = lab!() else { return };
-    let mut out: Output = quorate(&["demo", "-for=5s"]);
-    // The time includes the start, which takes longer on a busy machine.
-    if out.stderr.contains("did not form within the time of -for") {
-        out = quorate(&["demo", "-for=15s"]);
-    }
+    // The time includes the start, so it is as generous as a timeout for the start.
+    let out: Output = quorate(&["demo", &format!("-for={}s", SOON.as_secs())]);
     assert_eq!(out.code, Some(0), "{}{}", out.stdout, out.stderr);
     assert!(out.stdout.contains("demo-3"), "{}", out.stdout);
 }

@@ -101,7 +101,8 @@ fn weights_and_queries_count_for_each_instance() {
     );
     instance(&one, "failing", json!({ "Check": check("critical"), "Tags": ["lagging"] }));
     instance(&two, "c", json!({ "Meta": { "disk": "ssd" } }));
-    let sidecar = json!({ "SidecarService": { "Check": check("passing") } });
+    // Sidecars listen on all addresses, and both agents would give their first one the port 21000.
+    let sidecar = json!({ "SidecarService": { "Port": 21_500, "Check": check("passing") } });
     instance(&two, "d", json!({ "Weights": weights(2), "Connect": sidecar }));
     let queries = [
         json!({ "Tags": ["primary"] }),
