@@ -136,10 +136,14 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     works_as_before();
 
     once(s3, &join);
+    let reach = s2.dir.join("data/former-trust/reach");
+    eventually("phase 2 begins", SOON, || fs::read_to_string(&reach).unwrap() == "clients\n");
+    once(s2, "invite");
     shows(s1, "Missing: c1, c2.");
     s1.fails("adopt -abort", "there is no way back");
     s1.fails("hosts -enforce -yes", "the adoption ends with enforcement");
     eventually("doctor names them", SOON, || s1.run("doctor").stdout.contains("joined: c1, c2"));
+    assert!(!s1.run("doctor").stdout.contains("hosts -enforce"));
     works_as_before();
     assert_eq!(agents[4].put("/v1/acl/bootstrap").status, 403);
     assert_eq!(agents[4].get("/v1/snapshot").status, 403, "it has the new CA");
@@ -155,6 +159,7 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     once(c2, &s1.invite(""));
     is_done(s1);
     works_as_before();
+    assert!(once(s1, "adopt").contains("This cluster is adopted."));
     assert_eq!(node_ids(&agents[0], ""), ids);
     let keys = s1.ok("keyring -list");
     assert!(keys.contains("[5/5]") && !keys.contains(NO_KEY), "{keys}");
@@ -170,6 +175,11 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     eventually("it is denied", SOON, || agents[3].put("/v1/kv/a").status == 403);
     assert_eq!(agents[3].put("/v1/kv/a?token=made-up").status, 403);
     c1.fails("services register -name=db", "403");
+    let limited = once(s1, "hosts -limit-all -yes");
+    assert!(
+        limited.contains("Limited c2.") && !limited.contains("tokens of their own"),
+        "{limited}"
+    );
     assert!(agents.iter().all(|agent| resolves(agent, "web") && resolves(agent, "db")));
     has_no_fault(s1);
     s1.ok(&format!("snapshot restore {snapshot}"));
@@ -214,7 +224,8 @@ fn a_host_that_was_off_holds_the_adoption_up_and_returns_with_one_join() {
     first.kill();
     waiting.kill();
     fs::remove_file(c1.dir.join("data/certificates.pem")).unwrap();
-    let (first, _waiting) = (s1.start(), c1.start());
+    let first = s1.start();
+    let _waiting = c1.start();
     c1.ok("kv put a 2");
     once(&c1, &s1.invite(""));
     shows(&s1, "Missing: c2.");

@@ -83,7 +83,8 @@ pub(super) async fn until_adoption_changes(
     let mut reported = None;
     while !is_enrolled || handle.store().keys().former_reach() == FormerReach::Servers {
         sleep(POLL_INTERVAL).await;
-        let (request, replan) = (request.clone(), Arc::clone(replan));
+        let request = request.clone();
+        let replan = Arc::clone(replan);
         let read = move || fs::exists(request).then(|| replan().map(Box::new));
         match spawn_blocking(read).await.ok().flatten() {
             Some(Ok(new)) if new.agent.enrollment.is_on() != is_enrolled => return new,

@@ -394,7 +394,8 @@ async fn start(
     reloader: &mut Reloader,
 ) -> Result<(Agent, Option<Request>), ExitCode> {
     let refused = |e: StartError| refuse(&e.to_string());
-    let (tokens, former) = (reloader.plan.service_tokens(), reloader.plan.former_tls.clone());
+    let tokens = reloader.plan.service_tokens();
+    let former = reloader.plan.former_tls.clone();
     let mut begun = pin!(starting(Agent::begin_with(config, tokens, former, ports)));
     let request = tokio::select! {
         begun = &mut begun => {

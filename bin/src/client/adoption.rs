@@ -1,10 +1,11 @@
 //! The requests of `adopt`, and what it and `hosts` show of an adoption. The module `setup` writes
 //! the files.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use serde_json::Value;
-use store::manage::ops::{Adoption, Phase};
+use store::manage::ops::{Adoption, Phase, PoolMember};
+use tokio::time::sleep;
 
 use super::{
     enforcement,
@@ -42,23 +43,22 @@ fn is_server(member: &Member) -> bool {
     member.tag("role") == "consul"
 }
 
-fn list(names: &[&str]) -> String {
-    let (named, more) = names.split_at(names.len().min(MAX_NAMED));
-    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
-    printable(&named.join(", "), &[]).to_string() + &more
+fn list(names: &BTreeSet<String>) -> String {
+    let named = Vec::from_iter(names.iter().take(MAX_NAMED).map(String::as_str));
+    let text = printable(&named.join(", "), &[]).to_string();
+    match names.len() - named.len() {
+        0 => text,
+        more => format!("{text} and {more} more"),
+    }
 }
 
-/// The names of the servers that the adoption waits for, although they are no members any more.
-fn forgotten_servers<'a>(adoption: &'a Adoption, members: &[Member]) -> Vec<&'a str> {
-    let is_member = |name: &str| members.iter().any(|m| m.name.eq_ignore_ascii_case(name));
-    adoption.servers.iter().map(String::as_str).filter(|name| !is_member(name)).collect()
-}
-
-/// The names of the servers that have not joined.
-fn missing_servers<'a>(adoption: &'a Adoption, members: &'a [Member]) -> Vec<&'a str> {
-    let servers = members.iter().filter(|m| is_server(m) && m.status() != "left");
-    let waiting = servers.filter(|m| !adoption.joined.contains(m.tag("id")));
-    waiting.map(|m| m.name.as_str()).chain(forgotten_servers(adoption, members)).collect()
+fn pool_members(members: &[Member]) -> Vec<PoolMember> {
+    let convert = |m: &Member| PoolMember {
+        name: m.name.to_ascii_lowercase(),
+        id: m.tag("id").to_owned(),
+        is_present_server: is_server(m) && m.status() != "left",
+    };
+    members.iter().map(convert).collect()
 }
 
 pub(crate) async fn read(client: &Client) -> Result<Option<Adoption>, HttpError> {
@@ -112,8 +112,8 @@ impl Survey {
     /// The names of the other servers that have not joined. Empty if there is none.
     pub(crate) fn other_servers(&self) -> String {
         let adoption = self.adoption.clone().unwrap_or_default();
-        let mut names = missing_servers(&adoption, &self.members);
-        names.retain(|name| *name != self.node);
+        let mut names = adoption.missing_servers(&pool_members(&self.members));
+        names.remove(&self.node.to_ascii_lowercase());
         list(&names)
     }
 
@@ -143,7 +143,7 @@ impl Survey {
             self.datacenter
         );
         let down = self.members.iter().filter(|m| m.status() != "alive");
-        let down = Vec::from_iter(down.map(|m| m.name.as_str()));
+        let down = BTreeSet::from_iter(down.map(|m| m.name.clone()));
         if !down.is_empty() {
             text += &format!("These hosts are not running, and must join, too: {}.\n", list(&down));
         }
@@ -157,15 +157,14 @@ pub(crate) fn progress(adoption: &Adoption, members: &[Member]) -> String {
         Phase::Done => return String::new(),
         Phase::Servers => {
             let step = "'quorate adopt' on a server that has joined prints their invitation";
-            ("1 of 3: the servers join", missing_servers(adoption, members), step)
+            ("1 of 3: the servers join", adoption.missing_servers(&pool_members(members)), step)
         }
         Phase::Clients => {
-            let missing = adoption.missing.iter().map(String::as_str).collect();
             let step = "'quorate invite -uses=N' prints an invitation.\nIf the rest are off or \
                         gone for good, 'quorate adopt -finish' ends the wait";
-            ("2 of 3: the clients join", missing, step)
+            ("2 of 3: the clients join", adoption.missing.clone(), step)
         }
-        Phase::Closing => ("3 of 3: the leader replaces the gossip key", Vec::new(), ""),
+        Phase::Closing => ("3 of 3: the leader replaces the gossip key", BTreeSet::new(), ""),
     };
     let mut text = format!("Adoption, phase {phase}.\n");
     if !missing.is_empty() {
@@ -176,21 +175,31 @@ pub(crate) fn progress(adoption: &Adoption, members: &[Member]) -> String {
     text
 }
 
+async fn read_begun(client: &Client) -> CommandResult<Adoption> {
+    match read(client).await.context("Error")? {
+        Some(adoption) => Ok(adoption),
+        None => refuse("Error: no adoption has begun; run 'quorate adopt' on a server"),
+    }
+}
+
 /// `adopt -finish`.
 pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
     if p.is_on("abort") {
         return p.wrong_usage("Use only one of -finish and -abort.");
     }
-    let Some(adoption) = read(client).await.context("Error")? else {
-        return refuse("Error: no adoption has begun; run 'quorate adopt' on a server");
-    };
+    let mut adoption = read_begun(client).await?;
+    if adoption.phase == Phase::Clients {
+        // A host may have joined a moment ago.
+        sleep(Adoption::SETTLE_TIME).await;
+        adoption = read_begun(client).await?;
+    }
     match adoption.phase {
         Phase::Servers => return skip_servers(p, client, &adoption).await,
         Phase::Closing | Phase::Done => return Ok(print("The adoption waits for no host.\n")),
         Phase::Clients => {}
     }
     if !adoption.missing.is_empty() {
-        let names = list(&Vec::from_iter(adoption.missing.iter().map(String::as_str)));
+        let names = list(&adoption.missing);
         print(&format!(
             "These hosts are locked out until you run 'quorate join' there: {names}.\n"
         ));
@@ -204,7 +213,7 @@ pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
 /// `adopt -finish` in the first phase. It only gives up on servers that are no members any more.
 async fn skip_servers(p: &Parsed, client: &Client, adoption: &Adoption) -> CommandResult {
     let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
-    let names = list(&forgotten_servers(adoption, &members));
+    let names = list(&adoption.forgotten_servers(&pool_members(&members)));
     if names.is_empty() {
         return refuse("Error: all servers must join first, or be removed; see 'quorate hosts'");
     }

@@ -55,8 +55,17 @@ pub(super) async fn run(p: &Parsed) -> Result {
     if p.is_on("abort") {
         return abort(&site, &cluster, &client).await;
     }
-    if cluster.adoption.as_ref().is_some_and(|adoption| adoption.phase > Phase::Servers) {
-        print("All servers have joined. 'quorate hosts' shows who else is missing.\n");
+    let progress = match cluster.adoption.as_ref().map(|adoption| adoption.phase) {
+        None | Some(Phase::Servers) => None,
+        Some(Phase::Clients) => {
+            Some("All servers have joined. 'quorate hosts' shows who else is missing.\n")
+        }
+        Some(Phase::Closing | Phase::Done) => {
+            Some("This cluster is adopted. 'quorate invite' adds a host.\n")
+        }
+    };
+    if let Some(progress) = progress {
+        print(progress);
         return Ok(());
     }
     let ca = match own_ca(&site) {

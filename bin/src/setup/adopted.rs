@@ -120,7 +120,7 @@ pub(super) async fn join(p: &Parsed, mut site: Site, invitation: &Invitation) ->
     }
     print(&format!(
         "This host has joined. 'quorate hosts' on a server shows {}.\n",
-        if is_first_server { "when the clients can follow" } else { "who is still missing" }
+        if is_first_server { "when the clients can follow" } else { "the state of all hosts" }
     ));
     Ok(())
 }
@@ -223,7 +223,9 @@ pub(super) fn name_host(site: &mut Site, node: &str, datacenter: &str, domain: &
 
 pub(super) fn write(site: &Site, member: &Membership<'_>) -> Result {
     let data = site.data_dir();
-    if let Some(ca) = member.ca.filter(|_| member.is_first_server) {
+    if member.is_first_server
+        && let Some(ca) = member.ca
+    {
         let management = AdoptionSecrets::new(ca).management_token(member.host_token);
         site.write(MANAGEMENT_TOKEN, &format!("{management}\n"))?;
         layout::write_own(data, FOUNDER, "This server has had its cluster before.\n", true)?;

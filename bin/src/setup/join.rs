@@ -452,7 +452,8 @@ fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
     let addresses = [agent.pool.advertise.ip()].into_iter().chain(Host::current().reachable());
     let addresses = addresses.take(256).collect();
     let node_id = state.map(|state| state.id);
-    let (proof, tag) = (proof_of(token), Some(host_tag(token)));
+    let proof = proof_of(token);
+    let tag = Some(host_tag(token));
     Installation { proof, tag, node_id, cluster, addresses, peers: Vec::new() }
 }
 

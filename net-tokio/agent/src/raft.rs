@@ -51,6 +51,7 @@ use tokio::{
 };
 
 use crate::{
+    enrollment::PhaseWatch,
     federation::Datacenters,
     leader::LeaderClient,
     local_server::{LocalRequest, LocalServer, QUEUE_CAPACITY, RemoteRequest, ReplicaCopy},
@@ -244,6 +245,7 @@ struct Driver {
     overload_log: LogLimit,
     log_age: LogAge,
     install_meter: InstallMeter,
+    adoption: PhaseWatch,
     ticks: u64,
     started: Instant,
 }
@@ -281,6 +283,7 @@ impl Driver {
             overload_log: LogLimit::default(),
             log_age: LogAge::default(),
             install_meter: InstallMeter::default(),
+            adoption: PhaseWatch::default(),
             ticks: 0,
             started: Instant::now(),
             node,
@@ -593,6 +596,9 @@ impl Driver {
     fn drain(&mut self) {
         while let Some(output) = self.server.poll() {
             self.local.set_ack(self.server.ack());
+            if let Some(replica) = self.server.replica() {
+                self.adoption.narrow_trust(self.servers.keys(), replica.state());
+            }
             // Update the Raft indexes in the statistics before sending any reply, so that a client
             // that reads them after its write sees that write included.
             self.local.stats.set_progress(self.server.replica());

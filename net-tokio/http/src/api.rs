@@ -232,11 +232,11 @@ impl Api {
         let query = query::Query::parse(uri.query().unwrap_or_default())?;
         let param = query::percent_decode(raw).ok_or_else(|| ApiError::Encoding(raw.to_owned()))?;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
-        let caller = &match permit::caller(&query, headers) {
+        let given = permit::caller(&query, headers);
+        let is_pending = !self.is_for_agents && is_pending_token(self, given.secret()).await;
+        let caller = &match given {
             Caller::Anybody if self.is_for_agents => Caller::new(NOBODY),
-            given if !self.is_for_agents && is_pending_token(self, given.secret()) => {
-                self.access().caller(&Caller::Anybody)
-            }
+            _ if is_pending => self.access().caller(&Caller::Anybody),
             given => self.access().caller(&given),
         };
         tenancy::check(route, &query, headers)?;

@@ -50,7 +50,7 @@ pub use super::{
     ca::Certificate,
     external::Binary,
     hosts::{
-        adoption::{Adoption, AdoptionSecrets, Phase},
+        adoption::{Adoption, AdoptionSecrets, Phase, PoolMember},
         bind::Rivals,
         encoding::proof_of,
         enforcement::Announcer,

@@ -29,8 +29,9 @@ pub(super) fn plan(
     agent: &mut AgentConfig,
 ) -> Result<TlsConfig> {
     let wrong = |why| Err(ConfigError::Issuing(why));
-    let Some(dir) = agent.data_dir.clone().filter(|_| agent.enrollment.is_on()) else {
-        return wrong("enrollment.adopted needs enrollment.host_token and data_dir");
+    let dir = match &agent.data_dir {
+        Some(dir) if agent.enrollment.is_on() => dir.clone(),
+        _ => return wrong("enrollment.adopted needs enrollment.host_token and data_dir"),
     };
     if std::mem::take(&mut agent.forgets_keys) {
         cx.warn("disable_keyring_file has no effect: an adopted host must keep its new gossip key");
@@ -39,12 +40,15 @@ pub(super) fn plan(
     agent.keys.get_or_insert_with(|| Keyring::new(Key::none()));
 
     // Advice about the former settings would be wrong, and HTTPS always has a certificate now.
-    let (warned, https_addrs) = (cx.warnings.len(), agent.http.https_addrs.clone());
+    let warned = cx.warnings.len();
+    let https_addrs = agent.http.https_addrs.clone();
     tls::plan(s, cx, agent)?;
     cx.warnings.truncate(warned);
     agent.http.https_addrs = https_addrs;
     let mut former = agent.tls.clone();
-    former.servers.issued = former.servers.issued.map(|_| dir.join(FORMER).join(ISSUED));
+    if former.servers.issued.is_some() {
+        former.servers.issued = Some(dir.join(FORMER).join(ISSUED));
+    }
 
     let is_server = agent.role.is_server();
     let issuer = match &s.adopted.ca {

@@ -59,14 +59,17 @@ impl HostAdmission {
         let answer =
             self.leader.run(&Caller::Anybody, BindHost { host: (request.clone(), rivals) }).await;
         let approval = answer.map_err(|e| Refusal::Failed(e.to_string()))?;
+        let copy = Notice::about(HOST_COPIED, &format!("{} {}", from.to_canonical(), request.node));
         // Enforcing gossip reports no conflict with an agent that has no credential, because
         // anybody could make one up. Here, the leader has checked the agent's token.
         if is_name_taken
             && self.host.enforces_hosts()
             && matches!(approval, Err(Refusal::Conflict(_)))
         {
-            let copy = format!("{} {}", from.to_canonical(), request.node);
-            self.history.notices.add(Notice::about(HOST_COPIED, &copy));
+            self.history.notices.add(copy);
+        } else if approval.is_ok() {
+            // A host that has lost its data is refused only until its former member has failed.
+            self.history.notices.remove(&copy);
         }
         let issued = approval?.sign(&authority, &request);
         issued.ok_or_else(|| Refusal::Invalid("the node name is invalid".into()))

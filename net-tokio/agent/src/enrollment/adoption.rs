@@ -3,7 +3,7 @@
 //! The task is level-triggered: each round compares the record with this server and, on the leader,
 //! with the members. So a restarted server or a new leader needs nothing from earlier rounds.
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_base::{persist::write_until_saved, task::Task};
 use quorate_catalog::{
@@ -17,12 +17,12 @@ use store::{
         HostRequest,
         ops::{
             AdmitClients, Adoption, AdoptionSecrets, Announcer, CloseAdoption, EnrollAdopted,
-            Operation, Phase, ReportAdoption, ReviewAdoption, Rotation, proof_of,
+            Operation, Phase, PoolMember, ReportAdoption, ReviewAdoption, Rotation, proof_of,
         },
     },
-    state::Entry,
+    state::{Entry, State},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     POLL_INTERVAL,
@@ -33,7 +33,11 @@ use super::{
 use crate::{
     eviction::records::{self, leads},
     handle::AgentHandle,
-    rpc::{keys::FormerReach, link::Purpose, remote::Route},
+    rpc::{
+        keys::{FormerReach, Keys},
+        link::Purpose,
+        remote::Route,
+    },
     store_error::StoreError,
 };
 
@@ -41,9 +45,11 @@ use crate::{
 const MAX_MISSING: usize = 16_384;
 /// Maximum number of names in a finding of `doctor`.
 const MAX_NAMED: usize = 10;
-/// Number of rounds in a row in which all hosts must be ready for enforcement. The signed services
-/// of the last host need time to reach all agents, which would otherwise drop its unsigned ones.
-const READY_ROUNDS: u32 = 5;
+/// Number of rounds in a row in which all hosts must be ready for enforcement.
+const READY_ROUNDS: u32 = Adoption::SETTLE_TIME.div_duration_f32(POLL_INTERVAL) as u32;
+/// Longest time that a request waits until the cluster knows this server's management token.
+const ENROLLMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const ENROLLMENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ABORTED: &str = "it was aborted; run 'quorate adopt -abort' on this server, too";
 
 /// Why the leader cannot end a phase yet.
@@ -74,7 +80,10 @@ pub fn awaits_clients(handle: &AgentHandle) -> bool {
 
 /// Whether `secret` is a token that an adoption has written to this server's files, and that the
 /// cluster does not know yet. Commands and the proxy send it, where they used to send none.
-pub fn is_pending_token(handle: &AgentHandle, secret: &str) -> bool {
+///
+/// The server enrolls itself a moment after the phase `Clients` has begun. A request with the
+/// management token waits for that, because the operator's next command, `invite`, needs it.
+pub async fn is_pending_token(handle: &AgentHandle, secret: &str) -> bool {
     if handle.keys().former_reach() == FormerReach::Nobody {
         return false;
     }
@@ -82,7 +91,63 @@ pub fn is_pending_token(handle: &AgentHandle, secret: &str) -> bool {
     let (Some(token), Some(ca)) = (token, handle.agent_cas().enrollment_ca()) else { return false };
     let management = AdoptionSecrets::new(&ca.to_pem()).management_token(token);
     // Compare hashes, so that the time of the answer says nothing about the tokens.
-    [proof_of(token), proof_of(&management)].contains(&proof_of(secret))
+    let given = proof_of(secret);
+    if given != proof_of(&management) {
+        return given == proof_of(token);
+    }
+    let end = Instant::now() + ENROLLMENT_TIMEOUT;
+    while awaits_clients(handle) && !is_known(handle, token) && Instant::now() < end {
+        sleep(ENROLLMENT_POLL_INTERVAL).await;
+    }
+    !is_known(handle, token)
+}
+
+/// Narrows the former trust of a server as soon as its Raft state has the next phase.
+///
+/// The new CA follows that phase in the log within a moment. If a server noticed the phase only in
+/// its next round, it could be elected meanwhile, and send the CA to a server that lags behind over
+/// a connection with the former settings. So the Raft driver asks before it sends any packet.
+#[derive(Default)]
+pub(crate) struct PhaseWatch {
+    /// The index of the latest version of the record that was examined.
+    examined: u64,
+}
+
+impl PhaseWatch {
+    pub(crate) fn narrow_trust(&mut self, keys: &Keys, state: &State) {
+        let present = keys.former_reach();
+        if present == FormerReach::Nobody {
+            return;
+        }
+        let Some(entry) = state.own().get(Adoption::KEY) else { return };
+        if std::mem::replace(&mut self.examined, entry.modify_index) == entry.modify_index {
+            return;
+        }
+        let Some(ca) = keys.issuer().and_then(|issuer| issuer.settings.authority.as_ref()) else {
+            return;
+        };
+        let adoption = Adoption::of(entry);
+        if !is_own(&adoption, &AdoptionSecrets::new(&ca.to_pem()).fingerprint(), present) {
+            return;
+        }
+        let (reach, who) = match adoption.phase {
+            Phase::Servers => return,
+            Phase::Clients => (FormerReach::Clients, "only clients"),
+            Phase::Closing | Phase::Done => (FormerReach::Nobody, "nobody"),
+        };
+        if keys.narrow_former(reach) {
+            tracing::info!(
+                %who,
+                "adoption: {who} may connect with the former settings from now on"
+            );
+        }
+    }
+}
+
+/// Whether a server whose CA has this `fingerprint` takes part in `adoption`. In the first phase,
+/// its files may be those of an aborted one.
+fn is_own(adoption: &Adoption, fingerprint: &str, reach: FormerReach) -> bool {
+    reach > FormerReach::Servers || adoption.ca == fingerprint
 }
 
 /// Keeps the reach of the former settings on disk.
@@ -114,9 +179,7 @@ async fn follow(handle: &AgentHandle) {
         let Ok(entry) = records::read(handle, Adoption::KEY).await else { continue };
         let found = entry.map(|entry| (Adoption::of(&entry), entry));
         let state = match found {
-            Some((adoption, entry))
-                if reach > FormerReach::Servers || adoption.ca == fingerprint =>
-            {
+            Some((adoption, entry)) if is_own(&adoption, &fingerprint, reach) => {
                 take_part(handle, &ca, &adoption).await;
                 if leads(handle) {
                     ready_rounds = Box::pin(lead(handle, &adoption, &entry, was_ready)).await;
@@ -135,15 +198,6 @@ async fn follow(handle: &AgentHandle) {
 /// Does what the phase asks of this server. If a request fails, the next round repeats it.
 async fn take_part(handle: &AgentHandle, ca: &str, adoption: &Adoption) {
     let server = handle.info.id;
-    let reach = match adoption.phase {
-        Phase::Servers => FormerReach::Servers,
-        Phase::Clients => FormerReach::Clients,
-        Phase::Closing | Phase::Done => FormerReach::Nobody,
-    };
-    if handle.keys().narrow_former(reach) {
-        let who = if reach == FormerReach::Clients { "only clients" } else { "nobody" };
-        tracing::info!(%who, "adoption: {who} may connect with the former settings from now on");
-    }
     let Some(token) = handle.own_host().token.get() else { return };
     if adoption.phase == Phase::Servers && !adoption.joined.contains(&server.to_string()) {
         let _ = ask(handle, ReportAdoption { ca: adoption.ca.clone(), server }).await;
@@ -172,7 +226,7 @@ async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_read
     let ended = match adoption.phase {
         Phase::Servers => {
             add_missing(&handle.view(), &mut next.missing, |m| m.record.role.is_server());
-            note_servers(&handle.view(), &mut next.servers);
+            next.servers = next.needed_servers(&pool_members(&handle.view()));
             admit_clients(handle, &next).await
         }
         Phase::Clients => match await_hosts(handle, &mut next.missing).await {
@@ -197,48 +251,38 @@ async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_read
     ready_rounds
 }
 
-/// Updates the names of the `servers` from those that gossip still lists.
-fn note_servers(view: &View, servers: &mut BTreeSet<String>) {
-    for member in view.members() {
-        servers.remove(&name(member));
-    }
-    servers.extend(view.servers().filter(|m| m.status != Status::Left).map(name));
-}
-
-/// The names of the servers that have not joined, or that gossip has forgotten.
-fn missing_servers(view: &View, adoption: &Adoption) -> BTreeSet<String> {
-    let mut missing = adoption.servers.clone();
-    note_servers(view, &mut missing);
-    let present = view.servers().filter(|m| m.status != Status::Left);
-    for joined in present.filter(|m| adoption.joined.contains(&m.record.id.to_string())) {
-        missing.remove(&name(joined));
-    }
-    missing
+fn pool_members(view: &View) -> Vec<PoolMember> {
+    let convert = |m: &Member| PoolMember {
+        name: name(m),
+        id: m.record.id.to_string(),
+        is_present_server: m.record.role.is_server() && m.status != Status::Left,
+    };
+    view.members().map(convert).collect()
 }
 
 /// Ends the phase `Servers`. There is no way back afterwards, so the leader first tries the new
 /// certificates with each server.
 async fn admit_clients(handle: &AgentHandle, adoption: &Adoption) -> Result<(), Wait> {
     let view = handle.view();
-    if !missing_servers(&view, adoption).is_empty() {
+    if !adoption.missing_servers(&pool_members(&view)).is_empty() {
         return Err(Wait::Silently);
     }
-    let servers = view.servers().filter(|m| m.status != Status::Left);
-    let servers =
-        servers.map(|m| (m.record.id, m.record.name.clone(), Route::of(&view, m.record.id)));
-    let servers = Vec::from_iter(servers);
+    let others =
+        view.servers().filter(|m| m.status != Status::Left && m.record.id != handle.info.id);
+    let with_route = |m: &Member| Some((Arc::clone(&m.record), Route::of(&view, m.record.id)?));
+    let others = Vec::from_iter(others.filter_map(with_route));
     drop(view);
     if handle.federation().has_federated_server().await {
         return Err(Wait::Obstacle("a cluster with other datacenters cannot be adopted".into()));
     }
     let mut reached = vec![handle.info.id];
-    for (id, name, route) in servers {
-        let Some(route) = route.filter(|_| id != handle.info.id) else { continue };
+    for (server, route) in others {
+        let name = &server.name;
         let links = &handle.server_links().links;
         if let Err(e) = links.connect_with(handle.keys(), route, Purpose::Raft).await {
             return Err(Wait::Obstacle(format!("no connection to {name} with the new CA: {e}")));
         }
-        reached.push(id);
+        reached.push(server.id);
     }
     ask(handle, AdmitClients { reached }).await.map(drop)
 }
@@ -331,7 +375,7 @@ async fn replace_key(handle: &AgentHandle, next: &mut Adoption, entry: &Entry) -
 fn describe(view: &View, adoption: &Adoption) -> Option<String> {
     let (role, names) = match adoption.phase {
         Phase::Done => return None,
-        Phase::Servers => ("servers", &missing_servers(view, adoption)),
+        Phase::Servers => ("servers", &adoption.missing_servers(&pool_members(view))),
         Phase::Clients | Phase::Closing => ("hosts", &adoption.missing),
     };
     let names = Vec::from_iter(names.iter().map(String::as_str));

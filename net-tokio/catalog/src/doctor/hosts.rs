@@ -195,6 +195,10 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
 
 /// Enforcement is off after an upgrade, and may have to stay off for older hosts.
 pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
+    // An adoption turns enforcement on by itself, and refuses 'hosts -enforce' until then.
+    if survey.reports().any(|(_, report)| report.notes(ADOPTION_UNFINISHED)) {
+        return Vec::new();
+    }
     let cause = "host policies are not enforced, so root on any client can announce any service";
     let fix = "upgrade all hosts, and run 'quorate hosts -limit-all' and 'quorate hosts -enforce' \
                on a server (docs/guides/limit-hosts.md)";

@@ -5,7 +5,7 @@
 //!
 //! The records are outside `acl/`, so they are neither in saved snapshots nor replicated to agents.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize};
@@ -70,11 +70,26 @@ pub struct Adoption {
     pub rotation: Option<u64>,
 }
 
+/// What an adoption needs to know about a member of the gossip pool.
+#[derive(Clone, Debug)]
+pub struct PoolMember {
+    /// The node name, in lower case.
+    pub name: String,
+    /// The node ID.
+    pub id: String,
+    /// Whether the member is a server that has not left the cluster.
+    pub is_present_server: bool,
+}
+
 impl Adoption {
     /// The key of the record.
     pub const KEY: &str = "acl-adoption/progress";
     /// The key prefix of the former agent CAs, which renew the certificates of the missing clients.
     pub const FORMER_CAS: &str = "acl-adoption/authority/";
+
+    /// Time in which the signed services of a host that has just joined reach all agents. Earlier
+    /// enforcement would make these agents drop the host's unsigned services.
+    pub const SETTLE_TIME: Duration = Duration::from_secs(5);
 
     /// Reads the record.
     pub fn of(entry: &Entry) -> Self {
@@ -88,6 +103,33 @@ impl Adoption {
     /// Whether an adoption is in its first phase.
     pub(crate) fn awaits_servers(state: &State) -> bool {
         Self::read(state).is_some_and(|adoption| adoption.phase == Phase::Servers)
+    }
+
+    /// The names of the servers that the first phase needs, and that are no `members` any more.
+    pub fn forgotten_servers(&self, members: &[PoolMember]) -> BTreeSet<String> {
+        let mut forgotten = self.servers.clone();
+        for member in members {
+            forgotten.remove(&member.name);
+        }
+        forgotten
+    }
+
+    /// The names of all servers that the first phase needs, whether they have joined or not.
+    pub fn needed_servers(&self, members: &[PoolMember]) -> BTreeSet<String> {
+        let mut needed = self.forgotten_servers(members);
+        needed.extend(members.iter().filter(|m| m.is_present_server).map(|m| m.name.clone()));
+        needed
+    }
+
+    /// The names of the servers that the first phase still waits for.
+    pub fn missing_servers(&self, members: &[PoolMember]) -> BTreeSet<String> {
+        let mut missing = self.needed_servers(members);
+        for member in members {
+            if member.is_present_server && self.joined.contains(&member.id) {
+                missing.remove(&member.name);
+            }
+        }
+        missing
     }
 
     /// The operation that stores the record. It fails if the `known` entry has changed.

@@ -12,7 +12,11 @@ use super::{
     policy::unnamed_line,
 };
 use crate::{
-    access::{Access, Kind, NamedRule, Rules, bindings::Binding, records::Policy},
+    access::{
+        Access, Kind, NamedRule, Rules,
+        bindings::Binding,
+        records::{ANONYMOUS, Policy},
+    },
     limits::{MAX_NAME_BYTES, check_length},
     manage::{
         operation::{Handled, Step},
@@ -155,7 +159,8 @@ fn plan(
     let mut granted = shown(&new, None);
     granted.retain(|name| {
         let grantor = host.binding.as_ref().and_then(|binding| binding.grants.get(name));
-        grantor.is_some_and(|accessor| accessor != id)
+        // A service that was registered without a token has no token of its own.
+        grantor.is_some_and(|accessor| accessor != id && accessor != ANONYMOUS)
     });
     let held = host.binding.iter().flat_map(|binding| binding.grants.keys());
     let ended_grants = held.filter(|name| !services.contains(*name)).cloned().collect();
