@@ -43,8 +43,18 @@ fn read(node: &mut Node, now: Instant) -> (u64, Vec<Refusal>) {
         count: 1,
         at: now,
     });
-    let is_current = |one: &&Refusal| !is_service(&one.subject) && now.since(one.at) < REPORT_TIME;
+    let is_current = |one: &&Refusal| {
+        !is_service(&one.subject) && now.since(one.at) < REPORT_TIME && !is_replaced(node, one)
+    };
     (node.refusal_count(), hidden.chain(node.refusals().filter(is_current).cloned()).collect())
+}
+
+/// Whether `refusal` is about this agent's own outdated copy of a host's records, and signed ones
+/// have arrived since. After a crash, the catalog on disk may date from before the host enrolled.
+fn is_replaced(node: &Node, refusal: &Refusal) -> bool {
+    let is_stored_copy = refusal.from.is_none() && refusal.subject == Subject::Records;
+    let is_signed = refusal.node.is_some_and(|owner| node.catalog().is_signed(owner));
+    is_stored_copy && refusal.reason == Reason::Unsigned && is_signed
 }
 
 const fn is_service(subject: &Subject) -> bool {
