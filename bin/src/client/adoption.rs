@@ -219,6 +219,10 @@ async fn skip_servers(p: &Parsed, client: &Client, adoption: &Adoption) -> Comma
     }
     print(&format!("These servers will need an invitation from 'invite -server': {names}.\n"));
     confirm::loss(p, "Go on without them?")?;
+    // In the next phase, the same request would lock out all clients.
+    if read_begun(client).await?.phase != Phase::Servers {
+        return Ok(print("All servers have joined meanwhile.\n"));
+    }
     client.put(&format!("{PATH}/finish"), "").await.context("Error")?;
     Ok(print("The adoption goes on without them.\n"))
 }

@@ -65,11 +65,11 @@ impl From<StoreError> for Wait {
     }
 }
 
-/// Starts the task of an enrolled server, whose data directory is `dir`.
-pub fn follow_adoption(handle: &AgentHandle, dir: PathBuf) -> Task {
+/// Starts the task of an enrolled server, whose data directory is `dir` and has the reach `saved`.
+pub fn follow_adoption(handle: &AgentHandle, dir: PathBuf, saved: FormerReach) -> Task {
     let handle = handle.clone();
     Task::start(async move {
-        tokio::join!(biased; follow(&handle), save(&handle, dir));
+        tokio::join!(biased; follow(&handle), save(&handle, dir, saved));
     })
 }
 
@@ -150,9 +150,9 @@ fn is_own(adoption: &Adoption, fingerprint: &str, reach: FormerReach) -> bool {
     reach > FormerReach::Servers || adoption.ca == fingerprint
 }
 
-/// Keeps the reach of the former settings on disk.
-async fn save(handle: &AgentHandle, dir: PathBuf) {
-    let mut reach = handle.keys().former_reach();
+/// Keeps the reach of the former settings on disk, which has `reach` so far. The Raft state may
+/// have narrowed the reach before this task has started.
+async fn save(handle: &AgentHandle, dir: PathBuf, mut reach: FormerReach) {
     while reach != FormerReach::Nobody {
         handle.keys().former_narrowed(reach).await;
         reach = handle.keys().former_reach();
