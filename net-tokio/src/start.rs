@@ -56,6 +56,7 @@ use quorate_agent::{
 };
 use quorate_base::{
     clock::Clock as _,
+    encryption::Recipients,
     task::{BoxFuture, Task},
 };
 use quorate_catalog::doctor::report::Report;
@@ -146,13 +147,14 @@ impl Agent {
     /// # Errors
     /// Fails if the configuration, a port or the data directory is unusable.
     pub async fn begin(config: AgentConfig) -> Result<Self, StartError> {
-        Self::begin_with(config, enrollment::ServiceTokens::new(), None, KeptPorts::default()).await
+        let tokens = enrollment::ServiceTokens::new();
+        Self::begin_with(config, tokens, None, KeptPorts::default(), Recipients::default()).await
     }
 
     /// Like [`Agent::begin`], with the ACL tokens from the configured service definitions. An
     /// adopted host also has the TLS settings from before, as `former`. `ports` comes from
-    /// [`Agent::hand_over`]. The future is boxed, so that the calling package does not compile the
-    /// whole agent again.
+    /// [`Agent::hand_over`]. Snapshots are encrypted to `recipients`. The future is boxed, so that
+    /// the calling package does not compile the whole agent again.
     #[doc(hidden)]
     #[inline(never)]
     pub fn begin_with(
@@ -160,8 +162,9 @@ impl Agent {
         tokens: enrollment::ServiceTokens,
         former: Option<TlsConfig>,
         ports: KeptPorts,
+        recipients: Recipients,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_parts(config, tokens, former, ports))
+        Box::pin(Self::start_parts(config, tokens, former, ports, recipients))
     }
 
     async fn start_parts(
@@ -169,6 +172,7 @@ impl Agent {
         tokens: enrollment::ServiceTokens,
         former: Option<TlsConfig>,
         mut ports: KeptPorts,
+        recipients: Recipients,
     ) -> Result<Self, StartError> {
         // Load the node's identity and keys from the data directory.
         let dir = config.data_dir.clone();
@@ -226,6 +230,7 @@ impl Agent {
             },
         );
         handle.late_ports = ports.late();
+        handle.snapshot_recipients = Arc::new(recipients);
         if let Some(host) = &mut host {
             host.complete(&handle, has_run).await;
             host.apply(&mut pool.driver.node, pool.driver.clock.now());

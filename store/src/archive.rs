@@ -235,6 +235,10 @@ pub(crate) fn unpack_converting(
     if is_converted(&start) {
         return Err(ArchiveError::Text);
     }
+    if start.starts_with(b"age-encryption.") {
+        let why = "it is encrypted; use 'quorate snapshot restore -identity=FILE'";
+        return Err(ArchiveError::Broken(why.into()));
+    }
     let mut archive = Archive::new(GzDecoder::new(start.as_slice().chain(input)));
     let mut meta = Vec::new();
     let mut sums = Vec::new();

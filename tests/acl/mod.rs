@@ -3,6 +3,7 @@
 mod audit;
 mod expiry;
 mod leader;
+mod logins;
 mod permissions;
 pub(crate) mod routes;
 pub(crate) mod tokens;

@@ -12,6 +12,7 @@ use std::{
 
 use crate::{
     enrollment::joining::Host,
+    servers::encrypted_snapshots::{PRIVATE, PUBLIC},
     support::{Agent, Lab, eventually, lab, until},
 };
 
@@ -410,6 +411,29 @@ fn revocations_outlast_the_loss_of_all_servers() {
     c1.start().line("c1 was removed or replaced, so its agent waits", SOON);
     s1.ok(&format!("snapshot restore {older}"));
     is_revoked(&s1, &secret(&c1, "host"));
+}
+
+#[test]
+fn init_restores_an_encrypted_snapshot_only_with_its_key() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let mut server = s1.set_up("init");
+    let file = lab.path("backup.snap.age").display().to_string();
+    let identity = format!("-identity={}", lab.write("backup.key", PRIVATE).display());
+    s1.ok("kv put a saved");
+    s1.ok(&format!("snapshot save -recipient={PUBLIC} {file}"));
+    server.kill();
+    fs::remove_dir_all(&s1.dir).unwrap();
+    let is_refused = |line: &str| {
+        let out = s1.run(line);
+        assert!(out.code == Some(1) && out.stderr.contains("it is encrypted"), "{out:?}");
+    };
+    is_refused(&format!("init -restore={file} {}", s1.flags()));
+    let _server = s1.set_up(&format!("init -restore={file} {identity}"));
+    is_refused(&format!("init -restore={file} {}", s1.flags()));
+    is_refused(&format!("snapshot restore {file}"));
+    s1.ok(&format!("snapshot restore {identity} {file}"));
+    assert_eq!(s1.ok("kv get a"), "saved");
 }
 
 #[test]

@@ -390,6 +390,26 @@ fn a_watch_gets_each_change_or_an_error() {
 }
 
 #[test]
+fn the_journal_records_who_has_saved_a_snapshot() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let (app, _) = token(&agent, "app", APP);
+    let (backup, accessor) = token(&agent, "backup", r#"acl = "write""#);
+    assert_eq!(ask(&agent, &app, "GET", "/v1/snapshot", "").0, 403);
+    let file = lab.path("backup").display().to_string();
+    for flag in ["-stale=false", "-stale"] {
+        let saved = agent.run(&["snapshot", "save", flag, &format!("-token={backup}"), &file]);
+        assert_eq!(saved.code, Some(0), "{saved:?}");
+    }
+    let text = format!("a snapshot was saved by token {accessor}");
+    eventually("both have an entry", SOON, || {
+        ok(&agent, "history -kind=snapshot").matches(&text).count() == 2
+    });
+    assert_eq!(ok(&agent, "history -kind=snapshot").matches("was saved").count(), 2);
+    assert!(!ask(&agent, &app, "GET", &format!("{JOURNAL}?kind=snapshot"), "").1.contains(&text));
+}
+
+#[test]
 fn history_warns_if_the_latest_change_of_a_key_is_dropped() {
     let Some(lab) = lab!() else { return };
     let agent = start(&lab);

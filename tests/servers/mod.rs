@@ -1,6 +1,7 @@
 //! The servers and their Raft cluster: bootstrap, failover, operation and snapshots.
 
 mod bootstrap;
+pub(crate) mod encrypted_snapshots;
 mod failover;
 mod operator;
 mod scheduled_snapshots;

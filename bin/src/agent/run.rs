@@ -396,7 +396,8 @@ async fn start(
     let refused = |e: StartError| refuse(&e.to_string());
     let tokens = reloader.plan.service_tokens();
     let former = reloader.plan.former_tls.clone();
-    let mut begun = pin!(starting(Agent::begin_with(config, tokens, former, ports)));
+    let recipients = reloader.plan.snapshot_recipients.clone();
+    let mut begun = pin!(starting(Agent::begin_with(config, tokens, former, ports, recipients)));
     let request = tokio::select! {
         begun = &mut begun => {
             let mut agent = begun.map_err(refused)?;

@@ -16,6 +16,10 @@ const ROWS: &[Row] = &[
     ("connect proxy", &["listen", "register", "upstream"], "for a registered proxy", |p| {
         p.given("sidecar-for").or(p.given("proxy-id")).is_some()
     }),
+    ("init", &["identity"], "without -restore", |p| p.one("restore").is_none()),
+    ("kv get", &["identity"], "without -snapshot or -at", |p| {
+        p.one("snapshot").or(p.one("at")).is_none()
+    }),
     ("kv get", &["separator"], "without -keys", |p| !p.is_on("keys")),
     ("kv put", &["session"], "without -acquire or -release", |p| {
         !p.is_on("acquire") && !p.is_on("release")

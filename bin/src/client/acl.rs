@@ -2,6 +2,7 @@
 
 mod callback;
 mod login;
+mod logout;
 mod oidc;
 mod show;
 mod suggest;

@@ -4,7 +4,7 @@
 
 use std::{
     error::Error as _,
-    io::{self, Read as _},
+    io::{self, Read},
     net::SocketAddr,
     ops::ControlFlow,
     path::PathBuf,
@@ -34,17 +34,14 @@ use net_tokio::{
     http::HttpStreams,
     proxy::PortOwners,
 };
-use quorate_host::{
-    fs::File,
-    net::{TcpStream, unix},
-};
+use quorate_host::net::{TcpStream, unix};
 use tokio::{
     io::duplex,
     time::{Instant, timeout},
 };
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError};
 
-use super::{addr::Endpoint, user_file};
+use super::addr::Endpoint;
 use crate::{config::layout::listening::LocalApi, text::printable};
 
 /// Largest accepted answer. Snapshots are not limited.
@@ -255,6 +252,17 @@ impl Client {
         pause: Duration,
         mut each: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, HttpError> {
+        self.follow_with_headers(method, path, pause, |_, part| each(part)).await
+    }
+
+    /// Like [`Client::follow`], but `each` also gets the headers of the answer.
+    pub(crate) async fn follow_with_headers(
+        &self,
+        method: &Method,
+        path: &str,
+        pause: Duration,
+        mut each: impl FnMut(&HeaderMap, &[u8]) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>, HttpError> {
         let failed = |cause| self.transport_error(method, path, cause);
         let silent = || failed(TransportError::Timeout(pause));
         let answer = timeout(pause, self.open(method, path, whole(Bytes::new())));
@@ -262,10 +270,10 @@ impl Client {
         if answer.status() != StatusCode::OK {
             return Err(status_error(answer.status(), &collect(answer).await.map_err(failed)?));
         }
-        let mut body = answer.into_body();
+        let (head, mut body) = answer.into_parts();
         while let Some(frame) = timeout(pause, body.frame()).await.map_err(|_| silent())? {
             let frame = frame.map_err(|e| failed(e.into()))?;
-            if frame.data_ref().is_some_and(|data| each(data).is_break()) {
+            if frame.data_ref().is_some_and(|data| each(&head.headers, data).is_break()) {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -277,12 +285,12 @@ impl Client {
     pub(crate) async fn upload(
         &self,
         path: &str,
-        file: File,
+        file: Upload,
         pause: Duration,
     ) -> Result<Bytes, HttpError> {
         let failed = |cause| self.transport_error(&Method::PUT, path, cause);
         let sent = Arc::new(AtomicU64::new(0));
-        let file = FileBody { size: user_file::size(&file), file, sent: Arc::clone(&sent) };
+        let file = FileBody { file, sent: Arc::clone(&sent) };
         let mut answer = std::pin::pin!(async {
             let answer = self.open(&Method::PUT, path, Either::Right(file)).await?;
             Ok((answer.status(), collect(answer).await?))
@@ -433,11 +441,8 @@ fn whole(body: Bytes) -> Content {
 }
 
 /// A file as the body of a request.
-#[derive(Debug)]
 struct FileBody {
-    file: File,
-    /// The size of the file in bytes. `None` for a pipe.
-    size: Option<u64>,
+    file: Upload,
     /// Number of bytes read from the file so far, which shows whether the upload makes progress.
     sent: Arc<AtomicU64>,
 }
@@ -452,7 +457,7 @@ impl Body for FileBody {
         _: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let mut part = vec![0; PIPE_BYTES];
-        match self.file.read(&mut part) {
+        match self.file.content.read(&mut part) {
             Ok(0) => Poll::Ready(None),
             Ok(count) => {
                 part.truncate(count);
@@ -464,10 +469,17 @@ impl Body for FileBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.size.map_or_else(SizeHint::default, |size| {
+        self.file.size.map_or_else(SizeHint::default, |size| {
             SizeHint::with_exact(size.saturating_sub(self.sent.load(Ordering::Relaxed)))
         })
     }
+}
+
+/// What [`Client::upload`] sends.
+pub(crate) struct Upload {
+    pub(crate) content: Box<dyn Read + Send>,
+    /// The size of the content in bytes, if it is known in advance.
+    pub(crate) size: Option<u64>,
 }
 
 /// Receives the rest of an answer.

@@ -14,7 +14,7 @@
 //! - `journal` reads who has changed what, and undoes changes.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
 //! - `firewall` quotes the rules of this host's firewall.
-//! - `ca_files` reads the files of a CA.
+//! - `ca_files` reads the files of a CA, and `snapshot_reader` opens and decrypts snapshots.
 //! - `watch` waits for changes.
 //! - `impact` warns before a command causes an outage.
 //! - `hidden` says that ACLs have filtered a result.
@@ -68,6 +68,7 @@ mod rtt;
 mod saved;
 mod services;
 pub(crate) mod snapshot;
+pub(crate) mod snapshot_reader;
 mod suggest;
 pub(crate) mod user_file;
 pub(crate) mod watch;

@@ -1,13 +1,14 @@
 //! KV keys in snapshots: finds the files, and reads keys from them without a restore.
 
 use std::{
-    io::{self, BufReader, ErrorKind::PermissionDenied},
+    io::{self, ErrorKind::PermissionDenied},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
 use jiff::{Timestamp, Zoned};
-use net_tokio::start::SnapshotName;
+use net_tokio::{base::encryption::OpenError, start::SnapshotName};
 use quorate_host::fs;
 use store::state::State;
 
@@ -18,7 +19,9 @@ use super::{
     keys::{Entry, Keys, cannot_open},
     kv::{self, NO_KEY, QUERY_FAILED},
     request::AgentSelf,
-    snapshot, user_file,
+    snapshot,
+    snapshot_reader::SnapshotReader,
+    user_file,
 };
 use crate::{
     cli::parse::Parsed,
@@ -37,6 +40,7 @@ pub(super) struct Saved {
     pub(super) path: PathBuf,
     /// When the snapshot was saved, since 1970. `None` if the user has named the file.
     time: Option<Duration>,
+    reader: Arc<SnapshotReader>,
 }
 
 /// A key from a snapshot, and its expiry in milliseconds since 1970 if it has a TTL.
@@ -70,9 +74,17 @@ impl Saved {
         };
         let file =
             file.map_err(|e| cannot_open(&path, &e)).context("Error opening snapshot file")?;
+        let input = match self.reader.open(file) {
+            // Callers skip a file whose step fails. A forgotten key must not make them use an older
+            // snapshot that happens to be unencrypted.
+            Err(e @ (OpenError::NoIdentity | OpenError::WrongIdentity)) => {
+                return refuse_line(&format!("Error! {path}: {e}"));
+            }
+            opened => opened.context(&path)?,
+        };
         let mut found = Vec::new();
         let mut bytes = 0;
-        let scanned = snapshot::scan(BufReader::new(file), |parts| {
+        let scanned = snapshot::scan(input, |parts| {
             State::scan_keys(parts, |key, entry| {
                 if key.strip_prefix(wanted).is_some_and(|rest| is_tree || rest.is_empty()) {
                     bytes += key.len() + entry.value.len() + ENTRY_BYTES;
@@ -116,11 +128,12 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
     }
     let named = p.one("snapshot").map(PathBuf::from);
     let at = history::flag(p, "at")?;
+    let reader = Arc::new(SnapshotReader::from_flags(p).map_err(|e| format!("Error! {e}"))?);
     let (dir, datacenter, node) = match named {
         Some(path) if !fs::is_dir(&path) => {
             return match at {
                 Some(_) => p.wrong_usage("-at chooses among the files of a directory"),
-                None => Ok(vec![Saved { path, time: None }]),
+                None => Ok(vec![Saved { path, time: None, reader }]),
             };
         }
         Some(dir) => {
@@ -136,7 +149,8 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
             (dir, own.datacenter, Some(own.node_name))
         }
     };
-    let mut all = scheduled(&dir, p.given("datacenter").unwrap_or(&datacenter), node.as_deref())?;
+    let datacenter = p.given("datacenter").unwrap_or(&datacenter);
+    let mut all = scheduled(&dir, datacenter, node.as_deref(), &reader)?;
     let Some(at) = at else { return Ok(all) };
     let is_before = |s: &Saved| s.time.is_some_and(|t| t.as_secs().cast_signed() <= at);
     match all.iter().position(is_before) {
@@ -171,7 +185,12 @@ fn unreadable(path: &Path, e: &io::Error) -> String {
 
 /// The scheduled snapshots in a directory, the newest first. Only those of the same Raft cluster as
 /// the newest file count, because others have data that this cluster may never have had.
-fn scheduled(dir: &Path, datacenter: &str, node: Option<&str>) -> CommandResult<Vec<Saved>> {
+fn scheduled(
+    dir: &Path,
+    datacenter: &str,
+    node: Option<&str>,
+    reader: &Arc<SnapshotReader>,
+) -> CommandResult<Vec<Saved>> {
     let paths = fs::read_dir(dir).map_err(|e| unreadable(dir, &e))?;
     let mut all: Vec<_> = paths.iter().filter_map(|p| Some((SnapshotName::parse(p)?, p))).collect();
     all.retain(|(name, _)| name.is_from(datacenter, node));
@@ -193,6 +212,7 @@ fn scheduled(dir: &Path, datacenter: &str, node: Option<&str>) -> CommandResult<
     let saved = |(name, path): (SnapshotName<'_>, &PathBuf)| Saved {
         path: path.clone(),
         time: Some(name.time),
+        reader: Arc::clone(reader),
     };
     Ok(own.into_iter().map(saved).collect())
 }

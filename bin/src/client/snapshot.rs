@@ -4,7 +4,7 @@ mod usage;
 
 use std::{
     collections::BTreeMap,
-    io::{self, BufReader, Read, Write as _},
+    io::{self, Read, Write},
     ops::ControlFlow,
     path::{Path, PathBuf},
     sync::mpsc::{Iter, sync_channel},
@@ -12,8 +12,14 @@ use std::{
     time::Duration,
 };
 
-use hyper::{Method, body::Bytes};
-use net_tokio::{base::persist::random_id, certificates::tls::Authority};
+use hyper::{HeaderMap, Method, body::Bytes};
+use net_tokio::{
+    base::{
+        encryption::{RECIPIENTS_HEADER, Recipients, Writer},
+        persist::random_id,
+    },
+    certificates::tls::Authority,
+};
 use quorate_core::catalog::RecordKind;
 use quorate_host::fs::{self, File};
 use serde_json::{Value, json};
@@ -26,16 +32,18 @@ use store::{
 
 use super::{
     error::{CommandResult, Context as _, refuse},
-    http::{Client, HttpError},
+    http::{Client, HttpError, Upload},
     impact,
     keys::cannot_open,
     request::READ_TIMEOUT,
+    snapshot_reader::SnapshotReader,
     user_file,
 };
 use crate::{cli::parse::Parsed, config::layout, output, text};
 use usage::KeyUsage;
 
 const PATH: &str = "/v1/snapshot";
+const CANNOT_OPEN: &str = "Error opening snapshot file";
 const CORRUPT: &str = "Error verifying snapshot";
 /// The longest time without progress while a snapshot is sent or received.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -134,7 +142,7 @@ fn file(p: &Parsed) -> CommandResult<&str> {
 /// Opens the file in the only argument.
 fn open(p: &Parsed) -> CommandResult<File> {
     let path = file(p)?;
-    user_file::open(path).map_err(|e| cannot_open(path, &e)).context("Error opening snapshot file")
+    user_file::open(path).map_err(|e| cannot_open(path, &e)).context(CANNOT_OPEN)
 }
 
 /// Reads and verifies a whole snapshot, and passes its unpacked chunks to `look`. Returns its Raft
@@ -208,11 +216,13 @@ fn verified_with(
 pub(crate) fn inspect(p: &Parsed) -> CommandResult {
     let is_json = p.wants_json()?;
     let mut usage = KeyUsage::from_flags(p)?;
+    let reader = SnapshotReader::from_flags(p).context("Error")?;
     // `take` only counts the bytes that are read, which gives the size even of a pipe.
-    let mut input = BufReader::new(open(p)?).take(u64::MAX);
+    let mut file = open(p)?.take(u64::MAX);
+    let mut input = reader.open(&mut file).context(CANNOT_OPEN)?;
     let mut start = Vec::new();
     input.by_ref().take(FIRST_META_BYTES).read_to_end(&mut start).context(CORRUPT)?;
-    let found = verified_with(start.as_slice().chain(&mut input), usage.as_mut())?;
+    let found = verified_with(start.as_slice().chain(input), usage.as_mut())?;
     if is_json {
         let meta = archive::read_meta(&start).ok_or("it does not begin with meta.json");
         let shown = found.json(&meta.context(CORRUPT)?, usage.as_ref());
@@ -225,7 +235,7 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
     if let Some(usage) = usage {
         details.extend(["\n", &usage.table()]);
     }
-    let size = u64::MAX - input.limit() + io::copy(&mut input, &mut io::sink()).unwrap_or(0);
+    let size = u64::MAX - file.limit() + io::copy(&mut file, &mut io::sink()).unwrap_or(0);
     let index = found.index;
     let Contents { keys, sessions } = found.contents;
     Ok(output::print(&format!(
@@ -237,7 +247,11 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
 /// Fails if `init -restore` has set up `dir` for another cluster than that of the `snapshot`. The
 /// leader cannot tell, because it knows no client yet. It could sign with the other cluster's agent
 /// CA from then on, which the clients refuse.
-pub(crate) fn check_cluster(dir: &Path, snapshot: &Path) -> Result<(), String> {
+pub(crate) fn check_cluster(
+    dir: &Path,
+    snapshot: &Path,
+    reader: &SnapshotReader,
+) -> Result<(), String> {
     if fs::exists(snapshot) && !fs::is_file(snapshot) {
         return Err(format!(
             "{} must be a regular file after 'init -restore', because it is read twice: first to \
@@ -245,9 +259,15 @@ pub(crate) fn check_cluster(dir: &Path, snapshot: &Path) -> Result<(), String> {
             snapshot.display()
         ));
     }
-    // The restore itself reports a missing or damaged file.
-    let file = File::open(snapshot).ok();
-    let extras = file.and_then(|file| verified(BufReader::new(file)).ok()?.extras);
+    // The restore itself reports a file that is missing, or plain and damaged.
+    let Ok(file) = File::open(snapshot) else { return Ok(()) };
+    let input = reader.open(file).map_err(|e| format!("{}: {e}", snapshot.display()))?;
+    let is_encrypted = input.is_encrypted();
+    let extras = match verified(input) {
+        Ok(found) => found.extras,
+        Err(e) if is_encrypted => return Err(format!("{}: {e}", snapshot.display())),
+        Err(_) => None,
+    };
     let cas = extras.map(|extras| extras.agent_cas).unwrap_or_default();
     let Ok(trusted) = layout::read_own(&dir.join(layout::CA)) else { return Ok(()) };
     let mut saved = cas.iter().filter_map(|(_, pem)| Authority::from_pem(pem));
@@ -266,14 +286,16 @@ pub(crate) fn check_cluster(dir: &Path, snapshot: &Path) -> Result<(), String> {
 pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
     // Check `-accept` first, so that a typing error does not use up the one-time ACL bootstrap.
     parse_losses(&p.many("accept").join(",")).context("Error")?;
+    let reader = SnapshotReader::from_flags(p).context("Error")?;
     let pending = layout::pending_restore(client.token());
     if pending.is_some() {
         let snapshot = Path::new(file(p)?);
-        check_cluster(&layout::own_dir(), snapshot).context("Error restoring snapshot")?;
+        check_cluster(&layout::own_dir(), snapshot, &reader).context("Error restoring snapshot")?;
     }
+    let file = prepare_upload(p, &reader)?;
     match p.is_on("bootstrap") {
-        true => restore_new(p, client, open(p)?).await?,
-        false => restore_with_token(p, client, open(p)?).await?,
+        true => restore_new(p, client, file).await?,
+        false => restore_with_token(p, client, file).await?,
     }
     if let Some(path) = pending {
         // If the marker file cannot be removed, `doctor` reports it.
@@ -283,7 +305,22 @@ pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print("Restored snapshot\n"))
 }
 
-async fn upload(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
+/// Opens the snapshot for a restore. The servers verify it, but two cases need that earlier: a
+/// corrupt file must not waste the one-time ACL bootstrap, and only this command can tell what is
+/// wrong with an encrypted file. A pipe is not verified, because it cannot be read twice.
+fn prepare_upload(p: &Parsed, reader: &SnapshotReader) -> CommandResult<Upload> {
+    let mut file = open(p)?;
+    if user_file::size(&file).is_some() {
+        let input = reader.open(&mut file).context(CANNOT_OPEN)?;
+        if input.is_encrypted() || p.is_on("bootstrap") {
+            verified(input)?;
+        }
+        file.rewind().context("Error reading snapshot file")?;
+    }
+    reader.upload(file).context(CANNOT_OPEN)
+}
+
+async fn upload(p: &Parsed, client: &Client, file: Upload) -> CommandResult<()> {
     let path = p.with_query(PATH, &[("accept", Some(&p.many("accept").join(",")))]);
     let sent = client.upload(&path, file, TIMEOUT).await;
     let notes = sent.context("Error restoring snapshot")?;
@@ -301,7 +338,7 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
     matches!(own, Err(HttpError::Status { code: 403, .. }))
 }
 
-async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
+async fn restore_with_token(p: &Parsed, client: &Client, file: Upload) -> CommandResult<()> {
     impact::confirm_restore(p, client).await?;
     upload(p, client, file).await?;
     // The restore may have deleted the caller's token. Check again after a pause before warning,
@@ -324,13 +361,7 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandR
 ///
 /// That token can be created only once, so its secret is printed in advance. It is printed again at
 /// the end, unless the snapshot's tokens have replaced it.
-async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResult<()> {
-    // Verify the snapshot first, so that a corrupt file does not waste the one-time ACL bootstrap.
-    // A pipe is not verified, because it cannot be read twice.
-    if user_file::size(&file).is_some() {
-        verified(BufReader::new(&mut file))?;
-        file.rewind().context("Error reading snapshot file")?;
-    }
+async fn restore_new(p: &Parsed, client: &Client, file: Upload) -> CommandResult<()> {
     // Print the secret before the token is created, so that no interruption can lose it.
     let secret = random_id().context("Error creating a token")?.to_string();
     let shown = quorate_host::process::write_stderr(&format!(
@@ -369,9 +400,11 @@ async fn bootstrap(p: &Parsed, client: &Client, secret: &str) -> Result<Client, 
     Ok(client.with_token(created["SecretID"].as_str().unwrap_or(NOBODY)))
 }
 
-/// Saves a snapshot of the servers' state, and verifies it while it is written.
+/// Saves a snapshot of the servers' state, and verifies it while it is written. With recipients,
+/// each part is encrypted before it reaches the file.
 pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     let path = file(p)?;
+    let chosen = Recipients::parse(p.many("recipient")).context("Error in -recipient")?;
     // A backup job would overwrite the very snapshot that the server awaits.
     let is_replaced = fs::is_file(path) && !is_stdout(Path::new(path));
     if is_replaced && layout::pending_restore(client.token()).is_some() {
@@ -385,10 +418,10 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     let mut target = None;
     let mut written = Ok(());
     let url = p.with_query(PATH, &[]);
-    let saved = client.follow(&Method::GET, &url, TIMEOUT, |part| {
+    let saved = client.follow_with_headers(&Method::GET, &url, TIMEOUT, |headers, part| {
         // A send fails if the verifying thread has found damage. Its error is reported below.
         let _ = parts.send(Bytes::copy_from_slice(part));
-        written = write(&mut target, Path::new(path), part);
+        written = write(&mut target, Path::new(path), part, || recipients(&chosen, headers));
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     let saved = saved.await;
@@ -398,7 +431,11 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     let _ = saved.context("Error saving snapshot")?;
     written.map_err(cannot_write)?;
     let index = checked?.index;
-    target.map_or(Ok(()), SnapshotFile::finish).map_err(cannot_write)?;
+    let is_encrypted = matches!(target, Some(Writer::Encrypted(_)));
+    finish(target).map_err(cannot_write)?;
+    if is_encrypted {
+        output::note("The file is encrypted. To read it, give its private key with -identity.\n");
+    }
     let done = format!("Saved and verified snapshot to index {index}\n");
     if is_stdout(Path::new(path)) {
         // On standard output, this line would become a part of the snapshot.
@@ -406,6 +443,16 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
         return Ok(output::print(""));
     }
     Ok(output::print(&done))
+}
+
+/// The keys to which `save` encrypts: those `chosen` by flags, or else those of the server. The
+/// server names them in its response, so its setting applies on whichever host the command runs.
+fn recipients(chosen: &Recipients, headers: &HeaderMap) -> io::Result<Recipients> {
+    let Some(list) = headers.get(RECIPIENTS_HEADER).filter(|_| chosen.is_empty()) else {
+        return Ok(chosen.clone());
+    };
+    Recipients::parse(String::from_utf8_lossy(list.as_bytes()).split(','))
+        .map_err(|e| io::Error::other(format!("in the server's snapshots.recipients, {e}")))
 }
 
 /// Whether a path names standard output. It looks like a regular file if the shell has redirected
@@ -444,6 +491,16 @@ impl SnapshotFile {
     }
 }
 
+impl Write for SnapshotFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
 impl Drop for SnapshotFile {
     fn drop(&mut self) {
         if let Some((new, _)) = &self.names {
@@ -454,12 +511,21 @@ impl Drop for SnapshotFile {
 }
 
 /// Writes a chunk of the snapshot. The first chunk creates the file.
-fn write(target: &mut Option<SnapshotFile>, path: &Path, part: &[u8]) -> io::Result<()> {
+fn write(
+    target: &mut Option<Writer<SnapshotFile>>,
+    path: &Path,
+    part: &[u8],
+    recipients: impl FnOnce() -> io::Result<Recipients>,
+) -> io::Result<()> {
     let target = match target {
         Some(target) => target,
-        None => target.insert(SnapshotFile::create(path)?),
+        None => target.insert(recipients()?.writer(SnapshotFile::create(path)?)?),
     };
-    target.file.write_all(part)
+    target.write_all(part)
+}
+
+fn finish(target: Option<Writer<SnapshotFile>>) -> io::Result<()> {
+    target.map_or(Ok(()), |writer| writer.finish()?.finish())
 }
 
 #[cfg(test)]
@@ -471,8 +537,8 @@ mod tests {
 
     fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut target = None;
-        write(&mut target, path, bytes)?;
-        target.map_or(Ok(()), SnapshotFile::finish)
+        write(&mut target, path, bytes, || Ok(Recipients::default()))?;
+        finish(target)
     }
 
     #[test]

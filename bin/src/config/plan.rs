@@ -26,7 +26,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use net_tokio::catalog::locality::Locality;
 use net_tokio::{
-    base::text::key_bytes,
+    base::{encryption::Recipients, text::key_bytes},
     dns::check_recursors,
     services::{CheckSettings, OUTPUT_LIMIT, Scripts},
     start::{AgentConfig, TlsConfig},
@@ -67,6 +67,8 @@ pub(crate) struct Plan {
     /// On an adopted host: the TLS settings of the operator, which hosts use until they have
     /// joined.
     pub(crate) former_tls: Option<TlsConfig>,
+    /// The keys to which a server's snapshots are encrypted.
+    pub(crate) snapshot_recipients: Recipients,
     pub(crate) leave_on: LeaveOn,
     pub(crate) log: LogPlan,
     pub(crate) pid_file: Option<PathBuf>,
@@ -128,6 +130,7 @@ impl Plan {
         server::check_limits(&agent)?;
         server::plan(&mut agent.server)?;
         server::check_snapshots(&agent, &mut cx)?;
+        let snapshot_recipients = server::snapshot_recipients(&s)?;
         agent.label = label(&s)?;
         let locality = Locality::new(s.region.as_deref(), s.zone.as_deref());
         let locality = locality.into_iter().flat_map(Locality::into_meta);
@@ -178,6 +181,7 @@ impl Plan {
         Ok(Self {
             agent,
             former_tls,
+            snapshot_recipients,
             leave_on,
             log,
             pid_file: s.pid_file,
@@ -210,6 +214,7 @@ impl Plan {
             && self.agent.registration == other.agent.registration
             && self.agent.enrollment.host_token == other.agent.enrollment.host_token
             && self.invitation == other.invitation
+            && self.snapshot_recipients == other.snapshot_recipients
             && self.watches == other.watches
             && self.request_limits == other.request_limits
             && self.followed.is_some() == other.followed.is_some()

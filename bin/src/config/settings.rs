@@ -32,6 +32,7 @@ pub(crate) struct Settings {
     pub(crate) bootstrap: bool,
     pub(crate) bootstrap_expect: i64,
     pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) snapshot_recipients: Vec<String>,
     pub(crate) node_name: Option<String>,
     pub(crate) node_id: Option<String>,
     pub(crate) node_meta: Vec<(String, String)>,

@@ -62,6 +62,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("snapshots.command", One(|s| &mut s.agent.server.snapshots.command)),
     setting("snapshots.dir", One(|s| &mut s.agent.server.snapshots.dir)),
     setting("snapshots.interval", One(|s| &mut s.agent.server.snapshots.interval)),
+    setting("snapshots.recipients", One(|s| &mut s.snapshot_recipients)),
     setting("snapshots.retain", One(|s| &mut s.agent.server.snapshots.retain)),
     // The node.
     setting("data_dir", One(|s| &mut s.data_dir))

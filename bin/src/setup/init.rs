@@ -1,7 +1,6 @@
 //! `quorate init`: creates a cluster with this host as its first server.
 
 use std::{
-    io::BufReader,
     path::Path,
     time::{Duration, UNIX_EPOCH},
 };
@@ -26,7 +25,7 @@ use super::{
 };
 use crate::{
     cli::parse::Parsed,
-    client::snapshot::check_cluster,
+    client::{snapshot::check_cluster, snapshot_reader::SnapshotReader},
     config::{
         layout::{
             self, CA, FOUNDER, HOST_TOKEN, MANAGEMENT_TOKEN, RESTORE_PENDING, SERVERS, SETTINGS,
@@ -50,6 +49,7 @@ const NEW_KEY: &str = "The restored cluster has a new gossip key. If it was fede
     join -wan' there (docs/reference/federation.md).\n";
 
 pub(super) async fn run(p: &Parsed) -> Result {
+    let reader = SnapshotReader::from_flags(p).map_err(SetupError::Invalid)?;
     let mut site = Site::open(p)?;
     let snapshot = p.one("restore").map(Path::new);
     let pending = site.dir.join(RESTORE_PENDING);
@@ -58,7 +58,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     } else if let LocalState::Enrolled { origin, .. } = site.state() {
         check_repetition(&site, origin, snapshot.is_some())?;
         if let Some(snapshot) = snapshot {
-            check_cluster(&site.dir, snapshot).map_err(SetupError::Invalid)?;
+            check_cluster(&site.dir, snapshot, &reader).map_err(SetupError::Invalid)?;
         }
         print("This host has created its cluster already.\n");
         if p.switch("enforce").is_some() {
@@ -67,7 +67,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     } else {
         site.check_unused(true).map_err(|e| point_to_adoption(&site, e))?;
         check_agent_stopped(&site.dir).await?;
-        let is_enforced = create(&mut site, snapshot, p.switch("enforce")).await?;
+        let is_enforced = create(&mut site, snapshot, &reader, p.switch("enforce")).await?;
         print(&format!(
             "Created a cluster with gossip encryption, TLS, ACLs and hourly snapshots.\n  \
              Settings:          {}\n  Management token:  {}\n",
@@ -79,11 +79,13 @@ pub(super) async fn run(p: &Parsed) -> Result {
         }
     }
     site.share()?;
+    if snapshot.is_some() && p.given("identity").is_some() {
+        note("New snapshots are not encrypted until you set snapshots.recipients again.\n");
+    }
     let Some(service) = Service::start(p, (&site.dir, false), Rewritten::Nothing).await? else {
         if let Some(snapshot) = snapshot {
-            print(&format!(
-                "When the agent is up, restore the data:\n  quorate snapshot restore {snapshot:?}\n"
-            ));
+            let command = reader.restore_command(snapshot);
+            print(&format!("When the agent is up, restore the data:\n  {command}\n"));
         }
         return Ok(());
     };
@@ -91,7 +93,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         service.wait_for_leader().await?;
         // Once the cluster is in use, no repeated command may restore over it.
         fs::remove_guarded(&pending).map_err(file_error(&pending))?;
-        service.restore(snapshot).await?;
+        service.restore(snapshot, &reader).await?;
         print("Restored the snapshot. Set the command that copies snapshots elsewhere again.\n");
     } else if fs::exists(&pending) {
         print("Warning: 'init -restore' has not restored its snapshot.\n");
@@ -142,14 +144,19 @@ struct Heritage {
 }
 
 /// Writes the files of the first server. Returns whether its cluster will enforce host policies.
-async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>) -> Result<bool> {
+async fn create(
+    site: &mut Site,
+    snapshot: Option<&Path>,
+    reader: &SnapshotReader,
+    enforce: Option<bool>,
+) -> Result<bool> {
     if site.state() == LocalState::Admitted {
         let path = site.dir.join(SERVERS);
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());
         return Err(SetupError::Invalid(why));
     }
     let Heritage { mut cas, first_ca, is_enforced, keeps_values } = match snapshot {
-        Some(path) => read_snapshot(site, path)?,
+        Some(path) => read_snapshot(site, path, reader)?,
         None => Heritage { cas: Vec::new(), first_ca: None, is_enforced: true, keeps_values: true },
     };
     let is_enforced = enforce.unwrap_or(is_enforced);
@@ -209,20 +216,21 @@ async fn create(site: &mut Site, snapshot: Option<&Path>, enforce: Option<bool>)
 }
 
 /// Reads a snapshot, and sets the datacenter and domain that it names.
-fn read_snapshot(site: &mut Site, path: &Path) -> Result<Heritage> {
+fn read_snapshot(site: &mut Site, path: &Path, reader: &SnapshotReader) -> Result<Heritage> {
     let unusable = |why: &str| SetupError::Invalid(format!("{}: {why}", path.display()));
     let file = fs::File::open(path).map_err(file_error(path))?;
     let mut saved = None;
     if !fs::is_file(path) {
         return Err(unusable("it is read twice, so it must be a regular file"));
     }
+    let input = reader.open(file).map_err(|e| unusable(&e.to_string()))?;
     // The parts take less memory than the server will need for the same data.
     let mut parts = Vec::new();
     let keep = |part, _| {
         parts.push(part);
         true
     };
-    consul::unpack(BufReader::new(file), keep, |origin| saved = Some(origin))
+    consul::unpack(input, keep, |origin| saved = Some(origin))
         .map_err(|e| unusable(&e.to_string()))?;
     let mut saved = match saved {
         Some(consul::Origin::Consul(_)) => {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cli::parse::Parsed,
-    client::{http::Client, user_file},
+    client::{http::Client, snapshot_reader::SnapshotReader, user_file},
     config::{
         layout::{
             self, CONFIG_DIR, DIR_VARIABLE, MANAGEMENT_TOKEN,
@@ -229,16 +229,16 @@ impl Service {
     }
 
     /// Replaces the data of a new cluster. The agent then creates its own tokens again.
-    pub(super) async fn restore(&self, snapshot: &Path) -> Result {
+    pub(super) async fn restore(&self, snapshot: &Path, reader: &SnapshotReader) -> Result {
         let client = self.management.as_ref().unwrap_or(&self.host);
         let file = user_file::open(snapshot).map_err(file_error(snapshot))?;
-        let sent = client.upload("/v1/snapshot", file, UPLOAD_TIMEOUT).await;
-        let failed = |e| {
-            format!(
-                "the snapshot is not restored: {e}; run 'quorate snapshot restore {snapshot:?}'"
-            )
+        let failed = |why: String| {
+            let command = reader.restore_command(snapshot);
+            SetupError::Invalid(format!("the snapshot is not restored: {why}; run '{command}'"))
         };
-        sent.map(drop).map_err(|e| SetupError::Invalid(failed(e)))
+        let file = reader.upload(file).map_err(|e| failed(e.to_string()))?;
+        let sent = client.upload("/v1/snapshot", file, UPLOAD_TIMEOUT).await;
+        sent.map(drop).map_err(|e| failed(e.to_string()))
     }
 
     /// Lets the proxy read its new token.

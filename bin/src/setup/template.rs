@@ -136,6 +136,8 @@ snapshots {{
   interval = "1h"
   retain = 24
   #command = ["rsync", "{{}}", "backup.example:quorate/"]
+  # They contain all secrets. Encrypt them to a public key from age-keygen.
+  #recipients = ["age1..."]
 }}
 
 # The agent CA. Its private key is what makes this host a server.

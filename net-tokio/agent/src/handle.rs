@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_base::encryption::Recipients;
 use quorate_catalog::view::{AgentInfo, View};
 use quorate_core::{NodeId, wire::Keyring};
 use quorate_host::{clock::now_ms, net::LatePorts};
@@ -63,6 +64,9 @@ pub struct AgentHandle {
     /// Binds the ports for applications that were busy at the start.
     #[doc(hidden)]
     pub late_ports: LatePorts,
+    /// The keys to which snapshots are encrypted (`snapshots.recipients`).
+    #[doc(hidden)]
+    pub snapshot_recipients: Arc<Recipients>,
 }
 
 /// State shared by the configuration streams of all mesh proxies on this agent.
@@ -173,6 +177,7 @@ impl AgentHandle {
             request_samples: Arc::default(),
             metrics_interval: Arc::default(),
             late_ports: LatePorts::default(),
+            snapshot_recipients: Arc::default(),
         };
         (handle, parts, requests)
     }

@@ -2,6 +2,7 @@
 //! and any one disk that survives has a backup.
 
 mod directory;
+mod note;
 #[cfg(test)]
 mod tests;
 
@@ -12,10 +13,11 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use quorate_base::encryption::Recipients;
 use quorate_catalog::{
     doctor::report::{
         Notice, NoticeKind,
-        subject::{FIRST_DAY, SNAPSHOTS_LOCAL},
+        subject::{FIRST_DAY, SNAPSHOTS_ENCRYPTED, SNAPSHOTS_LOCAL},
     },
     record::CheckStatus,
     view::external,
@@ -115,6 +117,9 @@ impl SnapshotError {
 pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
     let stats = &handle.local_server().stats;
     stats.update_snapshots(|_| {});
+    let is_encrypted = !handle.snapshot_recipients.is_empty();
+    let _encrypted =
+        is_encrypted.then(|| handle.history().notices.hold(Notice::about(SNAPSHOTS_ENCRYPTED, "")));
     let backoff = config.interval.min(RETRY_BACKOFF);
     let mut schedule = Schedule {
         handle: &handle,
@@ -268,7 +273,8 @@ impl Schedule<'_> {
         let number = spawn_blocking(find).await?;
         self.cluster = Some((cluster, number, servers));
         let name = format!("{}-{}-{number:08x}", info.label, info.name);
-        Ok((Series::new(self.dir.clone(), &name, state.index()), state, extras))
+        let series = Series::new(self.dir.clone(), &name, state.index());
+        Ok((series.encrypted_to(Recipients::clone(&handle.snapshot_recipients)), state, extras))
     }
 
     async fn save(&mut self) -> Result<Instant, SnapshotError> {

@@ -10,6 +10,7 @@
 //! - [`sockets`] waits for ports that are in use.
 //! - [`connect`] connects to hosts by name.
 //! - [`counters`] counts gossip, DNS and HTTP IO for metrics. [`limit`] limits open connections.
+//! - `encryption` encrypts and decrypts snapshot files.
 //! - [`input`] reads files up to a size limit, and `cache` is a cache of bounded size.
 //! - [`text`] decodes text from files and requests.
 //! - `program` and `task` run child processes and tasks that stop when their handle is dropped.
@@ -20,6 +21,8 @@ pub mod cache;
 pub mod clock;
 pub mod connect;
 pub mod counters;
+#[doc(hidden)]
+pub mod encryption;
 pub mod forward;
 pub mod input;
 pub mod limit;

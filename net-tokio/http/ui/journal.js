@@ -39,7 +39,7 @@ const KINDS = { '': 'Everything', kv: 'KV keys', intention: 'Intentions', token:
   external: 'External nodes', host: 'Hosts', invitation: 'Invitations', ca: 'CAs',
   rotation: 'Key rotations', restore: 'Restores', settings: 'Settings', purge: 'Purges',
   session: 'Sessions', ttl: 'TTLs of keys', 'virtual-ip': 'Virtual IPs', server: 'Raft servers',
-  other: 'Other records' };
+  snapshot: 'Saved snapshots', other: 'Other records' };
 /** @type {Record<string, string>} */
 const COLOURS = { created: 'passing', deleted: 'critical' };
 /** @type {Record<string, string>} */

@@ -172,6 +172,16 @@ pub(super) fn issuer(claims: &Value) -> &str {
     }
 }
 
+/// The description of a person's token begins with this. The claim `sub` follows, and then a colon
+/// and the login's `Meta` as a JSON object, if there is any.
+pub(crate) const DESCRIPTION_START: &str = "token created via OIDC login of subject ";
+
+/// The claim `sub` in the description of a token. `None` unless an OIDC login has written it.
+pub fn subject_in(description: &str) -> Option<&str> {
+    let rest = description.strip_prefix(DESCRIPTION_START)?;
+    Some(rest.split_once(": {\"").map_or(rest, |(subject, _)| subject))
+}
+
 /// The name by which colleagues know the subject of these claims.
 pub(super) fn person(claims: &Value) -> &str {
     // Anybody can enter a colleague's address.

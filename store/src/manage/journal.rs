@@ -15,3 +15,12 @@ pub(crate) mod read;
 pub(super) mod settings;
 mod show;
 pub(super) mod undo;
+
+use super::operation::{Handled, commit};
+use crate::state::{delete, journal::records::SAVED_SNAPSHOT, set};
+
+/// Gives the caller an entry for a snapshot that it has saved.
+pub(super) fn record_snapshot() -> Handled<bool> {
+    // Delete the record first, because writing the same value again would not count as a change.
+    commit(vec![delete(SAVED_SNAPSHOT.into()), set(SAVED_SNAPSHOT.into(), "true")])
+}

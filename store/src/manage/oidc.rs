@@ -11,7 +11,7 @@ use crate::{
     limits::check_length,
     login::{
         Method,
-        oidc::{Parameters, Step},
+        oidc::{DESCRIPTION_START, Parameters, Step},
     },
 };
 
@@ -75,6 +75,6 @@ pub(super) fn step(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         method.lifetime = DEFAULT_LIFETIME_MS;
     }
     let person = identity.person();
-    let description = format!("token created via OIDC login of subject {}", person.subject);
+    let description = format!("{DESCRIPTION_START}{}", person.subject);
     login::issue(cx, request, method, identity, login::with_meta(description, &person.meta)?)
 }

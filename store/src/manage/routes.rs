@@ -171,6 +171,10 @@ routes! {
     UndoRecords { write: (u64, bool) as json } -> usize, Agents =
     PUT "/v1/quorate/journal/undo" Token, Updates, Copied, Replicated, Here =>
         |cx, _| journal::undo::records(cx, write.0, write.1), "";
+    /// Records in the journal that the caller has saved a snapshot.
+    RecordSnapshot {} -> bool, Agents =
+    POST "/v1/quorate/journal/snapshot" Acl(Write), Changes, Stays, Cluster, Here =>
+        |_, _| journal::record_snapshot(), "";
     /// Signs a leaf certificate for a service.
     // `host` is a number that identifies the requesting host. It goes into the certificate, which
     // can thus be revoked together with the host's token. It counts only if the agent has not shown

@@ -233,7 +233,11 @@ fn snapshots_that_stay_on_their_server_count_after_its_first_day() {
     let mut server = spec.start();
     prints(&server, &["doctor"], "advice snapshots-not-copied on one: ");
     server.kill();
-    let server = spec.arg(r#"-hcl=snapshots { command = ["true", "{}"] }"#).start();
+    let spec = spec.arg(r#"-hcl=snapshots { command = ["true", "{}"] }"#);
+    let mut server = spec.start();
+    prints(&server, &["doctor"], "reminder snapshots-unencrypted on one: ");
+    server.kill();
+    let server = spec.arg(crate::servers::encrypted_snapshots::setting()).start();
     let shown = prints(&server, &["doctor"], "advice no-failure-tolerance");
     assert!(!shown.contains("snapshot"), "{shown}");
 }

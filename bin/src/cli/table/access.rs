@@ -41,7 +41,7 @@ pub(crate) enum Acl {
     Translate,
     /// Exchange a bearer token of another system, such as a JWT, for an ACL token.
     Login,
-    /// Delete a token that a login has created.
+    /// Delete a token that a login has created, or all such tokens of a person.
     Logout,
 }
 
@@ -229,6 +229,16 @@ const OWN_TOKEN: &[Flag] = &[switch("self", "Show the token that this command us
 const EXPANDED: &[Flag] =
     &[switch("expanded", "Also show the rules of the token's policies, roles and identities.")];
 
+const LOGOUT: &[Flag] = &[
+    one(
+        "name",
+        "name",
+        "End all logins of this person in all datacenters, instead of your own login. Give the \
+         name of the tokens, such as an email address, or the OIDC subject. Needs acl:write.",
+    ),
+    switch("dry-run", "With -name: show the logins, and end none."),
+];
+
 pub(super) const ROWS: &[Spec] = &[
     acl(
         "acl auth-method create",
@@ -285,5 +295,5 @@ pub(super) const ROWS: &[Spec] = &[
     ),
     acl("acl translate-rules", Acl::Translate, &[TRANSLATE]).takes(Any("<rules|@file|->")),
     acl("login", Acl::Login, &[LOGIN]),
-    acl("logout", Acl::Logout, &[]),
+    acl("logout", Acl::Logout, &[LOGOUT]),
 ];

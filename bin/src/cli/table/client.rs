@@ -414,6 +414,19 @@ const SUGGEST: &[Flag] = &[
     switch("loopback", "Include ports on the loopback address, for the host proxy."),
 ];
 
+pub(super) const IDENTITY: &[Flag] = &[one(
+    "identity",
+    "file",
+    "File from age-keygen with the private key that decrypts an encrypted snapshot.",
+)];
+
+const SAVE: &[Flag] = &[many(
+    "recipient",
+    "key",
+    "Encrypt the file to this public key from age-keygen. May be repeated. Default: the setting \
+     snapshots.recipients of the server.",
+)];
+
 const RESTORE: &[Flag] = &[
     switch("bootstrap", "Restore onto new servers with ACLs that have no token yet."),
     many(
@@ -445,10 +458,10 @@ pub(super) const ROWS: &[Spec] = &[
     ask("keyring", Ask::Keyring, &[KEYRING]),
     ask("kv delete", Ask::KvDelete, &[KV_DELETE, READ]).takes(Any("<key>")),
     ask("kv export", Ask::KvExport, &[READ]).takes(Any("[prefix]")),
-    ask("kv get", Ask::KvGet, &[KV_GET, SAVED, READ]).takes(Any("[key]")),
+    ask("kv get", Ask::KvGet, &[KV_GET, SAVED, IDENTITY, READ]).takes(Any("[key]")),
     ask("kv import", Ask::KvImport, &[KV_IMPORT, READ]).takes(Verbatim("<json|@file|->")),
     ask("kv put", Ask::KvPut, &[KV_PUT, READ]).takes(Verbatim("<key> [data|@file|-]")),
-    ask("kv revert", Ask::KvRevert, &[KV_REVERT, SAVED, READ]).takes(Any("<key>")),
+    ask("kv revert", Ask::KvRevert, &[KV_REVERT, SAVED, IDENTITY, READ]).takes(Any("<key>")),
     ask("leave", Ask::Leave, &[]),
     ask("lock", Ask::Lock, &[LOCK, READ]).takes(Verbatim("<prefix> <program...>")),
     ask("maint", Ask::Maint, &[MAINT]),
@@ -469,9 +482,10 @@ pub(super) const ROWS: &[Spec] = &[
     ask("services deregister", Ask::Deregister, &[DEREGISTER, READ]).takes(Any("[file...]")),
     ask("services register", Ask::Register, &[REGISTER, READ]).takes(Any("[file...]")),
     ask("services suggest", Ask::Suggest, &[SUGGEST]),
-    run("snapshot inspect", Action::SnapshotInspect, &[INSPECT, FORMAT]).takes(Any("<file>")),
-    ask("snapshot restore", Ask::SnapshotRestore, &[RESTORE, READ]).takes(Any("<file>")),
-    ask("snapshot save", Ask::SnapshotSave, &[READ]).takes(Any("<file>")),
+    run("snapshot inspect", Action::SnapshotInspect, &[INSPECT, IDENTITY, FORMAT])
+        .takes(Any("<file>")),
+    ask("snapshot restore", Ask::SnapshotRestore, &[RESTORE, IDENTITY, READ]).takes(Any("<file>")),
+    ask("snapshot save", Ask::SnapshotSave, &[SAVE, READ]).takes(Any("<file>")),
     run("tls ca create", Action::CreateCa, &[CA]),
     run("tls cert create", Action::CreateCertificate, &[CERTIFICATE]),
     run("validate", Action::Validate, &[VALIDATE]).takes(Any("<path...>")),

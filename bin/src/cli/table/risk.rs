@@ -121,7 +121,6 @@ impl Acl {
             | Self::List(_)
             | Self::ListTemplates
             | Self::Login
-            | Self::Logout
             | Self::PreviewTemplate
             | Self::Read(_)
             | Self::ReadTemplate
@@ -132,6 +131,7 @@ impl Acl {
             Self::Default
             | Self::Delete(Method | Policy | Role | Token)
             | Self::Update(Policy | Role | Token)
+            | Self::Logout
             | Self::SetAgentToken => Guard::Asks,
         }
     }

@@ -4,7 +4,7 @@ use super::{
     Action, Ask,
     Operands::Any,
     Spec, ask,
-    client::{FORMAT, WAN},
+    client::{FORMAT, IDENTITY, WAN},
     run,
 };
 use crate::flag::{Flag, many, one, switch};
@@ -77,7 +77,7 @@ pub(crate) const REJOIN: &[Flag] = &[
 pub(super) const ROWS: &[Spec] = &[
     ask("adopt", Ask::Adopt, &[ADOPT_FLAGS]),
     ask("hosts", Ask::Hosts, &[FORMAT, HOSTS_FLAGS]),
-    run("init", Action::Init, &[HOST, INIT_FLAGS]),
+    run("init", Action::Init, &[HOST, INIT_FLAGS, IDENTITY]),
     ask("invite", Ask::Invite, &[INVITE_FLAGS]),
     ask("join", Ask::Join, &[&[WAN], HOST, REJOIN]).takes(Any("<address...|invitation|@file|->")),
 ];

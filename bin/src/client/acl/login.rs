@@ -124,6 +124,12 @@ impl Requests<'_> {
     }
 
     pub(super) async fn logout(&self) -> CommandResult<String> {
+        if let Some(person) = self.p.one("name") {
+            return self.end_logins(person).await;
+        }
+        if self.p.is_on("dry-run") {
+            return self.p.wrong_usage("-dry-run needs -name");
+        }
         let done = self.client.post(&self.p.with_query("/v1/acl/logout", &[]), String::new()).await;
         done.map(|_| String::new()).context("Error destroying token")
     }

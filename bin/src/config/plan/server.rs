@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use net_tokio::{
+    base::encryption::Recipients,
     http::LONGEST_TTL,
     start::{AgentConfig, FILE_PLACEHOLDER, ServerConfig, SnapshotConfig},
 };
@@ -116,6 +117,11 @@ pub(super) fn check_snapshots(agent: &AgentConfig, cx: &mut Context<'_>) -> Resu
         cx.warn("snapshots has no effect: only servers save snapshots");
     }
     Ok(())
+}
+
+pub(super) fn snapshot_recipients(s: &Settings) -> Result<Recipients> {
+    Recipients::parse(&s.snapshot_recipients)
+        .or_else(|e| invalid("snapshots.recipients", format!("key {}", e.number), e.expected))
 }
 
 /// Parses a default policy: `true` for `allow`, and `false` for `deny`.

@@ -1,14 +1,15 @@
-//! The files of scheduled snapshots, named `DATACENTER-NODE-CLUSTER-TIME-INDEX.snap`. All functions
-//! block.
+//! The files of scheduled snapshots, named `DATACENTER-NODE-CLUSTER-TIME-INDEX.snap`, or
+//! `.snap.age` if they are encrypted. All functions block.
 
 use std::{
     collections::BTreeSet,
-    io::{self, BufReader, BufWriter},
+    io::{self, BufWriter},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
+use quorate_base::encryption::{Identities, Recipients};
 use quorate_host::{
     fs::{self, File, WriteOptions},
     random, thread,
@@ -18,8 +19,13 @@ use store::{
     state::{Servers, State},
 };
 
-use super::SnapshotError;
+use super::{
+    SnapshotError,
+    note::{self, Note},
+};
 
+/// What follows `.snap` in the name of an encrypted snapshot.
+const ENCRYPTED: &str = ".age";
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// A snapshot must leave this much space free, plus twice the size of the data, because Raft may
 /// use the same disk.
@@ -38,6 +44,8 @@ pub(super) struct Series {
     /// The server's current Raft index. A snapshot with a higher index has data that the server
     /// lacks, so it is never deleted.
     index: u64,
+    /// The keys to which new snapshots are encrypted.
+    recipients: Recipients,
 }
 
 /// The parts of the name of a scheduled snapshot.
@@ -54,7 +62,9 @@ pub struct SnapshotName<'a> {
 impl<'a> SnapshotName<'a> {
     /// Parses a file name. Returns `None` if it is not that of a scheduled snapshot.
     pub fn parse(path: &'a Path) -> Option<Self> {
-        let (rest, index) = path.file_name()?.to_str()?.strip_suffix(".snap")?.rsplit_once('-')?;
+        let name = path.file_name()?.to_str()?;
+        let name = name.strip_suffix(ENCRYPTED).unwrap_or(name);
+        let (rest, index) = name.strip_suffix(".snap")?.rsplit_once('-')?;
         let (series, time) = rest.rsplit_once('-')?;
         let time = Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
         Some(Self { series, time: time.as_duration().try_into().ok()?, index: index.parse().ok()? })
@@ -91,7 +101,11 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> SnapshotError {
 
 impl Series {
     pub(super) fn new(dir: PathBuf, name: &str, index: u64) -> Self {
-        Self { dir, prefix: escape(name) + "-", index }
+        Self { dir, prefix: escape(name) + "-", index, recipients: Recipients::default() }
+    }
+
+    pub(super) fn encrypted_to(self, recipients: Recipients) -> Self {
+        Self { recipients, ..self }
     }
 
     /// Chooses the number `CLUSTER` in the file names for a Raft log that ends at `last_index`.
@@ -116,8 +130,8 @@ impl Series {
             let files = BTreeSet::from_iter(files);
             let ((index, _), _) = files.last()?;
             let is_other = |now| {
-                let saved = files.iter().rev().find_map(|(_, path)| verify(path).ok());
-                saved.is_some_and(|saved| !saved.share_log(now))
+                let saved = files.iter().rev().find_map(|(_, path)| examine(path).ok());
+                saved.is_some_and(|saved| !saved.servers.share_log(now))
             };
             let is_lost = *index > last_index || servers.is_some_and(is_other);
             Some(number.wrapping_add(u32::from(is_lost)))
@@ -142,10 +156,15 @@ impl Series {
     }
 
     /// The newest snapshot. `None` if it is damaged, because `snapshots.command` could overwrite a
-    /// good remote copy with it.
+    /// good remote copy with it. Also `None` if it has other recipients than a new one would have,
+    /// so that the operator need not wait for a file that the new keys open.
     pub(super) fn newest(&self) -> Result<Option<(PathBuf, Duration)>, SnapshotError> {
         let warn = |error: &SnapshotError| tracing::warn!(%error, "last snapshot ignored: {error}");
-        Ok(self.list()?.pop().filter(|(path, _)| verify(path).inspect_err(warn).is_ok()))
+        let is_usable = |path: &Path| {
+            let found = examine(path).inspect_err(warn);
+            found.is_ok_and(|note| note.recipients == self.recipients.to_string())
+        };
+        Ok(self.list()?.pop().filter(|(path, _)| is_usable(path)))
     }
 
     /// Writes a new snapshot file, and keeps `retain` files in all. The snapshot that it displaces
@@ -158,20 +177,51 @@ impl Series {
         retain: usize,
     ) -> Result<PathBuf, SnapshotError> {
         let mut older = self.list()?;
-        let Self { dir, prefix, index } = self;
+        let Self { dir, prefix, index, recipients } = self;
         let time = Timestamp::UNIX_EPOCH.checked_add(time).unwrap_or(Timestamp::MAX);
-        let path = dir.join(format!("{prefix}{}-{index}.snap", time.strftime(TIME_FORMAT)));
+        let end = if recipients.is_empty() { "" } else { ENCRYPTED };
+        let path = dir.join(format!("{prefix}{}-{index}.snap{end}", time.strftime(TIME_FORMAT)));
         older.retain(|(old, _)| *old != path);
         // Prune before writing too, so that lowering `retain` frees space on a full disk.
         prune(&mut older, retain);
         let partial = self.new_partial().map_err(failed(dir))?;
-        let written = self.write(&partial, state, extras).and_then(|()| verify(&partial));
+        let written = self.write(&partial, state, extras);
+        let written = written.and_then(|servers| self.write_note(&partial, &path, servers));
         // Ignore a failed cleanup, so that the error of the write is the one reported.
         written.inspect_err(|_| drop(fs::remove_file(&partial)))?;
         fs::rename(&partial, &path).map_err(failed(&path))?;
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed(dir))?;
         prune(&mut older, retain.saturating_sub(1));
+        self.prune_notes();
         Ok(path)
+    }
+
+    /// Writes the note for the verified file `partial`, which is about to be renamed to `path`.
+    fn write_note(
+        &self,
+        partial: &Path,
+        path: &Path,
+        servers: Servers,
+    ) -> Result<(), SnapshotError> {
+        if self.recipients.is_empty() {
+            return Ok(());
+        }
+        let hash = note::hash(partial).map_err(failed(partial))?;
+        let path = Note::path(path);
+        // There is a note already if a snapshot with the same time and index is replaced.
+        let _ = fs::remove_file(&path);
+        let note = Note { servers, recipients: self.recipients.to_string(), hash };
+        note.write(&path).map_err(failed(&path))
+    }
+
+    /// Removes the notes whose snapshots were rotated out, or moved away by another program.
+    fn prune_notes(&self) {
+        for path in fs::read_dir(&self.dir).unwrap_or_default() {
+            let own = Note::snapshot_of(&path).filter(|snapshot| self.parse(snapshot).is_some());
+            if own.is_some_and(|snapshot| !fs::exists(snapshot)) {
+                remove(&path);
+            }
+        }
     }
 
     /// Removes partial files left by a crash, and returns the path for a new one. The name is
@@ -184,7 +234,11 @@ impl Series {
         Ok(self.dir.join(format!("{stem}.{suffix:x}")))
     }
 
-    fn write(&self, path: &Path, state: &State, extras: &Extras) -> Result<(), SnapshotError> {
+    /// Writes a snapshot, and verifies it by reading it back. Returns its Raft servers.
+    ///
+    /// A file is encrypted while it is written, so that no plain copy is ever on the disk. To read
+    /// it back, it is also encrypted to a key that exists only during this call.
+    fn write(&self, path: &Path, state: &State, extras: &Extras) -> Result<Servers, SnapshotError> {
         let options = WriteOptions { secret: true, ..WriteOptions::NEW };
         let file = File::open_with(path, options).map_err(failed(path))?;
         let needed = 3 * (state.keys().size() + state.own().size()) as u64 + RESERVED_BYTES;
@@ -193,8 +247,14 @@ impl Series {
         if disk.is_some_and(|disk| disk.available < needed) {
             return Err(SnapshotError::NoSpace(self.dir.clone(), needed.div_ceil(1 << 20)));
         }
-        let packed = archive::pack_with(self.index, state, Some(extras), BufWriter::new(&file));
-        packed.and_then(|()| file.sync_all()).map_err(failed(path))
+        let (recipients, identities) = self.recipients.with_temporary_key();
+        let pack = || {
+            let mut writer = recipients.writer(&file)?;
+            archive::pack_with(self.index, state, Some(extras), BufWriter::new(&mut writer))?;
+            writer.finish()?.sync_all()
+        };
+        pack().map_err(failed(path))?;
+        verify(path, &identities)
     }
 }
 
@@ -210,10 +270,29 @@ fn remove(file: &Path) {
     }
 }
 
+/// Checks that an earlier snapshot is intact, and says what it is. That needs no private key.
+fn examine(path: &Path) -> Result<Note, SnapshotError> {
+    if !path.to_string_lossy().ends_with(ENCRYPTED) {
+        let servers = verify(path, &Identities::default())?;
+        return Ok(Note { servers, recipients: String::new(), hash: String::new() });
+    }
+    let note_path = Note::path(path);
+    let note = Note::read(&note_path).map_err(failed(&note_path))?;
+    if note::hash(path).map_err(failed(path))? != note.hash {
+        return Err(corrupt(path, "it has changed since it was saved"));
+    }
+    Ok(note)
+}
+
+fn corrupt(path: &Path, why: impl ToString) -> SnapshotError {
+    SnapshotError::Corrupt(path.into(), ArchiveError::Broken(why.to_string()))
+}
+
 /// Verifies a snapshot by reading it as a restore does, without keeping its content in memory.
 /// Returns the Raft servers that it lists.
-fn verify(path: &Path) -> Result<Servers, SnapshotError> {
-    let file = BufReader::new(File::open(path).map_err(failed(path))?);
+fn verify(path: &Path, identities: &Identities) -> Result<Servers, SnapshotError> {
+    let file = File::open(path).map_err(failed(path))?;
+    let file = identities.reader(file).map_err(|e| corrupt(path, e))?;
     let parts = thread::produce("snapshot", MAX_QUEUED_PARTS, |send| {
         if let Err(e) = archive::unpack(file, |part, _| send(Ok(part))) {
             send(Err(e));
@@ -280,6 +359,40 @@ mod tests {
     }
 
     #[test]
+    fn encrypted_files_are_rotated_and_resumed_without_a_private_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let private = "AGE-SECRET-KEY-1AEAHF626EUQZJAAJ56PXS4TXTNNUX4EDYVJHRLJ8DA7G728DCX8SADRJA6";
+        let public = "age1wcz7zfhjlzw52h44ffhld604e7d4ewf2vhmhdnkm6a3l5fa0hf9sefc869";
+        let other = "age12uwqvdgvgqczcq7ugy7wwhgcq4f7ygvxya7f8gza582wtv5vjvws84vscd";
+        let series = |key: &str, index| {
+            let series = Series::new(dir.path().into(), "dc1-s1-0000000a", index);
+            series.encrypted_to(Recipients::parse([key]).unwrap())
+        };
+        save(dir.path(), "dc1-s1-0000000a", 1, 0);
+        assert_eq!(series(public, 1).newest().unwrap(), None, "a plain file is not sent again");
+        let [old, new] = [1, 2].map(|n| Servers::new(&[quorate_core::NodeId::from_bytes([n; 16])]));
+        let state = State::new(old.clone());
+        let [.., replaced, newest] = [2, 3, 4, 4].map(|index| {
+            series(public, index).save(&state, &Extras::default(), Duration::ZERO, 2).unwrap()
+        });
+        assert_eq!(replaced, newest);
+        let kept = dir.path().join("dc1-s1-0000000a-19700101T000000Z-3.snap.age");
+        let mut left = fs::read_dir(dir.path()).unwrap();
+        left.sort();
+        assert_eq!(left, [Note::path(&kept), Note::path(&newest), kept, newest.clone()]);
+        assert!(verify(&newest, &Identities::default()).is_err());
+        assert_eq!(verify(&newest, &Identities::parse(private.as_bytes()).unwrap()).unwrap(), old);
+
+        let cluster = |servers| Series::cluster(dir.path(), "dc1-s1", 10, 900, Some(servers));
+        assert_eq!([cluster(&old), cluster(&new)], [10, 11]);
+        assert_eq!(series(public, 4).newest().unwrap(), Some((newest.clone(), Duration::ZERO)));
+        assert_eq!(series(other, 4).newest().unwrap(), None);
+        let good = fs::read(&newest).unwrap();
+        fs::write(&newest, &good[..good.len() - 1]).unwrap();
+        assert_eq!(series(public, 4).newest().unwrap(), None);
+    }
+
+    #[test]
     fn a_changed_or_truncated_file_is_not_verified() {
         let dir = tempfile::tempdir().unwrap();
         let path = save(dir.path(), "dc1-s1-aa", 1, 0);
@@ -288,7 +401,7 @@ mod tests {
         changed[good.len() - 6] ^= 1;
         for bad in [&changed[..], &good[..good.len() - 1], &[]] {
             fs::write(&path, bad).unwrap();
-            assert!(matches!(verify(&path), Err(SnapshotError::Corrupt(..))));
+            assert!(matches!(examine(&path), Err(SnapshotError::Corrupt(..))));
             assert_eq!(Series::new(dir.path().into(), "dc1-s1-aa", 1).newest().unwrap(), None);
         }
     }

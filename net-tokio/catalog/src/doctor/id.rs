@@ -234,6 +234,7 @@ findings! {
     SnapshotFailed "snapshot-failed" Fault [];
     SnapshotOverdue "snapshot-overdue" Fault [];
     SnapshotsNotCopied "snapshots-not-copied" Advice [];
+    SnapshotsUnencrypted "snapshots-unencrypted" Advice [];
     SplitCluster "split-cluster" Fault [];
     TokenUnreadable "token-unreadable" Fault [];
     UserUnknown "user-unknown" Fault [];

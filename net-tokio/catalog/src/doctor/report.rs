@@ -182,6 +182,9 @@ pub mod subject {
     /// An enrolled agent has just started, and may still lack its certificate. This is not shown as
     /// a problem. It keeps `quorate doctor` from reporting the agent's failed TLS handshakes.
     pub const STARTING: &str = "starting";
+    /// The server encrypts its scheduled snapshots. The notice names the good case, so that it is
+    /// also right about version 0.7, which sends none.
+    pub const SNAPSHOTS_ENCRYPTED: &str = "snapshots-encrypted";
     /// The detail of [`SNAPSHOTS_LOCAL`] on a server that is less than a day old.
     pub const FIRST_DAY: &str = "first day";
 }

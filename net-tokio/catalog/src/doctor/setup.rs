@@ -1,6 +1,6 @@
 //! The rules of `quorate doctor` for a running agent with an incomplete setup: invalid or
 //! unreadable files, unknown Unix users, failing watches, a missing catalog, and snapshots that are
-//! not copied.
+//! not copied or not encrypted.
 //!
 //! These rules run last, because no other rule depends on their results.
 
@@ -10,8 +10,8 @@ use super::{
     report::{
         Report, Survey, is_networked,
         subject::{
-            CATALOG_MISSING, CONFIG_INVALID, FIRST_DAY, RELOAD_FAILED, SNAPSHOTS_LOCAL,
-            TOKEN_UNREADABLE, USER_UNKNOWN, WATCH_FAILED,
+            CATALOG_MISSING, CONFIG_INVALID, FIRST_DAY, RELOAD_FAILED, SNAPSHOTS_ENCRYPTED,
+            SNAPSHOTS_LOCAL, TOKEN_UNREADABLE, USER_UNKNOWN, WATCH_FAILED,
         },
     },
 };
@@ -30,9 +30,24 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
 }
 
 /// Returns the advice to copy snapshots off the servers, while those are less than a day old. It is
-/// shown as a mere reminder then. After that day, `examine` reports it as a problem.
+/// shown as a mere reminder then. After that day, `examine` reports it as a problem. The advice to
+/// encrypt them is always a reminder, because the place that they are copied to may encrypt them.
 pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
-    Vec::from_iter(local_snapshots(survey).filter(|(_, is_new)| *is_new).map(|(advice, _)| advice))
+    let local = local_snapshots(survey).filter(|(_, is_new)| *is_new).map(|(advice, _)| advice);
+    local.into_iter().chain(unencrypted_snapshots(survey)).collect()
+}
+
+/// The advice for each server that saves scheduled snapshots without encrypting them.
+fn unencrypted_snapshots(survey: &Survey) -> impl Iterator<Item = Finding> {
+    let is_plain = |report: &Report| {
+        report.snapshots.is_some() && !report.is_withheld() && !report.notes(SNAPSHOTS_ENCRYPTED)
+    };
+    let cause = "scheduled snapshots are not encrypted, so whoever reads a copy has all tokens and \
+                 the keys of the CAs";
+    let fix = "create a key with age-keygen, set snapshots.recipients to its public key on each \
+               server, and restart their agents (docs/guides/backups.md)";
+    let servers = survey.reports().filter(move |(m, report)| is_networked(m) && is_plain(report));
+    servers.map(move |(m, _)| Finding::new(FindingId::SnapshotsUnencrypted, cause, fix).on(m))
 }
 
 /// The finding about configuration files. An error in the present files takes precedence over the

@@ -22,14 +22,14 @@ use quorate_agent::{
     migration::ask_leader,
     servers::{ReadOptions, StoreError},
 };
-use quorate_base::task;
+use quorate_base::{encryption::RECIPIENTS_HEADER, task};
 use quorate_catalog::view::external;
 use quorate_host::thread::{self, spawn_blocking};
 use store::{
     access::{Caller, NOBODY},
     archive::{self, Extras, Joined},
     consul::{self, NoteTopic, Origin, Report, caveats::Caveat},
-    manage::ops::ReadMigration,
+    manage::ops::{ReadMigration, RecordSnapshot},
     state::{
         Answer, Outcome, Query, RestoreFlags, RestorePart, State, appendix,
         migration::{CALLER_IDENTITY, Phase, parse_losses},
@@ -52,6 +52,9 @@ pub(crate) const MAX_QUEUED_PARTS: usize = 4;
 const PART_BYTES: usize = 64 << 10;
 /// Maximum size of the message that another agent returns for a forwarded snapshot request.
 const MAX_ERROR_BYTES: usize = 64 << 10;
+
+/// The longest time by which its entry in the journal delays a snapshot.
+const RECORD_WAIT: Duration = Duration::from_secs(2);
 
 /// A writer that sends its bytes to a channel.
 struct ChannelWriter(mpsc::Sender<Bytes>);
@@ -111,6 +114,7 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             Err(e) => return Err(e.into()),
         }
     }
+    record(handle, call).await;
     let view = handle.view();
     let (sender, parts) = thread::channel(MAX_QUEUED_PARTS);
     spawn_blocking(move || {
@@ -122,7 +126,34 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             thread::send(&sender, Bytes::new());
         }
     });
-    Ok(Reply::archive(parts).with_index(index, &handle.view()))
+    let reply = Reply::archive(parts).with_index(index, &handle.view());
+    if handle.snapshot_recipients.is_empty() {
+        return Ok(reply);
+    }
+    Ok(reply.with_header(RECIPIENTS_HEADER, handle.snapshot_recipients.to_string()))
+}
+
+/// Records in the journal who saves a snapshot, or else in the log.
+///
+/// A backup matters most when the cluster takes no writes, so a failure does not stop it. The write
+/// has its own task, which goes on if the caller hangs up or the leader is slow.
+async fn record(handle: &AgentHandle, call: &Call<'_>) {
+    let handle = handle.clone();
+    let caller = call.caller.clone();
+    let accessor = call.who().accessor().to_owned();
+    let recording = task::spawn(async move {
+        let error = match handle.store().run(&caller, RecordSnapshot {}).await {
+            Ok(Ok(_)) => return,
+            Ok(Err(refusal)) => refusal.to_string(),
+            Err(e) => e.to_string(),
+        };
+        tracing::warn!(
+            accessor,
+            error,
+            "the journal may lack that token {accessor:?} has saved a snapshot: {error}"
+        );
+    });
+    let _ = timeout(RECORD_WAIT, recording).await;
 }
 
 /// `PUT /v1/snapshot`. For a snapshot from Consul, the reply lists what the import has left out.

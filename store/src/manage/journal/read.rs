@@ -163,9 +163,12 @@ fn check_kind(who: &Who, kind: Kind) -> Result<(), Denied> {
         Kind::Query => some(Resource::Query),
         Kind::External => some(Resource::Node),
         Kind::Purge | Kind::VirtualIp => who.check_whole(Whole::Acl, Access::Write),
-        Kind::Ca | Kind::Rotation | Kind::Restore | Kind::Settings | Kind::Server => {
-            who.check_whole(Whole::Operator, Access::Read)
-        }
+        Kind::Ca
+        | Kind::Rotation
+        | Kind::Restore
+        | Kind::Snapshot
+        | Kind::Settings
+        | Kind::Server => who.check_whole(Whole::Operator, Access::Read),
         Kind::Token
         | Kind::Login
         | Kind::Policy

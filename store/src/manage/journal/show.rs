@@ -116,6 +116,7 @@ fn event(change: &Change) -> String {
     let holder = |side: &Option<Side>| side.as_ref().and_then(|side| side.session);
     let verb = match (kind, change.action()) {
         (Kind::Restore, _) => "restored",
+        (Kind::Snapshot, _) => return "a snapshot was saved".to_owned(),
         (Kind::Purge, _) => "purged",
         (Kind::Key, Action::Bulk) => {
             return format!("{title} keys with the prefix '{id}' were deleted or written");

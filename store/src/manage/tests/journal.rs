@@ -4,13 +4,13 @@ use super::NOW;
 use crate::{
     access::Who,
     encoding::encode,
-    journal::{Action, Author, Cursor, Entry, Keys, Selection},
-    manage::journal_page,
+    journal::{Action, Author, Cursor, Entry, Keys, Place, Selection},
+    manage::{journal::record_snapshot, journal_page, operation::Step},
     state::{
         Command, Name, Op, Servers, State, Verb,
         journal::{
-            KINDS, Stamp,
-            records::{PURGE, SETTINGS},
+            Direction, KINDS, Kind, Stamp,
+            records::{PURGE, SAVED_SNAPSHOT, SETTINGS},
         },
         own::ADDRESS_GUARD,
         set,
@@ -67,6 +67,25 @@ fn has_gap(state: &State, after: Cursor, prefix: &str) -> bool {
 #[test]
 fn each_kind_has_its_own_row() {
     assert!(KINDS.iter().enumerate().all(|(number, (kind, ..))| *kind as usize == number));
+}
+
+#[test]
+fn each_saved_snapshot_has_an_entry_that_version_0_7_can_read() {
+    let mut state = small_journal();
+    for accessor in ["ann", "bob"] {
+        let Ok(Step::Done(ops, _)) = record_snapshot() else { panic!("nothing to write") };
+        write(&mut state, accessor, Command::Own(ops));
+    }
+    let entries = all(&state);
+    assert_eq!(entries[0].text, "a snapshot was saved by token bob");
+    assert_eq!(entries[1].text, "a snapshot was saved by token ann");
+    assert!(entries[..2].iter().all(|e| e.kind == "snapshot" && e.action == Action::Created));
+    assert!(State::from_bytes(&state.to_bytes()).unwrap() == state);
+    assert!(state.public().own().get(SAVED_SNAPSHOT).is_none());
+
+    let mut writes = state.journal().writes(None, Place::end_of(0), Direction::Forward);
+    let saved = writes.find(|write| write.changes[0].kind == Kind::Snapshot).unwrap();
+    assert!(encode(&saved.changes[0]).starts_with(&encode(&Kind::Other)));
 }
 
 #[test]

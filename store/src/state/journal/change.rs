@@ -1,7 +1,7 @@
 //! What the journal stores: writes, and the changes that each write has made.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::stamp::Stamp;
 use crate::{
@@ -41,7 +41,7 @@ impl LaneId {
 }
 
 /// The kind of a changed object. Snapshots store the number of the variant, so add kinds at the
-/// end.
+/// end. A version that meets an unknown number loses its whole journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Kind {
     Key,
@@ -67,11 +67,13 @@ pub(crate) enum Kind {
     Ttl,
     VirtualIp,
     Server,
+    /// Somebody has saved a snapshot. Stored as `Other`, which version 0.7 can read.
+    Snapshot,
 }
 
 /// Each kind with its name in the API, its name in a sentence, and its lane, in the order of the
 /// variants.
-pub(crate) const KINDS: [(Kind, &str, &str, LaneId); 23] = [
+pub(crate) const KINDS: [(Kind, &str, &str, LaneId); 24] = [
     (Kind::Key, KV, "key", LaneId::Keys),
     (Kind::Token, "token", "token", LaneId::Access),
     (Kind::Login, "login", "login token", LaneId::Logins),
@@ -95,6 +97,7 @@ pub(crate) const KINDS: [(Kind, &str, &str, LaneId); 23] = [
     (Kind::Ttl, "ttl", "the TTL of key", LaneId::Leases),
     (Kind::VirtualIp, "virtual-ip", "the virtual IP of", LaneId::Services),
     (Kind::Server, "server", "Raft server", LaneId::Access),
+    (Kind::Snapshot, "snapshot", "snapshot", LaneId::Access),
 ];
 
 impl Kind {
@@ -157,6 +160,7 @@ pub(crate) struct Side {
 
 /// The change of one object. With neither side, it stands for many changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub(crate) struct Change {
     pub(crate) kind: Kind,
     /// The KV key, the common prefix of many keys, or the ID of a record.
@@ -167,6 +171,26 @@ pub(crate) struct Change {
     pub(crate) scopes: Vec<Scope>,
     pub(crate) before: Option<Side>,
     pub(crate) after: Option<Side>,
+}
+
+impl Serialize for Change {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        if self.kind == Kind::Snapshot {
+            return Self::serialize(&Self { kind: Kind::Other, ..self.clone() }, out);
+        }
+        Self::serialize(self, out)
+    }
+}
+
+impl<'de> Deserialize<'de> for Change {
+    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        let mut change = Self::deserialize(source)?;
+        // No version gives this scope to a record that is really of the kind `Other`.
+        if change.kind == Kind::Other && change.scopes == [Scope::Operator] {
+            change.kind = Kind::Snapshot;
+        }
+        Ok(change)
+    }
 }
 
 impl Change {

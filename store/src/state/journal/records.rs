@@ -24,6 +24,9 @@ use crate::{
 pub(crate) const SETTINGS: &str = "journal/settings";
 /// Writing a [`Purge`] to this key carries it out.
 pub(crate) const PURGE: &str = "journal/purge";
+/// Writing this key records that the write's author has saved a snapshot. Version 0.7 shows the key
+/// as the name of an internal record.
+pub(crate) const SAVED_SNAPSHOT: &str = "saved-snapshot";
 
 /// If one write changes more records of a kind, a single entry stands for all of them.
 const MAX_LISTED_RECORDS: usize = 2048;
@@ -107,6 +110,7 @@ static ROWS: &[Row] = &[
     row("autopilot", Kind::Settings, "Autopilot", Fields::All),
     row(SETTINGS, Kind::Settings, "the journal", Fields::All),
     row(PURGE, Kind::Purge, "", Fields::Nothing),
+    row(SAVED_SNAPSHOT, Kind::Snapshot, SAVED_SNAPSHOT, Fields::Nothing),
     row("rotation/gossip-key", Kind::Rotation, "", Fields::Only("Requested Completed")),
     row(external::RECORDS, Kind::External, "", Fields::Nothing),
     row("", Kind::Other, "", Fields::Nothing),
@@ -174,7 +178,9 @@ impl Row {
             Kind::VirtualIp => (name, vec![Scope::Everything]),
             Kind::External => describe_external(own, key, entry)?,
             Kind::Host => (name.clone(), vec![Scope::Acls, Scope::Operator, Scope::Node(name)]),
-            Kind::Ca | Kind::Rotation | Kind::Settings => (name, vec![Scope::Operator]),
+            Kind::Ca | Kind::Rotation | Kind::Settings | Kind::Snapshot => {
+                (name, vec![Scope::Operator])
+            }
             Kind::Purge => (describe_purge(from_json(&entry.value)?), vec![Scope::Everything]),
             Kind::Other => {
                 let rest = key.strip_prefix(ACL_PREFIX).unwrap_or(key);
@@ -192,6 +198,8 @@ impl Row {
     fn change(&self, own: &Table, replaced: &Replaced) -> Option<Change> {
         let key = &*replaced.key;
         let old = replaced.entry.as_ref().and_then(|entry| self.outline(own, key, entry));
+        // Each snapshot is a new one, although all use the same record.
+        let old = old.filter(|_| self.kind != Kind::Snapshot);
         let new = own.get(key).and_then(|entry| self.outline(own, key, entry));
         let mut scopes = Vec::from_iter(old.iter().chain(&new).flat_map(|o| o.scopes.clone()));
         scopes.dedup();
