@@ -53,7 +53,9 @@ impl Suggestion {
 fn describe_losers(losers: &[Suggestion]) -> String {
     let mut text = String::new();
     for one in losers {
-        let rules = Vec::from_iter(one.rules.split_whitespace()).join(" ").replace("} ", "}\n  ");
+        // Put each rule on one line.
+        let rules = one.rules.replace("\n  ", " ").replace("\n}", " }");
+        let rules = rules.trim_end().replace('\n', "\n  ");
         let _ =
             writeln!(text, "This is refused to {}:\n  {}", one.about(), printable(&rules, &['\n']));
     }

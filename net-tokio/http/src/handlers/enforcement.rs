@@ -32,7 +32,8 @@ const UNKNOWN: &str = "it is not alive, so its services are unknown";
 /// Fails unless this agent knows what all enrolled hosts announce.
 fn check_cluster(handle: &AgentHandle) -> Result<(), ApiError> {
     if !handle.store().is_enrolled() {
-        let why = "only a cluster from 'quorate init' has host policies";
+        let why = "only a cluster from 'quorate init' has host policies; during an \
+                   adoption, run this on a server";
         return Err(ApiError::Parameter(why.into()));
     }
     if !handle.is_complete(&handle.view()) {
