@@ -69,7 +69,6 @@ pub use crate::{
     rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
 };
 #[doc(hidden)]
-pub(crate) use adoption::PhaseWatch;
 pub use adoption::{awaits_clients, follow_adoption, is_pending_token};
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 //! ticks and finished disk writes, and carries out its outputs. The rest of the agent talks to the
 //! server through the module `local_server`.
 //!
+//! - `adoption` drops the former TLS settings when the server's state has an adoption's next phase.
 //! - `disk` writes in the background, many changes at a time.
 //! - `jobs` applies large entries on another thread.
 //! - `meters` times what the server cannot time itself, because it has no clock.
@@ -9,6 +10,7 @@
 //! - `sessions` decides whether a session's node and health checks invalidate it.
 //! - `leader_transfer` asks an old or unseen leader to step down.
 
+mod adoption;
 mod disk;
 mod jobs;
 mod leader_transfer;
@@ -51,7 +53,6 @@ use tokio::{
 };
 
 use crate::{
-    enrollment::PhaseWatch,
     federation::Datacenters,
     leader::LeaderClient,
     local_server::{LocalRequest, LocalServer, QUEUE_CAPACITY, RemoteRequest, ReplicaCopy},
@@ -60,6 +61,7 @@ use crate::{
     samples::Samples,
     server_links::ServerLinks,
 };
+use adoption::PhaseWatch;
 use disk::{Found, Writer};
 use jobs::{Jobs, STEP_RECORDS};
 use leader_transfer::{older_leader, relieve, unseen_leader};

@@ -20,7 +20,7 @@ use store::{
             Operation, Phase, PoolMember, ReportAdoption, ReviewAdoption, Rotation, proof_of,
         },
     },
-    state::{Entry, State},
+    state::Entry,
 };
 use tokio::time::{Instant, sleep};
 
@@ -33,11 +33,7 @@ use super::{
 use crate::{
     eviction::records::{self, leads},
     handle::AgentHandle,
-    rpc::{
-        keys::{FormerReach, Keys},
-        link::Purpose,
-        remote::Route,
-    },
+    rpc::{keys::FormerReach, link::Purpose, remote::Route},
     store_error::StoreError,
 };
 
@@ -102,54 +98,6 @@ pub async fn is_pending_token(handle: &AgentHandle, secret: &str) -> bool {
     !is_known(handle, token)
 }
 
-/// Narrows the former trust of a server as soon as its Raft state has the next phase.
-///
-/// The new CA follows that phase in the log within a moment. If a server noticed the phase only in
-/// its next round, it could be elected meanwhile, and send the CA to a server that lags behind over
-/// a connection with the former settings. So the Raft driver asks before it sends any packet.
-#[derive(Default)]
-pub(crate) struct PhaseWatch {
-    /// The index of the latest version of the record that was examined.
-    examined: u64,
-}
-
-impl PhaseWatch {
-    pub(crate) fn narrow_trust(&mut self, keys: &Keys, state: &State) {
-        let present = keys.former_reach();
-        if present == FormerReach::Nobody {
-            return;
-        }
-        let Some(entry) = state.own().get(Adoption::KEY) else { return };
-        if std::mem::replace(&mut self.examined, entry.modify_index) == entry.modify_index {
-            return;
-        }
-        let Some(ca) = keys.issuer().and_then(|issuer| issuer.settings.authority.as_ref()) else {
-            return;
-        };
-        let adoption = Adoption::of(entry);
-        if !is_own(&adoption, &AdoptionSecrets::new(&ca.to_pem()).fingerprint(), present) {
-            return;
-        }
-        let (reach, who) = match adoption.phase {
-            Phase::Servers => return,
-            Phase::Clients => (FormerReach::Clients, "only clients"),
-            Phase::Closing | Phase::Done => (FormerReach::Nobody, "nobody"),
-        };
-        if keys.narrow_former(reach) {
-            tracing::info!(
-                %who,
-                "adoption: {who} may connect with the former settings from now on"
-            );
-        }
-    }
-}
-
-/// Whether a server whose CA has this `fingerprint` takes part in `adoption`. In the first phase,
-/// its files may be those of an aborted one.
-fn is_own(adoption: &Adoption, fingerprint: &str, reach: FormerReach) -> bool {
-    reach > FormerReach::Servers || adoption.ca == fingerprint
-}
-
 /// Keeps the reach of the former settings on disk, which has `reach` so far. The Raft state may
 /// have narrowed the reach before this task has started.
 async fn save(handle: &AgentHandle, dir: PathBuf, mut reach: FormerReach) {
@@ -165,7 +113,6 @@ async fn save(handle: &AgentHandle, dir: PathBuf, mut reach: FormerReach) {
 
 async fn follow(handle: &AgentHandle) {
     let Some(ca) = handle.agent_cas().enrollment_ca().map(|ca| ca.to_pem()) else { return };
-    let fingerprint = AdoptionSecrets::new(&ca).fingerprint();
     let mut _notice: Option<Arc<Notice>> = None;
     let mut ready_rounds = 0;
     loop {
@@ -179,7 +126,7 @@ async fn follow(handle: &AgentHandle) {
         let Ok(entry) = records::read(handle, Adoption::KEY).await else { continue };
         let found = entry.map(|entry| (Adoption::of(&entry), entry));
         let state = match found {
-            Some((adoption, entry)) if is_own(&adoption, &fingerprint, reach) => {
+            Some((adoption, entry)) if handle.keys().takes_part_in(&adoption) => {
                 take_part(handle, &ca, &adoption).await;
                 if leads(handle) {
                     ready_rounds = Box::pin(lead(handle, &adoption, &entry, was_ready)).await;

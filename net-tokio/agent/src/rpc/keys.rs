@@ -5,7 +5,10 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_certificates::{issuer::Issuer, names::stable_server_name, tls::Certificates};
 use quorate_core::wire::Keyring;
-use store::access::{Caller, HostProof};
+use store::{
+    access::{Caller, HostProof},
+    manage::ops::{Adoption, AdoptionSecrets},
+};
 use tokio::sync::watch;
 
 use crate::rpc::failures::Failures;
@@ -97,6 +100,16 @@ impl Keys {
     #[doc(hidden)]
     pub fn former_reach(&self) -> FormerReach {
         *self.former_reach.borrow()
+    }
+
+    /// Whether this enrolled server takes part in `adoption`. In the first phase, its CA may be
+    /// that of an aborted one.
+    pub(crate) fn takes_part_in(&self, adoption: &Adoption) -> bool {
+        if self.former_reach() > FormerReach::Servers {
+            return true;
+        }
+        let ca = self.issuer().and_then(|issuer| issuer.settings.authority.as_ref());
+        ca.is_some_and(|ca| AdoptionSecrets::new(&ca.to_pem()).fingerprint() == adoption.ca)
     }
 
     /// Narrows [`Self::former_reach`]. Returns whether it was wider.
