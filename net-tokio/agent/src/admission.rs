@@ -246,6 +246,7 @@ impl HostAdmission {
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
         if self.keys.former_reach() == FormerReach::Servers {
+            evidence::until_synced(&self.view).await;
             return match self.admit_to_adoption(&host, installation) {
                 Ok(admission) => EnrollResponse::Granted(admission),
                 Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),

@@ -1,13 +1,19 @@
 //! What gossip says about a host that wants to enroll. The leader decides with this evidence,
 //! because its state machine knows no members.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
+use arc_swap::ArcSwap;
 use quorate_catalog::view::{Status, View};
 use quorate_core::NodeId;
 use store::manage::{HostRequest, ops::EnrollHost};
+use tokio::time::{Instant, sleep};
 
 use crate::rpc::enroll::{FormerName, Installation};
+
+/// Longest time that an applicant waits for a server which has just started to hear from its peers.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The request for the leader, and how to read its answer.
 pub(super) struct Evidence {
@@ -89,6 +95,15 @@ pub(super) fn obstacle(
         other.name,
         other.addr.ip()
     ))
+}
+
+/// Waits briefly until this server knows the other members. `adopt` and `join` restart a server,
+/// and a script runs the next server's `join` at once.
+pub(super) async fn until_synced(view: &ArcSwap<View>) {
+    let end = Instant::now() + SYNC_TIMEOUT;
+    while !view.load().is_synced && Instant::now() < end {
+        sleep(SYNC_POLL_INTERVAL).await;
+    }
 }
 
 /// Why a host does not get the CA of an adoption: it must be one of the present servers.
